@@ -3,7 +3,7 @@
 use memberlist_lab::experiments::{ALL, Figure, Options, Policy, Row, run};
 
 fn options(nodes: usize) -> Options {
-    Options { nodes: Some(nodes), policy: None, repeats: 1, seed: 1, threads: 2, set: Vec::new() }
+    Options { nodes: Some(nodes), loss: None, policy: None, repeats: 1, seed: 1, threads: 2, set: Vec::new() }
 }
 
 /// The figures of a column.

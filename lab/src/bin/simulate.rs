@@ -181,7 +181,7 @@ fn again() -> Result<bool, String> {
 }
 
 /// `simulate experiment NAME [--nodes N] [--policy memberlist|ours] [--runs N] [--seed N] [--threads N] [--json]
-/// [--set NAME=VALUE]`, the last for settings that are to differ from `ours`.
+/// [--set NAME=VALUE]`, the last for settings that are to differ from `ours`. `swim` also takes `--loss PERCENT`.
 fn experiment<'a>(mut words: impl Iterator<Item = &'a String>) -> Result<bool, String> {
     let known = || {
         let all = experiments::ALL.iter().map(|(name, what, _)| format!("  {name:<20} {what}"));
@@ -189,8 +189,15 @@ fn experiment<'a>(mut words: impl Iterator<Item = &'a String>) -> Result<bool, S
     };
     let name = words.next().ok_or_else(known)?;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut options =
-        experiments::Options { nodes: None, policy: None, repeats: 10, seed: 0, threads, set: Vec::new() };
+    let mut options = experiments::Options {
+        nodes: None,
+        loss: None,
+        policy: None,
+        repeats: 10,
+        seed: 0,
+        threads,
+        set: Vec::new(),
+    };
     let mut json = false;
     while let Some(word) = words.next() {
         if word == "--json" {
@@ -203,6 +210,10 @@ fn experiment<'a>(mut words: impl Iterator<Item = &'a String>) -> Result<bool, S
             "--nodes" => match number()? {
                 nodes @ 4..=20_000 => options.nodes = Some(nodes as usize),
                 nodes => return Err(format!("{nodes} nodes: a cluster here has 4 to 20000")),
+            },
+            "--loss" if name == "swim" => match number()? {
+                percent @ 0..100 => options.loss = Some(percent as f64 / 100.0),
+                percent => return Err(format!("a loss of {percent} %: 0 to 99")),
             },
             "--runs" => match number()? {
                 runs @ 1..=100_000 => options.repeats = runs,

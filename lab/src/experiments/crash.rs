@@ -142,9 +142,11 @@ fn row(n: usize, policy: Policy, end: End, loss: f64, options: &Options) -> Row 
 
 /// One of N crashes with its host, or alone, at several rates of loss.
 pub(super) fn swim(options: &Options) -> Vec<Row> {
-    let ends = [(End::Silent, 0.0), (End::Silent, 0.1), (End::Silent, 0.3), (End::Killed, 0.0)];
+    let losses = options.loss.map_or(vec![0.0, 0.1, 0.3], |loss| vec![loss]);
+    let mut ends: Vec<_> = losses.iter().map(|loss| (End::Silent, *loss)).collect();
+    ends.extend(losses.contains(&0.0).then_some((End::Killed, 0.0)));
     let sizes = options.nodes.map_or(vec![8, 16, 28, 56, 128, 256, 1000], |n| vec![n]);
-    let cases = sizes.into_iter().flat_map(|n| ends.map(|(end, loss)| (n, end, loss)));
+    let cases = sizes.into_iter().flat_map(|n| ends.iter().map(move |&(end, loss)| (n, end, loss)));
     options.rows(cases, |(n, end, loss), policy| row(n, policy, end, loss, options))
 }
 

@@ -45,6 +45,8 @@ const TELL: Duration = Duration::from_secs(10);
 pub struct Options {
     /// The number of nodes. None means the experiment's own.
     pub nodes: Option<usize>,
+    /// The only share of lost packets at which `swim` runs. None means its own.
+    pub loss: Option<f64>,
     /// The only policy to run. None means all.
     pub policy: Option<Policy>,
     /// The number of runs for each row of the table.
