@@ -32,9 +32,7 @@ use crate::wire::message::{Alive, Message};
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 use crate::wire::relay::BroadcastId;
 
-// The name of earlier releases.
-#[doc(no_inline)]
-pub use self::MembershipUpdate as News;
+old_names!(gossip);
 
 /// An update about a member.
 #[derive(Clone, Debug)]

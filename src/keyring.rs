@@ -13,10 +13,9 @@ use crate::config::parse::clean;
 
 mod text;
 
-// The name of earlier releases.
-#[doc(no_inline)]
-pub use self::EncryptionMode as Sealing;
 pub use text::KeysError;
+
+old_names!(keyring);
 
 /// Most keys of a ring.
 pub const MAX_KEYS: usize = 16;

@@ -16,6 +16,9 @@
 //! | [`restart`] | the restart policy of actors that panic |
 //! | [`util`] | rate limits, the timer queue, untrusted texts |
 
+#[macro_use]
+mod compat;
+
 pub mod config;
 pub mod detector;
 mod display;
@@ -30,32 +33,4 @@ pub mod sync;
 pub mod util;
 pub mod wire;
 
-// Where these modules were in earlier releases.
-#[doc(no_inline)]
-pub use {
-    detector::{allowance, awareness, probe, round_trip},
-    gossip::{duplicates as seen, queue as broadcast},
-    membership::{
-        accusation, admission as gate, member, name, suspicion, table as members, tombstones, view,
-    },
-    snapshot as rejoin,
-    sync::{anti_entropy as settling, push_pull, reconnect as heal},
-};
-
-/// [`util::rate_limit`], where it was in earlier releases.
-pub mod bucket {
-    #[doc(no_inline)]
-    pub use crate::util::rate_limit::TokenBucket as Bucket;
-}
-
-/// [`util::rate_limit`], where it was in earlier releases.
-pub mod limiter {
-    #[doc(no_inline)]
-    pub use crate::util::rate_limit::KeyedRateLimit as Limiter;
-}
-
-/// [`util::rate_limit`], where it was in earlier releases.
-pub mod throttle {
-    #[doc(no_inline)]
-    pub use crate::util::rate_limit::LogRateLimit as Throttle;
-}
+old_names!(crate);

@@ -32,13 +32,8 @@ pub use receiver::{LinkAck, LinkReceiver, Received, StaleConnection};
 pub use redial::RedialBackoff;
 pub use sender::{DeliveryOutcome, InvalidAck, LinkSender, SendBufferFull};
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    ConnectionId as Place, DeliveryOutcome as Settled, InvalidAck as Nonsense, LinkAck as Ack,
-    LinkReceiver as Incoming, LinkSender as Outgoing, ReceivedRange as Heard, RedialBackoff as Redial,
-    SendBufferFull as Full, SentRange as Sent, StaleConnection as Overtaken,
-};
 pub use crate::wire::link::{
     Answer, Carrier, ConnectionId, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome,
 };
+
+old_names!(link);

@@ -12,9 +12,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{PanicHistory as Record, RestartDecision as Verdict, RestartEscalation as Ladder};
+old_names!(restart);
 
 /// The steps of the escalation. The default is that of a node. Fields that are left out in a
 /// settings file have their default.

@@ -39,11 +39,9 @@ use crate::membership::member::MAX_FIRST_INCARNATION;
 use crate::membership::{MemberState, Name, NodeId, View};
 use crate::wire::packet::{Labels, MAX_LABELS};
 
-mod text;
+old_names!(snapshot);
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::{Snapshot as Rejoin, SnapshotError as RejoinError};
+mod text;
 
 /// Most bytes of a snapshot: 64 peers of the longest names, four times over.
 pub const MAX_RECORD: usize = 256 << 10;

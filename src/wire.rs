@@ -46,18 +46,8 @@ mod golden;
 
 pub use self::capabilities::Wire;
 pub use self::error::WireError;
-// Where these modules were in earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    compression as compress, encryption as seal, key_rotation as order, native as codec, packet as guard,
-    shared_state as shared,
-};
 
-/// What is in [`packet::header`], [`packet::packing`] and [`stream`], where it was in earlier releases.
-pub mod frame {
-    #[doc(no_inline)]
-    pub use super::{packet::header::*, packet::packing::*, stream::*};
-}
+old_names!(wire);
 
 impl Wire {
     /// Encodes a message at the front of `room` and returns its length.

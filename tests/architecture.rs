@@ -54,7 +54,7 @@ fn no_folder_of_the_node_imports_from_its_own_row_or_one_above() {
         let path = file.strip_prefix(&src).expect("a file of the node");
         let first = path.iter().next().expect("a name").to_string_lossy();
         let folder = first.trim_end_matches(".rs");
-        if ["lib", TESTING].contains(&folder) {
+        if ["lib", "compat", TESTING].contains(&folder) {
             continue;
         }
         for (line, imported) in imports(&read_to_string(&file).expect("a file")) {

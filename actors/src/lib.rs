@@ -52,6 +52,7 @@
 mod api;
 mod assembly;
 mod broadcast_queue;
+mod compat;
 mod core;
 mod delegates;
 mod failure_detector;
@@ -83,6 +84,8 @@ pub use self::api::peer::{Peer, Sent};
 pub use self::api::requests::LeaveReport;
 pub use self::api::shared_value::{Shared, SharedValue};
 pub use self::api::subscription::Subscription;
+#[doc(hidden)]
+pub use self::compat::*;
 pub use self::core::refused_peers::RefusedPeer;
 pub use self::joining::discover;
 pub use self::joining::discover::Discover;
@@ -127,8 +130,8 @@ pub use memberlist_protocol::config;
 pub use memberlist_protocol::config::Config;
 pub use memberlist_protocol::config::address::{AddressError, BindAddr, Seed};
 pub use memberlist_protocol::detector::round_trip::ProbeStats;
-pub use memberlist_protocol::keyring::{EncryptionMode, Key, KeyError, KeyId, Sealing};
-pub use memberlist_protocol::membership::accusation::{AccusationOutcome, MemberAccusations, Outcome, Why};
+pub use memberlist_protocol::keyring::{EncryptionMode, Key, KeyError, KeyId};
+pub use memberlist_protocol::membership::accusation::{AccusationOutcome, MemberAccusations};
 pub use memberlist_protocol::membership::member::Rare;
 pub use memberlist_protocol::membership::{
     Accusation, Evidence, Member, MemberState, Name, NodeId, VersionRange, Versions, View,

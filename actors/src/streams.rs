@@ -26,7 +26,7 @@ pub(crate) use error::StreamError;
 pub(crate) use framed::{FramedStream, StreamCredentials};
 pub(crate) use link_service::{LinkService, Serving};
 
-use crate::core::{LogLine as Kind, Subject, log};
+use crate::core::{LogLine, Subject, log};
 use crate::messages::ToDetector;
 use crate::metrics::{DropReason, up};
 use crate::network::Connection;
@@ -61,13 +61,13 @@ pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
 }
 
 /// The drop reason and the kind of log line of a TLS failure.
-fn tls_reason(kind: &TlsFaultKind) -> (DropReason, Kind) {
+fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
     match kind {
-        TlsFaultKind::NoTls => (DropReason::NoTls, Kind::NoTls),
-        TlsFaultKind::Certificate(_) => (DropReason::TlsCertificate, Kind::TlsCertificate),
-        TlsFaultKind::Alert(_) => (DropReason::TlsAlert, Kind::TlsAlert),
-        TlsFaultKind::Cut => (DropReason::TlsCut, Kind::TlsCut),
-        TlsFaultKind::Broken(_) => (DropReason::TlsBroken, Kind::TlsBroken),
+        TlsFaultKind::NoTls => (DropReason::NoTls, LogLine::NoTls),
+        TlsFaultKind::Certificate(_) => (DropReason::TlsCertificate, LogLine::TlsCertificate),
+        TlsFaultKind::Alert(_) => (DropReason::TlsAlert, LogLine::TlsAlert),
+        TlsFaultKind::Cut => (DropReason::TlsCut, LogLine::TlsCut),
+        TlsFaultKind::Broken(_) => (DropReason::TlsBroken, LogLine::TlsBroken),
     }
 }
 

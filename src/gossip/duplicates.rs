@@ -8,9 +8,7 @@ use std::collections::BTreeMap;
 use crate::membership::NodeId;
 use crate::util::number_window::NumberWindow;
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{DuplicateFilter as Seen, OriginKind as Standing};
+old_names!(gossip::duplicates);
 
 /// The seen numbers among the last 4,096 broadcasts of one origin.
 type SeenNumbers = Box<NumberWindow<64>>;

@@ -9,9 +9,7 @@ use bytes::Bytes;
 
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{BroadcastBody as Body, BroadcastOrigin as Source, BroadcastOutcome as End};
+old_names!(gossip::queue);
 
 /// The order in which entries are sent: own ones first; then those with fewer transmissions; then
 /// longer ones, which are harder to place; then newer ones. No two entries have the same. It takes

@@ -7,9 +7,7 @@ use std::time::Instant;
 
 use crate::membership::{Name, NodeId};
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{AccusationHistory as History, AccusationOutcome as Outcome, MemberAccusations as Why};
+old_names!(membership::accusation);
 
 /// The evidence of an accuser.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,9 +8,7 @@ use crate::membership::{Name, NodeId};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::Remembered;
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{Admission as Knock, AdmissionControl as Gate, PendingNewcomer as Waiting};
+old_names!(membership::admission);
 
 /// The time for which a refusal holds for one incarnation of a node. Gossip names it many times,
 /// and one question is enough.

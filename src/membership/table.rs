@@ -48,13 +48,13 @@ mod unconfirmed;
 pub use carry_out::{Effects, MembershipAction};
 use change::RuleResult;
 pub use change::{Change, Decision, ForceLeaveError, UpdateDropReason};
-#[doc(no_inline)]
-pub use change::{ForceLeaveError as NotForced, UpdateDropReason as Ignored};
 use flap_damping::FlapDamping;
 use name_conflicts::NameConflicts;
 use oldest::OldestMember;
 use suspicions::Suspicions;
 use unconfirmed::UnconfirmedDeaths;
+
+old_names!(membership::table);
 
 /// The shortest time between two reports of one name conflict, and between two answers to one node
 /// with an outdated state.

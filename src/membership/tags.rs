@@ -17,7 +17,7 @@ pub type Tags = BTreeMap<String, String>;
 /// was there.
 ///
 /// ```
-/// use memberlist_protocol::member::{Rare, Tags};
+/// use memberlist_protocol::membership::member::{Rare, Tags};
 ///
 /// let tags = Rare::from(Tags::from([("role".into(), "cache".into())]));
 /// assert_eq!(tags.get("role").map(String::as_str), Some("cache"));

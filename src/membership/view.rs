@@ -7,9 +7,7 @@ use std::time::Instant;
 use crate::membership::{Member, MemberMap, MemberState, Name, NodeId, canonical};
 use crate::wire::message::Alive;
 
-// The name of earlier releases.
-#[doc(no_inline)]
-pub use crate::membership::MemberMap as Roster;
+old_names!(membership::view);
 
 /// A node's knowledge of its cluster at one moment. It never changes; the node makes a new view
 /// when it learns more.

@@ -8,9 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::Config;
 
-// The name of earlier releases.
-#[doc(no_inline)]
-pub use self::AntiEntropyBackoff as Settling;
+old_names!(sync::anti_entropy);
 
 /// The back-off between the exchanges that a difference between two members' views causes.
 #[derive(Debug)]

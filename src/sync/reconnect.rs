@@ -30,11 +30,7 @@ mod seeds;
 
 pub use seeds::{MAX_SEEDS, SeedIdentity, Seeds};
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    Reconnect as Heal, ReconnectAttempt as Attempt, ReconnectMethod as Way, ReconnectTarget as Missing,
-};
+old_names!(sync::reconnect);
 
 /// Nodes that try one missing member within one interval. In a large cluster with few dead members
 /// each node tries less often; otherwise a single dead host would get a packet from every node for

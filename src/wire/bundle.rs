@@ -11,9 +11,7 @@ use bytes::Bytes;
 
 use super::WireError;
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::BundleParts as Parts;
+old_names!(wire::bundle);
 
 /// Longest name of a message type, in bytes.
 pub const MAX_KIND: usize = 64;

@@ -30,12 +30,7 @@ use super::WireError;
 use crate::keyring::{Key, KeyId};
 use crate::util::number_window::NumberWindow;
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    Encryption as Seals, KeyShare as Half, PacketOrigin as Sealed, ReplayWindow as Window,
-    StreamEncryption as StreamSeals, StreamEnd as End,
-};
+old_names!(wire::encryption);
 
 /// Bytes in front of an encrypted body.
 pub const SEAL_HEAD: usize = 20;

@@ -16,6 +16,8 @@ use super::native::DoesNotFit;
 use crate::membership::member::MAX_META;
 use crate::membership::{Evidence, MemberState, NodeId, PackedTags, Tags, Versions, canonical, check_name};
 
+old_names!(wire::hashicorp);
+
 pub mod encryption;
 pub mod framing;
 pub mod messages;
@@ -25,19 +27,6 @@ pub mod push_pull;
 pub mod stream;
 #[cfg(test)]
 mod tests;
-
-// Where these modules were in earlier releases.
-#[doc(no_inline)]
-pub use self::{encryption as seal, framing as frame, packet as guard};
-
-/// What is in [`messages`] and [`push_pull`], under the names of earlier releases.
-pub mod body {
-    #[doc(no_inline)]
-    pub use super::{
-        messages::{MemberRecord as Record, PingSource as Source, RawMessage as Body, kind, readable},
-        push_pull::{PushPullHeader as Head, StateMember as Listed, UserMessage as Told},
-    };
-}
 
 /// The versions of the protocol that this codec speaks.
 pub const PROTOCOLS: std::ops::RangeInclusive<u8> = 1..=5;

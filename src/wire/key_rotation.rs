@@ -8,9 +8,7 @@
 use crate::keyring::{EncryptionMode, Key, KeyId};
 use crate::membership::NodeId;
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::{AddressedCommand as Ordered, RotationCommand as Order, RotationStatus as Standing};
+old_names!(wire::key_rotation);
 
 /// Most bytes of a command.
 pub const MAX_ORDER: usize = 2048;

@@ -30,9 +30,7 @@ pub use self::handshake::{
     Answer, Carrier, ConnectionId, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome,
 };
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::{AnswerKind as How, MessageKind as What};
+old_names!(wire::link);
 
 /// Bytes of a frame's length.
 pub const LENGTH: usize = 4;

@@ -11,9 +11,7 @@ use crate::wire::bundle::Bundle;
 
 pub use super::bundle::MAX_KIND;
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::PayloadAddress as Address;
+old_names!(wire::message);
 
 /// One message of a packet.
 #[derive(Clone, Debug, PartialEq)]

@@ -10,12 +10,10 @@ use crate::config::{Config, ConfigError};
 use crate::keyring::{EncryptionMode, Key, KeyId};
 use crate::membership::NodeId;
 
+old_names!(wire::packet);
+
 pub mod header;
 pub mod packing;
-
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::{PacketCodec as Guard, StreamPreamble as Opened};
 
 /// The length up to which a node can change its label at run time, if none of its first labels is
 /// longer.

@@ -10,9 +10,7 @@ use super::WireError;
 use super::hashicorp::messages::kind;
 use super::packet::header::{Envelope, WIRE};
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::StreamRejection as Barrier;
+old_names!(wire::stream);
 
 /// The answer to a stream of another version of the wire, which is the same in all versions: a
 /// length that no answer has, then the lowest and the highest first byte that the answering node

@@ -64,7 +64,7 @@ impl Cluster {
     }
 
     /// Enables encryption in a running cluster without it. All nodes have the key that this one has in
-    /// use, and are [`Sealing::Off`](crate::Sealing::Off) so far; then all encrypt, and then all
+    /// use, and are [`Off`](crate::EncryptionMode::Off) so far; then all encrypt, and then all
     /// require encryption. Nodes that already do more are left as they are. It works like
     /// [`Keyring::rotate_cluster`], except that newcomers do not get the change. So start nodes that
     /// join or return later with

@@ -17,7 +17,7 @@ use memberlist_protocol::wire::{WireError, link as frames, native as codec};
 
 use tokio::time::timeout;
 
-use crate::core::{LogLine as Say, log, logs, now};
+use crate::core::{LogLine, log, logs, now};
 use crate::messages::ToLink;
 use crate::messaging::link::peer_clock::PeerClock;
 use crate::messaging::link::peer_queue::Link;
@@ -76,7 +76,7 @@ pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
         node.link_event(&LinkEvent::Refused { peer, remote, why });
     }
     let (peer, why) = (logs::node(&link.peer), logs::text(&failure));
-    log!(node, Say::LinkLost, debug, %peer, %why, "a link to a peer has no connection");
+    log!(node, LogLine::LinkLost, debug, %peer, %why, "a link to a peer has no connection");
 }
 
 async fn connected(node: &Rc<LinkNode>, link: &Arc<Link>, ending: &mut Ending) -> Result<(), StreamError> {

@@ -10,7 +10,7 @@ use memberlist_protocol::wire::message::{Ack, Message};
 use memberlist_protocol::wire::stream::{OTHER_WIRE, StreamKind, StreamRejection};
 use memberlist_protocol::wire::{WireError, hashicorp};
 
-use crate::core::{LogLine as Kind, Subject, log};
+use crate::core::{LogLine, Subject, log};
 use crate::messages::ToDetector;
 use crate::messaging::handlers::{IncomingMessage, Payload};
 use crate::network::Connection;
@@ -63,24 +63,24 @@ fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamE
     match failure {
         StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_) => {}
         StreamError::Timeout => {
-            log!(node, Kind::StreamTimeout, debug, %from, "stream dropped: it takes too long")
+            log!(node, LogLine::StreamTimeout, debug, %from, "stream dropped: it takes too long")
         }
         StreamError::Broken(error) => {
-            log!(node, Kind::StreamBroken, debug, %from, %error, "stream broke")
+            log!(node, LogLine::StreamBroken, debug, %from, %error, "stream broke")
         }
         StreamError::Unserved => {
-            log!(node, Kind::StreamUnserved, debug, %from, "stream dropped: no time for it")
+            log!(node, LogLine::StreamUnserved, debug, %from, "stream dropped: no time for it")
         }
         // A peer that has timed out or stopped is no attacker, so this is no warning.
         StreamError::Wire(WireError::Truncated) if stream.ended => log!(
-            node, Kind::StreamEnded, debug, %from,
+            node, LogLine::StreamEnded, debug, %from,
             "stream dropped: the other side has ended it before all was said, as one does that has waited too long"
         ),
         StreamError::Wire(error) => {
             let who = Subject::Host(from.ip());
             node.refused.note(&who, || explained(&node.credentials, error, stream.claims()));
             log!(
-                node, Kind::Stream(error).of(who.clone()), warn, %from, member = node.logs.member(&who),
+                node, LogLine::Stream(error).of(who.clone()), warn, %from, member = node.logs.member(&who),
                 hint = %compared(&node.credentials, error, stream.claims()),
                 "stream dropped: {error}"
             );

@@ -12,7 +12,7 @@ use memberlist_protocol::wire::key_rotation::{
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::{WireError, native};
 
-use crate::core::{LogLine as Kind, log, logs};
+use crate::core::{LogLine, log, logs};
 use crate::messages::{Answer, MemberCommand};
 use crate::metrics::{DropReason, up};
 use crate::streams::limits::{StreamLimits, StreamPermit, StreamUse};
@@ -110,7 +110,7 @@ pub(crate) async fn serve(
         up(&node.counters.orders);
         let (by, refused) = (logs::node(&sender), refused.as_deref().unwrap_or("no"));
         let what = command.name();
-        log!(node, Kind::Order, info, %by, %from, what, refused, "an order about keys, labels or seals");
+        log!(node, LogLine::Order, info, %by, %from, what, refused, "an order about keys, labels or seals");
     }
     let status = RotationStatus { refused, ..node.credentials.status(id) };
     stream.write(&[&native::encode_standing(&status)]).await
@@ -131,7 +131,7 @@ pub(crate) fn hand_over(
         // A key that was installed by hand is not sent under one that may be compromised.
         if !node.credentials.may_be_sent(primary.id()) {
             let (to, key) = (logs::node(&to), primary.id());
-            log!(node, Kind::Order, warn, %to, %key, "a newcomer under an older key is not told of the present one, which was installed by hand here: install it there");
+            log!(node, LogLine::Order, warn, %to, %key, "a newcomer under an older key is not told of the present one, which was installed by hand here: install it there");
             return;
         }
         commands.extend([RotationCommand::Install(primary.clone()), RotationCommand::Use(primary.id())]);
@@ -156,7 +156,7 @@ pub(crate) fn hand_over(
             let refused = answer.and_then(|status| status.refused.map_or(Ok(()), Err));
             if let Err(error) = refused {
                 let (to, error) = (logs::node(&to), logs::text(error));
-                log!(node, Kind::Order, warn, %to, what, %error, "a newcomer under an older key or label was not told of the present one");
+                log!(node, LogLine::Order, warn, %to, what, %error, "a newcomer under an older key or label was not told of the present one");
                 return;
             }
         }

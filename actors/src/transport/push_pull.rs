@@ -31,7 +31,7 @@ use tokio::time::Instant;
 mod admission;
 
 use self::admission::{admit, is_of_former_cluster, member};
-use crate::core::{InboxRefusal, LogLine as Kind, Subject, log, logs, now};
+use crate::core::{InboxRefusal, LogLine, Subject, log, logs, now};
 use crate::messages::{PushPull, ToDelegates, ToState};
 use crate::metrics::{DropReason, up};
 use crate::security::mismatch::{labelled, refused};
@@ -101,7 +101,7 @@ pub(crate) async fn serve(
             node.counters.drop(DropReason::JoinRefused);
             let (peer, why) = (logs::node(&id), logs::text(refusal));
             let who = Subject::node(&id, at);
-            log!(node, Kind::Refused.of(who), warn, %peer, %from, %why, "a joiner refuses this node");
+            log!(node, LogLine::Refused.of(who), warn, %peer, %from, %why, "a joiner refuses this node");
             return Ok(None);
         }
         node.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
@@ -331,7 +331,7 @@ fn refused_by(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
     };
     log!(
         node,
-        Kind::RefusedBy.of(who.clone()),
+        LogLine::RefusedBy.of(who.clone()),
         warn,
         %addr,
         member = node.logs.member(&who),

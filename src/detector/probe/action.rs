@@ -11,12 +11,7 @@ use crate::membership::{Evidence, Member, NodeId};
 use crate::util::reasons::reasons;
 use crate::wire::message::{Alive, Message};
 
-// Names of earlier releases.
-#[doc(no_inline)]
-pub use self::{
-    MAX_PENDING_PINGS as MAX_QUESTIONS, PingFailure as NoAnswer, ProbeDropReason as Unheard,
-    StreamPingOutcome as Dialled, TooManyPings as TooManyQuestions,
-};
+old_names!(detector::probe::action);
 
 /// An action that the failure detector asks for.
 #[derive(Clone, Debug, PartialEq)]

@@ -16,9 +16,7 @@ use crate::keyring::Key;
 use crate::wire::WireError;
 use crate::wire::encryption::{Cipher, TAG};
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::{EncryptionVersion as Version, HashiCorpEncryption as Seals};
+old_names!(wire::hashicorp::encryption);
 
 /// Nonces that are remembered against replays.
 pub const RECENT: usize = 4096;

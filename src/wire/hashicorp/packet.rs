@@ -11,9 +11,7 @@ use crate::wire::WireError;
 use crate::wire::packet::header::CRC;
 use crate::wire::packet::packing::{MAX_PARTS, PacketMessages};
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::{EncryptionRule as Sealed, HashiCorpCodec as Wrapper};
+old_names!(wire::hashicorp::packet);
 
 /// Bytes in front of an encrypted message on a stream: its kind and its length.
 const SEALED_HEAD: usize = 5;

@@ -20,9 +20,7 @@ use smallvec::SmallVec;
 use crate::config::ConfigError;
 use crate::wire::WireError;
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::PacketHeader as Head;
+old_names!(wire::packet::header);
 
 /// The first byte of everything on this wire, which is version 1.
 pub const WIRE: u8 = 0xB1;

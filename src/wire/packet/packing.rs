@@ -14,9 +14,7 @@ use crate::wire::message::Message;
 use crate::wire::native::DoesNotFit;
 use crate::wire::{Wire, WireError, native};
 
-// The names of earlier releases.
-#[doc(no_inline)]
-pub use self::PacketMessages as Parts;
+old_names!(wire::packet::packing);
 
 /// Bytes around each message of a packet.
 pub const PART_OVERHEAD: usize = 2;
