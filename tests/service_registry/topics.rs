@@ -101,16 +101,19 @@ fn subscriber_on_an_unreachable_node_misses_nothing_if_that_is_back_in_time() {
         world.network.unplug(addr(1));
         let is_unreachable = |world: &World| world.nodes[0].view().is_unreachable("n001");
         world.wait_until(secs(5), is_unreachable).await.expect("it is noticed");
-        let published: Vec<_> = (1..10).map(|n| topic.publish(&Price(n)).unwrap()).collect();
+        let unknown = Missed::NotSent(NotSent::Unknown(Cause::Unreachable));
+        let missed = [(world.nodes[1].view().local().id.clone(), unknown)];
+        for n in 1..10 {
+            assert_eq!(topic.publish(&Price(n)).unwrap().await.missed, missed, "nobody waits for it");
+        }
         sleep(ms(10)).await;
         assert_eq!((shown(), heard.take()), (vec![true], vec![price(0, 0)]));
 
         world.network.plug_in(addr(1));
-        for published in published {
-            assert_eq!(published.await.reached.len(), 1);
-        }
+        world.wait_until(secs(5), |world| !is_unreachable(world)).await.expect("it is back");
+        assert_eq!(topic.publish(&Price(10)).unwrap().await.reached.len(), 1);
         sleep(SOON).await;
-        assert_eq!(heard.take(), (1..10).map(|n| price(0, n)).collect::<Vec<_>>());
+        assert_eq!(heard.take(), (1..=10).map(|n| price(0, n)).collect::<Vec<_>>());
         assert_eq!(shown(), [false]);
     });
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, NodeId, Peer, PeerMessage, SendError, Sent};
+use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent};
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -306,6 +306,15 @@ impl Publisher {
         state.warn(now);
         let first = state.recent.first().unwrap_or(at.number + 1);
         state.to.iter_mut().filter_map(|to| to.behind.as_mut()).for_each(|behind| behind.give_up(first));
+        let view = node.view();
+        deliveries.retain(|(to, _)| {
+            let is_unreachable = view.is_unreachable(to.name());
+            if is_unreachable && !missed.iter().any(|(known, _)| known == to) {
+                // The message stays on its way, since the node may be back in time.
+                missed.push((to.clone(), Missed::NotSent(NotSent::Unknown(Cause::Unreachable))));
+            }
+            !is_unreachable
+        });
         let reach = Reach { reached: Vec::new(), missed, other_kinds: state.other_kinds.clone() };
         Ok(Published { deliveries, reach })
     }

@@ -16,7 +16,8 @@ pub struct Reach {
     /// message later, and is not listed.
     pub reached: Vec<NodeId>,
     /// The nodes that do not have it, or whose delivery is unknown. Their subscribers learn that
-    /// they have missed it, unless it comes after all.
+    /// they have missed it, unless it comes after all. A node that is unreachable when the message
+    /// is published is listed at once.
     pub missed: Vec<(NodeId, Missed)>,
     /// The nodes whose subscribers to the topic want another
     /// [`KIND`](actix_memberlist::PeerMessage::KIND) of messages, with that `KIND`. They do not get
