@@ -154,6 +154,12 @@ impl Config {
         }
         if let Some(limit) = self.frozen_host_limit {
             check_range("frozen_host_limit", limit, ms(100)..=HOUR, "")?;
+            // With less a node could not know between two acks that it does not count as dead.
+            let least = self.probe_interval * 3 / 2;
+            if limit < least {
+                let allowed = format!("at least one and a half times probe_interval, {least:?}");
+                return Err(ConfigError::new("frozen_host_limit", format!("{limit:?}"), allowed));
+            }
         }
         check_range("disable_tcp_pings_for", self.disable_tcp_pings_for.len(), 0..=4096, "")?;
         for name in &self.disable_tcp_pings_for {
@@ -252,6 +258,16 @@ mod tests {
         let error = config.validate().unwrap_err();
         assert_eq!(error.field, "probe_timeout");
         assert_eq!(error.to_string(), "probe_timeout is 2s; allowed: at most probe_interval, 1s");
+    }
+
+    #[test]
+    fn frozen_host_limit_leaves_room_for_an_ack() {
+        let with = |preset| Config { frozen_host_limit: Some(ms(1500)), ..preset }.validate();
+        assert!(with(Config::lan()).is_ok());
+        assert_eq!(
+            with(Config::wan()).unwrap_err().to_string(),
+            "frozen_host_limit is 1.5s; allowed: at least one and a half times probe_interval, 7.5s"
+        );
     }
 
     #[test]

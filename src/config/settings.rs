@@ -210,8 +210,9 @@ settings! {
     /// Longest time for which a host may stand still and be silent, without being declared dead: as
     /// when a virtual machine is moved, or a switch fails over. A host that other members found
     /// silent, too, is dead soon after that: it answers no ping and takes no connection. A process
-    /// that is stopped or overloaded has more time, since its kernel still takes connections. 100
-    /// ms to 1 h. None: three probe intervals, which is 3 s on a LAN.
+    /// that is stopped or overloaded has more time, since its kernel still takes connections. A
+    /// host that stands still again and again falls under `flap_limit`. 100 ms to 1 h, and at least
+    /// one and a half probe intervals. None: three probe intervals, which is 3 s on a LAN.
     #[serde(serialize_with = "crate::config::span::serialize_option")]
     frozen_host_limit: Option<Duration> as Span = None;
 

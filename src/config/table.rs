@@ -76,7 +76,7 @@ fn with(name: &str, value: Value) -> Config {
     };
     // The other setting is changed so that only the range of this one limits it.
     match name {
-        "probe_timeout" => data["probe_interval"] = "0s".into(),
+        "probe_timeout" | "frozen_host_limit" => data["probe_interval"] = "0s".into(),
         "probe_interval" => data["probe_timeout"] = "1ms".into(),
         _ => {}
     }

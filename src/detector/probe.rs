@@ -425,6 +425,10 @@ impl Detector {
                 let soon = now + self.config.nack_delay() / 2;
                 if let Some(round) = self.rounds[turn as usize].as_mut().filter(|_| refused) {
                     (round.refused, round.deadline) = (true, round.deadline.min(soon));
+                    if let ProbePhase::Direct(until) = &mut round.phase {
+                        // The neighbour's process has ended, and that takes witnesses.
+                        *until = now;
+                    }
                 }
                 Ok(Actions::new())
             }

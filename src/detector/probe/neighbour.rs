@@ -59,7 +59,12 @@ impl Detector {
         let Neighbour { rev, name } = &self.neighbour;
         let is_neighbour = *rev == Some(view.rev()) && name.as_ref() == Some(ping.from.shared_name());
         if is_neighbour && member_at(view, &ping.from, from).is_some() {
-            let expected = now + self.config.probe_interval + self.ack_timeout();
+            let mut expected = now + self.config.probe_interval + self.ack_timeout();
+            // Only an ack shows that others hear this node, which needs one within the limit to
+            // know that it does not count as dead.
+            if let Some((answered, limit)) = self.answered.zip(self.config.frozen_limit()) {
+                expected = expected.min(answered + limit.saturating_sub(self.config.probe_timeout));
+            }
             if let Some(next) = &mut self.next_probe[Turn::Neighbour as usize] {
                 *next = expected.max(*next);
             }

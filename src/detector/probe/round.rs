@@ -158,17 +158,15 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
-        if turn == Turn::Neighbour && self.rounds[Turn::Random as usize].is_some() {
+        let Some(mut round) = self.rounds[turn as usize].take() else { return };
+        if turn == Turn::Neighbour && !round.refused && self.rounds[Turn::Random as usize].is_some() {
             // Another member has not answered either: perhaps all are slow, and need no more work.
-            let later = now + self.ack_timeout();
-            if let Some(round) = &mut self.rounds[turn as usize] {
-                round.phase = ProbePhase::Direct(later);
-            }
+            round.phase = ProbePhase::Direct(now + self.ack_timeout());
+            self.rounds[turn as usize] = Some(round);
             return;
         }
-        let Some(mut round) = self.rounds[turn as usize].take() else { return };
         let dials = self.is_pinged_over_streams(&round.target) && now < round.deadline;
-        if dials && !round.dialling {
+        if dials && !round.dialling && !round.refused {
             actions.push(Action::stream_ping(round.seq, &round.target, round.deadline));
             round.dialling = true;
             if turn == Turn::Neighbour {

@@ -82,3 +82,26 @@ fn neighbour_is_accused_in_its_random_turn_however_long_its_own_ones_take() {
     let accused = accused.filter(|action| matches!(action, Action::Accuse { .. })).count();
     assert!(accused > 1, "{accused} times");
 }
+
+#[test]
+fn neighbour_that_refuses_a_connection_is_pinged_through_others_at_once() {
+    let mut bench = watcher(20);
+    let seq = pings(&bench.step())[0].seq;
+    assert!(matches!(bench.step()[..], [Action::StreamPing { .. }]));
+    bench.stream_ping(seq, StreamPingOutcome::Refused).unwrap();
+    let refused = bench.now;
+    let actions = bench.step();
+    assert_eq!((actions.len(), requests(&actions).len(), bench.now), (3, 3, refused));
+}
+
+#[test]
+fn neighbour_that_pings_is_pinged_before_the_last_ack_is_too_old() {
+    let mut bench = watcher(20);
+    let answered = bench.now;
+    let neighbour = next(&mut bench);
+    let ping = Ping { seq: 1, target: id("self"), from: member(neighbour).id };
+    for after in [900, 1900] {
+        bench.detector.pinged_by(&ping, addr(neighbour), &bench.view, answered + ms(after));
+    }
+    assert_eq!(bench.detector.due(), Some(answered + ms(2500)));
+}
