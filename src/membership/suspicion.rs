@@ -102,6 +102,8 @@ pub struct Suspicion {
     silent: u128,
     /// Most helpers of one accuser that found it silent, too.
     silent_helpers: u8,
+    /// When the first accuser found the host silent. It may have taken connections until then.
+    silent_since: Instant,
     /// [`Config::frozen_limit`].
     frozen_limit: Option<Duration>,
     /// Whether another instance claims the suspect's name.
@@ -137,6 +139,7 @@ impl Suspicion {
             refused: 0,
             silent: 0,
             silent_helpers: 0,
+            silent_since: now,
             frozen_limit: None,
             claimed: false,
         };
@@ -156,6 +159,9 @@ impl Suspicion {
         match evidence {
             Evidence::Refused => self.refused |= bit(place),
             Evidence::Silent { helpers } => {
+                if self.silent == 0 {
+                    self.silent_since = self.last_confirmed;
+                }
                 self.silent |= bit(place);
                 self.silent_helpers = self.silent_helpers.max(helpers);
             }
@@ -218,7 +224,7 @@ impl Suspicion {
         let usual = self.bounds.timeout(confirmations);
         let time = self.bounds.early(self.witnesses).map_or(usual, |early| early.min(usual));
         let time = match self.frozen_limit {
-            Some(limit) if self.is_silent() => limit,
+            Some(limit) if self.is_silent() => time.clamp(limit, limit + (self.silent_since - self.start)),
             // A host that refuses a connection does not stand still.
             Some(limit) if self.refused == 0 => time.max(limit),
             _ => time,
@@ -265,14 +271,14 @@ impl Suspicion {
 
     /// Restarts the timeout. Confirmations stay.
     pub fn renew(&mut self, now: Instant) {
-        (self.start, self.last_confirmed) = (now, now);
+        (self.start, self.last_confirmed, self.silent_since) = (now, now, now);
     }
 
     /// Postpones the deadline by the time in which this node itself did not run (`stood`, until
     /// `now`) and by `grace`. Events since then are moved only by the part of that time that came
     /// after them.
     pub fn postpone(&mut self, stood: Duration, grace: Duration, now: Instant) {
-        for at in [&mut self.start, &mut self.last_confirmed] {
+        for at in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
             *at += stood.min(now.saturating_duration_since(*at)) + grace;
         }
     }

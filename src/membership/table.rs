@@ -181,7 +181,7 @@ impl Members {
         if let Some(late) = self.suspicions.overdue(now).filter(|late| *late > stood) {
             self.suspicions.postpone(late, now);
         }
-        while let Some(name) = self.suspicions.expired(now).cloned() {
+        while let Some(name) = self.suspicions.expired(now) {
             match self.expire(&name, now, rng) {
                 Ok(decision) => return Some(decision),
                 Err(_) => self.suspicions.drop_deadline(&name),

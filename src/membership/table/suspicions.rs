@@ -11,7 +11,7 @@ use crate::membership::{Accusation, Name};
 use crate::util::timer_queue::TimerQueue;
 
 /// Most suspects at which all are reminded. If there are more, the network is down and needs no
-/// further packets, and only suspects that this node alone accuses are reminded.
+/// further packets, and only silent hosts and suspects that this node alone accuses are reminded.
 pub(super) const MAX_REMINDED: usize = 64;
 
 /// Most probe intervals between two reminders.
@@ -24,11 +24,19 @@ pub(super) struct RunningSuspicion {
     accusation: Accusation,
     /// Whether it was restarted because this node itself had been out of reach.
     renewed: bool,
+    /// Until when a silent host can answer this node's first reminder.
+    answer_due: Option<Instant>,
 }
 
 impl RunningSuspicion {
     pub(super) fn new(suspicion: Suspicion, accusation: Accusation) -> Self {
-        Self { suspicion, accusation, renewed: false }
+        Self { suspicion, accusation, renewed: false, answer_due: None }
+    }
+
+    /// When the suspect is declared dead unless it refutes.
+    fn deadline(&self) -> Instant {
+        let deadline = self.suspicion.deadline();
+        self.answer_due.map_or(deadline, |due| due.max(deadline))
     }
 
     /// The accusation, with all members that have confirmed it.
@@ -47,7 +55,11 @@ impl RunningSuspicion {
     /// rarely: a partition may have ended, and a reminder or its answer may be lost.
     fn reminder_after(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
         let (interval, gone) = (config.suspicion_base(), now.saturating_duration_since(since));
-        let left = self.suspicion.deadline().saturating_duration_since(now);
+        let left = self.deadline().saturating_duration_since(now);
+        if self.suspicion.is_silent() {
+            let pause = config.nack_delay() / 4;
+            return (left > pause).then(|| now + (left / 2).max(pause));
+        }
         // Timers are late rather than early, so a little less than two intervals is enough.
         (2 * left >= 3 * interval).then(|| now + gone.clamp(interval, SELDOM * interval).min(left / 2))
     }
@@ -120,8 +132,9 @@ impl Suspicions {
         let was_silent = running.suspicion.is_silent();
         change(&mut running.suspicion);
         let is_silent = running.suspicion.is_silent();
-        self.deadlines.set(name.clone(), running.suspicion.deadline());
-        if is_silent && !was_silent || self.reminders.get(name).is_some() && !self.is_alone(name) {
+        self.deadlines.set(name.clone(), running.deadline());
+        let is_waiting = running.answer_due.is_none() && self.reminders.get(name).is_some();
+        if is_silent && !was_silent || is_waiting && !self.is_alone(name) {
             self.schedule_first_reminder(name, now);
         }
     }
@@ -155,9 +168,10 @@ impl Suspicions {
         let mut restarted = Vec::new();
         for (name, running) in &mut self.running {
             if changes(running) {
+                running.answer_due = None;
                 restarted.push(name.clone());
             }
-            self.deadlines.set(name.clone(), running.suspicion.deadline());
+            self.deadlines.set(name.clone(), running.deadline());
         }
         restarted.iter().for_each(|name| self.schedule_first_reminder(name, now));
     }
@@ -168,8 +182,27 @@ impl Suspicions {
     }
 
     /// The next suspect whose time is up. It stays in the queue until its suspicion ends.
-    pub(super) fn expired(&self, now: Instant) -> Option<&Name> {
-        self.deadlines.first_due(now)
+    pub(super) fn expired(&mut self, now: Instant) -> Option<Name> {
+        loop {
+            let name = self.deadlines.first_due(now)?.clone();
+            // If this node did not run when a reminder was due, that comes first.
+            if !self.await_answer(&name, now) {
+                return Some(name);
+            }
+        }
+    }
+
+    /// Leaves a silent host the time to answer its first reminder, however late that is. Returns
+    /// false for other suspects, and for a host that has had this time.
+    fn await_answer(&mut self, name: &Name, now: Instant) -> bool {
+        let Some(running) = self.running.get_mut(name) else { return false };
+        let RunningSuspicion { suspicion, answer_due, .. } = running;
+        let is_first = suspicion.is_silent() && !suspicion.is_refused() && answer_due.is_none();
+        if is_first {
+            *answer_due = Some(now + self.config.nack_delay() / 2);
+            self.deadlines.set(name.clone(), running.deadline());
+        }
+        is_first
     }
 
     /// Drops a deadline that does not lead to a decision.
@@ -186,21 +219,18 @@ impl Suspicions {
     /// and again: the others may ignore this node, the message may have been lost, and the missing
     /// answers may have been this node's own fault.
     ///
-    /// A suspect that enough accusers with full evidence found silent is not reminded: hardly any
-    /// node reaches it, and through the one that does it would refute again and again. For the same
-    /// reason only its accusers remind one whose host is silent. They do, since it may have stood
-    /// still.
+    /// A suspect that has enough accusers with full evidence is not reminded: hardly any node reaches
+    /// it, and through the one that does it would refute again and again. But a silent host always
+    /// is: it may have stood still, and has too little time to rely on gossip.
     pub(super) fn remind(&mut self, name: &Name, now: Instant) -> bool {
+        self.await_answer(name, now);
         let Some(running) = self.running.get(name) else { return false };
         if let Some(next) = running.reminder_after(&self.config, running.accusation.at, now) {
             self.reminders.set(name.clone(), next);
         }
-        let helps = if running.suspicion.is_silent() {
-            running.is_accuser(&self.local)
-        } else {
-            !running.suspicion.is_proven()
-        };
-        self.is_alone(name) || self.running.len() <= MAX_REMINDED && helps
+        running.suspicion.is_silent()
+            || self.is_alone(name)
+            || self.running.len() <= MAX_REMINDED && !running.suspicion.is_proven()
     }
 
     /// Whether this node is the suspect's only accuser.
@@ -219,8 +249,9 @@ impl Suspicions {
         let Some(running) = self.running.get(name) else { return };
         let left = running.suspicion.deadline().saturating_duration_since(now);
         let first = if running.suspicion.is_silent() {
-            // As late as an answer can still reach all.
-            Some(now + left.saturating_sub(self.config.nack_delay()))
+            // Its accusers go first, so that gossip of its answer spares most others the question.
+            let share = if running.is_accuser(&self.local) { 1 } else { 2 };
+            Some(now + left.saturating_sub(self.config.nack_delay() / share))
         } else if self.is_alone(name) {
             running.reminder_after(&self.config, now, now)
         } else {

@@ -17,6 +17,25 @@ fn effects(outcome: Outcome) -> Vec<String> {
     events(outcome.unwrap().changes.into_iter().map(|(_, change)| change))
 }
 
+fn found_silent_by_another(bench: &mut Bench) -> Outcome {
+    let m = Suspect { id: NodeId::new("x", RUN), incarnation: 5, from: "other1".into(), evidence: SILENT };
+    bench.decide(|table, now, rng| table.suspect(&m, now, rng))
+}
+
+/// The milliseconds from now at which `x` is reminded, and at which it is declared dead.
+fn reminders_and_verdict(bench: &mut Bench) -> (Vec<u128>, u128) {
+    let start = bench.now;
+    let mut reminders = Vec::new();
+    while bench.state("x") == Some((S, 5)) {
+        bench.now = bench.table.due().max(bench.now);
+        let decision = bench.table.on_time(bench.now, &mut bench.rng).unwrap();
+        if let Some((_, RUN, Message::Suspect(_))) = bench.table.apply(decision, bench.now).tell {
+            reminders.push((bench.now - start).as_millis());
+        }
+    }
+    (reminders, (bench.now - start).as_millis())
+}
+
 fn is_unreachable(bench: &Bench) -> bool {
     let view = bench.table.view();
     assert_eq!(view.unreachable().any(|name| &**name == "x"), view.is_unreachable("x"));
@@ -51,12 +70,7 @@ fn suspect_becomes_unreachable_once_an_accuser_finds_it_silent() {
     let mut bench = Bench::with_x();
     assert_eq!(effects(bench.accuse(FULL)), ["suspected no_answer"]);
     assert!(!is_unreachable(&bench));
-    let silent =
-        Suspect { id: NodeId::new("x", RUN), incarnation: 5, from: "other1".into(), evidence: SILENT };
-    assert_eq!(
-        effects(bench.decide(|table, now, rng| table.suspect(&silent, now, rng))),
-        ["suspected silent"]
-    );
+    assert_eq!(effects(found_silent_by_another(&mut bench)), ["suspected silent"]);
     assert!(is_unreachable(&bench));
     // Where witnesses end no suspicion sooner, it is a suspect like others.
     let mut bench = Bench::with_x_and(Config { early_verdicts: false, ..believing() });
@@ -65,12 +79,30 @@ fn suspect_becomes_unreachable_once_an_accuser_finds_it_silent() {
 }
 
 #[test]
-fn unreachable_member_gets_the_accusation_shortly_before_its_time_is_up() {
+fn silent_host_is_reminded_by_its_accusers_and_then_by_all_others() {
+    let mut accuser = Bench::with_x();
+    accuser.accuse(SILENT).unwrap();
+    assert_eq!(reminders_and_verdict(&mut accuser), (vec![2600, 2800, 2900], 3000));
+    let mut other = Bench::with_x();
+    found_silent_by_another(&mut other).unwrap();
+    assert_eq!(reminders_and_verdict(&mut other), (vec![2800, 2900], 3000));
+}
+
+#[test]
+fn node_that_stood_still_reminds_a_silent_host_before_its_verdict() {
+    for stood in [2999, 3300] {
+        let mut bench = Bench::with_x();
+        found_silent_by_another(&mut bench).unwrap();
+        bench.now += Duration::from_millis(stood);
+        assert_eq!(reminders_and_verdict(&mut bench), (vec![0, 100], 200), "after {stood} ms");
+    }
+}
+
+#[test]
+fn suspect_whose_host_falls_silent_later_has_the_limit_from_then_on() {
     let mut bench = Bench::with_x();
-    bench.accuse(SILENT).unwrap();
-    let start = bench.now;
-    let reminder = bench.next_due();
-    assert!(matches!(reminder.tell, Some((_, RUN, Message::Suspect(_)))), "{reminder:?}");
-    assert_eq!(bench.now - start, Duration::from_millis(2600), "its answer has 400 ms to reach all");
-    assert_eq!(events(bench.next_due().changes.into_iter().map(|(_, change)| change)), ["dead silent"]);
+    bench.accuse(FULL).unwrap();
+    bench.wait(Duration::from_secs(4));
+    found_silent_by_another(&mut bench).unwrap();
+    assert_eq!(reminders_and_verdict(&mut bench).1, 3000);
 }
