@@ -134,7 +134,7 @@ pub const MAX_PENDING_PINGS: usize = 1024;
 
 /// [`MAX_PENDING_PINGS`] pings wait already. No ping was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{MAX_QUESTIONS} pings wait for an answer already")]
+#[error("{MAX_PENDING_PINGS} pings wait for an answer already")]
 pub struct TooManyPings;
 
 reasons! {
