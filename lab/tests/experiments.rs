@@ -79,6 +79,16 @@ fn member_that_reaches_only_one_other_is_soon_declared_dead() {
 }
 
 #[test]
+#[cfg_attr(debug_assertions, ignore = "takes half a minute when it is not built for speed")]
+fn host_that_stands_still_within_the_limit_is_never_declared_dead() {
+    let options = Options { policy: Some(Policy::Ours), repeats: 200, seed: 200, ..options(16) };
+    let rows = run("frozen-hosts", &options).expect("it is there");
+    // 2, 2.5 and 3 s.
+    let (within, beyond) = rows.split_at(3);
+    assert!(are_zero(within, "still_dead") && !are_zero(beyond, "still_dead"), "{rows:?}");
+}
+
+#[test]
 fn address_that_is_used_again_merges_no_clusters() {
     let rows = run("I5", &Options { policy: Some(Policy::Ours), ..options(8) }).expect("it is there");
     assert_eq!(rows.len(), 2);

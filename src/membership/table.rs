@@ -51,7 +51,7 @@ pub use change::{Change, Decision, ForceLeaveError, UpdateDropReason};
 use flap_damping::FlapDamping;
 use name_conflicts::NameConflicts;
 use oldest::OldestMember;
-use suspicions::Suspicions;
+use suspicions::{Reminder, Suspicions};
 use unconfirmed::UnconfirmedDeaths;
 
 old_names!(membership::table);
@@ -239,14 +239,16 @@ impl Members {
         self.dead(&verdict, now, rng)
     }
 
-    /// Sends a suspect the accusation again, so that it can refute.
+    /// Sends a suspect the reminder that is due.
     fn remind_suspect(&mut self, name: &Name, now: Instant) -> Option<Decision> {
-        let record = self.members.get(name)?;
-        if self.leaving || !self.suspicions.remind(name, now) {
-            return None;
+        let record = self.members.get(name).filter(|_| !self.leaving)?;
+        let mut suspect = self.suspicion_message(record);
+        if self.suspicions.remind(name, now)? == Reminder::Question {
+            // Nodes of all versions answer an outdated accusation with their present incarnation.
+            suspect.incarnation = suspect.incarnation.saturating_sub(1);
         }
-        let suspect = Message::Suspect(self.suspicion_message(record));
-        Some(Decision { send: Some((record.addr, record.id.run(), suspect)), ..Decision::default() })
+        let send = Some((record.addr, record.id.run(), Message::Suspect(suspect)));
+        Some(Decision { send, ..Decision::default() })
     }
 
     /// When a dead or left member is forgotten.

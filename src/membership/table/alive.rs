@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use super::Members;
 use super::change::{Change, Decision, RateLimited, RuleResult, SuspicionChange, UpdateDropReason};
+use super::suspicions::Reminder;
 use crate::membership::member::{MAX_FIRST_INCARNATION, check_addr};
 use crate::membership::suspicion::Bounds;
 use crate::membership::table::flap_damping;
@@ -218,11 +219,16 @@ impl Members {
         if !outdated || record.addr != canonical(m.addr) || !self.answers.allows(&name, now) {
             return Err(UpdateDropReason::Stale);
         }
+        let reminded = self.suspicions.get(&name).and_then(|running| running.reminded);
         let message = match record.state {
             MemberState::Alive => Message::Alive(Alive::of(record)),
             // An accusation against the previous instance does not concern this one. That its name
             // is taken does, and it outbids that.
             MemberState::Suspect if record.id != m.id => Message::Alive(Alive::of(record)),
+            // This is its answer: it has not refuted.
+            MemberState::Suspect if reminded == Some(Reminder::Question) => {
+                return Err(UpdateDropReason::Stale);
+            }
             MemberState::Suspect => Message::Suspect(self.suspicion_message(record)),
             MemberState::Dead | MemberState::Left => {
                 Message::Dead(self.hearsay_of_death(&record.id, record.incarnation))

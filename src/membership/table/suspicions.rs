@@ -17,6 +17,15 @@ pub(super) const MAX_REMINDED: usize = 64;
 /// Most probe intervals between two reminders.
 const SELDOM: u32 = 8;
 
+/// What a suspect is sent before its time is up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reminder {
+    /// The accusation, so that it can refute.
+    Accusation,
+    /// The question whether it has refuted, which this node may have missed.
+    Question,
+}
+
 /// A running suspicion and the accusation that it began with.
 #[derive(Clone, Debug)]
 pub(super) struct RunningSuspicion {
@@ -24,13 +33,15 @@ pub(super) struct RunningSuspicion {
     accusation: Accusation,
     /// Whether it was restarted because this node itself had been out of reach.
     renewed: bool,
-    /// Until when a silent host can answer this node's first reminder.
+    /// Until when the suspect can answer, once the final reminders have begun.
     answer_due: Option<Instant>,
+    /// The last reminder that was sent.
+    pub(super) reminded: Option<Reminder>,
 }
 
 impl RunningSuspicion {
     pub(super) fn new(suspicion: Suspicion, accusation: Accusation) -> Self {
-        Self { suspicion, accusation, renewed: false, answer_due: None }
+        Self { suspicion, accusation, renewed: false, answer_due: None, reminded: None }
     }
 
     /// When the suspect is declared dead unless it refutes.
@@ -56,12 +67,19 @@ impl RunningSuspicion {
     fn reminder_after(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
         let (interval, gone) = (config.suspicion_base(), now.saturating_duration_since(since));
         let left = self.deadline().saturating_duration_since(now);
-        if self.suspicion.is_silent() {
-            let pause = config.nack_delay() / 4;
-            return (left > pause).then(|| now + (left / 2).max(pause));
-        }
         // Timers are late rather than early, so a little less than two intervals is enough.
-        (2 * left >= 3 * interval).then(|| now + gone.clamp(interval, SELDOM * interval).min(left / 2))
+        if 2 * left >= 3 * interval {
+            return Some(now + gone.clamp(interval, SELDOM * interval).min(left / 2));
+        }
+        let pause = config.nack_delay() / 4;
+        let has_more = self.has_final_reminders(config) && !pause.is_zero() && left > pause;
+        has_more.then(|| now + left.saturating_sub(2 * pause).max(pause))
+    }
+
+    /// Whether the suspect is reminded twice just before the verdict, in case this node has missed
+    /// its refutation.
+    fn has_final_reminders(&self, config: &Config) -> bool {
+        !self.suspicion.is_refused() && (self.suspicion.is_silent() || config.own_verdicts)
     }
 }
 
@@ -168,7 +186,7 @@ impl Suspicions {
         let mut restarted = Vec::new();
         for (name, running) in &mut self.running {
             if changes(running) {
-                running.answer_due = None;
+                (running.answer_due, running.reminded) = (None, None);
                 restarted.push(name.clone());
             }
             self.deadlines.set(name.clone(), running.deadline());
@@ -185,24 +203,26 @@ impl Suspicions {
     pub(super) fn expired(&mut self, now: Instant) -> Option<Name> {
         loop {
             let name = self.deadlines.first_due(now)?.clone();
-            // If this node did not run when a reminder was due, that comes first.
+            // The final reminders come first, also if this node did not run when they were due, or a
+            // late confirmation has left no time for them.
             if !self.await_answer(&name, now) {
                 return Some(name);
             }
         }
     }
 
-    /// Leaves a silent host the time to answer its first reminder, however late that is. Returns
-    /// false for other suspects, and for a host that has had this time.
+    /// Leaves a suspect the time to answer its final reminders, however late they begin. Returns
+    /// whether they begin now.
     fn await_answer(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
-        let RunningSuspicion { suspicion, answer_due, .. } = running;
-        let is_first = suspicion.is_silent() && !suspicion.is_refused() && answer_due.is_none();
-        if is_first {
-            *answer_due = Some(now + self.config.nack_delay() / 2);
+        let begin = running.answer_due.is_none()
+            && running.has_final_reminders(&self.config)
+            && running.deadline() <= now + self.config.nack_delay();
+        if begin {
+            running.answer_due = Some(now + self.config.nack_delay() / 2);
             self.deadlines.set(name.clone(), running.deadline());
         }
-        is_first
+        begin
     }
 
     /// Drops a deadline that does not lead to a decision.
@@ -215,22 +235,29 @@ impl Suspicions {
         self.reminders.pop_due(now)
     }
 
-    /// Whether a suspect is to be reminded now. If this node alone accuses it, that happens again
-    /// and again: the others may ignore this node, the message may have been lost, and the missing
-    /// answers may have been this node's own fault.
+    /// The reminder that a suspect gets now, if any. If this node alone accuses it, it gets the
+    /// accusation again and again: the others may ignore this node, the message may have been lost,
+    /// and the missing answers may have been this node's own fault.
     ///
-    /// A suspect that has enough accusers with full evidence is not reminded: hardly any node reaches
-    /// it, and through the one that does it would refute again and again. But a silent host always
-    /// is: it may have stood still, and has too little time to rely on gossip.
-    pub(super) fn remind(&mut self, name: &Name, now: Instant) -> bool {
+    /// A suspect that has enough accusers with full evidence gets only the question: hardly any node
+    /// reaches it, and through the one that does it would refute again and again. For the same reason
+    /// a silent host, which may have stood still, gets the accusation only from its accusers.
+    pub(super) fn remind(&mut self, name: &Name, now: Instant) -> Option<Reminder> {
         self.await_answer(name, now);
-        let Some(running) = self.running.get(name) else { return false };
+        let (is_alone, are_many) = (self.is_alone(name), self.running.len() > MAX_REMINDED);
+        let running = self.running.get_mut(name)?;
         if let Some(next) = running.reminder_after(&self.config, running.accusation.at, now) {
             self.reminders.set(name.clone(), next);
         }
-        running.suspicion.is_silent()
-            || self.is_alone(name)
-            || self.running.len() <= MAX_REMINDED && !running.suspicion.is_proven()
+        let accuses = if is_alone || running.suspicion.is_silent() {
+            running.is_accuser(&self.local)
+        } else if are_many {
+            return None;
+        } else {
+            !running.suspicion.is_proven()
+        };
+        running.reminded = Some(if accuses { Reminder::Accusation } else { Reminder::Question });
+        running.reminded
     }
 
     /// Whether this node is the suspect's only accuser.
@@ -243,8 +270,8 @@ impl Suspicions {
     /// Sets the first reminder of a suspicion that starts now.
     ///
     /// A suspect that others accuse as well gets the accusation from them, and may have refuted it
-    /// long ago, which this node has missed. It is reminded shortly before its time is up, twice,
-    /// since the message or the answer may be lost.
+    /// long ago, which this node has missed. It is reminded shortly before its time is up, several
+    /// times, since the message or the answer may be lost.
     fn schedule_first_reminder(&mut self, name: &Name, now: Instant) {
         let Some(running) = self.running.get(name) else { return };
         let left = running.suspicion.deadline().saturating_duration_since(now);

@@ -1424,8 +1424,8 @@ fn suspect_is_reminded_by_its_accuser_until_others_accuse_it() {
     assert!(told(&mut bench).is_empty(), "it is another one's accusation");
 }
 
-/// The reminders up to the first death, each with its second and the member's name, and then the
-/// death. Timers are a little late, as in a node.
+/// The reminders up to the first death, each with its second, and then the death. Timers are
+/// a little late, as in a node.
 fn until_a_death(bench: &mut Bench) -> Vec<(u64, String)> {
     let (start, mut seen) = (bench.now, Vec::new());
     loop {
@@ -1433,6 +1433,7 @@ fn until_a_death(bench: &mut Bench) -> Vec<(u64, String)> {
         while let Some(decision) = bench.table.on_time(bench.now, &mut bench.rng) {
             let effects = bench.table.apply(decision, bench.now);
             let what = match &effects.tell {
+                Some((_, _, Message::Suspect(m))) if m.incarnation == 4 => "question".to_owned(),
                 Some((_, _, Message::Suspect(m))) => m.id.name().to_owned(),
                 _ => names(&effects).concat(),
             };
@@ -1452,13 +1453,13 @@ fn suspect_of_others_is_reminded_shortly_before_its_deadline() {
     let config = Config { early_verdicts: false, ..Config::lan() };
     let mut bench = Bench::with_x_and(config.clone());
     accuse_x(&mut bench, 5, 1).unwrap();
-    assert_eq!(until_a_death(&mut bench), what(&[(22, "x"), (23, "x"), (24, "dead")]));
+    assert_eq!(until_a_death(&mut bench), what(&[(22, "x"), (23, "x"), (23, "x"), (23, "x"), (24, "dead")]));
     // Reminders depend on the deadline, which confirmations bring forward.
     let mut bench = Bench::with_x_and(config.clone());
     for by in ["other0", "other1", "other2"] {
         bench.suspect("x", RUN, 5, by).unwrap();
     }
-    assert_eq!(until_a_death(&mut bench), what(&[(2, "x"), (3, "x"), (4, "dead")]));
+    assert_eq!(until_a_death(&mut bench), what(&[(2, "x"), (3, "x"), (3, "x"), (3, "x"), (4, "dead")]));
     // This also holds for late confirmations, and after this node's own accusation.
     let mut bench = Bench::with_x_and(config.clone());
     bench.suspect("x", RUN, 5, "self").unwrap();
@@ -1466,21 +1467,22 @@ fn suspect_of_others_is_reminded_shortly_before_its_deadline() {
     for by in 0..2 {
         accuse_x(&mut bench, 5, by).unwrap();
     }
-    assert_eq!(until_a_death(&mut bench), what(&[(0, "x"), (0, "dead")]));
+    assert_eq!(until_a_death(&mut bench), what(&[(0, "x"), (0, "x"), (0, "x"), (0, "dead")]));
     // Another node's verdict brings all of its accusers at once.
     let mut bench = Bench::with_x_and(config.clone());
     let (id, from) = (NodeId::new("x", RUN), "other0".into());
     let (by, confirmed_by) = ("other1".into(), vec!["other2".into(), "other3".into()]);
     let m = Dead { id, incarnation: 5, from, by, confirmed_by, evidence: Evidence::Hearsay };
     bench.dead_message(&m).unwrap();
-    assert_eq!(until_a_death(&mut bench), what(&[(2, "x"), (3, "x"), (4, "dead")]));
-    // If enough accusers have full evidence, hardly any node reaches the suspect, and it is not
-    // reminded.
+    assert_eq!(until_a_death(&mut bench), what(&[(2, "x"), (3, "x"), (3, "x"), (3, "x"), (4, "dead")]));
+    // If enough accusers have full evidence, hardly any node reaches the suspect, and it is only
+    // asked whether it has refuted.
     let mut bench = Bench::with_x_and(config.clone());
     for by in 0..3 {
         accuse_x(&mut bench, 5, by).unwrap();
     }
-    assert_eq!(until_a_death(&mut bench), what(&[(4, "dead")]));
+    let asked = [(2, "question"), (3, "question"), (3, "question"), (3, "question"), (4, "dead")];
+    assert_eq!(until_a_death(&mut bench), what(&asked));
     // If there are too many suspects, the network is at fault, and none is reminded.
     let mut bench = Bench::with_x_and(config);
     for i in 0..=suspicions::MAX_REMINDED {

@@ -106,3 +106,13 @@ fn suspect_whose_host_falls_silent_later_has_the_limit_from_then_on() {
     found_silent_by_another(&mut bench).unwrap();
     assert_eq!(reminders_and_verdict(&mut bench).1, 3000);
 }
+
+#[test]
+fn question_finds_a_missed_refutation_and_causes_none() {
+    let mut bench = Bench::with_x();
+    found_silent_by_another(&mut bench).unwrap();
+    let question = bench.next_due().tell;
+    assert!(matches!(question, Some((.., Message::Suspect(Suspect { incarnation: 4, .. })))), "{question:?}");
+    assert_eq!(bench.alive(alive("x", RUN, 5, 2)).unwrap_err(), UpdateDropReason::Stale);
+    assert_eq!(effects(bench.alive(alive("x", RUN, 6, 2))), ["refuted"]);
+}
