@@ -288,7 +288,7 @@ fn a_partition_in_one_direction_ends_as_well() {
 
 #[test]
 fn deaths_leaves_and_restarts_during_a_partition_are_known_to_all_after_it() {
-    for seed in 1..=3 {
+    for seed in 1..=if cfg!(debug_assertions) { 3 } else { 100 } {
         paused(async move {
             let mut world = cluster(seed, Config::lan(), 12).await;
             let (one, other): (Vec<_>, Vec<_>) = (0..12).partition(|i| i % 2 == 0);

@@ -81,6 +81,8 @@ pub struct Members {
     conflict_reports: KeyedRateLimit<Name>,
     answers: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
+    /// When a member has left last, until the leaves are repeated for one that has missed them.
+    last_leave: Option<Instant>,
     leaving: bool,
     rev: u64,
     version: u64,
@@ -114,6 +116,7 @@ impl Members {
             conflict_reports: KeyedRateLimit::new(ANSWER_INTERVAL),
             answers,
             name_conflicts: NameConflicts::default(),
+            last_leave: None,
             leaving: false,
             rev: 1,
             version: 1,

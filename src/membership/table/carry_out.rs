@@ -151,7 +151,9 @@ impl Members {
         for action in self.carry_out(decision, now) {
             match action {
                 MembershipAction::Publish { rev, change } => effects.changes.push((rev, change)),
-                MembershipAction::Broadcast { about, message } => effects.broadcast = Some((about, message)),
+                MembershipAction::Broadcast { about, message } => {
+                    effects.broadcast.get_or_insert((about, message));
+                }
                 MembershipAction::Send { to, run, message } => effects.tell = Some((to, run, message)),
                 MembershipAction::LowerHealth => effects.refuted = true,
                 MembershipAction::RecordConfirmation(id, accusation) => {
@@ -261,6 +263,7 @@ impl Members {
             follow_ups.extend(self.name_conflicts.take(&name, now).map(MembershipAction::ProbeClaimant));
             self.reaping.set(name.clone(), at);
         }
+        self.repeat_missed_leaves(&member, follow_ups);
         self.flaps.settle(&member);
         self.members.put(member.clone());
         self.oldest.changed(&name, Some(&member), &self.members);

@@ -14,11 +14,14 @@ use std::time::Instant;
 
 use rand::Rng;
 
-use super::Members;
 use super::change::{Decision, RuleResult, UpdateDropReason};
 use super::unconfirmed::UnconfirmedDeath;
-use crate::membership::{Evidence, MemberState, Name, NodeId};
+use super::{Members, MembershipAction};
+use crate::membership::{Evidence, Member, MemberState, Name, NodeId};
 use crate::wire::message::{Alive, Dead, Message, Remembered};
+
+/// Most leaves that are gossiped again at once. The periodic push/pull brings the others.
+const MAX_REPEATED_LEAVES: usize = 16;
 
 impl Members {
     /// Merges one member of another node's full state. Members that are suspect or dead there are
@@ -42,15 +45,36 @@ impl Members {
             MemberState::Suspect | MemberState::Dead => {
                 self.accuse(id, *incarnation, Evidence::PushPull, now, rng)
             }
-            MemberState::Left => {
-                // The member left by itself or by an operator's command; a full state does not say
-                // which.
-                let left = Dead {
-                    by: self.local.id.shared_name().clone(),
-                    ..Dead::by(id.shared_name(), id, *incarnation, Evidence::PushPull)
-                };
-                self.dead(&left, now, rng)
-            }
+            MemberState::Left => self.dead(&self.reported_leave(id, *incarnation), now, rng),
+        }
+    }
+
+    /// The message that a member has left, by itself or by an operator's command: a record does not
+    /// say which.
+    fn reported_leave(&self, id: &NodeId, incarnation: u32) -> Dead {
+        let by = self.local.id.shared_name().clone();
+        Dead { by, ..Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull) }
+    }
+
+    /// Gossips once more who has left while a member was dead, if its `new` record brings it back.
+    /// Halves may meet through a newcomer, whose full state lacks those who left before it came.
+    pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
+        if new.state == MemberState::Left {
+            self.last_leave = self.last_leave.max(Some(new.since));
+        } else if let Some(last_leave) = self.last_leave
+            && self.config.compare_views
+            && let Some(old) = self.members.get(new.name())
+            && (old.state, new.state) == (MemberState::Dead, MemberState::Alive)
+            && old.id == new.id
+            && old.since <= last_leave
+        {
+            self.last_leave = None;
+            let others = self.members.iter().filter(|m| m.id != self.local.id);
+            let missed = others.filter(|m| m.state == MemberState::Left && m.since >= old.since);
+            actions.extend(missed.take(MAX_REPEATED_LEAVES).map(|m| MembershipAction::Broadcast {
+                about: m.id.shared_name().clone(),
+                message: Message::Dead(self.reported_leave(&m.id, m.incarnation)),
+            }));
         }
     }
 
