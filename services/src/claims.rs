@@ -107,6 +107,13 @@ impl Sight {
     pub(crate) fn notice(&mut self, event: &MemberEvent, view: &View, at: Instant) -> SightChange {
         let had_half = self.has_half();
         let mut back = None;
+        // A verdict with several accusers shows that this node has heard others since the member
+        // fell silent, even if all its own pings in these few seconds went to lost members.
+        if let MemberEvent::Dead { why, .. } = event
+            && (why.evidence.is_silence() || !why.confirmed_by.is_empty())
+        {
+            self.answered = Some(at);
+        }
         match event {
             MemberEvent::Snapshot(_) => self.lost = Self::new(view, at).lost,
             MemberEvent::Reaped { id, .. } => drop(self.lost.remove(id)),
