@@ -106,6 +106,8 @@ impl Registry {
             return false;
         }
         let known = (next - first) as usize;
+        // Claims wait for the last of the changes: one that has ended by then must replace no other.
+        of.sure &= changes.len() <= known + 1;
         for change in changes.into_iter().skip(known) {
             self.change(node, change, events);
         }
