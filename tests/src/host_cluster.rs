@@ -249,6 +249,8 @@ impl Cluster {
         if let What::Said(said) = &line.what {
             let held = match said["event"].as_str().unwrap_or_default() {
                 "joined" | "refuted" => Some(Held::Alive),
+                // Without a member it is the node's event that nobody reaches it.
+                "unreachable" if said["member"].is_null() => None,
                 "suspected" | "unreachable" => Some(Held::Suspect),
                 "dead" => Some(Held::Dead),
                 // Long, and of no use here.
