@@ -17,7 +17,7 @@ pub(super) const MAX_REMINDED: usize = 64;
 /// Most probe intervals between two reminders.
 const SELDOM: u32 = 8;
 
-/// What a suspect is sent before its time is up.
+/// A message to a suspect before its time is up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reminder {
     /// The accusation, so that it can refute.
