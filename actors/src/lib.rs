@@ -26,7 +26,7 @@
 //! | round-trip times | [`Cluster::ping`]; [`Cluster::subscribe_pings`]: [`Pinged`] |
 //! | monitoring | [`Cluster::metrics`], [`metrics`]; [`Cluster::subscribe_node`]: [`NodeEvent`]; [`Cluster::health`] |
 //! | restart | [`ClusterBuilder::rejoin_file`] (a snapshot of the members), [`store`]; [`ClusterBuilder::keyring_file`] |
-//! | leave, shutdown | [`Cluster::shutdown_on_signal`], or [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::force_leave`] for a dead member |
+//! | leave, shutdown | [`Cluster::shutdown_on_signal`], or [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand work over; [`Cluster::force_leave`] for a dead member |
 //! | custom transport | [`ClusterBuilder::network`], [`network`] |
 //! | supervision of own actors | [`supervisor`] |
 //!
@@ -97,7 +97,9 @@ pub use self::types::errors::{
     AskError, Cause, ConfigError, JoinError, MemberError, NotSent, Refusal, SendError, ShareError,
     StartError, Stopped, UpdateError,
 };
-pub use self::types::events::{LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes};
+pub use self::types::events::{
+    BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes,
+};
 pub use self::types::join_state::{Condition, JoinState, Joined, Until};
 pub use self::types::questions::{Admit, Export, Merge, SharedState};
 pub use crate::api::rotation::Rollout;

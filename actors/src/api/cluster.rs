@@ -380,6 +380,7 @@ impl Cluster {
     /// Leaves the cluster, so that the others count this node as left, not as dead. The future is ready when the leave message
     /// is sent; the node goes on answering until [`Cluster::shutdown`]. A second leave sends the message again. The leave
     /// message replaces updates about this node that are still queued. A [`join`](Cluster::join) brings the node back.
+    /// Actors can hand their work over [first](Cluster::before_leave).
     ///
     /// # Errors
     /// [`Stopped`].

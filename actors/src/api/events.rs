@@ -9,7 +9,8 @@ use crate::api::registration::Registration;
 use crate::api::subscription::Subscription;
 use crate::core::Subscribing;
 use crate::messages::ToDelegates;
-use crate::types::{LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Stopped};
+use crate::supervisor::lock;
+use crate::types::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Stopped};
 
 impl Cluster {
     /// Sends each member event to an actor. First comes what `replay` asks for, then events with
@@ -51,6 +52,16 @@ impl Cluster {
     /// [`Stopped`].
     pub fn subscribe_pings(&self, to: Recipient<Pinged>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::pings(to))
+    }
+
+    /// Sends an actor [`BeforeLeave`] at the start of each [`leave`](Cluster::leave), while the node is
+    /// still a member and messages still travel, so that it can hand its work to others. The node
+    /// waits for the answers of all such actors, for at most half of the time that the leave may
+    /// take. This lasts until the actor stops.
+    pub fn before_leave(&self, to: Recipient<BeforeLeave>) {
+        let mut all = lock(&self.node().before_leave);
+        all.retain(Recipient::connected);
+        all.push(to);
     }
 
     /// The member events as a stream, in the order and with the snapshots of [`Cluster::subscribe`]. It

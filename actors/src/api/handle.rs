@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 
+use actix::Recipient;
 use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
@@ -12,6 +13,7 @@ use crate::api::member_states::MemberStates;
 use crate::core::Latest;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
+use crate::types::BeforeLeave;
 
 /// A node with the state that only its handles need.
 pub(crate) struct HandleNode {
@@ -26,6 +28,8 @@ pub(crate) struct HandleNode {
     pub(super) member_states: Mutex<MemberStates>,
     /// The names of shared values.
     pub(super) shared_values: Mutex<BTreeSet<&'static str>>,
+    /// The actors that are asked before the node leaves.
+    pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     /// Whether the node has a thread of its own.
     pub(super) own_thread: bool,
     /// The request to stop the node.
@@ -52,6 +56,7 @@ impl HandleNode {
             shares: Arc::default(),
             member_states: Mutex::default(),
             shared_values: Mutex::default(),
+            before_leave: Mutex::default(),
             own_thread,
             stop: Notify::new(),
             done: Latest::new(false),

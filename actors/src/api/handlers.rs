@@ -69,6 +69,20 @@ impl Cluster {
         self.node().register(Registration::messages(number, None, to))
     }
 
+    /// [`serve_at`](Cluster::serve_at) for an actor that gets each message as a [`Request`], as with
+    /// [`serve_requests`](Cluster::serve_requests).
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub fn serve_requests_at<M: PeerMessage>(
+        &self,
+        number: u64,
+        to: Recipient<Request<M>>,
+    ) -> Result<Subscription, Stopped> {
+        peer_message::check_numbered::<M>();
+        self.node().register(Registration::requests(number, to))
+    }
+
     /// [`serve_at`](Cluster::serve_at) for an actor with a name, which the log shows when it panics or
     /// blocks its thread.
     ///

@@ -17,12 +17,15 @@ use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::api::rotation::dead;
 use crate::api::subscription::Subscription;
-use crate::core::{InboxRefusal, Pump, Reply, after};
+use crate::core::{InboxRefusal, Pump, Reply, after, now};
 use crate::joining::attempts::JoinRequester;
 use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::joining::{join, seed};
 use crate::messages::{AfterPing, OwnUpdate, ToDelegates, ToDetector, ToQueue, ToState};
-use crate::types::{AskError, Cause, Condition, JoinError, Joined, NotSent, SendError, Stopped, UpdateError};
+use crate::supervisor::lock;
+use crate::types::{
+    AskError, BeforeLeave, Cause, Condition, JoinError, Joined, NotSent, SendError, Stopped, UpdateError,
+};
 
 /// The result of leaving.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,11 +159,13 @@ impl HandleNode {
     pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
         let node = self.clone();
         let leave = async move {
+            let end = after(within);
+            node.let_actors_hand_over(within / 2).await;
             let view = node.view.borrow().clone();
             let others = view.alive().any(|m| m.id != view.local().id);
-            // Half of the time is for messages that wait already, and for changes of shared states that
-            // only this node has.
-            let (deadline, end) = (after(within / 2), after(within));
+            // Half of the time that is left is for messages that wait already, and for changes of
+            // shared states that only this node has.
+            let deadline = after(end.saturating_duration_since(now()) / 2);
             let handed_over = async {
                 let flushed = async {
                     let (reply, flushed) = oneshot::channel();
@@ -196,6 +201,16 @@ impl HandleNode {
             LeaveReport { drained, discarded, ..LeaveReport::new(sent.is_some_and(|m| m > 0 || !others)) }
         };
         Ok(self.work(leave).await?.unwrap_or(LeaveReport::new(false)))
+    }
+
+    /// Tells the actors that have asked for it that the node is about to leave, and waits for them.
+    async fn let_actors_hand_over(&self, within: Duration) {
+        let deadline = after(within).into();
+        let actors = lock(&self.before_leave).clone();
+        let answers: Vec<_> = actors.iter().map(|actor| actor.send(BeforeLeave { within })).collect();
+        for answer in answers {
+            let _ = tokio::time::timeout_at(deadline, answer).await;
+        }
     }
 
     /// Registers an actor for as long as its subscription lasts.

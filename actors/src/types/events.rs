@@ -315,6 +315,16 @@ pub struct Pinged {
     pub payload: Bytes,
 }
 
+/// The notice that this node is about to leave, for the actors that were given to
+/// [`Cluster::before_leave`](crate::Cluster::before_leave). The node waits for their answers.
+#[derive(Message, Clone, Copy, Debug)]
+#[rtype(result = "()")]
+#[non_exhaustive]
+pub struct BeforeLeave {
+    /// How long the node waits at most.
+    pub within: Duration,
+}
+
 /// Untyped bytes from a user of another node.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
