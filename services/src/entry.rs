@@ -22,7 +22,7 @@ pub(crate) enum Role {
     /// lowest number counts: see [`claims`](crate::claims).
     Claim(u64),
     /// The hub of a node with subscribers to a topic: it gets each published message once for all
-    /// of them. Also a node that stands by for a name ([`WAITS`]).
+    /// of them. Also a node that stands by for a name ([`WAITS`]), or hosts keyed actors.
     Hub,
     /// A subscriber of a topic.
     Subscriber,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use actix_memberlist::Stopped;
+use actix_memberlist::{NodeId, Stopped};
 
 use crate::entry::Entry;
 
@@ -72,6 +72,17 @@ pub enum RegisterError {
     /// The node has stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
+    /// Another node hosts the keyed actors of this name by view and this one would by a register, or
+    /// the other way round. Keys would have two actors.
+    #[error(
+        "{node} hosts {name:?} under the other promise: all hosts of a name place it by view, or all by a register"
+    )]
+    OtherPromise {
+        /// The name.
+        name: String,
+        /// The other node.
+        node: NodeId,
+    },
 }
 
 impl RegisterError {

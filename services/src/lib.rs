@@ -5,6 +5,8 @@ mod entry;
 mod error;
 mod exchange;
 mod inner;
+mod keyed;
+mod register;
 mod registration;
 mod registry;
 mod relay;
@@ -20,6 +22,13 @@ mod watch;
 pub use self::entry::{Ended, Entry, MAX_NAME};
 pub use self::error::{NotFound, RegisterError};
 pub use self::exchange::NotKnown;
+pub use self::keyed::{
+    Key, Keyed, KeyedActor, KeyedBuilder, KeyedError, KeyedStats, MAX_KEY, NotHandled, Numbered, StopReason,
+    Term,
+};
+#[cfg(feature = "postgres")]
+pub use self::register::PostgresRegister;
+pub use self::register::{MemoryRegister, Register, RegisterFailure};
 pub use self::registration::Registration;
 pub use self::service::{Choice, Service};
 pub use self::services::{MAX_BYTES, Services};

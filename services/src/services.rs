@@ -13,6 +13,7 @@ use crate::entry::{Entry, Pattern, Record, Role};
 use crate::error::{NotFound, RegisterError};
 use crate::exchange;
 use crate::inner::Inner;
+use crate::keyed::Answers;
 use crate::registration::Registration;
 use crate::relay;
 use crate::service::{Choice, Service};
@@ -96,6 +97,7 @@ impl Services {
             stopped: StoppedActors::default(),
             behind: AtomicBool::new(false),
             paused_jobs: Mutex::default(),
+            answers: Answers::new(),
         });
         exchange::start(&inner)?;
         running.push((weak, Arc::downgrade(&inner)));

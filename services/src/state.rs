@@ -11,6 +11,7 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::claims::{ClaimKey, EndedClaim, EndedClaims, Sight, key_of};
 use crate::entry::{Ended, Entry, Pattern, Role, WAITS};
+use crate::keyed::is_about_hosts;
 use crate::registry::{Change, Event, Registry};
 use crate::topic::publishers::Publishers;
 use crate::watch::{ServiceEvent, Watchers};
@@ -106,6 +107,8 @@ pub(crate) struct State {
     /// Notifies those who stand by for a name when its claim changes, or others begin or cease to
     /// wait.
     claim_news: BTreeMap<ClaimKey, Arc<Notify>>,
+    /// Notifies those who host or ask the keyed actors of a name when its hosts change.
+    host_news: BTreeMap<Arc<str>, watch::Sender<()>>,
     pub(crate) watchers: Watchers,
     /// The waiters for the end of an entry.
     pub(crate) ends: BTreeMap<(NodeId, u64), Vec<oneshot::Sender<Ended>>>,
@@ -130,6 +133,7 @@ impl State {
             sight: Sight::new(view, now()),
             ended_claims: EndedClaims::default(),
             claim_news: BTreeMap::new(),
+            host_news: BTreeMap::new(),
             watchers: Watchers::default(),
             ends: BTreeMap::new(),
             publishers: Publishers::default(),
@@ -233,6 +237,9 @@ impl State {
                 let kind = entry.record.label.clone().unwrap_or_default();
                 self.notify_claimants(&(entry.record.name.clone(), kind));
             }
+            Role::Hub if is_about_hosts(entry) => {
+                self.host_news.get(entry.name()).iter().for_each(|news| news.send_replace(()));
+            }
             Role::Hub => self.publishers.apply(&event, &self.id),
             Role::Claim(number) => {
                 let key = key_of(entry);
@@ -269,6 +276,11 @@ impl State {
         self.claim_news.entry(key.clone()).or_default().clone()
     }
 
+    /// The notification that the hosts of the keyed actors of a name have changed.
+    pub(crate) fn host_news(&mut self, name: &Arc<str>) -> watch::Receiver<()> {
+        self.host_news.entry(name.clone()).or_default().subscribe()
+    }
+
     fn notify_claimants(&self, key: &ClaimKey) {
         self.claim_news.get(key).iter().for_each(|news| news.notify_waiters());
     }
@@ -284,6 +296,7 @@ impl State {
         self.registry.forget(at);
         self.ended_claims.forget(at);
         self.claim_news.retain(|_, news| Arc::strong_count(news) > 1);
+        self.host_news.retain(|_, news| news.receiver_count() > 0);
         self.publishers.forget_unused(&self.registry);
         self.round_trips.retain(|node, _| self.registry.knows(node));
         self.sight.forget(|node| self.registry.knows(node));

@@ -1,0 +1,299 @@
+//! The handles by which a program asks keyed actors, and how a request finds the host of its key.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use actix::Addr;
+use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, to_bytes};
+use bytes::Bytes;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::clock::LONGEST;
+use super::error::{KeyedError, NotHandled};
+use super::host::{Host, StopHosting};
+use super::hosts::{Hosting, Hosts, peer_of};
+use super::key::MAX_KEY;
+use super::letter::margin;
+use super::messages::{Deliver, Outcome, Refusal, decode};
+use super::placement::{HostId, Rendezvous, Slot, slot_of};
+use super::stats::{KeyedStats, SharedStats};
+use crate::inner::Inner;
+use crate::services::Services;
+
+/// The shortest and the longest pause before a request is tried again. In between it is a quarter of
+/// the time that has passed.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
+
+/// For how long a host without a handler may be one that has just ended. After that it is taken to
+/// lack the type.
+const NO_HANDLER: Duration = Duration::from_secs(1);
+
+/// The interval at which a request that waits for its answer checks that the host is still a member.
+const CHECK: Duration = Duration::from_millis(250);
+
+/// The keyed actors of one name, wherever they run. Clones are the same handle, and any thread may
+/// use them.
+///
+/// [`Services::keyed`] gives one on a node that hosts such actors, [`Services::keys`] on any node.
+#[derive(Clone)]
+pub struct Keyed {
+    route: Arc<Route>,
+    host: Option<(Addr<Host>, SharedStats)>,
+}
+
+/// The actor of one key: [`Keyed::at`]. It need not run, and may move at any time.
+#[derive(Clone)]
+pub struct KeyedActor {
+    route: Arc<Route>,
+    key: Arc<str>,
+}
+
+/// The way to the hosts of a name.
+struct Route {
+    inner: Arc<Inner>,
+    name: Arc<str>,
+    /// The hosts, and the signal that they have changed since.
+    hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
+}
+
+impl fmt::Debug for Keyed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Keyed").field(&self.route.name).finish()
+    }
+}
+
+impl fmt::Debug for KeyedActor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("KeyedActor").field(&self.route.name).field(&self.key).finish()
+    }
+}
+
+impl Services {
+    /// The keyed actors of a name, for a node that asks them and hosts none. It needs no register,
+    /// whichever promise the hosts have.
+    pub fn keys(&self, name: &str) -> Keyed {
+        Keyed::new(&self.inner, name.into(), None)
+    }
+}
+
+impl Keyed {
+    pub(super) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<(Addr<Host>, SharedStats)>) -> Self {
+        inner.node.upgrade().iter().for_each(|node| inner.answers.serve(node));
+        let mut changed = inner.write().host_news(&name);
+        changed.mark_changed();
+        let hosts = Mutex::new((Rendezvous::default(), changed));
+        Self { route: Arc::new(Route { inner: inner.clone(), name, hosts }), host }
+    }
+
+    /// The actor of a key: any text of at most [`MAX_KEY`] bytes.
+    pub fn at(&self, key: &str) -> KeyedActor {
+        KeyedActor { route: self.route.clone(), key: key.into() }
+    }
+
+    /// What this node does for these actors. `None` for a handle of [`Services::keys`].
+    pub fn stats(&self) -> Option<KeyedStats> {
+        self.host.as_ref().map(|(_, stats)| *stats.lock())
+    }
+
+    /// Hands this node's keys to the other hosts, and takes none any more; it can still ask. This is
+    /// ready when all its actors have stopped. [`Cluster::leave`] hands keys over by itself.
+    pub async fn stop_hosting(&self) {
+        if let Some((host, _)) = &self.host {
+            let _ = host.send(StopHosting).await;
+        }
+    }
+}
+
+impl KeyedActor {
+    /// The node that has the key by this node's view, or soon will.
+    pub fn node(&self) -> Option<NodeId> {
+        self.route.owner(slot_of(&self.key)).map(|host| host.node())
+    }
+
+    /// Sends the actor a message, and waits for its result. The actor is started if it does not run.
+    ///
+    /// While the key moves, or its node is being found dead, the request waits, and goes to the next
+    /// owner. It is repeated only if it was surely not begun, so the actor handles it at most once,
+    /// and does not begin after `within`, which counts from this call. Requests that are under way
+    /// at once may overtake each other. The future needs tokio's timers.
+    ///
+    /// # Errors
+    /// [`KeyedError`], which says whether the request may have been handled.
+    pub fn ask<M: PeerMessage + Sync>(
+        &self,
+        msg: &M,
+        within: Duration,
+    ) -> impl Future<Output = Result<M::Result, KeyedError>> + Send + use<M> {
+        let (Self { route, key }, body) = (self.clone(), to_bytes(msg));
+        let began = Instant::now();
+        async move {
+            if key.len() > MAX_KEY {
+                return Err(KeyedError::Never(NotHandled::LongKey(key.len())));
+            }
+            let body = body.map_err(|error| KeyedError::Never(NotHandled::Link(AskError::Send(error))))?;
+            let deliver = |peer: Peer, ticket, within| {
+                let request = Deliver::<M> { key: key.clone(), ticket, body: body.clone(), of: None };
+                async move { peer.ask(&request, within).await.map(|reply| reply.outcome) }
+            };
+            let result = route.ask(slot_of(&key), began, within.min(LONGEST), deliver).await?;
+            decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
+        }
+    }
+}
+
+/// The end of one try that has brought no result.
+enum Failed {
+    /// The request was not handled, and the host has named another one.
+    Redirected(HostId),
+    /// The request was not handled, for a reason that may pass.
+    ForNow(NotHandled),
+    ForGood(KeyedError),
+}
+
+impl From<AskError> for Failed {
+    fn from(error: AskError) -> Self {
+        match error {
+            AskError::Send(SendError::Full | SendError::Gone) => Self::ForNow(NotHandled::Link(error)),
+            AskError::Send(_)
+            | AskError::NotSent(NotSent::Never(Cause::Undecodable | Cause::TooLarge | Cause::Stopped)) => {
+                Self::ForGood(KeyedError::Never(NotHandled::Link(error)))
+            }
+            AskError::NotSent(NotSent::Never(_)) => Self::ForNow(NotHandled::Link(error)),
+            _ => Self::ForGood(KeyedError::Unknown(error)),
+        }
+    }
+}
+
+impl From<Refusal> for Failed {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Elsewhere(Some(owner)) => Self::Redirected(owner),
+            Refusal::Elsewhere(None) | Refusal::Moving => Self::ForNow(NotHandled::Moving),
+            Refusal::NoLease(why) => Self::ForNow(NotHandled::NoLease(why)),
+            Refusal::OutOfTouch => Self::ForNow(NotHandled::OutOfTouch),
+            Refusal::Busy => Self::ForNow(NotHandled::Busy),
+            Refusal::Starting => Self::ForNow(NotHandled::Starting),
+            Refusal::Start(why) => Self::ForGood(KeyedError::Never(NotHandled::Start(why))),
+            Refusal::Undecodable => AskError::NotSent(NotSent::Never(Cause::Undecodable)).into(),
+        }
+    }
+}
+
+impl Route {
+    fn hosts(&self) -> MutexGuard<'_, (Rendezvous, watch::Receiver<()>)> {
+        self.hosts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn owner(&self, slot: Slot) -> Option<HostId> {
+        let (rendezvous, changed) = &mut *self.hosts();
+        if changed.has_changed().unwrap_or(true) {
+            changed.mark_unchanged();
+            let hosts = Hosts::read(&self.inner.read(), &self.name, &[Hosting::ByView, Hosting::Numbered]);
+            // Where no host is ready, any of them can say why.
+            *rendezvous = match &hosts.offers[..] {
+                [] => Rendezvous::new(&hosts.all),
+                offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
+            };
+        }
+        rendezvous.owner(slot).cloned()
+    }
+
+    /// Tries a request until it has a result, may have been handled, or has no time left.
+    async fn ask<F: Future<Output = Result<Option<Outcome>, AskError>>>(
+        &self,
+        slot: Slot,
+        began: Instant,
+        within: Duration,
+        deliver: impl Fn(Peer, u64, Duration) -> F,
+    ) -> Result<Bytes, KeyedError> {
+        let deadline = began + within;
+        let last_try = deadline - margin(within);
+        let (mut named, mut no_handler_since) = (None, None);
+        loop {
+            let was_named = named.is_some();
+            let why = match self.try_once(named.take().or_else(|| self.owner(slot)), deadline, &deliver).await
+            {
+                Ok(result) => return Ok(result),
+                Err(Failed::ForGood(error)) => return Err(error),
+                // One host is followed, so that two with different views cause no circle.
+                Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try => {
+                    named = Some(owner);
+                    continue;
+                }
+                Err(Failed::Redirected(_)) => NotHandled::Moving,
+                Err(Failed::ForNow(why)) => why,
+            };
+            let now = Instant::now();
+            let has_no_handler = why == NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::NoHandler)));
+            no_handler_since = has_no_handler.then(|| no_handler_since.unwrap_or(now));
+            let pause = ((now - began) / 4).clamp(PAUSES.0, PAUSES.1);
+            if now + pause >= last_try || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER) {
+                return Err(KeyedError::Never(why));
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn try_once<F: Future<Output = Result<Option<Outcome>, AskError>>>(
+        &self,
+        host: Option<HostId>,
+        deadline: Instant,
+        deliver: impl Fn(Peer, u64, Duration) -> F,
+    ) -> Result<Bytes, Failed> {
+        let peer = self.peer(host)?;
+        let within = deadline.saturating_duration_since(Instant::now());
+        if within.is_zero() {
+            return Err(AskError::NotSent(NotSent::Never(Cause::Expired)).into());
+        }
+        let mut ticket = self.inner.answers.ticket();
+        let outcome = match deliver(peer.clone(), ticket.number, within).await? {
+            Some(outcome) => outcome,
+            None => {
+                let answered = async {
+                    loop {
+                        match timeout(CHECK, &mut ticket.answer).await {
+                            Ok(answer) => return answer.map_err(|_| AskError::HandlerGone),
+                            Err(_) => self.check_present(&peer)?,
+                        }
+                    }
+                };
+                timeout_at(deadline, answered).await.unwrap_or(Err(AskError::Timeout))?
+            }
+        };
+        match outcome {
+            Outcome::Done(result) => Ok(result),
+            Outcome::Refused(refusal) => Err(refusal.into()),
+            Outcome::Interrupted => Err(AskError::HandlerGone.into()),
+            Outcome::Unsendable(why) => Err(AskError::Reply(why).into()),
+        }
+    }
+
+    /// The way to a host, if it is worth a try.
+    fn peer(&self, host: Option<HostId>) -> Result<Peer, Failed> {
+        let node = self
+            .inner
+            .node
+            .upgrade()
+            .filter(Cluster::is_running)
+            .ok_or(AskError::Send(SendError::Stopped))?;
+        let peer = peer_of(&node, &host.ok_or(Failed::ForNow(NotHandled::NoHost))?);
+        let peer = peer.ok_or(AskError::Send(SendError::Gone))?;
+        // What is sent to a silent host ends as "perhaps handled". Here it can wait for the next one.
+        if node.view().is_unreachable(peer.id().name()) {
+            return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)).into());
+        }
+        Ok(peer)
+    }
+
+    /// Fails if a host that has a request can no longer answer it.
+    fn check_present(&self, peer: &Peer) -> Result<(), AskError> {
+        let cause = match self.inner.node.upgrade().filter(Cluster::is_running) {
+            None => Cause::Stopped,
+            Some(_) if peer.member().is_none() => Cause::PeerDead,
+            Some(_) => return Ok(()),
+        };
+        Err(AskError::NotSent(NotSent::Unknown(cause)))
+    }
+}

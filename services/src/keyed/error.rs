@@ -1,0 +1,50 @@
+//! The errors of requests to keyed actors.
+
+use actix_memberlist::AskError;
+
+use super::key::MAX_KEY;
+
+/// The error of a request to a keyed actor.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyedError {
+    /// No actor has begun the request, and none will. It can be repeated.
+    #[error("not handled: {0}")]
+    Never(NotHandled),
+    /// An actor may have handled the request. Repeat it only if twice does no harm.
+    #[error("perhaps handled: {0}")]
+    Unknown(AskError),
+}
+
+/// The reason why a request has surely not been handled. Of a request that was tried several times,
+/// it is that of the last try.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NotHandled {
+    /// The key is too long, with its length in bytes.
+    #[error("the key has {0} bytes; at most {MAX_KEY} are allowed")]
+    LongKey(usize),
+    /// No node hosts the actors of this name.
+    #[error("no node hosts the actors of this name")]
+    NoHost,
+    /// The key is on its way to another node, whose former owner has not released it yet.
+    #[error("the key moves to another node")]
+    Moving,
+    /// The node of the key has no lease, with the reason: it could not read the register in time.
+    #[error("the node of the key has no lease: {0}")]
+    NoLease(String),
+    /// The node of the key has not heard from the others lately, which may have taken the key.
+    #[error("the node of the key is out of touch with the others")]
+    OutOfTouch,
+    /// The actor or its node had too much to do.
+    #[error("the actor or its node has too much to do")]
+    Busy,
+    /// The actor was still being started.
+    #[error("the actor is still being started")]
+    Starting,
+    /// The actor could not be started, with its error or the message of its panic.
+    #[error("the actor could not be started: {0}")]
+    Start(String),
+    /// The request did not reach the actor's node, or cannot be read there.
+    #[error(transparent)]
+    Link(AskError),
+}

@@ -1,0 +1,93 @@
+//! A host that takes its slots from the offers that its own node knows.
+
+use std::time::{Duration, Instant};
+
+use actix::Context;
+use actix_memberlist::Cluster;
+
+use super::{Host, Source};
+use crate::keyed::activation::Permit;
+use crate::keyed::placement::{Offer, Placement, Seen};
+use crate::keyed::slots::Rival;
+
+/// For how long a former owner may still be at work, and so is asked for a slot.
+const MEMORY: Duration = Duration::from_secs(30);
+
+/// How long a new host lets pass before it opens a slot that nobody has handed to it: hosts that are
+/// started together learn of each other in that time.
+const SETTLING: Duration = Duration::from_millis(500);
+
+/// How long a new host waits before it takes slots from others: until they all know its node, requests
+/// would not find it.
+const INTRODUCTION: Duration = Duration::from_secs(1);
+
+/// The placements that this host has made of its view. No other node knows their numbers.
+pub(super) struct ByView {
+    number: u64,
+    placement: Placement,
+    seen: Seen,
+    started: Instant,
+}
+
+impl ByView {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { number: 0, placement: Placement::default(), seen: Seen::default(), started: now }
+    }
+}
+
+impl Host {
+    /// Applies the offers if they have changed, and opens the slots that nobody else can have.
+    pub(super) fn follow_view(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let permit = self.permit.clone();
+        let Permit::View { was_out_of_touch, .. } = &*permit else { return };
+        let is_known = matches!(&self.source, Source::View(by_view) if by_view.started + INTRODUCTION <= now);
+        if is_known || self.hosts.offers.is_empty() || self.leaving.is_some() {
+            self.set_offer(Some(Duration::ZERO));
+        }
+        let offers = self.offers_by_view(now, ctx);
+        let Source::View(by_view) = &mut self.source else { return };
+        let oldest = by_view.seen.passed(now);
+        if !by_view.placement.lists_exactly(&offers) {
+            by_view.number += 1;
+            by_view.placement = by_view.placement.next(by_view.number, &offers, oldest);
+            by_view.seen.note(by_view.number, now + MEMORY);
+            self.slots.apply(by_view.number, &by_view.placement, now < by_view.started + MEMORY, now);
+            self.asking.start_over();
+        }
+        let settles = by_view.started + SETTLING;
+        if !self.inner.is_up_to_date() {
+            return was_out_of_touch.set(true);
+        }
+        if was_out_of_touch.take() {
+            self.slots.pause_all();
+            self.asking.start_over();
+        }
+        self.slots.ask_all(&self.hosts.all);
+        let view = node.view();
+        self.slots.forget_rivals(|Rival { tenure, hearsay_until }| {
+            let id = tenure.host.node();
+            match view.get(id.name()).filter(|member| member.id == id) {
+                Some(member) => member.state.is_gone(),
+                None => hearsay_until.is_none_or(|until| until <= now),
+            }
+        });
+        let is_settled = *self.inner.complete.borrow() && (settles <= now || view.alive_count() == 1);
+        self.slots.open_ready(is_settled, now);
+        if now < settles {
+            self.advance_at(settles, ctx);
+        }
+    }
+
+    /// The offers. Its own one counts until the others have heard that it leaves, since they would not
+    /// take its slots before.
+    fn offers_by_view(&mut self, now: Instant, ctx: &mut Context<Self>) -> Vec<Offer> {
+        let mut offers = self.hosts.offers.clone();
+        let heard = self.leaving.as_ref().map(|leaving| leaving.heard);
+        if let Some(heard) = heard.filter(|heard| now < *heard && self.hosts.all.len() > 1) {
+            offers.push(Offer { host: self.slots.me.clone(), lease: Duration::ZERO });
+            offers.sort();
+            self.advance_at(heard, ctx);
+        }
+        offers
+    }
+}

@@ -1,0 +1,138 @@
+//! How requests come to a host, and how their outcomes go back.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use actix::prelude::*;
+use actix_memberlist::{
+    Cluster, NodeId, PeerMessage, Request, SendError, Stopped, Subscription, WeakCluster,
+};
+use bytes::Bytes;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout_at;
+
+use super::{Host, Source};
+use crate::error::RegisterError;
+use crate::inner::Inner;
+use crate::keyed::letter::{Asker, Letter, margin};
+use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
+use crate::keyed::placement::{Slot, slot_of};
+use crate::keyed::slots::Phase;
+use crate::state::now;
+
+/// The most requests whose responses wait for the outcome: half of what a handler may have at once.
+const MAX_HELD: usize = 32;
+
+/// The time limit of a request that has come without one.
+const NO_DEADLINE: Duration = Duration::from_secs(60);
+
+/// A type of messages that the actors of a host handle.
+pub(in crate::keyed) struct Served {
+    kind: &'static str,
+    pub(super) check: fn(&Inner) -> Result<(), RegisterError>,
+    pub(super) serve: fn(&Cluster, u64, &Addr<Host>) -> Result<Subscription, Stopped>,
+}
+
+impl Served {
+    pub(in crate::keyed) fn of<M: PeerMessage>() -> Self {
+        Self {
+            kind: M::KIND,
+            check: Inner::check_type::<M>,
+            serve: |node, number, host| {
+                node.serve_requests_at::<Deliver<M>>(number, host.clone().recipient())
+            },
+        }
+    }
+}
+
+/// A request of any type.
+struct Incoming {
+    from: NodeId,
+    deadline: Instant,
+    kind: &'static str,
+    key: Arc<str>,
+    ticket: u64,
+    body: Bytes,
+}
+
+impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
+    type Result = ResponseFuture<Reply<M::Result>>;
+
+    fn handle(&mut self, request: Request<Deliver<M>>, ctx: &mut Context<Self>) -> Self::Result {
+        let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
+        let deadline = deadline.unwrap_or_else(|| now() + NO_DEADLINE);
+        let (respond, response) = oneshot::channel();
+        self.receive(Incoming { from, deadline, kind: M::KIND, key, ticket, body }, respond, ctx);
+        Box::pin(async { Reply { outcome: response.await.ok(), of: None } })
+    }
+}
+
+impl Host {
+    /// Queues a request for its key. If `respond` is dropped, the response is that an answer follows.
+    fn receive(&mut self, request: Incoming, respond: oneshot::Sender<Outcome>, ctx: &mut Context<Self>) {
+        let slot = slot_of(&request.key);
+        let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
+        let handler = match self.admit(slot, &request).and(handler.ok_or(Refusal::Undecodable)) {
+            Ok(handler) => handler,
+            Err(why) => return drop(respond.send(Outcome::Refused(why))),
+        };
+        let Incoming { from, deadline, key, ticket, body, .. } = request;
+        let load = self.keys.load.clone();
+        let tell: Box<dyn FnOnce(Outcome)> = if load.held.get() < MAX_HELD {
+            load.held.update(|held| held + 1);
+            Box::new(move |outcome| {
+                load.held.update(|held| held - 1);
+                let _ = respond.send(outcome);
+            })
+        } else {
+            let (node, room) = (self.inner.node.clone(), load.room_for_answers.clone());
+            Box::new(move |outcome| answer(&node, room, &from, Answer { ticket, outcome }, deadline))
+        };
+        let asker = Asker::new(&self.keys.load, key.len() + body.len(), tell);
+        let expires = deadline - margin(deadline.saturating_duration_since(now()));
+        self.queue(slot, key, Letter { handler, body, expires, asker }, ctx);
+    }
+
+    /// Checks that a request can wait here.
+    fn admit(&mut self, slot: Slot, request: &Incoming) -> Result<(), Refusal> {
+        if let Source::Register(by_register) = &self.source
+            && !self.permit.may_run()
+        {
+            return Err(Refusal::NoLease(by_register.trouble.clone()));
+        }
+        if self.slots.phase(slot) == Phase::Elsewhere {
+            return Err(Refusal::Elsewhere(self.slots.owner(slot).cloned()));
+        }
+        if !self.permit.may_begin() {
+            return Err(Refusal::OutOfTouch);
+        }
+        if !(self.keys.load.has_room(request.body.len()) && self.keys.has_room(slot, &request.key)) {
+            self.stats.refused += 1;
+            return Err(Refusal::Busy);
+        }
+        Ok(())
+    }
+}
+
+/// Sends an outcome as a message of its own. If that fails, the asker's time runs out.
+fn answer(node: &WeakCluster, room: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
+    let Some(node) = node.upgrade() else { return };
+    let is_own = *to == node.view().local().id;
+    let Some(peer) = (if is_own { Some(node.loopback()) } else { node.peer(to) }) else { return };
+    match peer.send(&answer) {
+        Err(SendError::Full) => {
+            let bytes = if let Outcome::Done(result) = &answer.outcome { result.len() } else { 0 };
+            let Ok(room) = room.try_acquire_many_owned(u32::try_from(bytes + 512).unwrap_or(u32::MAX)) else {
+                return;
+            };
+            let _ = node.spawn(async move {
+                let _ = timeout_at(deadline.into(), peer.send_wait(&answer)).await;
+                drop(room);
+            });
+        }
+        Err(error @ SendError::TooLarge { .. }) => {
+            let _ = peer.send(&Answer { outcome: Outcome::Unsendable(error.to_string()), ..answer });
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,254 @@
+//! The lease of a numbered host, and when it proposes another placement.
+//!
+//! A host may work until one lease after it *asked* for the last answer of the register. Others wait
+//! for a little more than that after an answer that takes a slot from it has *arrived*. The first is
+//! before the register changed and the second after it, so no two clocks have to agree on the time.
+
+use std::time::{Duration, Instant};
+
+use super::placement::{HostId, Offer, Placement, Seen};
+
+/// Others wait this much longer than a lease, since clocks run at different speeds: a fiftieth.
+const DRIFT: u32 = 50;
+
+/// The longest time for which the hosts have to stand still before a proposal, and between the turns
+/// of two hosts.
+const STEP: Duration = Duration::from_secs(1);
+
+/// A call of the register.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Asked {
+    at: Instant,
+    /// The highest number that was known then.
+    known: u64,
+}
+
+/// What an answer of the register means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// It has taken too long, or a later one was faster.
+    Late,
+    /// The register has lost writes, and may give a number twice.
+    WentBack,
+    /// The lease goes on, or begins.
+    Granted,
+}
+
+/// What a host sees of the others.
+pub(super) struct Outlook<'a> {
+    /// The hosts that are ready to own slots, sorted.
+    pub(super) offers: &'a [Offer],
+    /// How many of the listed hosts are suspect, dead or unknown.
+    pub(super) out_of_sight: usize,
+    /// Whether the nodes of all listed hosts have left or were restarted, so that none will propose.
+    pub(super) is_abandoned: bool,
+    /// Whether its node has heard from other members lately, if there are any.
+    pub(super) is_in_touch: bool,
+    pub(super) is_alone: bool,
+}
+
+/// What a host has read from the register.
+pub(super) struct Lease {
+    pub(super) length: Duration,
+    pub(super) number: u64,
+    pub(super) placement: Placement,
+    /// The end of the lease, if there is one.
+    pub(super) end: Option<Instant>,
+    seen: Seen,
+    /// Since when the register has had this number, as far as this host has watched it.
+    renewed: Instant,
+    /// Since when the offers differ from the list, and when they have changed last.
+    differs_since: Option<Instant>,
+    offers_changed: Instant,
+    /// When this lease has begun.
+    granted: Instant,
+}
+
+impl Lease {
+    pub(super) fn new(length: Duration, now: Instant) -> Self {
+        Self {
+            length,
+            number: 0,
+            placement: Placement::default(),
+            end: None,
+            seen: Seen::default(),
+            renewed: now,
+            differs_since: None,
+            offers_changed: now,
+            granted: now,
+        }
+    }
+
+    pub(super) fn ask(&self, now: Instant) -> Asked {
+        Asked { at: now, known: self.number }
+    }
+
+    /// Ends the lease if its time is over. Returns whether it has.
+    pub(super) fn expire(&mut self, now: Instant) -> bool {
+        self.end.take_if(|end| *end <= now).is_some()
+    }
+
+    /// Handles an answer of the register. Call [`expire`](Self::expire) first.
+    pub(super) fn answered(
+        &mut self,
+        asked: Asked,
+        number: u64,
+        placement: Placement,
+        now: Instant,
+    ) -> Verdict {
+        if number < asked.known || number == self.number && placement != self.placement {
+            self.end = None;
+            return Verdict::WentBack;
+        }
+        let end = asked.at + self.length;
+        if number < self.number || end <= now {
+            return Verdict::Late;
+        }
+        if self.end.is_none() {
+            (self.granted, self.renewed, self.differs_since) = (now, now, None);
+        }
+        if number > self.number {
+            self.renewed = now;
+            let longest = placement.longest_lease();
+            self.seen.note(number, now + longest + longest / DRIFT);
+            if !placement.listed().eq(self.placement.listed()) {
+                self.differs_since = None;
+            }
+            (self.number, self.placement) = (number, placement);
+        }
+        self.end = self.end.max(Some(end));
+        Verdict::Granted
+    }
+
+    /// The number before which all leases have ended.
+    pub(super) fn oldest(&mut self, now: Instant) -> u64 {
+        self.seen.passed(now).max(self.placement.oldest)
+    }
+
+    /// The time at which this lease ends, or [`oldest`](Self::oldest) grows.
+    pub(super) fn next_change(&self) -> Option<Instant> {
+        self.end.into_iter().chain(self.seen.next()).min()
+    }
+
+    pub(super) fn offers_changed(&mut self, now: Instant) {
+        self.offers_changed = now;
+    }
+
+    /// The placement with the hosts that are ready, if it is the turn of this host to propose it.
+    ///
+    /// Listed hosts that see at least half of the list take turns, the oldest first. They also write
+    /// the same list again, which shows that they are there. Only if that stops may others propose:
+    /// so two sides of a partition that both reach the register do not take the slots from each other.
+    pub(super) fn proposal(&mut self, me: &HostId, outlook: &Outlook<'_>, now: Instant) -> Option<Placement> {
+        let oldest = self.oldest(now);
+        let offers = &self.placement.without_resigned(outlook.offers, oldest);
+        let among_offers = offers.iter().position(|offer| offer.host == *me)?;
+        let step = STEP.min(self.length / 5);
+        let change = if self.placement.lists_exactly(offers) {
+            self.differs_since = None;
+            None
+        } else {
+            let since = *self.differs_since.get_or_insert(now);
+            Some((since.max(self.offers_changed) + step).min(since + step * 5))
+        };
+        let listed = self.placement.listed().count();
+        let ready = self.placement.listed().filter(|offer| offers.binary_search(offer).is_ok());
+        let among_listed = ready.map(|offer| &offer.host).position(|host| host == me);
+        let (due, turn) = match among_listed {
+            _ if outlook.is_abandoned && outlook.is_alone => (now, 0),
+            _ if outlook.is_abandoned => (change?, among_offers),
+            Some(turn) if outlook.out_of_sight * 2 <= listed => {
+                // After an outage of the register the others need some time to offer again.
+                let all_are_back = self.granted + self.length / 5 + step;
+                (change.map_or(self.renewed + self.length * 2 / 3, |at| at.max(all_are_back)), turn)
+            }
+            _ => (change?.max(self.renewed + self.placement.longest_lease() * 2), among_offers),
+        };
+        let is_due = due + step * turn as u32 <= now && outlook.is_in_touch;
+        is_due.then(|| self.next(offers, now))
+    }
+
+    /// The next placement for a host that leaves: the one without it, or once it `is_drained` the one
+    /// that says so. `None` if there is nothing to say yet, or any more.
+    pub(super) fn resignation(
+        &mut self,
+        me: &HostId,
+        offers: &[Offer],
+        is_drained: bool,
+        now: Instant,
+    ) -> Option<Placement> {
+        let is_listed = self.placement.lists(me);
+        if !(is_listed || is_drained && self.placement.waits_for(me)) {
+            return None;
+        }
+        let others = |offer: &&Offer| offer.host != *me;
+        let mut stay: Vec<_> = self.placement.listed().filter(others).cloned().collect();
+        if stay.is_empty() {
+            let oldest = self.oldest(now);
+            stay.extend(self.placement.without_resigned(offers, oldest).iter().filter(others).cloned());
+        }
+        stay.sort();
+        let mut next = self.next(&stay, now);
+        next.resign(me, !is_listed);
+        Some(next)
+    }
+
+    fn next(&mut self, offers: &[Offer], now: Instant) -> Placement {
+        let oldest = self.oldest(now);
+        self.placement.next(self.number + 1, offers, oldest)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::keyed::placement::tests::{host, offers};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// A lease whose first answer, with four hosts, was asked for at `start` and took a second.
+    fn granted(start: Instant) -> Lease {
+        let mut lease = Lease::new(SECOND * 5, start);
+        let placement = Placement::default().next(1, &offers(0..4), 0);
+        assert_eq!(lease.answered(lease.ask(start), 1, placement, start + SECOND), Verdict::Granted);
+        lease
+    }
+
+    #[test]
+    fn own_lease_counts_from_the_question_and_those_of_others_from_the_answer() {
+        let start = Instant::now();
+        let mut lease = granted(start);
+        assert_eq!(lease.end, Some(start + SECOND * 5));
+        assert_eq!([6099, 6100].map(|ms| lease.oldest(start + Duration::from_millis(ms))), [0, 1]);
+    }
+
+    #[test]
+    fn lower_number_ends_the_lease_unless_it_was_asked_for_before_the_higher_one_was_known() {
+        let start = Instant::now();
+        let mut lease = granted(start);
+        let early = Lease::new(SECOND * 5, start).ask(start);
+        assert_eq!(lease.answered(early, 0, Placement::default(), start + SECOND), Verdict::Late);
+        let later = lease.ask(start + SECOND);
+        assert_eq!(lease.answered(later, 0, Placement::default(), start + SECOND), Verdict::WentBack);
+        assert_eq!(lease.end, None);
+    }
+
+    #[test]
+    fn hosts_propose_in_turn_and_those_without_half_of_the_list_only_after_two_leases() {
+        let start = Instant::now();
+        let first_proposal = |me: usize, ready: &[usize], out_of_sight| {
+            let (mut lease, offers) = (granted(start), offers(ready.iter().copied()));
+            let outlook = Outlook {
+                offers: &offers,
+                out_of_sight,
+                is_abandoned: false,
+                is_in_touch: true,
+                is_alone: false,
+            };
+            (1..20).find(|at| lease.proposal(&host(me), &outlook, start + SECOND * *at).is_some())
+        };
+        assert_eq!([2, 3].map(|me| first_proposal(me, &[2, 3], 2)), [Some(3), Some(4)]);
+        assert_eq!(first_proposal(3, &[3], 3), Some(11));
+        assert_eq!(first_proposal(7, &[7], 0), Some(11), "it is not listed");
+    }
+}

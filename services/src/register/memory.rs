@@ -1,0 +1,35 @@
+//! A register in the memory of one process.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::{Register, RegisterFailure};
+
+/// The number and the value of a name.
+type Row = (u64, Vec<u8>);
+
+/// A register for tests, whose nodes are in one process. Clones are the same register.
+#[derive(Clone, Debug, Default)]
+pub struct MemoryRegister(Arc<Mutex<BTreeMap<String, Row>>>);
+
+impl Register for MemoryRegister {
+    async fn read(&self, name: &str) -> Result<Row, RegisterFailure> {
+        let rows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(rows.get(name).cloned().unwrap_or_default())
+    }
+
+    async fn compare_and_swap(
+        &self,
+        name: &str,
+        number: u64,
+        value: Vec<u8>,
+    ) -> Result<bool, RegisterFailure> {
+        let mut rows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let row = rows.entry(name.to_owned()).or_default();
+        let is_expected = row.0 == number;
+        if is_expected {
+            *row = (number + 1, value);
+        }
+        Ok(is_expected)
+    }
+}

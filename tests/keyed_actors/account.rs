@@ -1,0 +1,123 @@
+//! The keyed actor of the tests: an account that writes the balance which it has in memory.
+
+use std::cell::{Cell, RefCell};
+use std::error::Error;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix::prelude::*;
+use actix_memberlist::PeerMessage;
+use actix_memberlist_services::{Key, KeyedBuilder};
+use memberlist_tests::ms;
+use serde::{Deserialize, Serialize};
+
+use crate::ledger::Ledger;
+use crate::storage::Storage;
+
+/// Adds one to the balance, and returns that. `None` if the fence has refused it.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Option<u64>")]
+pub struct Deposit(pub u64);
+
+/// The state that is handed over: the place of the actor among those of its key.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Predecessor(usize);
+
+/// The faults of the accounts on one node.
+#[derive(Default)]
+pub struct Habits {
+    /// How much longer than usual its statements take to reach storage.
+    pub storage_delay: Cell<Duration>,
+    pub never_stops: Cell<bool>,
+    /// Keys that end in this panic while they load.
+    pub panics_for: Cell<Option<char>>,
+}
+
+/// What the accounts on one node work with.
+#[derive(Clone)]
+pub struct Branch {
+    pub node: usize,
+    pub storage: Storage,
+    pub ledger: Rc<RefCell<Ledger>>,
+    pub habits: Rc<Habits>,
+}
+
+impl Branch {
+    fn delay(&self) -> Duration {
+        ms(2) + self.habits.storage_delay.get()
+    }
+}
+
+pub struct Account {
+    key: Key,
+    /// Its place among the actors of its key.
+    place: usize,
+    branch: Branch,
+    fence: u64,
+    balance: u64,
+}
+
+impl Account {
+    pub async fn load(branch: Branch, key: Key, term: Option<u64>) -> Result<Self, Box<dyn Error>> {
+        let place = branch.ledger.borrow_mut().start(&key, branch.node, term);
+        let mut account = Self { key, place, branch, fence: 0, balance: 0 };
+        let Self { key, branch, .. } = &account;
+        let loaded = branch.storage.load(key, term, branch.delay()).await;
+        branch.ledger.borrow_mut().work(key, place);
+        if branch.habits.panics_for.get().is_some_and(|end| key.ends_with(end)) {
+            // Without the hook, which would print each one.
+            std::panic::resume_unwind(Box::new("a broken row"));
+        }
+        (account.fence, account.balance) = loaded.ok_or("a later actor has the account")?;
+        Ok(account)
+    }
+
+    pub fn describe(builder: KeyedBuilder<Self>) -> KeyedBuilder<Self> {
+        builder.handles::<Deposit>().hand_over(
+            |account| Predecessor(account.place),
+            |account, Predecessor(from)| {
+                account.branch.ledger.borrow_mut().restore(&account.key, account.place, from)
+            },
+        )
+    }
+}
+
+impl Actor for Account {
+    type Context = Context<Self>;
+
+    fn stopping(&mut self, ctx: &mut Context<Self>) -> Running {
+        if !self.branch.habits.never_stops.get() || self.key.stop_reason().is_none() {
+            return Running::Stop;
+        }
+        ctx.run_interval(ms(50), |account, _| {
+            account.branch.ledger.borrow_mut().work(&account.key, account.place)
+        });
+        Running::Continue
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.branch.ledger.borrow_mut().of(&self.key, self.place).end = Some(self.key.stop_reason());
+    }
+}
+
+impl Handler<Deposit> for Account {
+    type Result = AtomicResponse<Self, Option<u64>>;
+
+    fn handle(&mut self, Deposit(id): Deposit, _: &mut Context<Self>) -> Self::Result {
+        self.branch.ledger.borrow_mut().begin(&self.key, self.place, id);
+        let (branch, key, fence, balance) =
+            (self.branch.clone(), self.key.clone(), self.fence, self.balance + 1);
+        let written = async move { branch.storage.write(&key, fence, (id, balance), branch.delay()).await };
+        AtomicResponse::new(Box::pin(written.into_actor(self).map(move |is_written, account, ctx| {
+            account.branch.ledger.borrow_mut().work(&account.key, account.place);
+            account.balance = balance;
+            if !is_written {
+                ctx.stop();
+            }
+            is_written.then_some(balance)
+        })))
+    }
+}

@@ -1,0 +1,167 @@
+//! A cluster whose nodes host accounts and ask them.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix_memberlist::{Cluster, Config};
+use actix_memberlist_services::{Keyed, KeyedError, MemoryRegister, Services};
+use memberlist_tests::campaign::put;
+use memberlist_tests::{World, addr, secs, seed};
+use tokio::time::{Instant, sleep};
+
+use crate::account::{Account, Branch, Deposit};
+use crate::ledger::Ledger;
+use crate::program::Program;
+use crate::register::FaultyRegister;
+use crate::storage::{Mistake, Storage};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Promise {
+    ByView,
+    Numbered,
+}
+
+pub const BOTH: [Promise; 2] = [Promise::ByView, Promise::Numbered];
+
+/// One instance of a node, with its program.
+pub struct Process {
+    pub node: Cluster,
+    pub services: Services,
+    pub program: Program,
+    pub accounts: Keyed,
+    pub branch: Branch,
+    pub register: FaultyRegister,
+}
+
+pub struct Bank {
+    pub world: World,
+    pub promise: Promise,
+    /// The last instance at each address.
+    pub processes: Vec<Rc<Process>>,
+    pub storage: Storage,
+    pub ledger: Rc<RefCell<Ledger>>,
+    pub register: MemoryRegister,
+}
+
+impl Bank {
+    /// A bank of `n` nodes, all of whose slots are open. Its actors have to be exclusive.
+    pub async fn open(seed: u64, promise: Promise, n: usize) -> Self {
+        Self::with_mistake(seed, promise, n, None).await
+    }
+
+    pub async fn with_mistake(seed: u64, promise: Promise, n: usize, mistake: Option<Mistake>) -> Self {
+        let mut bank = Self {
+            world: World::new(seed, Config::lan()).unrecorded(),
+            promise,
+            processes: Vec::new(),
+            storage: Storage::start(mistake),
+            ledger: Rc::new(RefCell::new(Ledger { is_exclusive: true, ..Ledger::default() })),
+            register: MemoryRegister::default(),
+        };
+        bank.start(0..n).await;
+        sleep(secs(5)).await;
+        assert_eq!(bank.open_slots(), 1024);
+        bank
+    }
+
+    /// Starts nodes at these addresses at the same time. They join those that run.
+    pub async fn start(&mut self, nodes: impl IntoIterator<Item = usize>) {
+        let nodes: Vec<_> = nodes.into_iter().collect();
+        let seeds: Vec<_> =
+            self.running().into_iter().chain(nodes.iter().copied().take(1)).map(seed).collect();
+        let started = futures_util::future::join_all(nodes.iter().map(|i| self.process(*i, &seeds))).await;
+        for (i, process) in nodes.into_iter().zip(started) {
+            put(&mut self.processes, i, Rc::new(process));
+        }
+    }
+
+    async fn process(&self, i: usize, seeds: &[String]) -> Process {
+        let node = self.world.builder(i).seeds(seeds.join(",")).start().await.expect("a node starts");
+        let services = Services::start(&node).await.expect("a registry");
+        let (storage, ledger) = (self.storage.clone(), self.ledger.clone());
+        let branch = Branch { node: i, storage, ledger, habits: Rc::default() };
+        let (program, register) = (Program::start(), FaultyRegister::new(&self.register));
+        let own = branch.clone();
+        let builder = match self.promise {
+            Promise::ByView => {
+                services.keyed("account", async move |key| Account::load(own.clone(), key, None).await)
+            }
+            Promise::Numbered => {
+                services.numbered(register.clone()).keyed("account", async move |key, term| {
+                    Account::load(own.clone(), key, Some(term.into())).await
+                })
+            }
+        };
+        let accounts = program.run(async { Account::describe(builder).start().expect("it hosts") }).await;
+        Process { node, services, program, accounts, branch, register }
+    }
+
+    /// The numbers of the nodes that run.
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.processes.len()).filter(|i| self.processes[*i].node.is_running()).collect()
+    }
+
+    pub fn open_slots(&self) -> usize {
+        self.running()
+            .iter()
+            .filter_map(|i| self.processes[*i].accounts.stats())
+            .map(|stats| stats.open_slots)
+            .sum()
+    }
+
+    /// The node that has a key, by the view of the first one that runs.
+    pub fn owner(&self, key: &str) -> usize {
+        let node = self.processes[self.running()[0]].accounts.at(key).node().expect("a host");
+        node.name()[1..].parse().expect("the name of a node of a world")
+    }
+
+    /// Ends a process without a word.
+    pub async fn kill(&self, i: usize) {
+        let process = &self.processes[i];
+        process.program.set_stopped(true);
+        self.world.network.go_on(addr(i));
+        process.node.shutdown().await;
+        process.program.kill();
+    }
+
+    pub async fn leave(&self, i: usize) {
+        self.processes[i].node.leave(secs(10)).await.expect("it runs");
+        self.kill(i).await;
+    }
+
+    /// Stops a process, as by SIGSTOP, or lets it go on.
+    pub fn set_stopped(&self, i: usize, is_stopped: bool) {
+        self.processes[i].program.set_stopped(is_stopped);
+        if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
+    }
+
+    /// Panics if a rule of the ledger is broken.
+    pub fn check(&self) {
+        let broken = self.ledger.borrow().check(&self.storage.tables.borrow());
+        assert!(broken.is_empty(), "{:?}: {:#?}", self.promise, &broken[..broken.len().min(5)]);
+    }
+}
+
+impl Process {
+    /// Asks an account for a deposit, and notes the result in the ledger.
+    pub fn deposit(
+        &self,
+        key: &str,
+        within: Duration,
+    ) -> impl Future<Output = Result<Option<u64>, KeyedError>> + use<> {
+        let ledger = self.branch.ledger.clone();
+        let id = ledger.borrow_mut().ask(key, within);
+        let asked = self.accounts.at(key).ask(&Deposit(id), within);
+        async move {
+            let result = asked.await;
+            ledger.borrow_mut().requests[id as usize].result = Some((Instant::now(), result.clone()));
+            result
+        }
+    }
+}
+
+/// The keys `user-0` and so on.
+pub fn keys(n: usize) -> impl Iterator<Item = String> + Clone {
+    (0..n).map(|i| format!("user-{i}"))
+}

@@ -1,0 +1,319 @@
+//! Accounts under faults that are drawn from seeds.
+//!
+//! Storage takes no write with a term below one that it has seen, no request is begun twice or after
+//! `Never`, and each ends by its deadline. Numbered actors of one key never work at once. When the
+//! faults are over, each key has one actor, which knows its balance.
+
+use std::collections::BTreeSet;
+use std::panic::catch_unwind;
+use std::rc::Rc;
+
+use memberlist_tests::campaign::{Story, seeds, spawn};
+use memberlist_tests::{addr, ms, paused, secs};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::{IndexedRandom, SliceRandom};
+use rand::{RngExt, SeedableRng};
+use tokio::time::{Duration, Instant, sleep};
+
+use crate::bank::{BOTH, Bank, Promise, keys};
+use crate::register::Way;
+use crate::storage::Mistake;
+
+/// The number of seeds without `KEYED_SEEDS`.
+const SEEDS: u64 = if cfg!(debug_assertions) { 6 } else { 200 };
+
+const KEYS: usize = 12;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill,
+    Stop,
+    Partition,
+    Deaf,
+    ComeAndGo,
+    DifferentViews,
+    NeverStops,
+    PanicsWhileLoading,
+    Register,
+    FullQueue,
+}
+
+const FAULTS: [Fault; 10] = {
+    use Fault::*;
+    [
+        Kill,
+        Stop,
+        Partition,
+        Deaf,
+        ComeAndGo,
+        DifferentViews,
+        NeverStops,
+        PanicsWhileLoading,
+        Register,
+        FullQueue,
+    ]
+};
+
+struct Run {
+    bank: Bank,
+    rng: Xoshiro256PlusPlus,
+    story: Story,
+    /// Whether the nodes go on asking.
+    asks: Rc<std::cell::Cell<bool>>,
+    /// The requests whose askers were stopped or killed, and so cannot keep their deadlines.
+    excused: BTreeSet<usize>,
+}
+
+impl Run {
+    fn millis(&mut self, range: std::ops::Range<u64>) -> Duration {
+        ms(self.rng.random_range(range))
+    }
+
+    async fn pass(&mut self, range: std::ops::Range<u64>) {
+        sleep(self.millis(range)).await;
+    }
+
+    fn any_node(&mut self) -> usize {
+        *self.bank.running().choose(&mut self.rng).expect("a node runs")
+    }
+
+    /// Has the program of a node ask accounts for as long as it runs.
+    fn ask_from(&mut self, i: usize) {
+        let (process, asks) = (self.bank.processes[i].clone(), self.asks.clone());
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(self.rng.random());
+        self.bank.processes[i].program.spawn(async move {
+            while asks.get() {
+                let within = ms(*[200, 2000, 15_000].choose(&mut rng).unwrap());
+                spawn(process.deposit(&format!("user-{}", rng.random_range(0..KEYS)), within));
+                sleep(ms(rng.random_range(1..800))).await;
+            }
+        });
+    }
+
+    async fn start(&mut self, nodes: Vec<usize>) {
+        self.story.tell(|| format!("start {nodes:?}"));
+        self.bank.start(nodes.clone()).await;
+        nodes.into_iter().for_each(|i| self.ask_from(i));
+    }
+
+    fn excuse_open_requests(&mut self) {
+        let ledger = self.bank.ledger.borrow();
+        self.excused.extend((0..ledger.requests.len()).filter(|id| ledger.requests[*id].result.is_none()));
+    }
+
+    async fn end(&mut self, i: usize, is_planned: bool) {
+        self.story.tell(|| format!("{i} {}", if is_planned { "leaves" } else { "is killed" }));
+        if is_planned {
+            self.bank.leave(i).await
+        } else {
+            self.bank.kill(i).await
+        }
+        self.excuse_open_requests();
+    }
+
+    /// Has the next statements of a node reach storage late, now and then after another has its keys.
+    async fn delay_storage(&mut self, i: usize) {
+        let delay = if self.rng.random() { self.millis(10..600) } else { self.millis(600..14_000) };
+        self.bank.processes[i].branch.habits.storage_delay.set(delay);
+        self.pass(0..1000).await;
+        self.bank.processes[i].branch.habits.storage_delay.set(Duration::ZERO);
+    }
+
+    fn set_way(&mut self, nodes: &[usize], way: Way) {
+        self.story.tell(|| format!("the register is {way:?} for {nodes:?}"));
+        nodes.iter().for_each(|i| self.bank.processes[*i].register.way.set(way));
+    }
+
+    /// A planned move: a node comes, or one is replaced.
+    async fn move_keys(&mut self, spared: &[usize]) {
+        let i = self.any_node();
+        if self.bank.running().len() < 3 || spared.contains(&i) || self.rng.random() {
+            return self.start(vec![self.bank.processes.len()]).await;
+        }
+        self.end(i, true).await;
+        self.pass(0..1500).await;
+        self.start(vec![i]).await;
+    }
+
+    async fn inject(&mut self, fault: Fault) {
+        let (i, network) = (self.any_node(), self.bank.world.network.clone());
+        let mut running = self.bank.running();
+        running.shuffle(&mut self.rng);
+        let (side, other) = running.split_at(self.rng.random_range(1..running.len()));
+        self.story.tell(|| format!("{fault:?}: {i}, {side:?} and {other:?}"));
+        match fault {
+            Fault::Kill => {
+                self.delay_storage(i).await;
+                self.end(i, false).await;
+                self.pass(0..12_000).await;
+                self.start(vec![i]).await;
+            }
+            Fault::Stop => {
+                self.delay_storage(i).await;
+                self.bank.set_stopped(i, true);
+                self.excuse_open_requests();
+                self.pass(500..25_000).await;
+                self.story.tell(|| format!("{i} goes on"));
+                self.bank.set_stopped(i, false);
+            }
+            Fault::Partition => {
+                self.delay_storage(side[0]).await;
+                let addrs = |nodes: &[usize]| nodes.iter().copied().map(addr).collect::<Vec<_>>();
+                network.partition(&addrs(side), &addrs(other));
+                for nodes in [side, other] {
+                    let way =
+                        *[Way::Good, Way::Good, Way::Silent, Way::Refused].choose(&mut self.rng).unwrap();
+                    self.set_way(nodes, way);
+                }
+                self.pass(1000..40_000).await;
+            }
+            Fault::Deaf => {
+                running.iter().filter(|from| **from != i).for_each(|from| network.cut(addr(*from), addr(i)));
+                let way = *[Way::Good, Way::Silent].choose(&mut self.rng).unwrap();
+                self.set_way(&[i], way);
+                self.pass(1000..30_000).await;
+            }
+            Fault::ComeAndGo => {
+                let first = self.bank.processes.len();
+                let new: Vec<_> = (first..first + *[2, 3, 10].choose(&mut self.rng).unwrap()).collect();
+                self.start(new.clone()).await;
+                for old in running.iter().chain(new.iter().skip(4)) {
+                    self.pass(0..1500).await;
+                    self.end(*old, true).await;
+                }
+            }
+            Fault::DifferentViews => {
+                // Each hears of the next change late, and only by the others.
+                network.partition(&[addr(side[0])], &[addr(other[0])]);
+                self.move_keys(&[]).await;
+                self.pass(0..8000).await;
+            }
+            Fault::NeverStops => {
+                running.iter().for_each(|i| self.bank.processes[*i].branch.habits.never_stops.set(true));
+                self.move_keys(&[]).await;
+                self.pass(0..6000).await;
+            }
+            Fault::PanicsWhileLoading => {
+                self.move_keys(&[]).await;
+                self.bank
+                    .processes
+                    .iter()
+                    .for_each(|process| process.branch.habits.panics_for.set(Some('1')));
+                self.pass(1000..8000).await;
+            }
+            Fault::Register => {
+                let ways =
+                    [Way::Slow(self.millis(100..3000)), Way::Refused, Way::Silent, Way::Doubtful, Way::Stale];
+                let way = *ways.choose(&mut self.rng).unwrap();
+                let nodes = if self.rng.random() { side } else { &running };
+                self.set_way(nodes, way);
+                // Keys go away and come back while some nodes read nothing.
+                for _ in 0..self.rng.random_range(0..3) {
+                    self.move_keys(nodes).await;
+                    self.pass(0..3000).await;
+                }
+                self.pass(0..20_000).await;
+            }
+            Fault::FullQueue => {
+                let sender = self.bank.processes[i].clone();
+                let count = *[100, 100, 100, 4300].choose(&mut self.rng).unwrap();
+                self.bank.processes[i].program.spawn(async move {
+                    (0..count).for_each(|_| drop(spawn(sender.deposit("user-0", secs(1)))));
+                });
+                self.move_keys(&[i]).await;
+                self.pass(0..300).await;
+                if self.rng.random() && self.bank.running().len() > 2 {
+                    self.end(i, true).await;
+                } else {
+                    running.iter().for_each(|to| network.reset_streams(addr(i), addr(*to)));
+                }
+            }
+        }
+        self.story.tell(|| "it is over".into());
+        network.heal();
+        for process in &self.bank.processes {
+            process.register.way.set(Way::Good);
+            process.branch.habits.never_stops.set(false);
+            process.branch.habits.panics_for.set(None);
+        }
+    }
+
+    /// Checks that each request has ended by its deadline, and that each key works again.
+    async fn check_calm(&mut self) {
+        self.asks.set(false);
+        let begin = Instant::now();
+        let running = self.bank.running();
+        let is_calm = |bank: &Bank| {
+            let sees_all = |i: &usize| bank.processes[*i].node.view().alive_count() == running.len();
+            running.iter().all(sees_all) && bank.open_slots() == 1024
+        };
+        while !is_calm(&self.bank) || begin.elapsed() < secs(16) {
+            assert!(begin.elapsed() < secs(200), "it is not calm: {} slots are open", self.bank.open_slots());
+            sleep(secs(1)).await;
+        }
+        for (id, request) in self.bank.ledger.borrow().requests.iter().enumerate() {
+            let is_in_time = request.result.as_ref().is_some_and(|(at, _)| *at <= request.deadline + ms(2));
+            assert!(is_in_time || self.excused.contains(&id), "request {id} has not ended by its deadline");
+        }
+        self.story.tell(|| "it is calm".into());
+        for key in keys(KEYS) {
+            let from = self.any_node();
+            let process = &self.bank.processes[from];
+            let mut balance = process.deposit(&key, secs(30)).await;
+            // By view a statement that was late may have raised the fence, which costs one request.
+            if balance == Ok(None) && self.bank.promise == Promise::ByView {
+                balance = process.deposit(&key, secs(1)).await;
+            }
+            let stored = self.bank.storage.tables.borrow().rows.get(&key).map(|row| row.balance);
+            assert_eq!(balance, Ok(stored), "{key} from {from}");
+            let ledger = self.bank.ledger.borrow();
+            let live: Vec<_> = ledger.starts[&key].iter().filter(|start| start.end.is_none()).collect();
+            assert_eq!(live.len(), 1, "{key}: {live:?}");
+        }
+    }
+}
+
+/// Runs a seed. Even ones are by view, odd ones numbered.
+async fn run(seed: u64, mistake: Option<Mistake>, is_told: bool) {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
+    let (promise, n) = (BOTH[seed as usize % 2], rng.random_range(2..=6));
+    let bank = Bank::with_mistake(seed, promise, n, mistake).await;
+    let mut run =
+        Run { bank, rng, story: Story::new(is_told), asks: Rc::new(true.into()), excused: BTreeSet::new() };
+    run.story.tell(|| format!("{promise:?} on {n} nodes"));
+    (0..n).for_each(|i| run.ask_from(i));
+    for _ in 0..run.rng.random_range(1..=4) {
+        run.pass(0..6000).await;
+        let fault = *FAULTS.choose(&mut run.rng).unwrap();
+        let is_planned = matches!(fault, Fault::ComeAndGo | Fault::NeverStops | Fault::PanicsWhileLoading);
+        run.bank.ledger.borrow_mut().is_exclusive &= is_planned || promise == Promise::Numbered;
+        run.inject(fault).await;
+    }
+    run.check_calm().await;
+    run.bank.check();
+    for i in run.bank.running() {
+        run.bank.kill(i).await;
+    }
+}
+
+#[test]
+fn accounts_keep_their_promises_through_faults() {
+    let (seeds, is_told) = seeds("KEYED", SEEDS);
+    let failed: Vec<_> =
+        seeds.filter(|seed| catch_unwind(|| paused(run(*seed, None, is_told))).is_err()).collect();
+    assert!(failed.is_empty(), "KEYED_SEED: {failed:?}");
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "takes some dozen seeds")]
+fn mistakes_with_the_fence_are_caught_also_among_numbered_actors() {
+    for mistake in [Mistake::FenceNotCompared, Mistake::FenceRaisedAtFirstWrite] {
+        let is_caught = |seed: u64| {
+            let failure = catch_unwind(|| paused(run(seed, Some(mistake), false))).err();
+            failure.is_some_and(|why| {
+                why.downcast_ref::<String>().is_some_and(|why| why.contains("stale writes"))
+            })
+        };
+        assert!((1..2000).step_by(2).any(is_caught), "{mistake:?}");
+    }
+}

@@ -1,0 +1,90 @@
+//! Numbered jobs: one runs at a time, in partitions and pauses too.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use actix_memberlist_services::Term;
+use memberlist_tests::{addr, ms, paused, secs};
+use tokio::time::sleep;
+
+use crate::bank::{Bank, Promise};
+use crate::register::Way;
+
+/// The node and the term of each step of the job, without repetitions.
+type Steps = Rc<RefCell<Vec<(usize, Term)>>>;
+
+fn stand_by(bank: &Bank, i: usize, steps: &Steps) {
+    let (process, steps) = (&bank.processes[i], steps.clone());
+    let numbered = process.services.numbered(process.register.clone());
+    process.program.spawn(async move {
+        let job = async |term| loop {
+            steps.borrow_mut().push((i, term));
+            steps.borrow_mut().dedup();
+            sleep(ms(10)).await;
+        };
+        let _: Result<(), _> = numbered.while_claimed("cron", job).await;
+    });
+}
+
+#[test]
+fn job_stays_on_its_node_until_that_leaves_dies_stands_still_or_is_cut_off() {
+    paused(async {
+        let (bank, steps) = (Bank::open(1, Promise::Numbered, 7).await, Steps::default());
+        let holder = |count: usize| {
+            assert_eq!(steps.borrow().len(), count, "{steps:?}");
+            steps.borrow()[count - 1].0
+        };
+        for i in (0..7).rev() {
+            stand_by(&bank, i, &steps);
+            sleep(secs(2)).await;
+        }
+        assert_eq!(holder(1), 6);
+        bank.leave(6).await;
+        bank.kill(holder(2)).await;
+        sleep(secs(10)).await;
+        let stopped = holder(3);
+        bank.set_stopped(stopped, true);
+        sleep(secs(30)).await;
+        bank.set_stopped(stopped, false);
+        sleep(secs(10)).await;
+        let cut_off = holder(4);
+        bank.world.network.unplug(addr(cut_off));
+        sleep(secs(60)).await;
+        bank.processes[holder(5)].register.way.set(Way::Silent);
+        sleep(secs(15)).await;
+        holder(6);
+        // A step of an earlier job after the first one of a later job would stand here once more.
+        assert!(steps.borrow().is_sorted_by(|a, b| a.1 < b.1), "{steps:?}");
+    });
+}
+
+#[test]
+fn job_returns_its_result_and_gives_the_name_back_at_once() {
+    paused(async {
+        let (bank, steps) = (Bank::open(2, Promise::Numbered, 2).await, Steps::default());
+        let numbered = bank.processes[0].services.numbered(bank.register.clone());
+        let job = async |term| {
+            stand_by(&bank, 1, &steps);
+            sleep(secs(20)).await;
+            term
+        };
+        let first = numbered.while_claimed("cron", job).await.unwrap();
+        assert_eq!(*steps.borrow(), []);
+        sleep(ms(100)).await;
+        assert!(matches!(steps.borrow()[..], [(1, term)] if term > first), "{steps:?}");
+    });
+}
+
+#[test]
+fn job_ends_with_an_error_when_its_node_stops() {
+    paused(async {
+        let bank = Bank::open(3, Promise::Numbered, 1).await;
+        let numbered = bank.processes[0].services.numbered(bank.register.clone());
+        let job = numbered.while_claimed("cron", async |_| std::future::pending::<()>().await);
+        let stop = async {
+            sleep(secs(5)).await;
+            bank.processes[0].node.shutdown().await;
+        };
+        assert_eq!(tokio::join!(job, stop).0.unwrap_err().to_string(), "the node has stopped");
+    });
+}

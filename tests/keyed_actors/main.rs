@@ -1,0 +1,12 @@
+//! Keyed actors and numbered jobs, in virtual time.
+
+mod account;
+mod bank;
+mod faults;
+mod jobs;
+mod ledger;
+mod lifecycle;
+mod moves;
+mod program;
+mod register;
+mod storage;

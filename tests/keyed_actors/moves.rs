@@ -1,0 +1,310 @@
+//! Planned moves: how many keys move, how long they stall, and what is handed over. And what keys cost
+//! that do not move.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix_memberlist_services::{KeyedError, NotHandled, StopReason};
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use memberlist_tests::campaign::spawn;
+use memberlist_tests::{addr, ms, paused, secs, seed};
+use tokio::time::{Instant, sleep};
+
+use crate::bank::{BOTH, Bank, Promise, keys};
+use crate::register::Way;
+
+/// Starts the actors of the first `n` keys.
+async fn touch(bank: &Bank, n: usize) {
+    let from = &bank.processes[bank.running()[0]];
+    let deposits = stream::iter(keys(n)).map(|key| from.deposit(&key, secs(10))).buffer_unordered(500);
+    deposits.for_each(async |balance| assert!(matches!(balance, Ok(Some(_))), "{balance:?}")).await;
+}
+
+/// How many keys have had another actor since the last call.
+fn restarted(bank: &Bank, before: &mut BTreeMap<String, usize>) -> usize {
+    let ledger = bank.ledger.borrow();
+    let starts = ledger.starts.iter().map(|(key, starts)| (key.clone(), starts.len()));
+    starts.filter(|(key, count)| before.insert(key.clone(), *count) != Some(*count)).count()
+}
+
+#[test]
+fn node_of_ten_that_comes_or_goes_moves_about_a_tenth_of_the_keys_with_their_states() {
+    for promise in BOTH {
+        paused(async {
+            let (mut bank, mut starts) = (Bank::open(1, promise, 9).await, BTreeMap::new());
+            touch(&bank, 1000).await;
+            assert_eq!(restarted(&bank, &mut starts), 1000);
+            bank.start([9]).await;
+            sleep(secs(3)).await;
+            touch(&bank, 1000).await;
+            let came = restarted(&bank, &mut starts);
+            bank.leave(3).await;
+            touch(&bank, 1000).await;
+            let went = restarted(&bank, &mut starts);
+            println!("{promise:?}: of 1,000 keys {came} moved when a node came, {went} when one went");
+            assert!(
+                [came, went].iter().all(|moved| (70..130).contains(moved)),
+                "{promise:?}: {came}, {went}"
+            );
+            for pair in bank.ledger.borrow().starts.values().flat_map(|starts| starts.windows(2)) {
+                assert!(
+                    pair[0].end == Some(Some(StopReason::Moved)) && pair[1].has_state,
+                    "{promise:?}: {pair:?}"
+                );
+            }
+            bank.check();
+        });
+    }
+}
+
+/// Asks each of `n` keys again and again, from the first node, while `during` runs. Returns
+/// the longest time that a request took, for each key that has moved.
+async fn stalls(bank: &mut Bank, n: usize, during: impl AsyncFnOnce(&mut Bank)) -> Vec<Duration> {
+    let (from, asks) = (bank.processes[0].clone(), Rc::new(std::cell::Cell::new(true)));
+    let askers = keys(n).map(|key| {
+        let (from, asks) = (from.clone(), asks.clone());
+        spawn(async move {
+            let mut longest = Duration::ZERO;
+            while asks.get() {
+                let begin = Instant::now();
+                assert!(matches!(from.deposit(&key, secs(20)).await, Ok(Some(_))));
+                longest = longest.max(begin.elapsed());
+                sleep(ms(40)).await;
+            }
+            (key, longest)
+        })
+    });
+    let askers: Vec<_> = askers.collect();
+    during(bank).await;
+    sleep(secs(2)).await;
+    asks.set(false);
+    let longest = join_all(askers).await.into_iter().map(Result::unwrap);
+    let moved = longest.filter(|(key, _)| bank.ledger.borrow().starts[key].len() > 1);
+    let mut stalls: Vec<_> = moved.map(|(_, longest)| longest).collect();
+    stalls.sort();
+    stalls
+}
+
+/// How many actors have worked without the state of the one before them.
+fn lost_states(bank: &Bank) -> usize {
+    let ledger = bank.ledger.borrow();
+    let successors = ledger.starts.values().flat_map(|starts| &starts[1..]);
+    successors.filter(|start| start.has_worked && !start.has_state).count()
+}
+
+#[test]
+fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_replaced() {
+    const KEYS: usize = if cfg!(debug_assertions) { 30 } else { 200 };
+    for promise in BOTH {
+        paused(async {
+            let mut bank = Bank::open(2, promise, 2).await;
+            bank.processes[0].accounts.stop_hosting().await;
+            let stalls = stalls(&mut bank, KEYS, async |bank| {
+                sleep(ms(500)).await;
+                bank.start(2..12).await;
+                for i in 1..12 {
+                    sleep(ms(1500)).await;
+                    bank.leave(i).await;
+                    bank.start([i]).await;
+                }
+            });
+            let stalls = stalls.await;
+            let ledger = bank.ledger.borrow();
+            let most = ledger.starts.values().map(|starts| starts.len() - 1).max().unwrap();
+            let (median, longest) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
+            println!(
+                "{promise:?}: stalls of {median:?} in the median, {longest:?} at most; up to {most} moves"
+            );
+            assert!(stalls.len() == KEYS && longest < ms(100), "{promise:?}: {stalls:?}");
+            assert!(most <= 8, "{promise:?}: {most} moves");
+            assert_eq!(lost_states(&bank), 0, "{promise:?}");
+            bank.check();
+        });
+    }
+}
+
+#[test]
+fn keys_stall_for_less_than_100_ms_while_most_nodes_leave_at_once() {
+    for (promise, seed) in BOTH.into_iter().flat_map(|promise| [(promise, 3), (promise, 4)]) {
+        paused(async {
+            let mut bank = Bank::open(seed, promise, 7).await;
+            let stalls = stalls(&mut bank, 30, async |bank| {
+                sleep(ms(500)).await;
+                join_all((2..7).map(|i| bank.leave(i))).await;
+            });
+            let stalls = stalls.await;
+            assert!(
+                stalls.len() > 10 && stalls.iter().all(|stall| *stall < ms(100)),
+                "{promise:?}: {stalls:?}"
+            );
+            assert_eq!(lost_states(&bank), 0, "{promise:?}, seed {seed}");
+            bank.check();
+        });
+    }
+}
+
+#[test]
+fn keys_of_a_node_that_is_killed_wait_for_the_next_one_and_get_no_state() {
+    for (promise, limit) in [(Promise::ByView, secs(3)), (Promise::Numbered, secs(9))] {
+        paused(async {
+            let bank = Bank::open(5, promise, 5).await;
+            let key = keys(100).find(|key| bank.owner(key) == 3).unwrap();
+            assert_eq!(bank.processes[0].deposit(&key, secs(1)).await, Ok(Some(1)));
+            bank.kill(3).await;
+            sleep(ms(10)).await;
+            let begin = Instant::now();
+            assert_eq!(bank.processes[0].deposit(&key, secs(20)).await, Ok(Some(2)));
+            println!("{promise:?}: a key is back {:?} after a crash", begin.elapsed());
+            assert!(begin.elapsed() < limit, "{promise:?}: {:?}", begin.elapsed());
+            assert!(!bank.ledger.borrow().starts[&key][1].has_state);
+        });
+    }
+}
+
+#[test]
+fn node_that_leaves_and_joins_again_hosts_again() {
+    for promise in BOTH {
+        paused(async {
+            let bank = Bank::open(6, promise, 3).await;
+            let open = || bank.processes[2].accounts.stats().unwrap().open_slots;
+            let share = open();
+            bank.processes[2].node.leave(secs(5)).await.unwrap();
+            sleep(secs(20)).await;
+            assert_eq!((open(), bank.open_slots()), (0, 1024), "{promise:?}");
+            bank.processes[2].node.join(&[&seed(0)]).await.unwrap();
+            sleep(secs(3)).await;
+            assert_eq!((open(), bank.open_slots()), (share, 1024), "{promise:?}");
+            touch(&bank, 30).await;
+            bank.check();
+        });
+    }
+}
+
+#[test]
+fn last_node_that_has_left_keeps_the_first_one_of_the_next_cluster_waiting_for_nothing() {
+    paused(async {
+        let mut bank = Bank::open(7, Promise::Numbered, 1).await;
+        touch(&bank, 5).await;
+        bank.leave(0).await;
+        bank.start([0]).await;
+        assert_eq!(bank.processes[0].deposit("user-0", ms(500)).await, Ok(Some(2)));
+        bank.check();
+    });
+}
+
+#[test]
+fn only_node_that_is_killed_and_started_again_waits_for_one_lease() {
+    paused(async {
+        let mut bank = Bank::open(7, Promise::Numbered, 1).await;
+        bank.kill(0).await;
+        bank.start([0]).await;
+        let ask = |within| bank.processes[0].deposit("user-0", ms(within));
+        assert_eq!(ask(5000).await, Err(KeyedError::Never(NotHandled::Moving)));
+        assert_eq!(ask(1000).await, Ok(Some(1)));
+    });
+}
+
+#[test]
+fn both_actors_by_view_are_replaced_when_a_partition_heals() {
+    paused(async {
+        let bank = Bank::open(8, Promise::ByView, 3).await;
+        let key = keys(100).find(|key| bank.owner(key) == 0).unwrap();
+        let other = keys(100).filter(|key| bank.owner(key) == 1).last().unwrap();
+        for key in [&key, &other] {
+            assert_eq!(bank.processes[0].deposit(key, secs(1)).await, Ok(Some(1)));
+        }
+        bank.world.network.partition(&[addr(0)], &[addr(1), addr(2)]);
+        sleep(secs(60)).await;
+        assert_eq!(bank.processes[1].deposit(&key, secs(1)).await, Ok(Some(2)));
+        bank.world.network.heal();
+        sleep(secs(60)).await;
+        // It would write 2 again, and be refused, if it had not been told.
+        assert_eq!(bank.processes[2].deposit(&key, secs(1)).await, Ok(Some(3)));
+        let ends =
+            |key: &str| bank.ledger.borrow().starts[key].iter().map(|start| start.end).collect::<Vec<_>>();
+        assert_eq!(ends(&key), [Some(Some(StopReason::Replaced)), Some(Some(StopReason::Moved)), None]);
+        assert_eq!(ends(&other), [None], "nobody else has had this one");
+    });
+}
+
+#[test]
+fn numbered_actors_outlast_a_short_outage_of_the_register_and_stop_in_one_of_an_hour() {
+    paused(async {
+        let bank = Bank::open(9, Promise::Numbered, 3).await;
+        let set = |way| bank.processes.iter().for_each(|process| process.register.way.set(way));
+        let ends = || bank.ledger.borrow().starts["user-0"].iter().map(|start| start.end).collect::<Vec<_>>();
+        touch(&bank, 1).await;
+        for (way, pause) in (0..20).map(|i| ([Way::Silent, Way::Refused][i % 2], 3000 + 170 * i as u64)) {
+            set(way);
+            sleep(ms(2500)).await;
+            set(Way::Good);
+            sleep(ms(pause)).await;
+        }
+        assert_eq!(ends(), [None]);
+        set(Way::Refused);
+        sleep(secs(5)).await;
+        assert_eq!(ends(), [Some(Some(StopReason::Lost))]);
+        sleep(secs(if cfg!(debug_assertions) { 60 } else { 3600 })).await;
+        let error = bank.processes[0].deposit("user-0", secs(1)).await.unwrap_err();
+        assert_eq!(error, KeyedError::Never(NotHandled::NoLease("connection refused".into())));
+        set(Way::Good);
+        assert_eq!(bank.processes[0].deposit("user-0", secs(3)).await, Ok(Some(2)));
+        // The first one that is back does not take the slots of the others.
+        for _ in 0..100 {
+            assert!(bank.processes.iter().all(|process| process.accounts.stats().unwrap().open_slots < 400));
+            sleep(ms(50)).await;
+        }
+        bank.check();
+    });
+}
+
+#[test]
+fn sides_of_a_partition_that_both_reach_the_register_do_not_take_keys_from_each_other() {
+    for small in [1, 2] {
+        paused(async {
+            let bank = Bank::open(10, Promise::Numbered, 4).await;
+            let addrs: Vec<_> = (0..4).map(addr).collect();
+            bank.world.network.partition(&addrs[..small], &addrs[small..]);
+            sleep(secs(40)).await;
+            let open = || bank.processes.iter().map(|process| process.accounts.stats().unwrap().open_slots);
+            let settled: Vec<_> = open().collect();
+            let on_small_side: usize = settled[..small].iter().sum();
+            assert!(on_small_side == 0 || small == 2 && on_small_side == 1024, "{settled:?}");
+            assert_eq!(bank.open_slots(), 1024);
+            for _ in 0..60 {
+                sleep(secs(1)).await;
+                assert_eq!(open().collect::<Vec<_>>(), settled);
+            }
+        });
+    }
+}
+
+#[test]
+fn idle_keys_cause_no_traffic_and_are_forgotten() {
+    const KEYS: usize = if cfg!(debug_assertions) { 2000 } else { 100_000 };
+    for promise in BOTH {
+        paused(async {
+            let bank = Bank::open(11, promise, if cfg!(debug_assertions) { 3 } else { 10 }).await;
+            let minute = async || {
+                let (bytes, begin) = (bank.world.network.stats().bytes, std::time::Instant::now());
+                sleep(secs(60)).await;
+                (bank.world.network.stats().bytes - bytes, begin.elapsed())
+            };
+            let held =
+                || bank.processes.iter().map(|process| process.accounts.stats().unwrap().keys).sum::<usize>();
+            let without = minute().await;
+            touch(&bank, KEYS).await;
+            // The links are closed.
+            sleep(secs(120)).await;
+            let with = minute().await;
+            println!(
+                "{promise:?}: bytes and processor time of a minute: {without:?}, with {KEYS} keys {with:?}"
+            );
+            assert!(held() == KEYS && with.0 < without.0 * 11 / 10, "{promise:?}: {without:?}, {with:?}");
+            sleep(secs(425)).await;
+            assert_eq!(held(), 0);
+        });
+    }
+}

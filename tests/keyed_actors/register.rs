@@ -1,0 +1,80 @@
+//! A register as one node reaches it: slowly, not at all, or by a replica that lags.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix_memberlist_services::{MemoryRegister, Register, RegisterFailure};
+use memberlist_tests::ms;
+use tokio::time::sleep;
+
+/// The state of the way to the register.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Way {
+    Good,
+    /// Each call takes that long before it has its effect, and as long again after.
+    Slow(Duration),
+    Refused,
+    /// Calls are never answered.
+    Silent,
+    /// Writes have their effect, and then fail.
+    Doubtful,
+    /// Reads return a number that is older than one that this node has had.
+    Stale,
+}
+
+/// A number and its value.
+type Row = (u64, Vec<u8>);
+
+#[derive(Clone)]
+pub struct FaultyRegister {
+    register: MemoryRegister,
+    pub way: Rc<Cell<Way>>,
+    /// The first answer about each name, and the highest number since.
+    answers: Rc<RefCell<BTreeMap<String, (Row, u64)>>>,
+}
+
+impl FaultyRegister {
+    pub fn new(register: &MemoryRegister) -> Self {
+        Self { register: register.clone(), way: Rc::new(Cell::new(Way::Good)), answers: Rc::default() }
+    }
+
+    async fn travel(&self) -> Result<(), RegisterFailure> {
+        sleep(if let Way::Slow(time) = self.way.get() { time } else { ms(1) }).await;
+        match self.way.get() {
+            Way::Refused => Err("connection refused".into()),
+            Way::Silent => std::future::pending().await,
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Register for FaultyRegister {
+    async fn read(&self, name: &str) -> Result<Row, RegisterFailure> {
+        let known = self.answers.borrow().get(name).cloned();
+        self.travel().await?;
+        if let Some((first, _)) =
+            known.filter(|(first, last)| self.way.get() == Way::Stale && first.0 < *last)
+        {
+            return Ok(first);
+        }
+        let row = self.register.read(name).await?;
+        self.travel().await?;
+        let mut answers = self.answers.borrow_mut();
+        answers.entry(name.into()).or_insert((row.clone(), 0)).1 = row.0;
+        Ok(row)
+    }
+
+    async fn compare_and_swap(
+        &self,
+        name: &str,
+        number: u64,
+        value: Vec<u8>,
+    ) -> Result<bool, RegisterFailure> {
+        self.travel().await?;
+        let is_written = self.register.compare_and_swap(name, number, value).await?;
+        self.travel().await?;
+        if self.way.get() == Way::Doubtful { Err("connection reset".into()) } else { Ok(is_written) }
+    }
+}

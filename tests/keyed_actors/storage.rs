@@ -1,0 +1,104 @@
+//! The database of the accounts, with a fence for each key. Its statements take time, and take effect
+//! whatever has become of the actor that sent them.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use memberlist_tests::campaign::spawn;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
+
+/// A mistake of a program that uses a fence.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Mistake {
+    FenceNotCompared,
+    FenceRaisedAtFirstWrite,
+}
+
+#[derive(Clone, Default)]
+pub struct Row {
+    fence: u64,
+    /// The highest term in any statement, whatever was done with the fence.
+    seen: u64,
+    pub balance: u64,
+    pub deposits: Vec<u64>,
+}
+
+#[derive(Default)]
+pub struct Tables {
+    pub rows: BTreeMap<String, Row>,
+    pub stale_writes_taken: u64,
+    pub stale_writes_refused: u64,
+}
+
+type Statement = (Duration, Box<dyn FnOnce(&mut Tables)>);
+
+#[derive(Clone)]
+pub struct Storage {
+    pub tables: Rc<RefCell<Tables>>,
+    statements: mpsc::UnboundedSender<Statement>,
+    mistake: Option<Mistake>,
+}
+
+impl Storage {
+    pub fn start(mistake: Option<Mistake>) -> Self {
+        let (statements, mut incoming) = mpsc::unbounded_channel::<Statement>();
+        let storage = Self { tables: Rc::default(), statements, mistake };
+        let tables = storage.tables.clone();
+        spawn(async move {
+            while let Some((delay, statement)) = incoming.recv().await {
+                let tables = tables.clone();
+                spawn(async move {
+                    sleep(delay).await;
+                    statement(&mut tables.borrow_mut());
+                });
+            }
+        });
+        storage
+    }
+
+    async fn execute<T: 'static>(
+        &self,
+        delay: Duration,
+        statement: impl FnOnce(&mut Tables) -> T + 'static,
+    ) -> T {
+        let (sender, result) = oneshot::channel();
+        let _ = self.statements.send((delay, Box::new(move |tables| _ = sender.send(statement(tables)))));
+        result.await.expect("storage runs")
+    }
+
+    /// Raises the fence, to the term or without one by one, and reads. Returns the fence and the
+    /// balance, unless a later actor has the key.
+    pub async fn load(&self, key: &str, term: Option<u64>, delay: Duration) -> Option<(u64, u64)> {
+        let (key, mistake) = (key.to_owned(), self.mistake);
+        let load = move |tables: &mut Tables| {
+            let row = tables.rows.entry(key).or_default();
+            let term = term.unwrap_or(row.seen + 1);
+            row.seen = row.seen.max(term);
+            if mistake != Some(Mistake::FenceRaisedAtFirstWrite) {
+                row.fence = row.fence.max(term);
+            }
+            (row.fence <= term).then_some((term, row.balance))
+        };
+        self.execute(delay, load).await
+    }
+
+    /// Writes a balance with the deposit that has led to it. Returns whether the fence let it.
+    pub async fn write(&self, key: &str, term: u64, (deposit, balance): (u64, u64), delay: Duration) -> bool {
+        let (key, mistake) = (key.to_owned(), self.mistake);
+        let write = move |tables: &mut Tables| {
+            let row = tables.rows.entry(key).or_default();
+            if term < row.fence && mistake != Some(Mistake::FenceNotCompared) {
+                tables.stale_writes_refused += 1;
+                return false;
+            }
+            tables.stale_writes_taken += u64::from(term < row.seen);
+            (row.fence, row.balance) = (row.fence.max(term), balance);
+            row.deposits.push(deposit);
+            true
+        };
+        self.execute(delay, write).await
+    }
+}
