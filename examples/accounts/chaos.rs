@@ -1,0 +1,179 @@
+//! What happens to the nodes: faults, and planned leaves and joins. The seed decides their order, victims and lengths.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::try_join_all;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::sleep;
+
+use crate::Error;
+use crate::cut::{self, Cut};
+use crate::harness::{Node, Run};
+use crate::options::Changes;
+use crate::process::Signal;
+use crate::summary::{Cause, Change};
+
+/// Lengths of faults in milliseconds: shorter than the lease of 5 s, and long enough for another node to take over.
+const SHORT: std::ops::Range<u64> = 500..4_500;
+const LONG: std::ops::Range<u64> = 6_000..14_000;
+
+#[derive(Clone, Copy)]
+enum Fault {
+    /// SIGKILL, and a restart.
+    Kill,
+    /// SIGKILL while writes are under way, which arrive when another node has the accounts.
+    KillWithLateWrites,
+    /// SIGSTOP, and SIGCONT.
+    Freeze,
+    /// A cut from the other nodes.
+    Cut,
+    /// A cut from the other nodes and the register.
+    CutWithRegister,
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    /// A node joins, then one leaves.
+    Replace,
+    /// Half of the nodes are cut off together. Unlike a node that is alone, they can go on hosting.
+    Split,
+    Short(Fault),
+    Long(Fault),
+    /// Two faults of two nodes at once.
+    Both(Fault, Fault),
+}
+
+/// The steps of one round, which are shuffled. So a run of a few minutes has each of them.
+const ROUND: [Step; 16] = [
+    Step::Replace,
+    Step::Replace,
+    Step::Replace,
+    Step::Replace,
+    Step::Split,
+    Step::Split,
+    Step::Short(Fault::Kill),
+    Step::Long(Fault::Kill),
+    Step::Long(Fault::KillWithLateWrites),
+    Step::Short(Fault::Freeze),
+    Step::Long(Fault::Freeze),
+    Step::Short(Fault::Cut),
+    Step::Long(Fault::Cut),
+    Step::Long(Fault::CutWithRegister),
+    Step::Both(Fault::Kill, Fault::Freeze),
+    Step::Both(Fault::Cut, Fault::Freeze),
+];
+
+/// Takes one step after the other, each in a calm cluster, and adds them to `changes`. It ends only with an error.
+pub(crate) async fn run(run: &Run, nodes: &mut Vec<Node>, changes: &mut Vec<Change>) -> Result<(), Error> {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(run.options.seed);
+    let mut begin = |cause| changes.push(Change { cause, began: Instant::now() });
+    loop {
+        let mut round = match run.options.changes {
+            Changes::None => return std::future::pending().await,
+            Changes::Planned => vec![Step::Replace],
+            Changes::PlannedAndFaults => ROUND.to_vec(),
+        };
+        round.shuffle(&mut rng);
+        for step in round {
+            nodes.shuffle(&mut rng);
+            let faults = match step {
+                Step::Replace => {
+                    begin(Cause::Planned);
+                    nodes.push(run.start_node().await?);
+                    run.tell("join", nodes.last());
+                    run.settle(nodes).await?;
+                    begin(Cause::Planned);
+                    leave(run, nodes.remove(0)).await?;
+                    run.settle(nodes).await?;
+                    continue;
+                }
+                Step::Split => {
+                    begin(Cause::Fault);
+                    split(run, nodes, rng.random_range(LONG)).await?;
+                    run.settle(nodes).await?;
+                    continue;
+                }
+                Step::Short(fault) => vec![(fault, SHORT)],
+                Step::Long(fault) => vec![(fault, LONG)],
+                Step::Both(first, second) => vec![(first, LONG), (second, SHORT.start..LONG.end)],
+            };
+            begin(Cause::Fault);
+            let strikes = nodes
+                .iter_mut()
+                .zip(faults)
+                .map(|(node, (fault, lengths))| strike(run, node, fault, rng.random_range(lengths)));
+            try_join_all(strikes).await?;
+            run.settle(nodes).await?;
+        }
+    }
+}
+
+/// Sends SIGTERM, and waits until the node has left.
+async fn leave(run: &Run, mut node: Node) -> Result<(), Error> {
+    run.tell("leave", Some(&node));
+    node.process.signal(Signal::Terminate)?;
+    loop {
+        match node.process.ended()? {
+            Some(status) if status.success() => return Ok(()),
+            Some(status) => return Err(format!("{} has failed to leave: {status}", node.name).into()),
+            None => sleep(Duration::from_millis(20)).await,
+        }
+    }
+}
+
+/// Cuts the first half of the nodes off from the rest and the first process, for some milliseconds.
+async fn split(run: &Run, nodes: &mut [Node], ms: u64) -> Result<(), Error> {
+    let (far, near) = nodes.split_at_mut(nodes.len().div_ceil(2));
+    let far_addrs: Vec<_> = far.iter().map(|node| node.addr).collect();
+    let near_addrs: Vec<_> = near.iter().map(|node| node.addr).chain([run.addr()]).collect();
+    for node in far {
+        run.tell("split_off", Some(node));
+        node.process.cut(Cut { nodes: near_addrs.clone(), ..Cut::NONE })?;
+    }
+    for node in near {
+        node.process.cut(Cut { nodes: far_addrs.clone(), ..Cut::NONE })?;
+    }
+    cut::set(Cut { nodes: far_addrs, ..Cut::NONE });
+    sleep(Duration::from_millis(ms)).await;
+    cut::set(Cut::NONE);
+    nodes.iter_mut().try_for_each(|node| node.process.cut(Cut::NONE))?;
+    run.tell("heal", None);
+    Ok(())
+}
+
+/// Lets a node suffer a fault for some milliseconds.
+async fn strike(run: &Run, node: &mut Node, fault: Fault, ms: u64) -> Result<(), Error> {
+    let length = Duration::from_millis(ms);
+    match fault {
+        Fault::Kill | Fault::KillWithLateWrites => {
+            if matches!(fault, Fault::KillWithLateWrites) {
+                run.tell("delay_writes", Some(node));
+                node.process.cut(Cut { storage_delay_ms: LONG.end, ..Cut::NONE })?;
+                sleep(Duration::from_millis(200)).await;
+            }
+            run.tell("kill", Some(node));
+            node.process.kill();
+            sleep(length).await;
+            *node = run.restart(node).await?;
+            run.tell("restart", Some(node));
+        }
+        Fault::Freeze => {
+            run.tell("freeze", Some(node));
+            node.process.signal(Signal::Stop)?;
+            sleep(length).await;
+            node.process.signal(Signal::Continue)?;
+            run.tell("thaw", Some(node));
+        }
+        Fault::Cut | Fault::CutWithRegister => {
+            let register = matches!(fault, Fault::CutWithRegister) && run.options.postgres.is_some();
+            run.tell(if register { "cut_with_register" } else { "cut" }, Some(node));
+            node.process.cut(Cut { all_nodes: true, register, ..Cut::NONE })?;
+            sleep(length).await;
+            node.process.cut(Cut::NONE)?;
+            run.tell("heal", Some(node));
+        }
+    }
+    Ok(())
+}

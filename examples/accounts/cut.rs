@@ -1,0 +1,165 @@
+//! Cuts between this process and the others, made by wrappers around its network and its register. Datagrams are
+//! dropped and streams stand still, as with a pulled cable. Storage always stays reachable.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+
+use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network, SystemNetwork};
+use actix_memberlist_services::{PostgresRegister, Register, RegisterFailure};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// What this process is cut off from.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Cut {
+    pub(crate) all_nodes: bool,
+    /// Single nodes. They need the same order about this one, since an accepted stream does not tell whose it is.
+    pub(crate) nodes: Vec<SocketAddr>,
+    pub(crate) register: bool,
+    /// How many milliseconds its requests to storage are under way.
+    pub(crate) storage_delay_ms: u64,
+}
+
+impl Cut {
+    pub(crate) const NONE: Self =
+        Self { all_nodes: false, nodes: Vec::new(), register: false, storage_delay_ms: 0 };
+
+    fn blocks(&self, node: SocketAddr) -> bool {
+        self.all_nodes || self.nodes.contains(&node)
+    }
+}
+
+/// The present cut, and the tasks that wait for its end.
+fn state() -> MutexGuard<'static, (Cut, Vec<Waker>)> {
+    static STATE: Mutex<(Cut, Vec<Waker>)> = Mutex::new((Cut::NONE, Vec::new()));
+    STATE.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn set(cut: Cut) {
+    let (_, waiting) = std::mem::replace(&mut *state(), (cut, Vec::new()));
+    waiting.into_iter().for_each(Waker::wake);
+}
+
+pub(crate) fn storage_delay_ms() -> u64 {
+    state().0.storage_delay_ms
+}
+
+/// Pending while `blocks` holds for the cut.
+fn poll_open(cx: &Context<'_>, blocks: impl Fn(&Cut) -> bool) -> Poll<()> {
+    let (cut, waiting) = &mut *state();
+    if !blocks(cut) {
+        return Poll::Ready(());
+    }
+    if !waiting.iter().any(|waker| waker.will_wake(cx.waker())) {
+        waiting.push(cx.waker().clone());
+    }
+    Poll::Pending
+}
+
+/// A network or an endpoint that follows the cut.
+pub(crate) struct Cuttable<T>(pub(crate) T);
+
+/// A stream that follows the cut, and the address of its other end.
+struct Stream(Box<dyn Connection>, SocketAddr);
+
+impl Network for Cuttable<SystemNetwork> {
+    fn bind(&self, addr: SocketAddr) -> Binding {
+        let binding = self.0.bind(addr);
+        Box::pin(async { Ok(Arc::new(Cuttable(binding.await?)) as Arc<dyn Endpoint>) })
+    }
+}
+
+impl Endpoint for Cuttable<Arc<dyn Endpoint>> {
+    fn local_addr(&self) -> SocketAddr {
+        self.0.local_addr()
+    }
+
+    fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.0.poll_readable(cx)
+    }
+
+    fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+        loop {
+            let received = self.0.try_recv(buf)?;
+            if !state().0.blocks(received.1) {
+                return Ok(received);
+            }
+        }
+    }
+
+    fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
+        if state().0.blocks(to) { Ok(()) } else { self.0.try_send(datagram, to) }
+    }
+
+    fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.0.poll_writable(cx)
+    }
+
+    fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
+        ready!(poll_open(cx, |cut| cut.all_nodes));
+        self.0.poll_accept(cx).map_ok(|(stream, from)| (Box::new(Stream(stream, from)) as _, from))
+    }
+
+    fn dial(&self, to: SocketAddr) -> Dialing {
+        let endpoint = self.0.clone();
+        Box::pin(async move {
+            poll_fn(|cx| poll_open(cx, |cut| cut.blocks(to))).await;
+            Ok(Box::new(Stream(endpoint.dial(to).await?, to)) as _)
+        })
+    }
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(poll_open(cx, |cut| cut.blocks(self.1)));
+        Pin::new(&mut self.0).poll_read(cx, buf)
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        ready!(poll_open(cx, |cut| cut.blocks(self.1)));
+        Pin::new(&mut self.0).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(poll_open(cx, |cut| cut.blocks(self.1)));
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+/// The register of one run. It follows the cut, and puts the run's name before each name, so that runs can share a
+/// server.
+pub(crate) struct RunRegister {
+    pub(crate) run: String,
+    pub(crate) postgres: PostgresRegister,
+}
+
+impl Register for RunRegister {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+        poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
+        self.postgres.read(&format!("{}/{name}", self.run)).await
+    }
+
+    async fn compare_and_swap(
+        &self,
+        name: &str,
+        number: u64,
+        value: Vec<u8>,
+    ) -> Result<bool, RegisterFailure> {
+        poll_fn(|cx| poll_open(cx, |cut| cut.register)).await;
+        self.postgres.compare_and_swap(&format!("{}/{name}", self.run), number, value).await
+    }
+}

@@ -1,0 +1,65 @@
+//! A process that hosts accounts. It makes deposits too, so its actors have work while it is cut off.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use actix_memberlist::network::SystemNetwork;
+use actix_memberlist::{Cluster, ClusterBuilder, Config};
+use actix_memberlist_services::{PostgresRegister, Services};
+use serde::{Deserialize, Serialize};
+
+use crate::Error;
+use crate::cut::{Cuttable, RunRegister};
+use crate::notes::Asker;
+use crate::process::Report;
+use crate::storage::Storage;
+
+/// The deposits that a node makes in a second.
+const RATE: u32 = 20;
+
+/// The time limit for leaving, with the hand-over of the accounts.
+const LEAVE: Duration = Duration::from_secs(10);
+
+/// What a node is told at its start.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    /// The name of the run.
+    pub(crate) run: String,
+    pub(crate) name: String,
+    /// The number of the process. A restarted node has its old name and a new number.
+    pub(crate) process: u32,
+    pub(crate) bind: SocketAddr,
+    pub(crate) seed: SocketAddr,
+    pub(crate) storage: SocketAddr,
+    pub(crate) postgres: Option<String>,
+    pub(crate) accounts: u32,
+}
+
+/// A member of a run's cluster. The label keeps out the nodes of other runs, which may get a port that was ours.
+pub(crate) fn builder(run: &str, name: &str, bind: SocketAddr) -> ClusterBuilder {
+    Cluster::builder(name).config(Config::local()).label(run).bind(bind).network(Cuttable(SystemNetwork))
+}
+
+/// Runs a node until SIGTERM makes it leave.
+pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
+    let Settings { run, name, process, bind, seed, storage, postgres, accounts } = settings;
+    let node = builder(&run, &name, bind).seeds(seed).start().await?;
+    // By view, a node that has not joined yet would take all accounts for its own.
+    node.join(&[&seed.to_string()]).await?;
+    let services = Services::start(&node).await?;
+    let postgres = postgres.as_deref().map(PostgresRegister::new).transpose()?;
+    let register = postgres.map(|postgres| RunRegister { run, postgres });
+    let keyed = crate::host(&services, Storage { addr: storage, node: process }, register)?;
+    Report::Listening(node.view().local().addr).send();
+
+    let (asker, stop) = (Asker { process, accounts, per_second: RATE }, Cell::new(false));
+    let asking = asker.run(&keyed, &stop, |note| Report::Note(note).send());
+    let leaving = async {
+        let left = node.shutdown_on_signal(LEAVE, || async { stop.set(true) }).await;
+        stop.set(true);
+        left
+    };
+    tokio::join!(asking, leaving).1?;
+    Ok(())
+}
