@@ -13,6 +13,13 @@ pub const MAX_NAME: usize = 255;
 /// The KIND of the entries of those that stand by.
 pub(crate) const WAITS: &str = "services.waits/1";
 
+/// The KIND of the entry of a host of keyed actors. Its label says under which promise.
+pub(crate) const HOST: &str = "services.host/1";
+
+/// The KIND of such a host's offer to own slots. Its label has the number of the host, and its lease
+/// in milliseconds.
+pub(crate) const OFFER: &str = "services.offer/1";
+
 /// The kind of thing that an entry registers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Role {

@@ -4,13 +4,13 @@
 //! follows from each node's view, or from a register.
 //!
 //! ```text
-//!   address: ask ──► host of the slot ──► keys: queue of the key ──► activation: the program's actor
+//!   address: ask ──► host of the slot ──► queue of the key ──► activation ──► the program's actor
 //!                     │         ▲
 //!                     │         └── placement: by the view (hosts), or by the register (lease)
 //!                     └── slots: who had it before? ◄── Release ──► other hosts
 //! ```
 //!
-//! `placement`, `slots` and `lease` are rules without I/O or a clock; `host` is the actor that follows
+//! `placement`, `slot`, `slots` and `lease` are rules without I/O or a clock; `host` is the actor that follows
 //! them.
 
 mod activation;
@@ -29,6 +29,8 @@ mod letter;
 mod messages;
 mod numbered;
 mod placement;
+mod row;
+mod slot;
 mod slots;
 mod stats;
 
@@ -36,7 +38,6 @@ pub use self::address::{Keyed, KeyedActor};
 pub(crate) use self::answers::Answers;
 pub use self::builder::KeyedBuilder;
 pub use self::error::{KeyedError, NotHandled};
-pub(crate) use self::hosts::is_about_hosts;
 pub use self::key::{Key, MAX_KEY, StopReason, Term};
 pub use self::numbered::Numbered;
 pub use self::stats::KeyedStats;

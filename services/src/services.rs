@@ -13,7 +13,6 @@ use crate::entry::{Entry, Pattern, Record, Role};
 use crate::error::{NotFound, RegisterError};
 use crate::exchange;
 use crate::inner::Inner;
-use crate::keyed::Answers;
 use crate::registration::Registration;
 use crate::relay;
 use crate::service::{Choice, Service};
@@ -97,7 +96,7 @@ impl Services {
             stopped: StoppedActors::default(),
             behind: AtomicBool::new(false),
             paused_jobs: Mutex::default(),
-            answers: Answers::new(),
+            answers: Default::default(),
         });
         exchange::start(&inner)?;
         running.push((weak, Arc::downgrade(&inner)));

@@ -10,8 +10,7 @@ use actix_memberlist::{Cluster, NodeId, Stopped, Subscription, View};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::claims::{ClaimKey, EndedClaim, EndedClaims, Sight, key_of};
-use crate::entry::{Ended, Entry, Pattern, Role, WAITS};
-use crate::keyed::is_about_hosts;
+use crate::entry::{Ended, Entry, HOST, OFFER, Pattern, Role, WAITS};
 use crate::registry::{Change, Event, Registry};
 use crate::topic::publishers::Publishers;
 use crate::watch::{ServiceEvent, Watchers};
@@ -237,7 +236,7 @@ impl State {
                 let kind = entry.record.label.clone().unwrap_or_default();
                 self.notify_claimants(&(entry.record.name.clone(), kind));
             }
-            Role::Hub if is_about_hosts(entry) => {
+            Role::Hub if [HOST, OFFER].contains(&entry.kind()) => {
                 self.host_news.get(entry.name()).iter().for_each(|news| news.send_replace(()));
             }
             Role::Hub => self.publishers.apply(&event, &self.id),

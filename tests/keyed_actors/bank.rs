@@ -123,6 +123,7 @@ impl Bank {
         self.world.network.go_on(addr(i));
         process.node.shutdown().await;
         process.program.kill();
+        self.ledger.borrow_mut().process_ended(i);
     }
 
     pub async fn leave(&self, i: usize) {

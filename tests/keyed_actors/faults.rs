@@ -257,10 +257,13 @@ impl Run {
         }
         self.story.tell(|| "it is calm".into());
         for key in keys(KEYS) {
+            if let Some(outdated) = self.bank.ledger.borrow().outdated(&key) {
+                panic!("{key}: {outdated:?} was not replaced");
+            }
             let from = self.any_node();
             let process = &self.bank.processes[from];
             let mut balance = process.deposit(&key, secs(30)).await;
-            // By view a statement that was late may have raised the fence, which costs one request.
+            // By view a late statement, or a process that has ended, may have raised the fence.
             if balance == Ok(None) && self.bank.promise == Promise::ByView {
                 balance = process.deposit(&key, secs(1)).await;
             }

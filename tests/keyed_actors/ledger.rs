@@ -16,6 +16,8 @@ pub struct Start {
     pub term: Option<u64>,
     pub has_state: bool,
     pub has_worked: bool,
+    /// Whether its process has ended since.
+    pub is_orphan: bool,
     /// Set at its end; the reason is `None` if it has stopped by itself.
     pub end: Option<Option<StopReason>>,
 }
@@ -47,7 +49,7 @@ impl Ledger {
         if let Some(here) = starts.iter().find(|start| start.node == node && start.end.is_none()) {
             self.broken.push(format!("{key} starts beside {here:?}"));
         }
-        starts.push(Start { node, term, has_state: false, has_worked: false, end: None });
+        starts.push(Start { node, term, has_state: false, has_worked: false, is_orphan: false, end: None });
         starts.len() - 1
     }
 
@@ -74,6 +76,17 @@ impl Ledger {
         if let Some(newer) = between.filter(|_| self.is_exclusive) {
             self.broken.push(format!("{key} gets a state from before {newer:?}"));
         }
+    }
+
+    /// Notes that the process of a node has ended.
+    pub fn process_ended(&mut self, node: usize) {
+        self.starts.values_mut().flatten().for_each(|start| start.is_orphan |= start.node == node);
+    }
+
+    /// An actor that still runs, though a later one of its key has worked on a node that could tell it.
+    pub fn outdated(&self, key: &str) -> Option<&Start> {
+        let mut starts = self.starts.get(key)?.iter().skip_while(|start| start.end.is_some());
+        starts.next().filter(|_| starts.any(|later| later.has_worked && !later.is_orphan))
     }
 
     pub fn ask(&mut self, key: &str, within: Duration) -> u64 {

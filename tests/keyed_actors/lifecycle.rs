@@ -11,7 +11,7 @@ use actix_memberlist::testing::memory::Link;
 use actix_memberlist::{AskError, Cause, Config, NotSent, PeerMessage};
 use actix_memberlist_services::{
     Key, Keyed, KeyedBuilder, KeyedError, MAX_KEY, MemoryRegister, NotHandled, Register, RegisterError,
-    Services, StopReason,
+    RegisterFailure, Services, StopReason,
 };
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
@@ -332,6 +332,42 @@ fn mistakes_of_a_program_are_errors_that_name_the_cause() {
         let host = |name| numbered.keyed(name, async |key, _| start(key, Stopped::default()).await).start();
         assert!(matches!(host("counter"), Err(RegisterError::OtherPromise { .. })));
         assert!(matches!(host("counter/*"), Err(RegisterError::Text { .. })));
+    });
+}
+
+#[test]
+fn register_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
+    #[derive(Clone, Default)]
+    struct Row(Rc<RefCell<(u64, Vec<u8>)>>);
+
+    impl Register for Row {
+        async fn read(&self, _: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+            Ok(self.0.borrow().clone())
+        }
+
+        async fn compare_and_swap(
+            &self,
+            _: &str,
+            number: u64,
+            value: Vec<u8>,
+        ) -> Result<bool, RegisterFailure> {
+            let is_expected = self.0.borrow().0 == number;
+            Ok(is_expected && self.0.replace((number + 1, value)).0 == number)
+        }
+    }
+
+    paused(async {
+        let (pair, row) = (pair(|builder| builder).await, Row::default());
+        let numbered = pair.services[0].numbered(row.clone());
+        let pages = numbered.keyed("page", async |key, _| start(key, Stopped::default()).await);
+        let page = pages.handles::<Order>().start().unwrap().at("a");
+        assert_eq!(page.ask(&Order::Count, secs(5)).await, Ok(1));
+        row.0.take();
+        sleep(secs(2)).await;
+        let error = page.ask(&Order::Count, secs(30)).await.unwrap_err();
+        assert!(error.to_string().contains("the register has lost writes: it has number 0"), "{error}");
+        row.0.replace((1_000_000_000, Vec::new()));
+        assert_eq!(page.ask(&Order::Count, secs(5)).await, Ok(1));
     });
 }
 

@@ -12,26 +12,28 @@ use tokio::sync::oneshot;
 use super::messages::{Answer, Outcome};
 
 #[derive(Default)]
-struct Waiting {
+struct Tickets {
     next: u64,
     by_ticket: HashMap<u64, oneshot::Sender<Outcome>>,
 }
 
 /// The table of these requests. A node has one, for all names.
 pub(crate) struct Answers {
-    waiting: Arc<Mutex<Waiting>>,
+    waiting: Arc<Mutex<Tickets>>,
     served: Once,
 }
 
-fn lock(waiting: &Mutex<Waiting>) -> MutexGuard<'_, Waiting> {
+fn lock(waiting: &Mutex<Tickets>) -> MutexGuard<'_, Tickets> {
     waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Answers {
-    pub(crate) fn new() -> Self {
+impl Default for Answers {
+    fn default() -> Self {
         Self { waiting: Arc::default(), served: Once::new() }
     }
+}
 
+impl Answers {
     /// Has the node take answers from now on.
     pub(super) fn serve(&self, node: &Cluster) {
         self.served.call_once(|| {

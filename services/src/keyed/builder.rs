@@ -13,10 +13,11 @@ use super::activation::Limits;
 use super::actor::{Behaviour, HandOver, Start, begin};
 use super::address::Keyed;
 use super::clock::LONGEST;
-use super::host::{Host, Numbering, Served, Settings};
+use super::host::{Host, RequestType, Settings};
 use super::hosts::Hosting;
 use super::key::Key;
 use super::messages::HandedState;
+use super::row::Numbering;
 use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::services::Services;
@@ -74,7 +75,7 @@ pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     name: Arc<str>,
     numbering: Option<Numbering>,
     limits: Limits,
-    served: Vec<Served>,
+    served: Vec<RequestType>,
     behaviour: Behaviour<A>,
 }
 
@@ -102,7 +103,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     where
         A: Handler<M>,
     {
-        self.served.push(Served::of::<M>());
+        self.served.push(RequestType::of::<M>());
         self.behaviour.handlers.push(begin::<A, M>);
         self
     }

@@ -14,18 +14,19 @@ use actix::prelude::*;
 use actix_memberlist::{Cluster, Stopped, Subscription};
 
 use self::by_register::ByRegister;
-pub(super) use self::by_register::Numbering;
 use self::by_view::ByView;
 use self::hand_over::Asking;
 use self::keys::Keys;
 use self::leaving::Leaving;
 pub(super) use self::leaving::StopHosting;
-pub(super) use self::requests::Served;
+pub(super) use self::requests::RequestType;
 use super::activation::{Activation, Body, Limits, Permit};
 use super::clock;
 use super::hosts::{Hosting, Hosts, offer_record};
 use super::placement::{HostId, Rule};
-use super::slots::{Phase, Promise, Slots};
+use super::row::Numbering;
+use super::slot::{Phase, Promise};
+use super::slots::Slots;
 use super::stats::{KeyedStats, SharedStats};
 use crate::error::RegisterError;
 use crate::inner::Inner;
@@ -50,7 +51,7 @@ pub(super) struct Settings {
     pub(super) hosting: Hosting,
     pub(super) numbering: Option<Numbering>,
     pub(super) limits: Limits,
-    pub(super) served: Vec<Served>,
+    pub(super) served: Vec<RequestType>,
     /// Makes the work of each activation.
     pub(super) body: Box<dyn Fn(Rc<Activation>) -> Body>,
 }
@@ -143,7 +144,7 @@ impl Host {
         node: &Cluster,
         number: u64,
         host: &Addr<Self>,
-        served: &[Served],
+        served: &[RequestType],
     ) -> Result<Vec<Subscription>, Stopped> {
         node.before_leave(host.clone().recipient());
         let requests = served.iter().map(|served| (served.serve)(node, number, host));

@@ -9,14 +9,8 @@ use std::time::Duration;
 use actix_memberlist::{Cluster, Peer};
 
 use super::placement::{HostId, MAX_LEASE, Offer};
-use crate::entry::{Entry, Record, Role};
+use crate::entry::{Entry, HOST, OFFER, Record, Role};
 use crate::state::State;
-
-/// The KIND of a host's entry. Its label is that of its [`Hosting`].
-const HOST: &str = "services.host/1";
-
-/// The KIND of an offer. Its label has the number of the host, and its lease in milliseconds.
-const OFFER: &str = "services.offer/1";
 
 /// What a host runs, and under which promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,11 +62,6 @@ impl Hosting {
 pub(super) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> Record {
     let label = format!("{} {}", host.number, lease.as_millis());
     Record { name: name.clone(), kind: OFFER.into(), label: Some(label.into()), role: Role::Hub }
-}
-
-/// Whether an entry is that of a host, or its offer.
-pub(crate) fn is_about_hosts(entry: &Entry) -> bool {
-    [HOST, OFFER].contains(&entry.kind())
 }
 
 /// The way to a host on any node, this one included.

@@ -91,7 +91,7 @@ pub(super) struct Release {
     pub(super) room: usize,
 }
 
-/// Those of the requested slots in which nothing runs any more. [`News`] says when there are more.
+/// Those of the requested slots in which nothing runs any more. [`HostNews`] says when there are more.
 #[derive(Default, MessageResponse, Serialize, Deserialize)]
 pub(super) struct Releases(pub(super) Vec<Released>);
 
@@ -136,7 +136,7 @@ impl HandedState {
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.news/1")]
-pub(super) struct News {
+pub(super) struct HostNews {
     pub(super) from: HostId,
     pub(super) number: u64,
     /// By view: slots of the receiver that the sender has had, and whose batons it still has.

@@ -10,9 +10,9 @@ use actix::{Actor, Context};
 
 use super::actor::Start;
 use super::builder::KeyedBuilder;
-use super::host::Numbering;
 use super::key::{Key, Term};
 use super::placement::MAX_LEASE;
+use super::row::Numbering;
 use crate::inner::Inner;
 use crate::register::Register;
 use crate::services::Services;

@@ -1,8 +1,7 @@
 //! A host that takes its slots from the register: it reads it, and proposes in its turn.
 
 use std::panic::AssertUnwindSafe;
-use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use actix::prelude::*;
 use actix_memberlist::{Cluster, MemberState, View};
@@ -16,47 +15,13 @@ use crate::keyed::clock;
 use crate::keyed::hosts::Hosting;
 use crate::keyed::key::Term;
 use crate::keyed::lease::{Asked, Lease, Outlook, Verdict};
-use crate::keyed::messages::{decode, encode};
 use crate::keyed::placement::{HostId, Offer, Placement};
-use crate::register::{Register, RegisterFailure};
+use crate::keyed::row::{Answered, Numbering, Row};
 
-/// The first byte of a value in the register.
-const FORMAT: u8 = 1;
-
-/// A [`Register`] of any type.
-pub(in crate::keyed) trait DynRegister {
-    fn read<'a>(&'a self, name: &'a str) -> Call<'a, (u64, Vec<u8>)>;
-    fn compare_and_swap<'a>(&'a self, name: &'a str, number: u64, value: Vec<u8>) -> Call<'a, bool>;
-}
-
-type Call<'a, T> = LocalBoxFuture<'a, Result<T, RegisterFailure>>;
-
-impl<R: Register> DynRegister for R {
-    fn read<'a>(&'a self, name: &'a str) -> Call<'a, (u64, Vec<u8>)> {
-        Box::pin(Register::read(self, name))
-    }
-
-    fn compare_and_swap<'a>(&'a self, name: &'a str, number: u64, value: Vec<u8>) -> Call<'a, bool> {
-        Box::pin(Register::compare_and_swap(self, name, number, value))
-    }
-}
-
-/// A register, and the length of leases.
-#[derive(Clone)]
-pub(in crate::keyed) struct Numbering {
-    pub(in crate::keyed) register: Rc<dyn DynRegister>,
-    pub(in crate::keyed) lease: Duration,
-}
-
-/// The number and the placement that a call has found or written. `None` if another host has written
-/// first.
-type Answered = Result<Option<(u64, Placement)>, String>;
-
+/// The state of a host that follows a register.
 pub(super) struct ByRegister {
     pub(super) lease: Lease,
-    register: Rc<dyn DynRegister>,
-    /// The name in the register.
-    name: Rc<str>,
+    row: Row,
     next_read: Instant,
     /// The highest number that other hosts have spoken of.
     heard: u64,
@@ -73,8 +38,7 @@ impl ByRegister {
     pub(super) fn new(numbering: Numbering, hosting: Hosting, name: &str, now: Instant) -> Self {
         Self {
             lease: Lease::new(numbering.lease, now),
-            register: numbering.register,
-            name: format!("{}/{name}", if hosting == Hosting::Job { "job" } else { "keyed" }).into(),
+            row: Row::new(numbering.register, hosting, name),
             next_read: now,
             heard: 0,
             is_proposing: false,
@@ -105,37 +69,6 @@ impl ByRegister {
     pub(super) fn next_term(&mut self) -> Option<Term> {
         self.starts += 1;
         Term::new(self.lease.number, self.starts)
-    }
-
-    fn read(&self) -> LocalBoxFuture<'static, Answered> {
-        let (register, name) = (self.register.clone(), self.name.clone());
-        Box::pin(async move {
-            let (number, value) = register.read(&name).await.map_err(|error| error.to_string())?;
-            let placement = match &value[..] {
-                _ if number >= Term::MAX_NUMBER => Err(format!("its number {number} is too high")),
-                [] => Ok(Placement::default()),
-                [FORMAT, rest @ ..] => decode(rest).and_then(|placement: Placement| {
-                    placement
-                        .is_valid(number)
-                        .then_some(placement)
-                        .ok_or_else(|| format!("it does not fit the number {number}"))
-                }),
-                [format, ..] => Err(format!("it has the format {format}, and this version reads {FORMAT}")),
-            };
-            Ok(Some((
-                number,
-                placement.map_err(|why| format!("the value of {name:?} cannot be used: {why}"))?,
-            )))
-        })
-    }
-
-    fn propose(&self, placement: Placement) -> LocalBoxFuture<'static, Answered> {
-        let (register, name, number) = (self.register.clone(), self.name.clone(), self.lease.number);
-        Box::pin(async move {
-            let value = [&[FORMAT][..], &encode(placement.clone())?].concat();
-            let is_written = register.compare_and_swap(&name, number, value).await;
-            Ok(is_written.map_err(|error| error.to_string())?.then_some((number + 1, placement)))
-        })
     }
 }
 
@@ -168,7 +101,7 @@ impl Host {
         let read = (by_register.next_read <= now).then(|| {
             // Until one is answered, reads follow each other closely.
             by_register.next_read = now + lease / if has_lease { 10 } else { 5 };
-            by_register.read()
+            by_register.row.read()
         });
         let next = by_register.lease.next_change().into_iter().fold(by_register.next_read, Instant::min);
         self.advance_at(next.min(now + lease / 20), ctx);
@@ -220,7 +153,7 @@ impl Host {
         };
         if let Some(placement) = proposal {
             by_register.is_proposing = true;
-            let call = by_register.propose(placement);
+            let call = by_register.row.propose(by_register.lease.number, placement);
             self.call(call, true, ctx);
         }
     }

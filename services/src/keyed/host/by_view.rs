@@ -8,7 +8,7 @@ use actix_memberlist::Cluster;
 use super::{Host, Source};
 use crate::keyed::activation::Permit;
 use crate::keyed::placement::{Offer, Placement, Seen};
-use crate::keyed::slots::Rival;
+use crate::keyed::slot::Rival;
 
 /// For how long a former owner may still be at work, and so is asked for a slot.
 const MEMORY: Duration = Duration::from_secs(30);

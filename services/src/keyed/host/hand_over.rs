@@ -9,9 +9,9 @@ use actix_memberlist::{AskError, Cause, Cluster, NotSent, Stopped, Subscription}
 use super::{Host, Source, TICK};
 use crate::keyed::clock;
 use crate::keyed::hosts::peer_of;
-use crate::keyed::messages::{News, Release, Releases};
+use crate::keyed::messages::{HostNews, Release, Releases};
 use crate::keyed::placement::{HostId, Slot};
-use crate::keyed::slots::MAX_SLOT_STATES;
+use crate::keyed::slot::MAX_SLOT_STATES;
 
 /// The time limit for the answer of a rival, which may have megabytes of states.
 const WITHIN: Duration = Duration::from_secs(5);
@@ -58,7 +58,7 @@ impl Asking {
 pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 2] {
     [
         node.serve_at::<Release>(number, host.clone().recipient()),
-        node.serve_at::<News>(number, host.clone().recipient()),
+        node.serve_at::<HostNews>(number, host.clone().recipient()),
     ]
 }
 
@@ -146,7 +146,8 @@ impl Host {
         {
             let unclaimed = unclaimed.remove(&host).unwrap_or_default();
             let acknowledged = self.asking.to_acknowledge.remove(&host).unwrap_or_default();
-            let news = News { from: self.slots.me.clone(), number: self.number(), unclaimed, acknowledged };
+            let news =
+                HostNews { from: self.slots.me.clone(), number: self.number(), unclaimed, acknowledged };
             // A host that misses it asks, or reads the register, a little later.
             let _ = peer_of(node, &host).map(|peer| peer.send(&news));
         }
@@ -187,10 +188,14 @@ impl Handler<Release> for Host {
     }
 }
 
-impl Handler<News> for Host {
+impl Handler<HostNews> for Host {
     type Result = ();
 
-    fn handle(&mut self, News { from, number, unclaimed, acknowledged }: News, ctx: &mut Context<Self>) {
+    fn handle(
+        &mut self,
+        HostNews { from, number, unclaimed, acknowledged }: HostNews,
+        ctx: &mut Context<Self>,
+    ) {
         self.hear_of(number);
         if matches!(self.source, Source::View(_)) {
             self.slots.ask_for(&from, &unclaimed, clock::now());

@@ -15,7 +15,7 @@ use crate::keyed::key::{Key, StopReason};
 use crate::keyed::letter::{Letter, Load};
 use crate::keyed::messages::Refusal;
 use crate::keyed::placement::{Rule, Slot};
-use crate::keyed::slots::{Phase, Step};
+use crate::keyed::slot::{Phase, Step};
 
 /// The most keys that have an actor or requests at one host.
 const MAX_KEYS: usize = 1_000_000;
@@ -29,14 +29,15 @@ const SWEEP: (Duration, Duration) = (Duration::from_millis(10), Duration::from_s
 /// The longest reason of a failed start that an asker is told, in characters.
 const MAX_REASON: usize = 1000;
 
+/// What a host has of one key.
 #[derive(Default)]
-struct Entry {
+struct KeyState {
     queue: Queue,
     activation: Option<Rc<Activation>>,
     is_in_backlog: bool,
 }
 
-impl Entry {
+impl KeyState {
     fn refuse_all(&self, why: &Refusal) {
         self.queue.take().into_iter().for_each(|letter| letter.asker.refuse(why.clone()));
     }
@@ -44,7 +45,7 @@ impl Entry {
 
 /// The keys that have an actor, or requests that wait for one.
 pub(super) struct Keys {
-    by_slot: Vec<BTreeMap<Arc<str>, Entry>>,
+    by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
     len: usize,
     /// The keys that may have requests in their queues. The others cost nothing in a sweep.
     backlog: Vec<(Slot, Arc<str>)>,
@@ -71,14 +72,14 @@ impl Keys {
         })
     }
 
-    fn get(&mut self, slot: Slot, key: &str) -> Option<&mut Entry> {
+    fn get(&mut self, slot: Slot, key: &str) -> Option<&mut KeyState> {
         self.by_slot[usize::from(slot)].get_mut(key)
     }
 
-    fn get_or_add(&mut self, slot: Slot, key: &Arc<str>) -> &mut Entry {
+    fn get_or_add(&mut self, slot: Slot, key: &Arc<str>) -> &mut KeyState {
         self.by_slot[usize::from(slot)].entry(key.clone()).or_insert_with(|| {
             self.len += 1;
-            Entry::default()
+            KeyState::default()
         })
     }
 
@@ -105,7 +106,7 @@ impl Keys {
 /// The word of an activation that it has ended.
 #[derive(Message)]
 #[rtype(result = "()")]
-struct Ended {
+struct ActivationEnded {
     slot: Slot,
     key: Arc<str>,
     ending: Ending,
@@ -154,12 +155,14 @@ impl Host {
         let (queue, permit) = (entry.queue.clone(), self.permit.clone());
         let activation =
             Rc::new(Activation::new(Key::new(key.clone()), term, queue, permit, self.settings.limits));
-        activation.state.replace(self.slots.started(slot, key));
+        activation.state.replace(self.slots.at(slot).started(key));
         entry.activation = Some(activation.clone());
         self.stats.started += 1;
         let (body, host, key) = ((self.settings.body)(activation.clone()), ctx.address(), key.clone());
         #[expect(clippy::disallowed_methods, reason = "an activation catches the panics of its actor")]
-        actix::spawn(async move { host.do_send(Ended { slot, key, ending: activation.run(body).await }) });
+        actix::spawn(async move {
+            host.do_send(ActivationEnded { slot, key, ending: activation.run(body).await })
+        });
     }
 
     /// Carries out what the rules of the slots have decided.
@@ -233,10 +236,10 @@ impl Host {
     }
 }
 
-impl Handler<Ended> for Host {
+impl Handler<ActivationEnded> for Host {
     type Result = ();
 
-    fn handle(&mut self, Ended { slot, key, ending }: Ended, ctx: &mut Context<Self>) {
+    fn handle(&mut self, ActivationEnded { slot, key, ending }: ActivationEnded, ctx: &mut Context<Self>) {
         let Some(entry) = self.keys.get(slot, &key) else { return };
         let Some(activation) = entry.activation.take() else { return };
         match ending {
@@ -259,14 +262,14 @@ impl Handler<Ended> for Host {
         self.stats.moved += u64::from(reason == Some(StopReason::Moved));
         self.stats.replaced += u64::from(reason == Some(StopReason::Replaced));
         let state = activation.state.take().filter(|_| !activation.is_stale.get());
-        let has_no_room = state.is_some_and(|state| !self.slots.keep_state(slot, key.clone(), state));
+        let has_no_room = state.is_some_and(|state| !self.slots.at(slot).keep_state(key.clone(), state));
         if has_no_room || activation.has_dropped_state.get() {
             self.stats.dropped_states += 1;
             let why =
                 if has_no_room { "those of its slot take more than 4 MiB" } else { "its type does not fit" };
             self.warn("the state of a keyed actor was not handed over", &why);
         }
-        if self.slots.ended(slot) {
+        if self.slots.at(slot).ended() {
             self.asking.has_more();
             self.advance_soon(ctx);
         }

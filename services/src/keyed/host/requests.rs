@@ -17,7 +17,7 @@ use crate::inner::Inner;
 use crate::keyed::letter::{Asker, Letter, margin};
 use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
-use crate::keyed::slots::Phase;
+use crate::keyed::slot::Phase;
 use crate::state::now;
 
 /// The most requests whose responses wait for the outcome: half of what a handler may have at once.
@@ -27,13 +27,13 @@ const MAX_HELD: usize = 32;
 const NO_DEADLINE: Duration = Duration::from_secs(60);
 
 /// A type of messages that the actors of a host handle.
-pub(in crate::keyed) struct Served {
+pub(in crate::keyed) struct RequestType {
     kind: &'static str,
     pub(super) check: fn(&Inner) -> Result<(), RegisterError>,
     pub(super) serve: fn(&Cluster, u64, &Addr<Host>) -> Result<Subscription, Stopped>,
 }
 
-impl Served {
+impl RequestType {
     pub(in crate::keyed) fn of<M: PeerMessage>() -> Self {
         Self {
             kind: M::KIND,
