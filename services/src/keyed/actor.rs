@@ -37,10 +37,16 @@ pub(super) type Start<A> =
 /// Has an actor begin a message of one type. The future is its outcome.
 pub(super) type Begin<A> = fn(&mut A, &mut Context<A>, &LocalSet, &[u8]) -> LocalBoxFuture<'static, Outcome>;
 
-/// The hook that carries the state of an actor to its successor. Each part returns whether it could.
+/// Takes the state out of an actor, for its successor. `None` if that cannot be written.
+type Save<A> = Box<dyn Fn(&mut A) -> Option<HandedState>>;
+
+/// Gives an actor the state of its predecessor. Returns whether that could be read.
+type Restore<A> = Box<dyn Fn(&mut A, HandedState) -> bool>;
+
+/// The hook that carries the state of an actor to its successor.
 pub(super) struct HandOver<A> {
-    pub(super) save: Box<dyn Fn(&mut A) -> Option<HandedState>>,
-    pub(super) restore: Box<dyn Fn(&mut A, HandedState) -> bool>,
+    pub(super) save: Save<A>,
+    pub(super) restore: Restore<A>,
 }
 
 /// What the program has said about its actors.
