@@ -5,12 +5,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::fmt::{Display, Write};
 use std::hash::Hasher;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
-
-use crate::supervisor::lock;
 
 /// Fixed, so that a hash can be compared between processes and machines.
 const KEYS: (u64, u64) = (0x6d65_6d62_6572_6c69, 0x7374_2074_7261_6365);
@@ -50,30 +48,34 @@ impl Trace {
         })))
     }
 
+    fn lock(&self) -> MutexGuard<'_, Record> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Adds one record: the microseconds of tokio's clock since the first record, what happened, to whom,
     /// and its content.
     pub fn record(&self, kind: &'static str, who: impl Display, bytes: &[u8]) {
         let who = who.to_string();
-        lock(&self.0).add(kind, &who, bytes);
+        self.lock().add(kind, &who, bytes);
     }
 
     /// The hash of all records so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
-        lock(&self.0).hasher.finish()
+        self.lock().hasher.finish()
     }
 
     /// The number of records of each kind.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
-        lock(&self.0).counts.clone()
+        self.lock().counts.clone()
     }
 
     /// The last records as text, oldest first; none unless the trace was made by [`Trace::keeping`]. A line
     /// reads `microseconds kind who length`, then the first 16 bytes of the content in hexadecimal.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
-        lock(&self.0).lines.iter().cloned().collect()
+        self.lock().lines.iter().cloned().collect()
     }
 }
 
@@ -85,7 +87,7 @@ impl Default for Trace {
 
 impl fmt::Debug for Trace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let record = lock(&self.0);
+        let record = self.lock();
         f.debug_struct("Trace")
             .field("hash", &format_args!("{:016x}", record.hasher.finish()))
             .field("counts", &record.counts)
