@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 19] = [
+const DOCUMENTS: [&str; 20] = [
     "README.md",
     "ARCHITECTURE.md",
     "docs/benchmarks.md",
@@ -29,6 +29,7 @@ const DOCUMENTS: [&str; 19] = [
     "docs/from-memberlist.md",
     "docs/guide.md",
     "docs/hashicorp.md",
+    "docs/keyed-actors.md",
     "docs/messages.md",
     "docs/metrics.md",
     "docs/operations.md",
@@ -318,6 +319,8 @@ fn names_settings_and_metrics_in_the_manual_exist() {
             }
         }
         let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
+        // That one is a table in PostgreSQL.
+        let words = words.filter(|word| *word != "memberlist_register");
         for metric in words.filter(|word| word.starts_with("memberlist_") && !word.ends_with('_')) {
             let is_it = |known: &actix_memberlist::metrics::Described| metric.starts_with(known.name);
             assert!(actix_memberlist::metrics::TABLE.iter().any(is_it), "{page}: {metric}");

@@ -34,6 +34,10 @@ pub struct Guide;
 pub struct Messages;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/keyed-actors.md")]
+pub struct KeyedActors;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/metrics.md")]
 pub struct Scraping;
 
