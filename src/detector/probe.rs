@@ -261,8 +261,10 @@ impl Detector {
         {
             // Probes that a long round has delayed are not made up for.
             let next = at + self.config.probe_interval;
-            self.next_probe[turn as usize] =
-                Some(if next > now { next } else { now + self.config.probe_interval });
+            let next = if next > now { next } else { now + self.config.probe_interval };
+            // The neighbour's turn moves up to the random one, so that the thread wakes once for both.
+            let random = self.next_probe[Turn::Random as usize].filter(|at| *at > now);
+            self.next_probe[turn as usize] = Some(random.map_or(next, |random| random.min(next)));
             self.start(turn, view, now, rng, actions);
         }
     }

@@ -75,6 +75,8 @@ struct Queues<T> {
     news_bytes: usize,
     /// The one accusation against this node itself that matters: that of the highest incarnation.
     accusation: Option<(u32, T)>,
+    /// Whether the actor is to have a turn even if no item waits.
+    nudged: bool,
     waker: Option<Waker>,
     closed: bool,
 }
@@ -109,6 +111,7 @@ impl<T: Item> Inbox<T> {
             news: VecDeque::new(),
             news_bytes: 0,
             accusation: None,
+            nudged: false,
             waker: None,
             closed: false,
         };
@@ -183,9 +186,21 @@ impl<T: Item> Inbox<T> {
         }
     }
 
+    /// Gives the actor a turn without an item.
+    pub(crate) fn nudge(&self) {
+        let mut queues = lock(&self.queues);
+        queues.nudged = true;
+        let waker = queues.waker.take();
+        drop(queues);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
     /// The next item, in the order accusation, control, news.
     pub(crate) fn take(&self) -> Option<T> {
         let mut queues = lock(&self.queues);
+        queues.nudged = false;
         let accusation = queues.accusation.take().map(|(_, item)| item);
         let item = accusation.or_else(|| next(&mut queues.control)).or_else(|| {
             let item = next(&mut queues.news)?;
@@ -244,7 +259,8 @@ impl<T: Item> Inbox<T> {
 
     fn is_ready(&self, waker: &Waker) -> bool {
         let mut queues = lock(&self.queues);
-        if !queues.control.is_empty() || !queues.news.is_empty() || queues.accusation.is_some() {
+        let has_items = !queues.control.is_empty() || !queues.news.is_empty() || queues.accusation.is_some();
+        if has_items || queues.nudged {
             return true;
         }
         keep_waker(&mut queues.waker, waker);
@@ -282,7 +298,7 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// The start of a turn: items wait, or the timer is due.
+/// The start of a turn: items wait, the inbox was nudged, or the timer is due.
 pub(crate) struct Wakeup;
 
 /// The timer of an actor, for a turn without new items.
@@ -386,6 +402,15 @@ mod tests {
         inbox.command(item(2)).unwrap();
         inbox.accusation(7, item(3));
         assert_eq!(all(&inbox), [3, 2, 1]);
+    }
+
+    #[test]
+    fn inbox_that_is_nudged_gives_one_turn_without_an_item() {
+        let inbox = Inbox::new(8, 8);
+        inbox.nudge();
+        assert!(inbox.is_ready(Waker::noop()));
+        assert!(all(&inbox).is_empty());
+        assert!(!inbox.is_ready(Waker::noop()));
     }
 
     #[test]

@@ -131,7 +131,9 @@ impl Transport {
         let (node, payload) = (&self.node, self.node.ping_payload().clone());
         let (view, now) = (node.view.borrow(), now());
         let mut detector = node.detector.borrow_mut();
+        let due = detector.due();
         detector.pinged_by(ping, from, &view, now);
+        let postponed = detector.due() != due;
         let answer = detector.ping(ping, from, piggyback, &payload, &view, now);
         drop((detector, view));
         match answer {
@@ -140,6 +142,10 @@ impl Transport {
             }
             Ok(_) => {}
             Err(reason) => node.counters.drop(reason),
+        }
+        if postponed {
+            // FailureDetector sets its timer anew, which would else wake the thread in vain.
+            node.mailboxes.detector.nudge();
         }
     }
 

@@ -54,7 +54,7 @@ fn neighbour(view: &View) -> Option<Name> {
 
 impl Detector {
     /// Notes a ping that came from the address `from`. One of the neighbour shows that it is there, so
-    /// it is pinged only if its next one does not come.
+    /// it is pinged only if its next one does not come. [`Detector::due`] may be later afterwards.
     pub fn pinged_by(&mut self, ping: &Ping, from: SocketAddr, view: &View, now: Instant) {
         let Neighbour { rev, name } = &self.neighbour;
         let is_neighbour = *rev == Some(view.rev()) && name.as_ref() == Some(ping.from.shared_name());

@@ -21,6 +21,17 @@ fn neighbour_is_pinged_in_each_interval() {
 }
 
 #[test]
+fn neighbour_is_pinged_together_with_the_random_member_and_no_later() {
+    let mut bench = watcher(20);
+    let random = bench.now + ms(300);
+    bench.detector.next_probe[Turn::Random as usize] = Some(random);
+    next(&mut bench);
+    assert_eq!(bench.detector.next_probe, [Some(random); 2]);
+    bench.step();
+    assert_eq!(bench.detector.next_probe, [Some(random + ms(1000)); 2]);
+}
+
+#[test]
 fn neighbour_that_pings_is_not_pinged() {
     let mut bench = watcher(20);
     let neighbour = next(&mut bench);
