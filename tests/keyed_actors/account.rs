@@ -19,6 +19,11 @@ use crate::storage::Storage;
 #[rtype(result = "Option<u64>")]
 pub struct Deposit(pub u64);
 
+/// Has the account loaded, and writes nothing.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "u64")]
+pub struct Balance;
+
 /// The state that is handed over: the place of the actor among those of its key.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -74,7 +79,7 @@ impl Account {
     }
 
     pub fn describe(builder: KeyedBuilder<Self>) -> KeyedBuilder<Self> {
-        builder.handles::<Deposit>().hand_over(
+        builder.handles::<Deposit>().handles::<Balance>().hand_over(
             |account| Predecessor(account.place),
             |account, Predecessor(from)| {
                 account.branch.ledger.borrow_mut().restore(&account.key, account.place, from)
@@ -100,6 +105,15 @@ impl Actor for Account {
 impl Drop for Account {
     fn drop(&mut self) {
         self.branch.ledger.borrow_mut().of(&self.key, self.place).end = Some(self.key.stop_reason());
+    }
+}
+
+impl Handler<Balance> for Account {
+    type Result = u64;
+
+    fn handle(&mut self, _: Balance, _: &mut Context<Self>) -> u64 {
+        self.branch.ledger.borrow_mut().work(&self.key, self.place);
+        self.balance
     }
 }
 

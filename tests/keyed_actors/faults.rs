@@ -15,6 +15,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Duration, Instant, sleep};
 
+use crate::account::Balance;
 use crate::bank::{BOTH, Bank, Promise, keys};
 use crate::register::Way;
 use crate::storage::Mistake;
@@ -84,7 +85,14 @@ impl Run {
         self.bank.processes[i].program.spawn(async move {
             while asks.get() {
                 let within = ms(*[200, 2000, 15_000].choose(&mut rng).unwrap());
-                spawn(process.deposit(&format!("user-{}", rng.random_range(0..KEYS)), within));
+                let number = rng.random_range(0..KEYS);
+                let key = format!("user-{number}");
+                // A third of the accounts are mostly read, so that their actors write long after their start.
+                if number % 3 == 2 && rng.random_range(0..10) > 0 {
+                    spawn(process.accounts.at(&key).ask(&Balance, within));
+                } else {
+                    spawn(process.deposit(&key, within));
+                }
                 sleep(ms(rng.random_range(1..800))).await;
             }
         });
@@ -115,6 +123,10 @@ impl Run {
     async fn delay_storage(&mut self, i: usize) {
         let delay = if self.rng.random() { self.millis(10..600) } else { self.millis(600..14_000) };
         self.bank.processes[i].branch.habits.storage_delay.set(delay);
+        let process = self.bank.processes[i].clone();
+        self.bank.processes[i].program.spawn(async move {
+            keys(KEYS).for_each(|key| drop(spawn(process.deposit(&key, secs(2)))));
+        });
         self.pass(0..1000).await;
         self.bank.processes[i].branch.habits.storage_delay.set(Duration::ZERO);
     }
@@ -245,7 +257,9 @@ impl Run {
         let running = self.bank.running();
         let is_calm = |bank: &Bank| {
             let sees_all = |i: &usize| bank.processes[*i].node.view().alive_count() == running.len();
-            running.iter().all(sees_all) && bank.open_slots() == 1024
+            let hosts =
+                |i: &usize| bank.processes[*i].accounts.stats().is_some_and(|stats| stats.open_slots > 0);
+            running.iter().all(|i| sees_all(i) && hosts(i)) && bank.open_slots() == 1024
         };
         while !is_calm(&self.bank) || begin.elapsed() < secs(16) {
             assert!(begin.elapsed() < secs(200), "it is not calm: {} slots are open", self.bank.open_slots());
@@ -317,6 +331,6 @@ fn mistakes_with_the_fence_are_caught_also_among_numbered_actors() {
                 why.downcast_ref::<String>().is_some_and(|why| why.contains("stale writes"))
             })
         };
-        assert!((1..2000).step_by(2).any(is_caught), "{mistake:?}");
+        assert!((1..400).step_by(2).any(is_caught), "{mistake:?}");
     }
 }
