@@ -270,10 +270,11 @@ impl Run {
             assert!(is_in_time || self.excused.contains(&id), "request {id} has not ended by its deadline");
         }
         self.story.tell(|| "it is calm".into());
+        // A link between two sides that have just met may still pause before it dials again.
+        let outdated = || keys(KEYS).find_map(|key| self.bank.ledger.borrow().outdated(&key).cloned());
+        let told = self.bank.world.wait_until(secs(10), |_| outdated().is_none()).await;
+        assert!(told.is_some(), "{:?} was not replaced", outdated());
         for key in keys(KEYS) {
-            if let Some(outdated) = self.bank.ledger.borrow().outdated(&key) {
-                panic!("{key}: {outdated:?} was not replaced");
-            }
             let from = self.any_node();
             let process = &self.bank.processes[from];
             let mut balance = process.deposit(&key, secs(30)).await;
