@@ -228,6 +228,15 @@ impl Stage {
         self.tell(&Message::Alive(Alive::of(&rival)));
     }
 
+    /// Tells the struck node of a new member whose host is silent.
+    fn haunt(&self, number: u64) {
+        let at = SocketAddr::from(([10, 9, 9, 10], 1000 + (number % 60_000) as u16));
+        self.world.network.unplug(at);
+        let ghost =
+            Member::new(NodeId::new(format!("z{number}").as_str(), 1), at, 1, Instant::now().into_std());
+        self.tell(&Message::Alive(Alive::of(&ghost)));
+    }
+
     /// Sends the struck node a message from the outsider.
     fn tell(&self, message: &Message) {
         self.send(&*self.outsider, |packer| packer.push(message));
@@ -378,6 +387,12 @@ impl Stage {
                 ("FailureDetector", "doubt") | ("NodeState", "suspect") => self.accuse(),
                 // The second one follows from the first, when the victim is declared dead.
                 ("FailureDetector", "claimed" | "claimant") => self.claim(),
+                // Helpers send one only if the struck node pings a silent member before it hears that
+                // this is dead, and the victim gives it few chances.
+                ("FailureDetector", "nack") => {
+                    self.haunt(number);
+                    sleep(secs(2)).await;
+                }
                 ("NodeState", "differs") => {
                     // Meanwhile no node has any changes.
                     sleep(secs(1)).await;
