@@ -58,12 +58,12 @@ struct Deposit {
     cents: i64,
 }
 
-/// What became of a deposit.
+/// The outcome of a deposit.
 #[derive(Clone, Copy, PartialEq, MessageResponse, Serialize, Deserialize)]
 enum Outcome {
-    /// It is in storage.
+    /// The deposit is in storage.
     Stored,
-    /// It is not in storage and never will be, so it may be made again.
+    /// The deposit is not in storage and never will be, so it may be made again.
     NotStored,
     /// Only storage can tell, by the deposit's id.
     Unknown,

@@ -1,4 +1,4 @@
-//! What happens to the nodes: faults, and planned leaves and joins. The seed decides their order, victims and lengths.
+//! The chaos: faults of the nodes, and planned leaves and joins. The seed decides their order, victims and lengths.
 
 use std::time::{Duration, Instant};
 

@@ -13,14 +13,14 @@ use actix_memberlist_services::{PostgresRegister, Register, RegisterFailure};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// What this process is cut off from.
+/// The cuts of this process from other nodes, the register and storage.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Cut {
     pub(crate) all_nodes: bool,
     /// Single nodes. They need the same order about this one, since an accepted stream does not tell whose it is.
     pub(crate) nodes: Vec<SocketAddr>,
     pub(crate) register: bool,
-    /// How many milliseconds its requests to storage are under way.
+    /// The delay of its requests to storage, in milliseconds.
     pub(crate) storage_delay_ms: u64,
 }
 

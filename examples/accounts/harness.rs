@@ -19,7 +19,7 @@ use crate::{Error, chaos};
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// How long all deposits must succeed for the cluster to count as calm. It is more than the second for which a view
+/// The time that all deposits must succeed for the cluster to count as calm. It is more than the second for which a view
 /// must stand still before the register follows it.
 const CALM: Duration = Duration::from_secs(3);
 

@@ -17,7 +17,7 @@ pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 /// A store with compare-and-swap, which says which nodes may own the keys of a name: see
 /// [`Services::numbered`](crate::Services::numbered).
 ///
-/// Each name has a value of some 50 bytes for each node, and a number that grows by one with each
+/// Each name has a value of some 30 bytes for each host, and a number that grows by one with each
 /// write. Both calls have to be linearizable: a read returns the last write that has succeeded, so it
 /// goes to no replica or cache, and no write is lost in a failover.
 ///

@@ -321,7 +321,7 @@ pub struct Pinged {
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub struct BeforeLeave {
-    /// How long the node waits at most.
+    /// The longest time that the node waits.
     pub within: Duration,
 }
 
