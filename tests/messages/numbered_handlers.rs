@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use actix::{Actor, AsyncContext, Context, Handler, Message, MessageResult, WrapFuture};
-use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, to_bytes};
+use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, Upload, to_bytes};
 use futures_util::future::join_all;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{ms, secs};
@@ -55,6 +55,32 @@ fn serve(node: &Cluster, own: u64, pause: Duration) -> Rc<RefCell<Vec<u64>>> {
     let desk = Desk { own, pause, heard: heard.clone() }.start();
     node.serve_at::<Number>(own, desk.recipient()).unwrap().detach();
     heard
+}
+
+impl Handler<Upload<Number>> for Desk {
+    type Result = u64;
+    fn handle(&mut self, upload: Upload<Number>, _: &mut Context<Self>) -> u64 {
+        self.own + upload.head.0
+    }
+}
+
+#[test]
+fn upload_goes_to_the_handler_with_its_number() {
+    with_cluster(1, Config::lan(), 2, async |world| {
+        let (peer, body) = (world.peer(0, 1), futures_util::stream::empty);
+        let serve = |own| {
+            let desk = Desk { own, pause: Duration::ZERO, heard: Rc::default() }.start();
+            world.nodes[1].serve_upload_at::<Number>(own, desk.recipient()).unwrap()
+        };
+        let (_plain, _other, large) = (serve(0), serve(100), serve(u64::MAX / 2));
+        for own in [0, 100, u64::MAX / 2] {
+            assert_eq!(peer.upload_at(own, &Number(7), body()).await, Ok(own + 7));
+        }
+        assert_eq!(peer.at(100).upload(&Number(7), body()).await, Ok(7));
+        drop(large);
+        let refused = Err(AskError::NotSent(NotSent::Never(Cause::NoHandler)));
+        assert_eq!(peer.upload_at(u64::MAX / 2, &Number(7), body()).await, refused);
+    });
 }
 
 #[test]

@@ -121,7 +121,21 @@ impl Cluster {
     /// # Errors
     /// [`Stopped`].
     pub fn serve_upload<M: PeerMessage>(&self, to: Recipient<Upload<M>>) -> Result<Subscription, Stopped> {
-        self.node().register(Registration::uploads(to))
+        self.node().register(Registration::uploads(0, to))
+    }
+
+    /// [`serve_upload`](Cluster::serve_upload) for one of several actors that handle uploads of the
+    /// same type: this one gets those of [`Peer::upload_at`](crate::Peer::upload_at) that number.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub fn serve_upload_at<M: PeerMessage>(
+        &self,
+        number: u64,
+        to: Recipient<Upload<M>>,
+    ) -> Result<Subscription, Stopped> {
+        peer_message::check_numbered::<M>();
+        self.node().register(Registration::uploads(number, to))
     }
 
     /// Sends an actor the untyped bytes that users of other nodes broadcast or send to this node. Its

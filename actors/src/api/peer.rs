@@ -50,7 +50,7 @@ impl Peer {
 
     /// The same member, with messages for the handler that it has registered with that number
     /// ([`Cluster::serve_at`](crate::Cluster::serve_at)); 0 is the one of [`Cluster::serve`](crate::Cluster::serve). They all
-    /// go over the link. Uploads have no numbers.
+    /// go over the link. Uploads have numbers of their own: see [`upload_at`](Self::upload_at).
     #[must_use]
     pub fn at(&self, number: u64) -> Self {
         Self { number, datagrams: false, ..self.clone() }
@@ -236,6 +236,30 @@ impl Peer {
         head: &M,
         body: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
     ) -> Result<M::Result, AskError> {
+        self.upload_to(0, head, body).await
+    }
+
+    /// [`upload`](Self::upload) to the handler that the member has registered with that number
+    /// ([`Cluster::serve_upload_at`](crate::Cluster::serve_upload_at)).
+    ///
+    /// # Errors
+    /// As [`upload`](Self::upload).
+    pub async fn upload_at<M: PeerMessage>(
+        &self,
+        number: u64,
+        head: &M,
+        body: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> Result<M::Result, AskError> {
+        peer_message::check_numbered::<M>();
+        self.upload_to(number, head, body).await
+    }
+
+    async fn upload_to<M: PeerMessage>(
+        &self,
+        number: u64,
+        head: &M,
+        body: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    ) -> Result<M::Result, AskError> {
         self.node.check_kind(M::KIND).map_err(AskError::Send)?;
         let head = peer_message::encode(head).map_err(AskError::Send)?;
         let (len, max) = (head.len(), self.node.config.max_ordered_size);
@@ -245,7 +269,8 @@ impl Peer {
         self.member().ok_or_else(|| AskError::Send(gone(&self.node)))?;
         let (sender, pieces) = mpsc::channel(WAITING);
         let (reply, answer) = oneshot::channel();
-        let upload = OutboundUpload { to: self.id.clone(), kind: M::KIND, head, pieces, reply };
+        let handler = HandlerName { kind: M::KIND, number };
+        let upload = OutboundUpload { to: self.id.clone(), handler, head, pieces, reply };
         let command = self.node.mailboxes.transport.command(ToTransport::Upload(upload));
         command.map_err(|refused| AskError::Send(refused.into()))?;
         let mut answer = std::pin::pin!(answer);
@@ -299,6 +324,12 @@ impl Peer {
         let own = Limits::of(&self.node.config).over(Carrier::Main);
         let theirs = self.node.links.get(&self.id).and_then(|link| link.limits());
         theirs.map_or(own, |theirs| own.min(theirs.over(Carrier::Main)))
+    }
+
+    /// The longest message or answer that this node sends or takes, in bytes: see
+    /// [`Config::max_message_size`](crate::Config::max_message_size). The member may take less.
+    pub fn max_message(&self) -> usize {
+        self.node.max_message()
     }
 
     /// The state of the link to the member; the default as long as nothing was sent.

@@ -145,8 +145,8 @@ impl Registration {
         Self { purpose: M::KIND.to_owned(), serves, connected: Box::new(|| true), message: Box::new(message) }
     }
 
-    pub(crate) fn uploads<M: PeerMessage>(to: Recipient<Upload<M>>) -> Self {
-        Self::handler::<M, _>(to, true, HandlerRegistration::upload)
+    pub(crate) fn uploads<M: PeerMessage>(at: u64, to: Recipient<Upload<M>>) -> Self {
+        Self::handler::<M, _>(to, true, move |number, to| HandlerRegistration::upload(number, at, to))
     }
 
     pub(crate) fn bytes(to: Recipient<UserBytes>) -> Self {

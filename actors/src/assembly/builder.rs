@@ -266,7 +266,7 @@ impl ClusterBuilder {
 
     /// Sends an actor the messages of one type that have a body, from the first one on; see [`Cluster::serve_upload`].
     pub fn serve_upload<M: PeerMessage>(self, to: Recipient<Upload<M>>) -> Self {
-        self.register(Registration::uploads(to))
+        self.register(Registration::uploads(0, to))
     }
 
     /// Sends an actor users' untyped bytes, from the first ones on; see [`Cluster::serve_bytes`].

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use memberlist_protocol::membership::{Member, Name, NodeId};
+use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::key_rotation::{RotationCommand, RotationStatus};
 use tokio::time::Instant;
 
@@ -60,7 +61,7 @@ impl MemberCommand {
 /// An upload to a peer, and the reply to its sender.
 pub(crate) struct OutboundUpload {
     pub(crate) to: NodeId,
-    pub(crate) kind: &'static str,
+    pub(crate) handler: HandlerName<'static>,
     pub(crate) head: Bytes,
     pub(crate) pieces: mpsc::Receiver<BodyPiece>,
     pub(crate) reply: Reply<Result<Bytes, AskError>>,

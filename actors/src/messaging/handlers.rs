@@ -127,7 +127,7 @@ struct HandlerTable {
     /// Their names by the numbers of their subscriptions.
     names: BTreeMap<u64, HandlerName<'static>>,
     bytes: Vec<(u64, Rc<HandlerQueue<UserBytes>>)>,
-    uploads: BTreeMap<&'static str, Rc<UploadRoute>>,
+    uploads: BTreeMap<HandlerName<'static>, Rc<UploadRoute>>,
 }
 
 impl HandlerTable {
@@ -194,12 +194,12 @@ impl Handlers {
     pub(crate) fn upload(
         &self,
         node: &NodeLocal,
-        kind: &str,
+        name: HandlerName<'_>,
         from: NodeId,
         head: &[u8],
         body: Body,
     ) -> BegunUpload {
-        let known = || self.table.borrow().uploads.get(kind).cloned();
+        let known = || self.table.borrow().uploads.get(&name).cloned();
         let route =
             known().or_else(|| HandlerRegistration::register_waiting(self, node).then(known).flatten());
         let begun = route.map_or(Err(Receipt::NoHandler), |route| (route.begin)(node, from, head, body));

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 use memberlist_protocol::wire::message::{MAX_KIND, PayloadAddress, Receipt};
 use memberlist_protocol::wire::stream::StreamKind;
@@ -57,7 +58,7 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
         // The caller does not wait any more.
         () = upload.reply.closed() => return,
         () = gone => Err(Cause::PeerDead),
-        sent = transfer(&node, &upload.to, upload.kind, &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
+        sent = transfer(&node, &upload.to, upload.handler, &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
             sent.inspect_err(|failure| count(&node, failure)).map_err(|_| Cause::LinkLost)
         }
     };
@@ -71,7 +72,7 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
 async fn transfer(
     node: &Rc<TransportNode>,
     to: &NodeId,
-    kind: &str,
+    handler: HandlerName<'_>,
     head: &Bytes,
     pieces: &mut mpsc::Receiver<BodyPiece>,
     may_have_arrived: &mut bool,
@@ -82,6 +83,8 @@ async fn transfer(
     stream.open(StreamKind::Upload).await?;
     let from = node.view.borrow().local().id.clone();
     let address = codec::encode_address(&PayloadAddress::Direct { from, to: to.clone() });
+    let mut room = [0; MAX_KIND];
+    let kind = handler.write(&mut room);
     *may_have_arrived = true;
     stream.write(&[&address, &[kind.len() as u8], kind.as_bytes(), head]).await?;
     let receipt = stream.answer(1).await?;
@@ -180,7 +183,7 @@ async fn begin(
     let rest = &first[used..];
     let len = usize::from(*rest.first().ok_or(WireError::Truncated)?);
     let kind = rest.get(1..1 + len).filter(|_| len <= MAX_KIND).ok_or(WireError::Truncated)?;
-    let kind = std::str::from_utf8(kind).map_err(|_| WireError::Name)?;
+    let handler = HandlerName::read(std::str::from_utf8(kind).map_err(|_| WireError::Name)?);
     let proven = match node.present(&claimed) {
         Some(member) => stream.key().is_some() || node.senders.proves(node, &member, from.ip()).await,
         None => false,
@@ -191,7 +194,7 @@ async fn begin(
     if !proven {
         return Ok(Err(Receipt::NoHandler));
     }
-    Ok(node.handlers.upload(node, kind, claimed, &rest[1 + len..], body).map(|(answered, task)| {
+    Ok(node.handlers.upload(node, handler, claimed, &rest[1 + len..], body).map(|(answered, task)| {
         node.spawn("upload", task);
         answered
     }))

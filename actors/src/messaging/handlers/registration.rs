@@ -103,13 +103,13 @@ impl HandlerRegistration {
     }
 
     /// A handler of messages of one type with bodies.
-    pub(crate) fn upload<M: PeerMessage>(number: u64, to: Recipient<Upload<M>>) -> Self {
-        let of = MessageType::of::<M>();
+    pub(crate) fn upload<M: PeerMessage>(number: u64, at: u64, to: Recipient<Upload<M>>) -> Self {
+        let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
         Self(Box::new(move |handlers, core| {
             let uploads = &mut handlers.table.borrow_mut().uploads;
-            let first = uploads.get(M::KIND).filter(|first| (first.is_open)());
+            let first = uploads.get(&name).filter(|first| (first.is_open)());
             if is_alike(core, first.map(|first| &first.of), &of) {
-                uploads.insert(M::KIND, Rc::new(UploadRoute::new(number, of, to)));
+                uploads.insert(name, Rc::new(UploadRoute::new(number, of, to)));
             }
             None
         }))
