@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep};
 
 use crate::account::{Account, Branch, Deposit};
 use crate::ledger::Ledger;
-use crate::program::Program;
 use crate::register::FaultyRegister;
 use crate::storage::{Mistake, Storage};
+use memberlist_tests::task_set::TaskSet;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Promise {
@@ -28,7 +28,7 @@ pub const BOTH: [Promise; 2] = [Promise::ByView, Promise::Numbered];
 pub struct Process {
     pub node: Cluster,
     pub services: Services,
-    pub program: Program,
+    pub program: TaskSet,
     pub accounts: Keyed,
     pub branch: Branch,
     pub register: FaultyRegister,
@@ -81,7 +81,7 @@ impl Bank {
         let services = Services::start(&node).await.expect("a registry");
         let (storage, ledger) = (self.storage.clone(), self.ledger.clone());
         let branch = Branch { node: i, storage, ledger, habits: Rc::default() };
-        let (program, register) = (Program::start(), FaultyRegister::new(&self.register));
+        let (program, register) = (TaskSet::start(), FaultyRegister::new(&self.register));
         let own = branch.clone();
         let builder = match self.promise {
             Promise::ByView => {

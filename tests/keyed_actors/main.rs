@@ -7,6 +7,5 @@ mod jobs;
 mod ledger;
 mod lifecycle;
 mod moves;
-mod program;
 mod register;
 mod storage;

@@ -5,17 +5,16 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::task::{Context as Cx, Poll};
 use std::time::Duration;
 
-use actix_memberlist::network::memory::{Link, MemoryNetwork};
-use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Host, Interface, Network};
+use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, JoinState, MemberState, NodeEvent};
 use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::listen::heard;
+use memberlist_tests::moving_host::{Machine, anywhere, eth, host};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{sleep, timeout};
 
@@ -25,98 +24,7 @@ const MOVE: Duration = secs(20);
 /// From the start of a node until it knows that nobody can reach it.
 const ALARM: Duration = secs(180);
 
-/// A host with several addresses on the network, whose interfaces are as the test sets them.
-#[derive(Clone)]
-struct Machine {
-    network: MemoryNetwork,
-    places: Vec<SocketAddr>,
-    /// The place from which it sends.
-    from: Arc<AtomicUsize>,
-    host: Arc<Mutex<Host>>,
-}
-
-impl Machine {
-    fn new(world: &World, places: &[usize], host: Host) -> Self {
-        let places = places.iter().map(|place| addr(*place)).collect();
-        Self { network: world.network.clone(), places, from: Arc::default(), host: Arc::new(host.into()) }
-    }
-
-    /// Moves the host to another of its addresses, with these interfaces.
-    fn moves(&self, to: usize, host: Host) {
-        for place in &self.places {
-            self.network.unplug(*place);
-        }
-        self.network.plug_in(self.places[to]);
-        self.from.store(to, Relaxed);
-        *self.host.lock().expect("nobody panics") = host;
-    }
-}
-
-impl Network for Machine {
-    fn bind(&self, _: SocketAddr) -> Binding {
-        let machine = self.clone();
-        Box::pin(async move {
-            let mut ends = Vec::new();
-            for place in &machine.places {
-                ends.push(machine.network.bind(*place).await?);
-            }
-            Ok(Arc::new(Ends(ends, machine.from)) as Arc<dyn Endpoint>)
-        })
-    }
-
-    fn host(&self) -> Host {
-        self.host.lock().expect("nobody panics").clone()
-    }
-}
-
-struct Ends(Vec<Arc<dyn Endpoint>>, Arc<AtomicUsize>);
-
-impl Endpoint for Ends {
-    fn local_addr(&self) -> SocketAddr {
-        "0.0.0.0:7946".parse().expect("an address")
-    }
-
-    fn poll_readable(&self, cx: &mut Cx<'_>) -> Poll<io::Result<()>> {
-        let ready = self.0.iter().filter(|end| end.poll_readable(cx).is_ready()).count();
-        if ready > 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
-    }
-
-    fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        let mut read = self.0.iter().map(|end| end.try_recv(buf));
-        read.find(Result::is_ok).unwrap_or_else(|| Err(io::ErrorKind::WouldBlock.into()))
-    }
-
-    fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        self.0[self.1.load(Relaxed)].try_send(datagram, to)
-    }
-
-    fn poll_accept(&self, cx: &mut Cx<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
-        self.0.iter().map(|end| end.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
-    }
-
-    fn dial(&self, to: SocketAddr) -> Dialing {
-        self.0[self.1.load(Relaxed)].dial(to)
-    }
-}
-
-/// A host with these interfaces; the first one has the default route, unless it is a bridge.
-fn host(interfaces: &[(&str, IpAddr)]) -> Host {
-    let routed =
-        interfaces.iter().take(1).filter(|(name, _)| *name != "docker0").map(|(_, ip)| *ip).collect();
-    let interfaces =
-        interfaces.iter().map(|(name, ip)| Interface { name: (*name).into(), ip: *ip, up: true });
-    Host { routed, interfaces: interfaces.collect() }
-}
-
 const DOCKER: (&str, IpAddr) = ("docker0", IpAddr::V4(std::net::Ipv4Addr::new(172, 17, 0, 1)));
-
-fn eth(i: usize) -> (&'static str, IpAddr) {
-    ("eth0", addr(i).ip())
-}
-
-fn anywhere() -> SocketAddr {
-    "0.0.0.0:7946".parse().expect("an address")
-}
 
 /// Whether all others know a node by that address, as one that is alive.
 fn is_at(world: &World, of: usize, at: SocketAddr) -> bool {

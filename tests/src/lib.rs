@@ -15,10 +15,12 @@ pub mod hashicorp_nodes;
 pub mod host_cluster;
 pub mod listen;
 pub mod loopback;
+pub mod moving_host;
 pub mod netns;
 pub mod process;
 pub mod programs;
 pub mod sources;
+pub mod task_set;
 
 /// Compiles and runs the program in the README, and below those of the other documents.
 #[cfg(doctest)]

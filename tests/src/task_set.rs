@@ -6,20 +6,20 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
+use crate::campaign::spawn;
 use futures_util::future::LocalBoxFuture;
-use memberlist_tests::campaign::spawn;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, LocalSet};
 
 /// A set of tasks of its own: all that they spawn, actors too, belongs to it.
-pub struct Program {
+pub struct TaskSet {
     tasks: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
     is_stopped: Rc<Cell<bool>>,
     waker: Rc<RefCell<Waker>>,
     set: JoinHandle<()>,
 }
 
-impl Program {
+impl TaskSet {
     pub fn start() -> Self {
         let (tasks, mut new) = mpsc::unbounded_channel();
         let (is_stopped, waker) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Waker::noop().clone())));

@@ -1,0 +1,106 @@
+//! A host on the network in memory whose address changes while its node runs.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::task::{Context as Cx, Poll};
+
+use actix_memberlist::network::memory::MemoryNetwork;
+use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Host, Interface, Network};
+use memberlist_lab::{World, addr};
+
+/// A host with several addresses on the network, whose interfaces are as the test sets them.
+#[derive(Clone)]
+pub struct Machine {
+    network: MemoryNetwork,
+    places: Vec<SocketAddr>,
+    /// The place from which it sends.
+    from: Arc<AtomicUsize>,
+    host: Arc<Mutex<Host>>,
+}
+
+impl Machine {
+    /// A host with the addresses of these nodes of a world.
+    pub fn new(world: &World, places: &[usize], host: Host) -> Self {
+        let places = places.iter().map(|place| addr(*place)).collect();
+        Self { network: world.network.clone(), places, from: Arc::default(), host: Arc::new(host.into()) }
+    }
+
+    /// Moves the host to another of its addresses, with these interfaces.
+    pub fn moves(&self, to: usize, host: Host) {
+        for place in &self.places {
+            self.network.unplug(*place);
+        }
+        self.network.plug_in(self.places[to]);
+        self.from.store(to, Relaxed);
+        *self.host.lock().expect("nobody panics") = host;
+    }
+}
+
+impl Network for Machine {
+    fn bind(&self, _: SocketAddr) -> Binding {
+        let machine = self.clone();
+        Box::pin(async move {
+            let mut ends = Vec::new();
+            for place in &machine.places {
+                ends.push(machine.network.bind(*place).await?);
+            }
+            Ok(Arc::new(Ends(ends, machine.from)) as Arc<dyn Endpoint>)
+        })
+    }
+
+    fn host(&self) -> Host {
+        self.host.lock().expect("nobody panics").clone()
+    }
+}
+
+struct Ends(Vec<Arc<dyn Endpoint>>, Arc<AtomicUsize>);
+
+impl Endpoint for Ends {
+    fn local_addr(&self) -> SocketAddr {
+        "0.0.0.0:7946".parse().expect("an address")
+    }
+
+    fn poll_readable(&self, cx: &mut Cx<'_>) -> Poll<io::Result<()>> {
+        let ready = self.0.iter().filter(|end| end.poll_readable(cx).is_ready()).count();
+        if ready > 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
+    }
+
+    fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
+        let mut read = self.0.iter().map(|end| end.try_recv(buf));
+        read.find(Result::is_ok).unwrap_or_else(|| Err(io::ErrorKind::WouldBlock.into()))
+    }
+
+    fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
+        self.0[self.1.load(Relaxed)].try_send(datagram, to)
+    }
+
+    fn poll_accept(&self, cx: &mut Cx<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>> {
+        self.0.iter().map(|end| end.poll_accept(cx)).find(Poll::is_ready).unwrap_or(Poll::Pending)
+    }
+
+    fn dial(&self, to: SocketAddr) -> Dialing {
+        self.0[self.1.load(Relaxed)].dial(to)
+    }
+}
+
+/// A host with these interfaces; the first one has the default route, unless it is a bridge.
+pub fn host(interfaces: &[(&str, IpAddr)]) -> Host {
+    let routed =
+        interfaces.iter().take(1).filter(|(name, _)| *name != "docker0").map(|(_, ip)| *ip).collect();
+    let interfaces =
+        interfaces.iter().map(|(name, ip)| Interface { name: (*name).into(), ip: *ip, up: true });
+    Host { routed, interfaces: interfaces.collect() }
+}
+
+/// An interface with the address of node `i`.
+pub fn eth(i: usize) -> (&'static str, IpAddr) {
+    ("eth0", addr(i).ip())
+}
+
+/// The address that a node on such a host binds.
+pub fn anywhere() -> SocketAddr {
+    "0.0.0.0:7946".parse().expect("an address")
+}
