@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 20] = [
+const DOCUMENTS: [&str; 21] = [
     "README.md",
     "ARCHITECTURE.md",
     "docs/benchmarks.md",
@@ -34,6 +34,7 @@ const DOCUMENTS: [&str; 20] = [
     "docs/metrics.md",
     "docs/operations.md",
     "docs/protocol.md",
+    "docs/raft.md",
     "docs/security.md",
     "docs/testing.md",
     "docs/troubleshooting.md",
@@ -44,10 +45,11 @@ const DOCUMENTS: [&str; 20] = [
 ];
 
 /// Those that are packaged, and read where no other file of the repository is.
-const PACKAGED: [&str; 6] = [
+const PACKAGED: [&str; 7] = [
     "actors/README.md",
     "actors/CHANGELOG.md",
     "admin/README.md",
+    "raft/README.md",
     "services/README.md",
     "src/README.md",
     "src/CHANGELOG.md",
@@ -163,7 +165,7 @@ fn the_readme_names_each_example() {
 fn each_package_has_the_text_of_its_licences() {
     for licence in ["LICENSE-MIT", "LICENSE-APACHE"] {
         let own = read(&root().join(licence));
-        for package in ["actors", "admin", "services"] {
+        for package in ["actors", "admin", "raft", "services"] {
             let packaged = read(&root().join(package).join(licence));
             assert!(own.len() > 1000 && packaged == own, "{package}/{licence} is not the same as {licence}");
         }
@@ -301,7 +303,7 @@ fn manual() -> impl Iterator<Item = (&'static str, String)> {
 
 #[test]
 fn names_settings_and_metrics_in_the_manual_exist() {
-    let sources = sources(&["src", "actors/src", "admin/src", "services/src"]);
+    let sources = sources(&["src", "actors/src", "admin/src", "raft/src", "services/src"]);
     let names = declared(&sources);
     // Those of other libraries.
     let foreign =

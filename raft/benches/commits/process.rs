@@ -1,0 +1,48 @@
+//! The process of a voter.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+use memberlist_tests::directory::Directory;
+
+use crate::{Error, VOTERS};
+
+/// A process that is killed when this is dropped.
+pub(crate) struct Process {
+    pub(crate) child: Child,
+    /// The line that it has printed once it ran.
+    pub(crate) greeting: String,
+}
+
+impl Process {
+    /// Starts this program with that option for each voter.
+    pub(crate) fn start_all(option: &str, directory: &Directory) -> Result<Vec<Self>, Error> {
+        let start = |name| {
+            let mut command = Command::new(std::env::current_exe()?);
+            command
+                .args([option, name])
+                .arg(directory.file(name))
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped());
+            let mut process = Self { child: command.spawn()?, greeting: String::new() };
+            let mut lines = BufReader::new(process.child.stdout.as_mut().ok_or("no pipe")?).lines();
+            process.greeting = lines.next().ok_or("a voter has ended")??;
+            Ok(process)
+        };
+        VOTERS.into_iter().map(start).collect()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Prints the greeting of this process, and waits until the one that has started it is gone.
+pub(crate) async fn greet_and_wait(greeting: impl std::fmt::Display) -> Result<(), Error> {
+    println!("{greeting}");
+    tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await?;
+    Ok(())
+}

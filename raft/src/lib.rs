@@ -1,0 +1,36 @@
+#![doc = include_str!("../README.md")]
+
+mod encoding;
+mod error;
+mod group;
+mod messages;
+mod raft;
+#[cfg(feature = "register")]
+mod register;
+mod search;
+mod state_machine;
+mod status;
+#[cfg(feature = "voter")]
+mod voter;
+mod voters;
+
+pub use self::error::RaftError;
+pub use self::raft::{MAX_COMMAND, Raft};
+#[cfg(feature = "register")]
+pub use self::register::{RaftRegister, RowChange, Rows};
+pub use self::state_machine::StateMachine;
+pub use self::status::{Log, Role, Status, VoterStatus};
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub use self::voter::testing;
+#[cfg(feature = "voter")]
+pub use self::voter::{Voter, VoterBuilder, VoterError};
+pub use self::voters::Voters;
+
+/// The name of the group that holds the register.
+pub const REGISTER: &str = "register";
+
+/// Compiles and runs the programs of the manual.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/raft.md")]
+pub struct Manual;

@@ -1,0 +1,61 @@
+//! A program's state machine in terms of bytes, so that a voter is compiled once for all of them.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use bytes::Bytes;
+
+use super::types::Outcome;
+use crate::encoding::{decode, encode};
+use crate::state_machine::StateMachine;
+
+/// A state. Errors and panics of the program's code are errors.
+pub(super) trait State: Send {
+    fn apply(&mut self, command: &[u8]) -> Result<Outcome, String>;
+    fn query(&self, query: &[u8]) -> Result<Bytes, String>;
+    fn save(&self) -> Result<Bytes, String>;
+}
+
+impl<S: StateMachine> State for S {
+    fn apply(&mut self, command: &[u8]) -> Result<Outcome, String> {
+        guard(|| Ok(Outcome(encode(&StateMachine::apply(self, decode(command)?)))))
+    }
+
+    fn query(&self, query: &[u8]) -> Result<Bytes, String> {
+        guard(|| encode(&StateMachine::query(self, decode(query)?)))
+    }
+
+    fn save(&self) -> Result<Bytes, String> {
+        guard(|| encode(self))
+    }
+}
+
+/// The message of a panic is left to the panic hook: it may quote a command, and errors travel to other nodes.
+fn guard<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    catch_unwind(AssertUnwindSafe(work)).map_err(|_| "the state machine has panicked")?
+}
+
+type Loaded = Result<Box<dyn State>, String>;
+
+/// The functions of a state machine that need no state.
+#[derive(Clone, Copy)]
+pub(crate) struct Codec {
+    pub(super) initial: fn() -> Box<dyn State>,
+    pub(super) load: fn(&[u8]) -> Loaded,
+    /// Checks that bytes are a command.
+    pub(super) check_command: fn(&[u8]) -> Result<(), String>,
+}
+
+impl Codec {
+    pub(crate) fn of<S: StateMachine>() -> Self {
+        Self {
+            initial: || Box::new(S::default()),
+            load: |bytes| guard(|| Ok(Box::new(decode::<S>(bytes)?) as Box<dyn State>)),
+            check_command: |bytes| guard(|| decode::<S::Command>(bytes).map(drop)),
+        }
+    }
+
+    /// Checks that the initial state can be saved and loaded.
+    pub(super) fn check_state(&self) -> Result<(), String> {
+        (self.load)(&(self.initial)().save()?).map(drop)
+    }
+}

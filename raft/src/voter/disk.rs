@@ -1,0 +1,283 @@
+//! What a voter keeps on disk. It is read once, at the start. Writes take effect in their order, and all
+//! that wait share one transaction, and so one flush.
+//!
+//! ```text
+//! meta       "format", "identity", "vote", "purged", "snapshot"  ──►  record
+//! log        index                                               ──►  entry
+//! snapshots  (number of entries in it, offset)                   ──►  piece of the encoded state
+//! ```
+
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use openraft::storage::IOFlushed;
+use openraft::type_config::TypeConfigExt;
+use openraft::{LogIdOptionExt, Snapshot};
+use redb::{Database, ReadableDatabase, ReadableTable, Table, TableDefinition};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::records;
+use super::types::{self, Entry, LogId, Types, Vote};
+use crate::encoding::{decode, encode};
+
+/// The version of the layout.
+const FORMAT: u32 = 1;
+
+const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
+const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
+const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
+
+/// The length of a snapshot's pieces, in bytes. The log waits for one at most. With its key it fills a
+/// page of redb, whose sizes are powers of two.
+const PIECE: usize = (1 << 20) - 256;
+
+/// A function that opens the database. Its error continues a sentence about the file.
+pub(super) type Opener = Arc<dyn Fn() -> Result<Database, String> + Send + Sync>;
+
+type Failure = Box<dyn Error>;
+
+/// The names of the group and the node that a file belongs to.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Owner {
+    pub(super) group: String,
+    pub(super) node: String,
+}
+
+/// All that a file holds.
+pub(super) struct Contents {
+    pub(super) id: u64,
+    pub(super) vote: Option<Vote>,
+    pub(super) purged: Option<LogId>,
+    pub(super) entries: Vec<Entry>,
+    pub(super) snapshot: Option<types::Snapshot>,
+}
+
+/// A change of the file.
+pub(super) enum Write {
+    /// The id of the voter, and whose it is.
+    Identity(u64, Owner),
+    Vote(Vote),
+    Append(Vec<Entry>),
+    /// The removal of the entries from that index on.
+    Truncate(u64),
+    /// The removal of the entries up to that one.
+    Purge(LogId),
+    Piece((u64, u64), Bytes),
+    /// The switch to the snapshot whose pieces were written.
+    Snapshot(types::Snapshot),
+}
+
+enum Order {
+    Write(Write, IOFlushed<Types>),
+    Close(IOFlushed<Types>),
+}
+
+/// The handle of the task that writes. Its queue needs no limit: the log has all of it in memory anyway.
+#[derive(Clone)]
+pub(super) struct Disk(mpsc::UnboundedSender<Order>);
+
+impl Disk {
+    /// Opens and reads the file. A new one gets a new id.
+    pub(super) async fn open(open: Opener, owner: Owner) -> Result<(Self, Contents), String> {
+        let opened = blocking(move || {
+            let database = open()?;
+            load(&database, owner).map(|contents| (database, contents))
+        });
+        let (database, contents) = opened.await?;
+        let (sender, orders) = mpsc::unbounded_channel();
+        Types::spawn(write_all(Arc::new(database), orders));
+        Ok((Self(sender), contents))
+    }
+
+    /// Queues a write, and tells `done` once it is durable.
+    pub(super) fn queue(&self, write: Write, done: IOFlushed<Types>) -> io::Result<()> {
+        self.0.send(Order::Write(write, done)).map_err(|_| closed())
+    }
+
+    /// Writes, and waits until it is durable.
+    pub(super) async fn write(&self, write: Write) -> io::Result<()> {
+        let (done, written) = Types::oneshot();
+        self.queue(write, IOFlushed::signal(done))?;
+        written.await.map_err(|_| closed())?
+    }
+
+    /// Replaces the snapshot. The old one counts until the new one is whole.
+    pub(super) async fn write_snapshot(&self, snapshot: &types::Snapshot) -> io::Result<()> {
+        let (entries, state) = (snapshot.meta.last_log_id.next_index(), &snapshot.snapshot);
+        for at in (0..state.len()).step_by(PIECE) {
+            let piece = state.slice(at..state.len().min(at + PIECE));
+            self.write(Write::Piece((entries, at as u64), piece)).await?;
+        }
+        self.write(Write::Snapshot(snapshot.clone())).await
+    }
+
+    /// Writes what is queued, and closes the file.
+    pub(super) async fn close(&self) {
+        let (done, closed) = Types::oneshot();
+        if self.0.send(Order::Close(IOFlushed::signal(done))).is_ok() {
+            let _ = closed.await;
+        }
+    }
+}
+
+fn closed() -> io::Error {
+    io::Error::other("the file is closed")
+}
+
+/// Runs work that blocks on a thread for such work. redb panics over some damaged files.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, String> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| format!("is damaged: {error}"))?
+}
+
+async fn write_all(database: Arc<Database>, mut orders: mpsc::UnboundedReceiver<Order>) {
+    let (mut batch, mut result, mut closing) = (Vec::new(), Ok(()), None);
+    while closing.is_none() && orders.recv_many(&mut batch, usize::MAX).await > 0 {
+        let (mut writes, mut waiting) = (Vec::new(), Vec::new());
+        for order in batch.drain(..) {
+            match order {
+                Order::Write(write, done) => {
+                    writes.push(write);
+                    waiting.push(done);
+                }
+                Order::Close(done) => closing = Some(done),
+            }
+        }
+        // After a failure nothing is written: the log would have a hole.
+        if result.is_ok() && !writes.is_empty() {
+            let database = database.clone();
+            result = blocking(move || commit(&database, &writes)).await;
+        }
+        for done in waiting {
+            done.io_completed(result.clone().map_err(|why| io::Error::other(format!("its file {why}"))));
+        }
+    }
+    let _ = tokio::task::spawn_blocking(|| drop(database)).await;
+    if let Some(done) = closing {
+        done.io_completed(Ok(()));
+    }
+}
+
+/// Makes these writes durable: all of them, or none.
+pub(super) fn commit(database: &Database, writes: &[Write]) -> Result<(), String> {
+    let commit = || {
+        let transaction = database.begin_write()?;
+        let mut tables = Tables {
+            meta: transaction.open_table(META)?,
+            log: transaction.open_table(LOG)?,
+            snapshots: transaction.open_table(SNAPSHOTS)?,
+        };
+        writes.iter().try_for_each(|write| tables.write(write))?;
+        drop(tables);
+        Ok(transaction.commit()?)
+    };
+    commit().map_err(|error: Failure| format!("cannot be written: {error}"))
+}
+
+struct Tables<'t> {
+    meta: Table<'t, &'static str, &'static [u8]>,
+    log: Table<'t, u64, &'static [u8]>,
+    snapshots: Table<'t, (u64, u64), &'static [u8]>,
+}
+
+impl Tables<'_> {
+    fn write(&mut self, write: &Write) -> Result<(), Failure> {
+        match write {
+            Write::Identity(id, owner) => {
+                self.set("format", &FORMAT)?;
+                self.set("identity", &(id, owner))?;
+            }
+            Write::Vote(vote) => self.set("vote", &records::Vote::from(*vote))?,
+            Write::Append(entries) => {
+                for entry in entries {
+                    self.log.insert(entry.log_id.index, &*encode(&records::Entry::from(entry))?)?;
+                }
+            }
+            // One by one: `retain` copies a page for each row that it removes.
+            Write::Truncate(from) => {
+                while self.log.last()?.is_some_and(|(index, _)| index.value() >= *from) {
+                    self.log.pop_last()?;
+                }
+            }
+            Write::Purge(last) => {
+                while self.log.first()?.is_some_and(|(index, _)| index.value() <= last.index) {
+                    self.log.pop_first()?;
+                }
+                self.set("purged", &records::LogId::from(*last))?;
+            }
+            Write::Piece(key, bytes) => drop(self.snapshots.insert(key, &**bytes)?),
+            Write::Snapshot(snapshot) => {
+                let (entries, meta) =
+                    (snapshot.meta.last_log_id.next_index(), records::SnapshotMeta::from(snapshot));
+                self.snapshots.retain(|(of, at), _| of == entries && at < meta.len)?;
+                self.set("snapshot", &meta)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn set(&mut self, key: &str, value: &impl Serialize) -> Result<(), Failure> {
+        self.meta.insert(key, &*encode(value)?)?;
+        Ok(())
+    }
+}
+
+/// Reads the file, and checks whose it is.
+pub(super) fn load(database: &Database, owner: Owner) -> Result<Contents, String> {
+    let unreadable = |error: Failure| format!("is damaged, or is no file of a voter: {error}");
+    if is_new(database).map_err(unreadable)? {
+        commit(database, &[Write::Identity(rand::random(), owner.clone())])?;
+    }
+    match get::<u32>(database, "format").map_err(unreadable)? {
+        Some(FORMAT) => {}
+        Some(format) => return Err(format!("has the format {format}; this version reads {FORMAT}")),
+        None => return Err(unreadable("it names no format".into())),
+    }
+    let (of, contents) = read(database).map_err(unreadable)?;
+    if of != owner {
+        return Err(format!("belongs to the node {:?} in the group {:?}", of.node, of.group));
+    }
+    Ok(contents)
+}
+
+fn is_new(database: &Database) -> Result<bool, Failure> {
+    Ok(database.begin_read()?.list_tables()?.next().is_none())
+}
+
+fn get<T: DeserializeOwned>(database: &Database, key: &str) -> Result<Option<T>, Failure> {
+    let value = database.begin_read()?.open_table(META)?.get(key)?;
+    Ok(value.map(|value| decode(value.value())).transpose()?)
+}
+
+fn read(database: &Database) -> Result<(Owner, Contents), Failure> {
+    let (id, owner) = get(database, "identity")?.ok_or("it names no voter")?;
+    let mut entries = Vec::new();
+    for row in database.begin_read()?.open_table(LOG)?.iter()? {
+        entries.push(decode::<records::Entry>(row?.1.value())?.try_into()?);
+    }
+    let contents = Contents {
+        id,
+        vote: get::<records::Vote>(database, "vote")?.map(Into::into),
+        purged: get::<records::LogId>(database, "purged")?.map(Into::into),
+        entries,
+        snapshot: get(database, "snapshot")?.map(|meta| read_snapshot(database, meta)).transpose()?,
+    };
+    Ok((owner, contents))
+}
+
+fn read_snapshot(database: &Database, meta: records::SnapshotMeta) -> Result<types::Snapshot, Failure> {
+    let (len, meta) = (meta.len, types::SnapshotMeta::try_from(meta)?);
+    let (entries, mut state) = (meta.last_log_id.next_index(), Vec::new());
+    for row in database.begin_read()?.open_table(SNAPSHOTS)?.range((entries, 0)..(entries, len))? {
+        state.extend_from_slice(row?.1.value());
+    }
+    if state.len() as u64 != len {
+        return Err(format!("its snapshot has {} of {len} bytes", state.len()).into());
+    }
+    Ok(Snapshot { meta, snapshot: state.into() })
+}

@@ -1,0 +1,164 @@
+//! The log and the vote of a voter: read from memory, and written to both memory and disk.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{EntryPayload, LogIdOptionExt, LogState, RaftLogReader};
+
+use super::disk::{Disk, Write};
+use super::types::{Entry, LogId, Types, Vote};
+
+/// The bytes that an entry counts for besides its command.
+const OVERHEAD: usize = 256;
+
+/// The size of the entries in one message, unless a single one is larger.
+const BATCH: usize = 256 << 10;
+
+/// The log of a voter. Clones share it.
+#[derive(Clone)]
+pub struct Log {
+    memory: Arc<Mutex<Memory>>,
+    disk: Disk,
+}
+
+struct Memory {
+    vote: Option<Vote>,
+    purged: Option<LogId>,
+    entries: BTreeMap<u64, Entry>,
+    /// The sum of their sizes.
+    size: usize,
+    /// The index below which entries have to go, even though a follower still gets them.
+    overdue: u64,
+}
+
+fn size(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(command) => OVERHEAD + command.0.len(),
+        _ => OVERHEAD,
+    }
+}
+
+impl Memory {
+    fn append(&mut self, entries: impl IntoIterator<Item = Entry>) {
+        for entry in entries {
+            self.size += size(&entry);
+            self.size -= self.entries.insert(entry.log_id.index, entry).as_ref().map_or(0, size);
+        }
+    }
+
+    fn retain(&mut self, range: impl RangeBounds<u64>) {
+        self.entries.retain(|index, _| range.contains(index));
+        self.size = self.entries.values().map(size).sum();
+    }
+
+    /// The entries of a range, which may be reversed.
+    fn range(&self, range: impl RangeBounds<u64>) -> impl Iterator<Item = &Entry> {
+        let from = self.entries.range((range.start_bound().cloned(), Bound::Unbounded));
+        from.take_while(move |(index, _)| range.contains(index)).map(|(_, entry)| entry)
+    }
+}
+
+impl Log {
+    pub(super) fn new(disk: Disk, vote: Option<Vote>, purged: Option<LogId>, entries: Vec<Entry>) -> Self {
+        let mut memory = Memory { vote, purged, entries: BTreeMap::new(), size: 0, overdue: 0 };
+        memory.append(entries);
+        Self { memory: Arc::new(Mutex::new(memory)), disk }
+    }
+
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives up the followers that still need the entry with that index.
+    pub(super) fn set_overdue(&self, last: u64) {
+        self.memory().overdue = last + 1;
+    }
+
+    pub(super) fn is_overdue(&self, index: u64) -> bool {
+        index < self.memory().overdue
+    }
+
+    /// If the log is larger than `limit`, the last entry that has to go so that half of that is left.
+    pub(super) fn excess(&self, limit: usize) -> Option<u64> {
+        let memory = self.memory();
+        let mut left = Some(memory.size).filter(|size| *size > limit)?;
+        memory.entries.iter().find_map(|(index, entry)| {
+            left -= size(entry);
+            (left <= limit / 2).then_some(*index)
+        })
+    }
+}
+
+impl RaftLogReader<Types> for Log {
+    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
+    where
+        R: RangeBounds<u64> + Clone + Debug + Send,
+    {
+        Ok(self.memory().range(range).cloned().collect())
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let mut sum = 0;
+        let fits = |(before, entry): &(usize, &Entry)| {
+            sum += size(entry);
+            *before == 0 || sum <= BATCH
+        };
+        Ok(self
+            .memory()
+            .range(start..end)
+            .enumerate()
+            .take_while(fits)
+            .map(|(_, entry)| entry.clone())
+            .collect())
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.memory().vote)
+    }
+}
+
+impl RaftLogStorage<Types> for Log {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        let memory = self.memory();
+        let last = memory.entries.last_key_value().map(|(_, entry)| entry.log_id);
+        Ok(LogState { last_purged_log_id: memory.purged, last_log_id: last.or(memory.purged) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.disk.write(Write::Vote(*vote)).await?;
+        self.memory().vote = Some(*vote);
+        Ok(())
+    }
+
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
+    where
+        I: IntoIterator<Item = Entry, IntoIter: Send> + Send,
+    {
+        let entries: Vec<_> = entries.into_iter().collect();
+        self.memory().append(entries.iter().cloned());
+        self.disk.queue(Write::Append(entries), flushed)
+    }
+
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.memory().retain(..last.next_index());
+        self.disk.write(Write::Truncate(last.next_index())).await
+    }
+
+    async fn purge(&mut self, last: LogId) -> io::Result<()> {
+        let mut memory = self.memory();
+        memory.retain((Bound::Excluded(last.index), Bound::Unbounded));
+        memory.purged = Some(last);
+        // Nobody has to wait for it. If it fails, so does the next write.
+        self.disk.queue(Write::Purge(last), IOFlushed::noop())
+    }
+}

@@ -1,0 +1,185 @@
+//! The state machine of a voter. It lives in memory; after a restart it is loaded from the last snapshot,
+//! and the log is applied again.
+
+use std::io;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use super::codec::{Codec, State};
+use super::disk::Disk;
+use super::types::{Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
+
+/// The longest snapshot, in bytes.
+pub(super) const MAX_SNAPSHOT: usize = 256 << 20;
+
+/// The time after which a state that could not be saved is tried again.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// The state machine of a voter, with its snapshot. Clones share both.
+#[derive(Clone)]
+pub struct Machine {
+    codec: Codec,
+    applied: Arc<Mutex<Applied>>,
+    /// The snapshot that is on disk.
+    snapshot: Arc<std::sync::Mutex<Option<Snapshot>>>,
+    /// Held while the next one is written.
+    writing: Arc<Mutex<()>>,
+    /// The time and the reason of the failure, if the last snapshot could not be made.
+    unsaved: Arc<std::sync::Mutex<Option<(Instant, String)>>>,
+    disk: Disk,
+}
+
+struct Applied {
+    state: Box<dyn State>,
+    /// The last entry, and the last list of voters, that were applied.
+    meta: SnapshotMeta,
+}
+
+impl Machine {
+    pub(super) fn new(codec: Codec, disk: Disk, snapshot: Option<Snapshot>) -> Result<Self, String> {
+        let applied = match &snapshot {
+            Some(Snapshot { meta, snapshot }) => {
+                Applied { state: (codec.load)(snapshot)?, meta: meta.clone() }
+            }
+            None => Applied { state: (codec.initial)(), meta: SnapshotMeta::default() },
+        };
+        let (applied, snapshot) = (Arc::new(Mutex::new(applied)), Arc::new(snapshot.into()));
+        Ok(Self { codec, applied, snapshot, writing: Arc::default(), unsaved: Arc::default(), disk })
+    }
+
+    /// Answers an encoded query from the state as it is.
+    pub(super) async fn query(&self, query: &[u8]) -> Result<Bytes, String> {
+        self.applied.lock().await.state.query(query)
+    }
+
+    /// The length of the snapshot, in bytes.
+    pub(super) fn snapshot_len(&self) -> usize {
+        self.snapshot().as_ref().map_or(0, |snapshot| snapshot.snapshot.len())
+    }
+
+    fn snapshot(&self) -> std::sync::MutexGuard<'_, Option<Snapshot>> {
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unsaved(&self) -> std::sync::MutexGuard<'_, Option<(Instant, String)>> {
+        self.unsaved.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The reason why there is no new snapshot, if one was due.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.unsaved()
+            .as_ref()
+            .map(|(_, why)| format!("its log grows, since the state cannot be saved: {why}"))
+    }
+
+    /// Encodes the state, and checks that it can be read back: the log is deleted on the strength of it.
+    async fn save(&self) -> Result<Snapshot, String> {
+        let (applied, load) = (self.applied.clone().lock_owned().await, self.codec.load);
+        let save = move || {
+            let snapshot = Snapshot { meta: applied.meta.clone(), snapshot: applied.state.save()? };
+            drop(applied);
+            match snapshot.snapshot.len() {
+                ..=MAX_SNAPSHOT => load(&snapshot.snapshot).map(|_| snapshot),
+                len => Err(format!("it has {len} bytes; at most {MAX_SNAPSHOT} are allowed")),
+            }
+        };
+        spawn_blocking(save).await.map_err(|error| error.to_string())?
+    }
+
+    /// Writes a snapshot to disk, unless a later one is there, and returns the later of the two.
+    async fn keep(&self, new: Snapshot) -> io::Result<Snapshot> {
+        let _writing = self.writing.lock().await;
+        if let Some(later) =
+            self.snapshot().as_ref().filter(|kept| kept.meta.last_log_id >= new.meta.last_log_id)
+        {
+            return Ok(later.clone());
+        }
+        self.disk.write_snapshot(&new).await?;
+        Ok(self.snapshot().insert(new).clone())
+    }
+}
+
+impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = Bytes;
+    type SnapshotBuilder = SnapshotBuilder;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<super::types::LogId>, StoredMembership)> {
+        let meta = self.applied.lock().await.meta.clone();
+        Ok((meta.last_log_id, meta.last_membership))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        while let Some((entry, responder)) = entries.try_next().await? {
+            let mut applied = self.applied.lock().await;
+            let mut outcome = Outcome(Ok(Bytes::new()));
+            match entry.payload {
+                EntryPayload::Blank => {}
+                // To skip a command would leave this voter with another state than the others.
+                EntryPayload::Normal(command) => {
+                    let stuck = |why| format!("entry {} cannot be applied: {why}", entry.log_id.index);
+                    outcome = applied.state.apply(&command.0).map_err(|why| io::Error::other(stuck(why)))?;
+                }
+                EntryPayload::Membership(membership) => {
+                    applied.meta.last_membership = StoredMembership::new(Some(entry.log_id), membership);
+                }
+            }
+            applied.meta.last_log_id = Some(entry.log_id);
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
+        }
+        Ok(())
+    }
+
+    async fn try_create_snapshot_builder(&mut self, is_needed: bool) -> Option<SnapshotBuilder> {
+        if !is_needed && self.unsaved().as_ref().is_some_and(|(since, _)| since.elapsed() < RETRY) {
+            return None;
+        }
+        let builder = self.get_snapshot_builder().await;
+        *self.unsaved() = builder.saved.as_ref().err().map(|why| (Instant::now(), why.clone()));
+        // An error of the builder would stop all voters at the same entry. They can go on with the log.
+        (is_needed || builder.saved.is_ok()).then_some(builder)
+    }
+
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { saved: self.save().await, machine: self.clone() }
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Bytes) -> io::Result<()> {
+        let (load, bytes) = (self.codec.load, snapshot.clone());
+        let unreadable = |why| io::Error::other(format!("the leader's snapshot cannot be read: {why}"));
+        let state = spawn_blocking(move || load(&bytes)).await?.map_err(unreadable)?;
+        self.keep(Snapshot { meta: meta.clone(), snapshot }).await?;
+        *self.applied.lock().await = Applied { state, meta: meta.clone() };
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(self.snapshot().clone())
+    }
+}
+
+/// An encoded state that is yet to be written to disk.
+pub struct SnapshotBuilder {
+    saved: Result<Snapshot, String>,
+    machine: Machine,
+}
+
+impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
+    type SnapshotData = Bytes;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        self.machine.keep(self.saved.clone().map_err(io::Error::other)?).await
+    }
+}

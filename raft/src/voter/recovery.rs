@@ -1,0 +1,33 @@
+//! The recovery of a group from the file of one voter.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use openraft::EntryPayload;
+use redb::Database;
+
+use super::disk::{self, Owner, Write};
+use super::types::{Entry, LogId, Membership, Node, Vote};
+
+/// Appends a list with this voter alone, as if it had been elected. The voter and the group get new ids,
+/// so that the former voters have no say here. The error continues a sentence about the file.
+pub(super) fn recover(database: &Database, owner: Owner) -> Result<(), String> {
+    let contents = disk::load(database, owner.clone())?;
+    let in_log = contents.entries.last().map(|entry| entry.log_id);
+    let in_snapshot = contents.snapshot.and_then(|snapshot| snapshot.meta.last_log_id);
+    let last = in_log.max(in_snapshot).ok_or("holds no log")?;
+    let (id, node) = (rand::random(), Node { name: owner.node.clone(), group: rand::random() });
+    let term = contents.vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term) + 1;
+    let vote = Vote::new_committed(term, id);
+    let list = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]));
+    let entry = Entry {
+        log_id: LogId::new(vote.leader_id, last.index + 1),
+        payload: EntryPayload::Membership(list.map_err(|error| error.to_string())?),
+    };
+    let mut writes = vec![Write::Identity(id, owner), Write::Vote(vote)];
+    if in_log < in_snapshot {
+        // The voter has stopped between a leader's snapshot and the removal of its own entries.
+        writes.extend([Write::Truncate(0), Write::Purge(last)]);
+    }
+    writes.push(Write::Append(vec![entry]));
+    disk::commit(database, &writes)
+}

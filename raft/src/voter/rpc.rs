@@ -1,0 +1,178 @@
+//! The messages between voters. Their lanes are those of etcd: entries have a connection of their own, each
+//! snapshot has another, and heartbeats and votes wait behind neither.
+//!
+//! Each names the id of the voter that it is for. A node with a new file has forgotten its votes and its
+//! log, and must not answer for the voter that it was.
+
+use actix::Message;
+use actix_memberlist::{Lane, PeerMessage};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
+use serde::{Deserialize, Serialize};
+
+use super::records::{Entry, LogId, SnapshotMeta, Vote};
+use super::types::Types;
+
+/// Entries for a follower. They all take one lane, whatever their size, so that they keep their order
+/// while several are under way.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Result<Appended, String>")]
+pub struct Append {
+    pub(super) to: u64,
+    vote: Vote,
+    previous: Option<LogId>,
+    entries: Vec<Entry>,
+    committed: Option<LogId>,
+}
+
+impl PeerMessage for Append {
+    const KIND: &'static str = "raft.append/1";
+    const LANE: Lane = Lane::Bulk;
+}
+
+impl Append {
+    /// The message for the voter with the id `to`.
+    pub fn new(to: u64, request: &AppendEntriesRequest<Types>) -> Self {
+        Self {
+            to,
+            vote: request.vote.into(),
+            previous: request.prev_log_id.map(Into::into),
+            entries: request.entries.iter().map(Into::into).collect(),
+            committed: request.leader_commit.map(Into::into),
+        }
+    }
+
+    /// The request in it.
+    pub fn into_request(self) -> Result<AppendEntriesRequest<Types>, String> {
+        Ok(AppendEntriesRequest {
+            vote: self.vote.into(),
+            prev_log_id: self.previous.map(Into::into),
+            entries: self.entries.into_iter().map(TryInto::try_into).collect::<Result<_, _>>()?,
+            leader_commit: self.committed.map(Into::into),
+        })
+    }
+}
+
+/// An [`Append`] without entries, which tells that the leader lives.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Result<Appended, String>")]
+pub(super) struct Heartbeat(pub(super) Append);
+
+impl PeerMessage for Heartbeat {
+    const KIND: &'static str = "raft.heartbeat/1";
+    const LANE: Lane = Lane::Urgent;
+}
+
+/// The response to an [`Append`].
+#[derive(Serialize, Deserialize)]
+pub enum Appended {
+    /// The entries are on disk.
+    All,
+    /// The entries up to that one are.
+    UpTo(Option<LogId>),
+    /// The follower lacks the entry before them.
+    Conflict,
+    /// The follower has voted for a later leader.
+    Outvoted(Vote),
+}
+
+impl From<AppendEntriesResponse<Types>> for Appended {
+    fn from(response: AppendEntriesResponse<Types>) -> Self {
+        match response {
+            AppendEntriesResponse::Success => Self::All,
+            AppendEntriesResponse::PartialSuccess(last) => Self::UpTo(last.map(Into::into)),
+            AppendEntriesResponse::Conflict => Self::Conflict,
+            AppendEntriesResponse::HigherVote(vote) => Self::Outvoted(vote.into()),
+        }
+    }
+}
+
+impl From<Appended> for AppendEntriesResponse<Types> {
+    fn from(appended: Appended) -> Self {
+        match appended {
+            Appended::All => Self::Success,
+            Appended::UpTo(last) => Self::PartialSuccess(last.map(Into::into)),
+            Appended::Conflict => Self::Conflict,
+            Appended::Outvoted(vote) => Self::HigherVote(vote.into()),
+        }
+    }
+}
+
+/// A candidate's request for a vote.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Result<Ballot, String>")]
+pub struct Canvass {
+    pub(super) to: u64,
+    /// Whether it only asks if the vote would be granted.
+    pub(super) is_pre_vote: bool,
+    vote: Vote,
+    last: Option<LogId>,
+    is_transfer: bool,
+}
+
+impl PeerMessage for Canvass {
+    const KIND: &'static str = "raft.vote/1";
+    const LANE: Lane = Lane::Urgent;
+}
+
+impl Canvass {
+    /// The message for the voter with the id `to`.
+    pub fn new(to: u64, is_pre_vote: bool, request: &VoteRequest<Types>) -> Self {
+        let (vote, last) = (request.vote.into(), request.last_log_id.map(Into::into));
+        Self { to, is_pre_vote, vote, last, is_transfer: request.leadership_transfer }
+    }
+
+    /// The request in it.
+    pub fn request(&self) -> VoteRequest<Types> {
+        let (vote, last_log_id) = (self.vote.into(), self.last.map(Into::into));
+        VoteRequest { vote, last_log_id, leadership_transfer: self.is_transfer }
+    }
+}
+
+/// The response to a [`Canvass`].
+#[derive(Serialize, Deserialize)]
+pub struct Ballot {
+    vote: Vote,
+    last: Option<LogId>,
+    is_granted: bool,
+}
+
+impl From<VoteResponse<Types>> for Ballot {
+    fn from(response: VoteResponse<Types>) -> Self {
+        let (vote, last) = (response.vote.into(), response.last_log_id.map(Into::into));
+        Self { vote, last, is_granted: response.vote_granted }
+    }
+}
+
+impl From<Ballot> for VoteResponse<Types> {
+    fn from(Ballot { vote, last, is_granted }: Ballot) -> Self {
+        Self { vote: vote.into(), vote_granted: is_granted, last_log_id: last.map(Into::into) }
+    }
+}
+
+/// A leader's word that another voter is to succeed it at once.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Result<(), String>")]
+pub(super) struct Transfer {
+    pub(super) to: u64,
+    pub(super) vote: Vote,
+    pub(super) successor: u64,
+    pub(super) last: Option<LogId>,
+}
+
+impl PeerMessage for Transfer {
+    const KIND: &'static str = "raft.transfer/1";
+    const LANE: Lane = Lane::Urgent;
+}
+
+/// The head of an upload whose body is a snapshot. The response is the follower's vote.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Result<Vote, String>")]
+pub(super) struct Install {
+    pub(super) to: u64,
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta,
+}
+
+impl PeerMessage for Install {
+    const KIND: &'static str = "raft.snapshot/1";
+}

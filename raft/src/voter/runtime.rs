@@ -1,0 +1,66 @@
+//! Tokio for openraft, with all tasks in the local set of the voter's actor: they run, stand still and
+//! end together with it. openraft's feature `single-threaded` would do that to all its users in a program.
+
+use std::time::Duration;
+
+use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+
+/// openraft's runtime for tokio, but for `spawn`.
+#[derive(Debug)]
+pub struct LocalRuntime(TokioRuntime);
+
+impl AsyncRuntime for LocalRuntime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    #[expect(clippy::disallowed_methods, reason = "openraft reports the panics of its tasks as its own end")]
+    fn spawn<T: Future<Output: OptionalSend> + OptionalSend + 'static>(
+        task: T,
+    ) -> Self::JoinHandle<T::Output> {
+        tokio::task::spawn_local(task)
+    }
+
+    fn sleep(time: Duration) -> Self::Sleep {
+        TokioRuntime::sleep(time)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        TokioRuntime::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(time: Duration, future: F) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(time, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        end: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout_at(end, future)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        TokioRuntime::thread_rng()
+    }
+
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        self.0.block_on(tokio::task::LocalSet::new().run_until(future))
+    }
+}

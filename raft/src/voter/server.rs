@@ -1,0 +1,222 @@
+//! The actor that takes the messages for a voter, and passes them to its session.
+
+use std::cell::RefCell;
+use std::pin::pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix::{Actor, Context, Handler, MessageResult, ResponseFuture};
+use actix_memberlist::{BeforeLeave, Body, Cluster, Request, Stopped, Subscription, Upload};
+use bytes::Bytes;
+use futures_util::TryStreamExt;
+use openraft::raft::TransferLeaderRequest;
+use tokio::time::{Instant, timeout_at};
+
+use super::changes::change;
+use super::machine::MAX_SNAPSHOT;
+use super::records;
+use super::rpc::{Append, Appended, Ballot, Canvass, Heartbeat, Install, Transfer};
+use super::session::Session;
+use super::types::{Snapshot, Vote};
+use crate::messages::{Call, Failure, Inquiry, Reply, State};
+use crate::status::Role;
+
+/// The time limit of a call that has none.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The session of a voter, or else its last id and the reason why it has none.
+pub(super) type Current = Rc<RefCell<Result<Rc<Session>, (u64, String)>>>;
+
+pub(super) struct Server(Current);
+
+impl Server {
+    /// Starts the actor as the handler of a group's messages. It stops when the subscriptions end.
+    pub(super) fn serve(node: &Cluster, number: u64, current: Current) -> Result<Vec<Subscription>, Stopped> {
+        let server = Self(current).start();
+        node.before_leave(server.clone().recipient());
+        Ok(vec![
+            node.serve_at::<Append>(number, server.clone().recipient())?,
+            node.serve_at::<Heartbeat>(number, server.clone().recipient())?,
+            node.serve_at::<Canvass>(number, server.clone().recipient())?,
+            node.serve_at::<Transfer>(number, server.clone().recipient())?,
+            node.serve_upload_at::<Install>(number, server.clone().recipient())?,
+            node.serve_requests_at::<Call>(number, server.clone().recipient())?,
+            node.serve_at::<Inquiry>(number, server.recipient())?,
+        ])
+    }
+
+    fn session(&self) -> Result<Rc<Session>, String> {
+        self.0.borrow().clone().map_err(|(_, why)| why)
+    }
+
+    /// Answers a message for the voter with the id `to`.
+    fn answer<T>(
+        &self,
+        to: u64,
+        work: impl AsyncFnOnce(&Session) -> Result<T, String> + 'static,
+    ) -> ResponseFuture<Result<T, String>> {
+        let session = self.session();
+        Box::pin(async move {
+            let session = session?;
+            if session.store.id != to {
+                return Err("it has another file, and so is another voter".to_owned());
+            }
+            work(&session).await
+        })
+    }
+}
+
+impl Actor for Server {
+    type Context = Context<Self>;
+}
+
+impl Handler<Append> for Server {
+    type Result = ResponseFuture<Result<Appended, String>>;
+
+    fn handle(&mut self, append: Append, _: &mut Context<Self>) -> Self::Result {
+        self.answer(append.to, async |session| {
+            let response = session.raft.append_entries(append.into_request()?).await;
+            response.map(Into::into).map_err(|error| error.to_string())
+        })
+    }
+}
+
+impl Handler<Heartbeat> for Server {
+    type Result = ResponseFuture<Result<Appended, String>>;
+
+    fn handle(&mut self, Heartbeat(append): Heartbeat, ctx: &mut Context<Self>) -> Self::Result {
+        self.handle(append, ctx)
+    }
+}
+
+impl Handler<Canvass> for Server {
+    type Result = ResponseFuture<Result<Ballot, String>>;
+
+    fn handle(&mut self, canvass: Canvass, _: &mut Context<Self>) -> Self::Result {
+        self.answer(canvass.to, async move |Session { raft, .. }| {
+            let request = canvass.request();
+            let response =
+                if canvass.is_pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
+            response.map(Into::into).map_err(|error| error.to_string())
+        })
+    }
+}
+
+impl Handler<Transfer> for Server {
+    type Result = ResponseFuture<Result<(), String>>;
+
+    fn handle(
+        &mut self,
+        Transfer { to, vote, successor, last }: Transfer,
+        _: &mut Context<Self>,
+    ) -> Self::Result {
+        let request = TransferLeaderRequest::new(vote.into(), successor, last.map(Into::into));
+        self.answer(to, async |session| {
+            let response = session.raft.handle_transfer_leader(request).await;
+            response.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+        })
+    }
+}
+
+impl Handler<Upload<Install>> for Server {
+    type Result = ResponseFuture<Result<records::Vote, String>>;
+
+    fn handle(&mut self, Upload { head, body, .. }: Upload<Install>, _: &mut Context<Self>) -> Self::Result {
+        self.answer(head.to, async move |session| {
+            let (vote, own) = (Vote::from(head.vote), session.metrics(|metrics| metrics.vote));
+            if vote < own {
+                return Ok(own.into());
+            }
+            // One at a time. The latest counts: the sender of an earlier one may stand still for good.
+            session.next_snapshot.notify_waiters();
+            let snapshot = tokio::select! {
+                biased;
+                () = session.next_snapshot.notified() => return Err("a later snapshot has begun".to_owned()),
+                state = receive(body, head.meta.len) => Snapshot { snapshot: state?, meta: head.meta.try_into()? },
+            };
+            let response = session.raft.install_full_snapshot(vote, snapshot).await;
+            response.map(|response| response.vote.into()).map_err(|error| error.to_string())
+        })
+    }
+}
+
+/// Reads a body that has to have that length.
+async fn receive(body: Body, len: u64) -> Result<Bytes, String> {
+    let len =
+        usize::try_from(len).ok().filter(|len| *len <= MAX_SNAPSHOT).ok_or("the snapshot is too large")?;
+    let (mut body, mut state) = (pin!(body), Vec::new());
+    while state.len() <= len
+        && let Some(piece) = body.try_next().await.map_err(|error| error.to_string())?
+    {
+        state.extend_from_slice(&piece);
+    }
+    state.shrink_to_fit();
+    if state.len() == len {
+        Ok(state.into())
+    } else {
+        Err("the snapshot has another length than announced".to_owned())
+    }
+}
+
+impl Handler<Request<Call>> for Server {
+    type Result = ResponseFuture<Reply>;
+
+    fn handle(&mut self, request: Request<Call>, _: &mut Context<Self>) -> Self::Result {
+        let session = self.session();
+        let until = request.deadline.map_or_else(|| Instant::now() + PATIENCE, Instant::from_std);
+        Box::pin(async move {
+            let Ok(session) = session else {
+                return Reply { seats_index: 0, result: Err(Failure::NotLeader) };
+            };
+            let work = async {
+                match request.msg {
+                    Call::Write(command) => session.write(command).await,
+                    Call::Read(query) => session.read(query).await,
+                    Call::Change { remove, add } => {
+                        // Rare and large: it would lengthen the future of each call.
+                        let changed = Box::pin(change(&session, remove.as_deref(), add.as_deref(), until));
+                        changed.await.map(|()| Bytes::new())
+                    }
+                }
+            };
+            let late = |_| Err(Failure::Unknown("no majority has answered it in time".to_owned()));
+            let result = timeout_at(until, work).await.unwrap_or_else(late);
+            Reply { seats_index: session.seats_index(), result }
+        })
+    }
+}
+
+impl Handler<Inquiry> for Server {
+    type Result = MessageResult<Inquiry>;
+
+    fn handle(&mut self, _: Inquiry, _: &mut Context<Self>) -> Self::Result {
+        MessageResult(match &*self.0.borrow() {
+            Ok(session) => session.state(),
+            Err((id, why)) => State {
+                id: *id,
+                group: None,
+                founders: Vec::new(),
+                role: Role::Failed,
+                is_in_charge: false,
+                term: 0,
+                log: None,
+                seats: Vec::new(),
+                seats_index: 0,
+                problem: Some(why.clone()),
+            },
+        })
+    }
+}
+
+impl Handler<BeforeLeave> for Server {
+    type Result = ResponseFuture<()>;
+
+    fn handle(&mut self, leave: BeforeLeave, _: &mut Context<Self>) -> Self::Result {
+        let session = self.session();
+        Box::pin(async move {
+            if let Ok(session) = session {
+                session.hand_over(leave.within).await;
+            }
+        })
+    }
+}

@@ -1,0 +1,239 @@
+//! One run of openraft, from the opening of the file to a stop or a failure.
+
+use std::cell::RefCell;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, Fatal, RaftError};
+use openraft::{Instant, LogIdOptionExt, LogIndexOptionExt, RaftMetrics, ReadPolicy, ServerState};
+use tokio::sync::{Mutex, Notify};
+
+use super::codec::Codec;
+use super::disk::{Disk, Opener, Owner};
+use super::log::Log;
+use super::machine::Machine;
+use super::network::Network;
+use super::types::{Command, Types};
+use super::{Timing, VoterBuilder};
+use crate::group::Group;
+use crate::messages::{Failure, Seat, State};
+use crate::raft::check_length;
+use crate::status::{self, Role};
+
+/// The file of a voter, opened.
+pub(super) struct Store {
+    pub(super) id: u64,
+    pub(super) disk: Disk,
+    pub(super) log: Log,
+    pub(super) machine: Machine,
+}
+
+impl Store {
+    /// The error continues a sentence about the file.
+    pub(super) async fn open(open: Opener, owner: Owner, codec: Codec) -> Result<Self, String> {
+        let (disk, contents) = Disk::open(open, owner).await?;
+        let log = Log::new(disk.clone(), contents.vote, contents.purged, contents.entries);
+        match Machine::new(codec, disk.clone(), contents.snapshot) {
+            Ok(machine) => Ok(Self { id: contents.id, disk, log, machine }),
+            Err(why) => {
+                disk.close().await;
+                Err(format!("has a state that this program cannot read: {why}"))
+            }
+        }
+    }
+}
+
+/// A voter that works.
+pub(super) struct Session {
+    pub(super) raft: openraft::Raft<Types, Machine>,
+    pub(super) store: Store,
+    pub(super) group: Group,
+    /// The name of this node.
+    pub(super) name: String,
+    pub(super) founders: Vec<String>,
+    pub(super) timing: Timing,
+    codec: Codec,
+    /// Held during a change of the voters.
+    pub(super) changing: Mutex<()>,
+    /// Ends the transfer of a snapshot when the next one begins.
+    pub(super) next_snapshot: Notify,
+    /// What a founder with an empty log waits for.
+    pub(super) waits_for: RefCell<Option<String>>,
+}
+
+impl Session {
+    /// The error continues a sentence about the file.
+    pub(super) async fn start(settings: &VoterBuilder, owner: &Owner) -> Result<Self, String> {
+        let VoterBuilder { group, timing, codec, .. } = settings;
+        let store = Store::open(settings.open.clone(), owner.clone(), *codec).await?;
+        let config = Arc::new(openraft::Config { cluster_name: owner.group.clone(), ..timing.config() });
+        let (log, machine) = (store.log.clone(), store.machine.clone());
+        match openraft::Raft::new(store.id, config, Network(group.clone(), log.clone()), log, machine).await {
+            Ok(raft) => Ok(Self {
+                raft,
+                store,
+                group: group.clone(),
+                name: owner.node.clone(),
+                founders: settings.founders.iter().cloned().collect(),
+                timing: *timing,
+                codec: *codec,
+                changing: Mutex::default(),
+                next_snapshot: Notify::new(),
+                waits_for: RefCell::default(),
+            }),
+            Err(error) => {
+                store.disk.close().await;
+                Err(format!("cannot be started from: {error}"))
+            }
+        }
+    }
+
+    pub(super) async fn close(&self) {
+        let _ = self.raft.shutdown().await;
+        self.store.disk.close().await;
+    }
+
+    /// Reads openraft's latest figures.
+    pub(super) fn metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
+        read(&self.raft.metrics().borrow_watched())
+    }
+
+    /// Logs each new leader until openraft ends, and returns the reason of that.
+    pub(super) async fn end(&self) -> String {
+        let (mut changes, mut last) = (self.raft.server_metrics(), None);
+        let log_leaders = async {
+            while changes.changed().await.is_ok() {
+                let now = changes.borrow_watched();
+                let leader = now.current_leader.and_then(|id| now.membership_config.get_node(&id));
+                if let Some(leader) = leader.filter(|_| last != Some(now.vote)) {
+                    last = Some(now.vote);
+                    let (group, leader, term) = (&*self.group.name, &leader.name, now.vote.leader_id.term);
+                    tracing::info!(group, %leader, term, "the group has a new leader");
+                }
+            }
+        };
+        log_leaders.await;
+        match self.metrics(|metrics| metrics.running_state.clone()) {
+            Err(Fatal::StorageError(error)) => error.to_string(),
+            Err(Fatal::Stopped) => "openraft has stopped".to_owned(),
+            Err(Fatal::Panicked) | Ok(()) => "openraft has panicked".to_owned(),
+        }
+    }
+
+    pub(super) async fn write(&self, command: Bytes) -> Result<Bytes, Failure> {
+        // In the log it would stop each voter.
+        check_length(&command)
+            .and_then(|()| (self.codec.check_command)(&command))
+            .map_err(Failure::Refused)?;
+        let outcome = self.raft.client_write(Command(command)).await?.data.0;
+        outcome
+            .map_err(|why| Failure::Unknown(format!("it is applied, but its outcome cannot be sent: {why}")))
+    }
+
+    pub(super) async fn read(&self, query: Bytes) -> Result<Bytes, Failure> {
+        self.confirm_lead().await?;
+        self.store.machine.query(&query).await.map_err(Failure::Refused)
+    }
+
+    /// Proves by a round of heartbeats that this is the leader, and waits until all that is committed is
+    /// applied. A lease would save the round, and trust the clocks.
+    pub(super) async fn confirm_lead(&self) -> Result<(), Failure> {
+        self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map(drop).map_err(|_| Failure::NotLeader)
+    }
+
+    /// Lets the follower with the longest log take the lead, if this voter has it, and waits for that.
+    pub(super) async fn hand_over(&self, within: Duration) {
+        let successor = self.metrics(|metrics| {
+            let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
+            let matched = metrics.replication.as_ref()?;
+            others.filter(|id| self.hears_from(metrics, *id)).max_by_key(|id| matched.get(id))
+        });
+        if let Some(successor) = successor
+            && self.raft.trigger().transfer_leader(successor).await.is_ok()
+        {
+            let is_over =
+                |now: &RaftMetrics<Types>| now.current_leader.is_some_and(|leader| leader != now.id);
+            let wait = self.raft.wait(Some(within.min(self.timing.absence())));
+            let _ = wait.metrics(is_over, "a successor").await;
+        }
+    }
+
+    /// Whether this is the leader, and the voter with that id has lately answered it.
+    pub(super) fn hears_from(&self, metrics: &RaftMetrics<Types>, id: u64) -> bool {
+        let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
+        id == metrics.id || last.is_some_and(|last| last.elapsed() < self.timing.absence())
+    }
+
+    /// The id of the group that the log belongs to.
+    pub(super) fn group_id(&self) -> Option<u64> {
+        self.metrics(|metrics| metrics.membership_config.nodes().next().map(|(_, node)| node.group))
+    }
+
+    pub(super) fn seats_index(&self) -> u64 {
+        self.metrics(|metrics| metrics.membership_config.log_id().index().unwrap_or(0))
+    }
+
+    pub(super) fn state(&self) -> State {
+        let (group, seats_index) = (self.group_id(), self.seats_index());
+        let last = self.raft.data_metrics().borrow_watched().last_log;
+        self.metrics(|metrics| {
+            let list = &metrics.membership_config;
+            let role = match metrics.state {
+                ServerState::Leader => Role::Leader,
+                _ if list.get_node(&metrics.id).is_none() => Role::Spare,
+                ServerState::Follower => Role::Follower,
+                ServerState::Candidate => Role::Candidate,
+                ServerState::Learner => Role::Learner,
+                ServerState::Shutdown => Role::Failed,
+            };
+            let has_majority = list.voter_ids().all(|id| id == metrics.id)
+                || metrics.last_quorum_acked.is_some_and(|last| last.elapsed() < self.timing.lease());
+            let lag = |id| {
+                let matched = metrics.replication.as_ref()?.get(id)?;
+                Some(metrics.last_log_index.next_index().saturating_sub(matched.next_index()))
+            };
+            let (first, applied) = (metrics.purged.next_index(), metrics.last_applied.index());
+            State {
+                id: metrics.id,
+                group,
+                founders: self.founders.clone(),
+                role,
+                is_in_charge: role == Role::Leader && has_majority,
+                term: metrics.current_term,
+                log: last.map(|last| status::Log {
+                    first,
+                    last: last.index,
+                    last_term: last.leader_id.term,
+                    applied,
+                }),
+                seats: list
+                    .nodes()
+                    .map(|(id, node)| Seat { id: *id, name: node.name.clone(), lag: lag(id) })
+                    .collect(),
+                seats_index,
+                problem: self
+                    .waits_for
+                    .borrow()
+                    .clone()
+                    .filter(|_| group.is_none())
+                    .or(self.store.machine.problem()),
+            }
+        })
+    }
+}
+
+impl From<RaftError<Types, ClientWriteError<Types>>> for Failure {
+    fn from(error: RaftError<Types, ClientWriteError<Types>>) -> Self {
+        match error {
+            RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Self::NotLeader,
+            // Other voters may have the entry, and a later leader may commit it.
+            RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
+                Self::Unknown("it lost the lead before a majority had the entry".to_owned())
+            }
+            RaftError::APIError(error) => Self::Refused(error.to_string()),
+            RaftError::Fatal(error) => Self::Unknown(error.to_string()),
+        }
+    }
+}

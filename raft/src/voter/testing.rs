@@ -1,0 +1,54 @@
+//! The parts of a voter, for the tests and the benchmark of this package.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+pub use {openraft, redb};
+
+use super::disk::{Opener, Owner};
+pub use super::log::Log;
+pub use super::machine::Machine;
+pub use super::records::{SnapshotMeta, Vote};
+pub use super::rpc::{Append, Appended, Ballot, Canvass};
+use super::session::Store;
+pub use super::types::{Command, Node, Types};
+use super::{Codec, Timing, Voter, VoterBuilder, VoterError, compaction, file, supervisor};
+pub use crate::encoding::{decode, encode};
+use crate::state_machine::StateMachine;
+
+impl VoterBuilder {
+    /// Starts the voter in the caller's local set, on a disk that `connect` returns for each session.
+    #[doc(hidden)]
+    #[expect(clippy::disallowed_methods, reason = "a test ends the voter by dropping its local set")]
+    pub async fn start_here<D: redb::StorageBackend>(
+        self,
+        connect: impl Fn() -> D + Send + Sync + 'static,
+    ) -> Result<Voter, VoterError> {
+        let (run, started) = supervisor::prepare(Self { open: opener(connect), ..self })?;
+        actix::spawn(run());
+        started.await
+    }
+}
+
+fn opener<D: redb::StorageBackend>(connect: impl Fn() -> D + Send + Sync + 'static) -> Opener {
+    Arc::new(move || {
+        file::builder().create_with_backend(connect()).map_err(|error| format!("cannot be opened: {error}"))
+    })
+}
+
+/// The log and the state machine in a file, with the id of its voter.
+pub async fn open<S: StateMachine>(path: PathBuf, node: &str) -> Result<(u64, Log, Machine), String> {
+    let owner = Owner { group: S::NAME.to_owned(), node: node.to_owned() };
+    let store = Store::open(Arc::new(move || file::open(&path)), owner, Codec::of::<S>()).await?;
+    Ok((store.id, store.log, store.machine))
+}
+
+/// The settings of openraft in a voter with the default heartbeat.
+pub fn config() -> openraft::Config {
+    Timing::default().config()
+}
+
+/// Keeps the log at its default size.
+pub async fn compact(raft: &openraft::Raft<Types, Machine>, log: &Log, machine: &Machine) -> ! {
+    compaction::compact(raft, log, machine, compaction::LOG_SIZE).await
+}

@@ -1,0 +1,184 @@
+//! A cluster in virtual time, some of whose nodes run voters.
+
+use std::time::Duration;
+
+use actix_memberlist::{Cluster, ClusterBuilder, Config};
+use actix_memberlist_raft::RowChange::CompareAndSwap;
+use actix_memberlist_raft::{Raft, RaftError, Role, Rows, StateMachine, Status, Voter};
+use bytes::Bytes;
+use memberlist_tests::campaign::put;
+use memberlist_tests::task_set::TaskSet;
+use memberlist_tests::{World, addr, ms, secs, seed};
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
+use tokio::time::{Instant, sleep};
+
+use crate::disk::Disk;
+
+/// A time limit that outlasts an election.
+pub const WITHIN: Duration = secs(5);
+
+/// One instance of a node, with its program.
+pub struct Process<S> {
+    pub node: Cluster,
+    pub raft: Raft<S>,
+    pub program: TaskSet,
+    pub voter: Option<Voter>,
+}
+
+pub struct Group<S = Rows> {
+    pub world: World,
+    pub founders: Vec<String>,
+    /// The last instance of each node.
+    pub processes: Vec<Process<S>>,
+    pub disks: Vec<Disk>,
+    pub log_size: usize,
+    pub rng: Xoshiro256PlusPlus,
+}
+
+pub fn name(i: usize) -> String {
+    format!("n{i:03}")
+}
+
+impl<S: StateMachine> Group<S> {
+    /// A cluster of `voters + others` nodes, in which no voter runs yet.
+    pub async fn new(seed: u64, voters: usize, others: usize) -> Self {
+        let mut group = Self {
+            world: World::new(seed, Config::lan()).unrecorded(),
+            founders: (0..voters).map(name).collect(),
+            processes: Vec::new(),
+            disks: (0..voters + others).map(|_| Disk::default()).collect(),
+            log_size: 4 << 20,
+            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
+        };
+        for i in 0..voters + others {
+            group.start_node(i, group.world.builder(i)).await;
+        }
+        group
+    }
+
+    /// A group that has a leader, and one more node without a voter: the [`client`](Self::client).
+    pub async fn founded(seed: u64, voters: usize) -> Self {
+        let mut group = Self::new(seed, voters, 1).await;
+        group.found().await;
+        group
+    }
+
+    pub async fn found(&mut self) {
+        for i in 0..self.founders.len() {
+            self.start_voter(i).await;
+        }
+        self.settle().await;
+    }
+
+    pub async fn start_node(&mut self, i: usize, builder: ClusterBuilder) {
+        let seeds: Vec<_> = (0..self.disks.len()).map(seed).collect();
+        let node = builder.seeds(seeds.join(",")).start().await.unwrap();
+        let raft = Raft::new(&node, &self.founders);
+        put(&mut self.processes, i, Process { node, raft, program: TaskSet::start(), voter: None });
+    }
+
+    pub async fn start_voter(&mut self, i: usize) {
+        let (process, disk) = (&mut self.processes[i], self.disks[i].clone());
+        let start =
+            process.raft.voter("simulated").log_size(self.log_size).start_here(move || disk.connect());
+        process.voter = Some(process.program.run(start).await.unwrap());
+    }
+
+    /// Starts a node that was killed again, with what its disk holds.
+    pub async fn restart(&mut self, i: usize) {
+        self.start_node(i, self.world.builder(i)).await;
+        self.start_voter(i).await;
+    }
+
+    /// Cuts the power of a node.
+    pub async fn kill(&mut self, i: usize) {
+        let process = &self.processes[i];
+        process.program.set_stopped(true);
+        self.disks[i].cut_power(&mut self.rng);
+        self.world.network.go_on(addr(i));
+        process.node.shutdown().await;
+        process.program.kill();
+    }
+
+    /// Stops a process, as by SIGSTOP, or lets it go on.
+    pub fn set_stopped(&self, i: usize, is_stopped: bool) {
+        self.processes[i].program.set_stopped(is_stopped);
+        if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
+    }
+
+    /// The handle on the last node.
+    pub fn client(&self) -> Raft<S> {
+        self.processes.last().unwrap().raft.clone()
+    }
+
+    pub async fn status(&self) -> Status {
+        self.client().voters().status(ms(50)).await
+    }
+
+    /// Waits until the status is so, for at most two minutes.
+    pub async fn until(&self, is_so: impl Fn(&Status) -> bool) -> Status {
+        let start = Instant::now();
+        loop {
+            let status = self.status().await;
+            if is_so(&status) {
+                return status;
+            }
+            assert!(start.elapsed() < secs(120), "in vain: {status:#?}");
+            sleep(ms(100)).await;
+        }
+    }
+
+    /// Waits until there is a leader, and all other voters follow it and have applied its log.
+    pub async fn settle(&self) -> Status {
+        self.until(|status| {
+            status.leader.is_some()
+                && status.voters.iter().filter(|voter| voter.lag.is_some()).all(|voter| {
+                    matches!(voter.role, Role::Leader | Role::Follower)
+                        && voter.lag == Some(0)
+                        && voter.log.is_some_and(|log| log.applied == Some(log.last))
+                })
+        })
+        .await
+    }
+
+    pub async fn leader(&self) -> usize {
+        self.until(|status| status.leader.is_some()).await.leader.unwrap()[1..].parse().unwrap()
+    }
+
+    /// The leader and the two followers of three founders.
+    pub async fn roles(&self) -> [usize; 3] {
+        let leader = self.leader().await;
+        [leader, (leader + 1) % 3, (leader + 2) % 3]
+    }
+}
+
+pub async fn read(raft: &Raft<Rows>, key: &str) -> Result<(u64, Bytes), RaftError> {
+    raft.read(&key.to_owned(), WITHIN).await
+}
+
+pub async fn swap(
+    raft: &Raft<Rows>,
+    key: &str,
+    number: u64,
+    value: impl Into<Bytes>,
+) -> Result<bool, RaftError> {
+    raft.write(&CompareAndSwap(key.to_owned(), number, value.into()), WITHIN).await.map(Option::unwrap)
+}
+
+/// The problem of a voter, or no text.
+pub fn problem(status: &Status, i: usize) -> &str {
+    status
+        .voters
+        .iter()
+        .find(|voter| voter.name == name(i))
+        .and_then(|voter| voter.problem.as_deref())
+        .unwrap_or("")
+}
+
+/// Asserts that an error says this.
+#[track_caller]
+pub fn assert_says<T: std::fmt::Debug>(result: Result<T, impl ToString>, words: &str) {
+    let said = result.map_err(|error| error.to_string()).unwrap_err();
+    assert!(said.contains(words), "{said}");
+}

@@ -1,0 +1,75 @@
+//! Keyed actors and numbered jobs with the register of a group.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use actix::{Actor, Context, Handler, Message};
+use actix_memberlist::PeerMessage;
+use actix_memberlist_services::{Key, Services, Term};
+use memberlist_tests::{addr, ms, paused, secs};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::group::Group;
+
+/// An actor that answers with its term.
+struct Holder(Term);
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "u64")]
+struct WhichTerm;
+
+impl Actor for Holder {
+    type Context = Context<Self>;
+}
+
+impl Handler<WhichTerm> for Holder {
+    type Result = u64;
+
+    fn handle(&mut self, _: WhichTerm, _: &mut Context<Self>) -> u64 {
+        self.0.into()
+    }
+}
+
+#[test]
+fn actor_and_job_outlast_a_new_leader_and_move_from_a_host_that_is_cut_off() {
+    paused(async {
+        let mut group: Group = Group::new(1, 3, 3).await;
+        group.found().await;
+        let (steps, mut hosts) = (Rc::new(RefCell::new(Vec::<(usize, Term)>::new())), Vec::new());
+        for i in 3..6 {
+            let process = &group.processes[i];
+            let services = Services::start(&process.node).await.unwrap();
+            let (numbered, steps) = (services.numbered(process.raft.clone()), steps.clone());
+            let holders = numbered.keyed("holder", async |_: Key, term| Ok(Holder(term)));
+            hosts.push((holders.handles::<WhichTerm>().start().unwrap(), services));
+            process.program.spawn(async move {
+                let job = async |term| loop {
+                    steps.borrow_mut().push((i, term));
+                    steps.borrow_mut().dedup();
+                    sleep(ms(50)).await;
+                };
+                let _: Result<(), _> = numbered.while_claimed("cron", job).await;
+            });
+        }
+        sleep(secs(8)).await;
+        let runner = steps.borrow()[0].0;
+        let holders = &hosts[(runner + 1) % 3].0;
+        let is_with_runner =
+            |key: &String| holders.at(key).node().unwrap().name() == crate::group::name(runner);
+        let key = (0..).map(|n| format!("key-{n}")).find(is_with_runner).unwrap();
+        let term = holders.at(&key).ask(&WhichTerm, secs(5)).await.unwrap();
+
+        let leader = group.leader().await;
+        group.world.network.unplug(addr(leader));
+        sleep(secs(10)).await;
+        assert_eq!(holders.at(&key).ask(&WhichTerm, secs(5)).await, Ok(term));
+        assert_eq!(steps.borrow().len(), 1, "{steps:?}");
+
+        group.world.network.unplug(addr(runner));
+        sleep(secs(20)).await;
+        assert!(holders.at(&key).ask(&WhichTerm, secs(5)).await.unwrap() > term);
+        let steps = steps.borrow();
+        assert!(steps.len() == 2 && steps[1].0 != runner && steps[1].1 > steps[0].1, "{steps:?}");
+    });
+}

@@ -1,0 +1,207 @@
+//! State machines of a program's own, and voters that fail.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use actix_memberlist_raft::RowChange::CompareAndSwap;
+use actix_memberlist_raft::{Raft, RaftError, RaftRegister, Role, Rows, StateMachine};
+use memberlist_tests::{paused, secs};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::disk::Disk;
+use crate::group::{Group, WITHIN, assert_says, problem, read, swap};
+
+/// Whether the program has a bug that makes [`Step::Risky`] panic. One test uses it.
+static HAS_BUG: AtomicBool = AtomicBool::new(true);
+
+#[derive(Default, Serialize, Deserialize)]
+struct Counter {
+    sum: u64,
+    /// It can be written, but not read back.
+    note: Option<serde_json::Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Step {
+    Add(u64),
+    Risky,
+    Note(bool),
+}
+
+impl StateMachine for Counter {
+    const NAME: &'static str = "counter";
+    type Command = Step;
+    type Outcome = u64;
+    /// A divisor.
+    type Query = u64;
+    type Answer = Option<u64>;
+
+    fn apply(&mut self, step: Step) -> u64 {
+        match step {
+            Step::Add(n) => self.sum += n,
+            // Without the hook, which would print it.
+            Step::Risky if HAS_BUG.load(Relaxed) => std::panic::resume_unwind(Box::new("a bug")),
+            Step::Risky => self.sum += 100,
+            Step::Note(is_set) => self.note = is_set.then(|| 1.into()),
+        }
+        self.sum
+    }
+
+    fn query(&self, divisor: u64) -> Option<u64> {
+        self.sum.checked_div(divisor).or_else(|| std::panic::resume_unwind(Box::new("a bug")))
+    }
+}
+
+/// The counter of another version of the program.
+#[derive(Default, Serialize, Deserialize)]
+struct Stranger;
+
+impl StateMachine for Stranger {
+    const NAME: &'static str = "counter";
+    type Command = String;
+    type Outcome = ();
+    type Query = ();
+    type Answer = ();
+
+    fn apply(&mut self, _: String) {}
+    fn query(&self, (): ()) {}
+}
+
+#[test]
+fn two_groups_on_the_same_nodes_keep_their_messages_and_snapshots_apart() {
+    paused(async {
+        let mut group: Group<Counter> = Group::new(1, 3, 1).await;
+        group.log_size = 1000;
+        group.found().await;
+        let register =
+            |group: &Group<Counter>, i: usize| RaftRegister::new(&group.processes[i].node, &group.founders);
+        let start = async |group: &Group<Counter>, i: usize| {
+            let disk = Disk::default();
+            let voter =
+                register(group, i).voter("simulated").log_size(1000).start_here(move || disk.connect());
+            group.processes[i].program.run(voter).await.unwrap()
+        };
+        let _voters = [start(&group, 0).await, start(&group, 1).await, start(&group, 2).await];
+        let rows: Raft<Rows> = register(&group, 3);
+        for n in 0..10 {
+            assert_eq!(group.client().write(&Step::Add(2), WITHIN).await, Ok(2 * n + 2));
+            assert_eq!(swap(&rows, "a", n, "x").await, Ok(true));
+        }
+        group.kill(0).await;
+        group.disks[0] = Disk::default();
+        sleep(secs(2)).await;
+        group.restart(0).await;
+        let _returned = start(&group, 0).await;
+        sleep(secs(5)).await;
+        for status in [group.settle().await, rows.voters().status(WITHIN).await] {
+            assert!(
+                status.voters[0].role == Role::Follower && status.voters[0].log.unwrap().first > 0,
+                "{status:?}"
+            );
+        }
+        assert_eq!(group.client().read(&1, WITHIN).await, Ok(Some(20)));
+        assert_eq!(read(&rows, "a").await, Ok((10, "x".into())));
+    });
+}
+
+#[test]
+fn unreadable_command_and_panic_of_a_query_are_refused_and_harm_nobody() {
+    paused(async {
+        let group: Group<Counter> = Group::founded(2, 3).await;
+        let before = group.status().await;
+        let stranger = Raft::<Stranger>::new(&group.processes[3].node, &group.founders);
+        assert_says(
+            stranger.write(&"a secret".to_owned(), WITHIN).await,
+            "refused: it is no raft::machines::Step",
+        );
+        assert_says(group.client().read(&0, WITHIN).await, "refused: the state machine has panicked");
+        assert_eq!(group.status().await, before);
+    });
+}
+
+#[test]
+fn voter_stops_at_a_command_that_panics_until_the_program_is_mended() {
+    paused(async {
+        let group: Group<Counter> = Group::founded(3, 1).await;
+        assert_eq!(group.client().write(&Step::Add(1), WITHIN).await, Ok(1));
+        assert!(matches!(group.client().write(&Step::Risky, WITHIN).await, Err(RaftError::Unknown(_))));
+        let status = group.until(|status| status.voters[0].role == Role::Failed).await;
+        assert!(
+            problem(&status, 0).contains("entry 3 cannot be applied: the state machine has panicked"),
+            "{status:?}"
+        );
+        assert_says(group.client().read(&1, WITHIN).await, "not done");
+        HAS_BUG.store(false, Relaxed);
+        group.settle().await;
+        assert_eq!(group.client().read(&1, WITHIN).await, Ok(Some(101)));
+    });
+}
+
+#[test]
+fn log_is_kept_while_the_state_cannot_be_read_back() {
+    paused(async {
+        let mut group: Group<Counter> = Group::new(4, 1, 1).await;
+        group.log_size = 2000;
+        group.found().await;
+        group.client().write(&Step::Note(true), WITHIN).await.unwrap();
+        for _ in 0..20 {
+            group.client().write(&Step::Add(1), WITHIN).await.unwrap();
+        }
+        let status = group.until(|status| status.voters[0].problem.is_some()).await;
+        assert!(
+            problem(&status, 0).starts_with("its log grows, since the state cannot be saved"),
+            "{status:?}"
+        );
+        assert_eq!(status.voters[0].log.unwrap().first, 0);
+        assert_eq!(group.client().write(&Step::Note(false), WITHIN).await, Ok(20));
+        let status = group.until(|status| status.voters[0].log.unwrap().first > 0).await;
+        assert_eq!(problem(&status, 0), "");
+    });
+}
+
+#[test]
+fn leader_with_a_full_disk_gives_way_and_returns_when_there_is_room() {
+    paused(async {
+        let group: Group = Group::founded(5, 3).await;
+        let (leader, client) = (group.leader().await, group.client());
+        group.disks[leader].medium().is_full = true;
+        assert!(matches!(swap(&client, "a", 0, "x").await, Ok(true) | Err(RaftError::Unknown(_))));
+        assert_eq!(swap(&client, "b", 0, "y").await, Ok(true));
+        for _ in 0..2 {
+            let status = group.status().await;
+            assert_eq!(status.voters[leader].role, Role::Failed);
+            assert!(problem(&status, leader).contains("no storage space"), "{status:?}");
+            sleep(secs(5)).await;
+        }
+        group.disks[leader].medium().is_full = false;
+        group.settle().await;
+    });
+}
+
+#[test]
+fn full_register_refuses_more_and_takes_less() {
+    let (mut rows, value) = (Rows::default(), bytes::Bytes::from(vec![0; 500_000]));
+    let taken = (0..)
+        .take_while(|key| rows.apply(CompareAndSwap(format!("{key}"), 0, value.clone())) == Some(true))
+        .count();
+    assert_eq!(taken, (64 << 20) / 500_067);
+    assert_eq!(rows.apply(CompareAndSwap("new".into(), 0, value.clone())), None);
+    assert_eq!(rows.query("new".into()), (0, "".into()));
+    assert_eq!(rows.apply(CompareAndSwap("0".into(), 1, "".into())), Some(true));
+    assert_eq!(rows.apply(CompareAndSwap("new".into(), 0, value)), Some(true));
+}
+
+#[test]
+fn number_of_a_row_is_raised_and_never_lowered() {
+    paused(async {
+        let group: Group = Group::founded(6, 1).await;
+        let register = group.client();
+        assert_eq!(swap(&register, "a", 0, "x").await, Ok(true));
+        assert!(!register.raise("a", 1).await.unwrap());
+        assert!(register.raise("a", 1000).await.unwrap());
+        assert_eq!(read(&register, "a").await, Ok((1000, "".into())));
+        assert!(register.raise("a", u64::MAX).await.unwrap());
+        assert_eq!(swap(&register, "a", u64::MAX, "y").await, Ok(false));
+    });
+}

@@ -1,0 +1,223 @@
+//! The founding of a group, and changes of its voters.
+
+use std::collections::BTreeSet;
+
+use actix_memberlist_raft::{REGISTER, Raft, RaftError, Role, Status, Voters};
+use memberlist_tests::campaign::{seeds, spawn};
+use memberlist_tests::{ms, paused, secs};
+use tokio::time::sleep;
+
+use crate::disk::Disk;
+use crate::group::{Group, WITHIN, assert_says, name, problem, read, swap};
+
+/// The numbers of the nodes that have a seat.
+fn seated(status: &Status) -> Vec<usize> {
+    let seated = status.voters.iter().filter(|voter| voter.lag.is_some());
+    seated.map(|voter| voter.name[1..].parse().unwrap()).collect()
+}
+
+/// Three voters, a value, and spares on the nodes from 3 on.
+async fn with_spares(seed: u64, spares: usize) -> Group {
+    let mut group = Group::new(seed, 3, spares + 1).await;
+    group.found().await;
+    for i in 3..3 + spares {
+        group.start_voter(i).await;
+    }
+    assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
+    group
+}
+
+#[test]
+fn group_is_founded_once_all_founders_run_and_name_the_same_voters() {
+    paused(async {
+        let mut group: Group = Group::new(1, 3, 1).await;
+        group.start_voter(0).await;
+        group.start_voter(1).await;
+        assert_says(
+            read(&group.client(), "a").await,
+            "it waits for n002 to found the group: it runs no voter",
+        );
+
+        let node = group.processes[2].node.clone();
+        group.processes[2].raft = Raft::new(&node, ["n002", "n003"]);
+        group.start_voter(2).await;
+        sleep(secs(2)).await;
+        let status = group.status().await;
+        assert_eq!(problem(&status, 0), "it waits for n002 to name the same voters: it names n002, n003");
+        assert!(status.voters.iter().all(|voter| voter.log.is_none()));
+
+        group.processes[2].voter.take().unwrap().stop().await;
+        group.processes[2].raft = Raft::new(&node, " n002, n000 ,n001,,n000".split(','));
+        group.start_voter(2).await;
+        assert_eq!(read(&group.client(), "a").await, Ok((0, "".into())));
+        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+    });
+}
+
+#[test]
+fn voter_that_has_lost_its_disk_returns_under_a_new_id() {
+    paused(async {
+        let mut group = with_spares(2, 0).await;
+        // Each in turn: at the end no file is left of those that had the value.
+        for i in 0..3 {
+            let before = group.settle().await;
+            group.kill(i).await;
+            group.disks[i] = Disk::default();
+            group.restart(i).await;
+            let after = group.settle().await;
+            assert_eq!(seated(&after), [0, 1, 2]);
+            assert_ne!(after.voters[i].id, before.voters[i].id);
+        }
+        assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));
+    });
+}
+
+#[test]
+fn majority_that_has_lost_its_disks_neither_votes_nor_founds_another_group() {
+    paused(async {
+        let mut group = with_spares(3, 0).await;
+        let files = group.disks.clone();
+        for i in 0..2 {
+            group.kill(i).await;
+        }
+        for i in 0..2 {
+            group.disks[i] = Disk::default();
+            group.restart(i).await;
+        }
+        sleep(secs(10)).await;
+        assert_says(read(&group.client(), "a").await, "the group exists, and n002 has its log");
+        assert_eq!(problem(&group.status().await, 0), "its file is not the one that the group knows");
+
+        // One of the disks was only not mounted.
+        group.kill(0).await;
+        group.disks[0] = files[0].clone();
+        group.restart(0).await;
+        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+        assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));
+        // So was the other, whose voter has been replaced meanwhile.
+        group.kill(1).await;
+        group.disks[1] = files[1].clone();
+        group.restart(1).await;
+        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+    });
+}
+
+#[test]
+fn only_founder_that_has_lost_its_disk_returns_to_the_group_that_has_grown() {
+    paused(async {
+        let mut group: Group = Group::new(7, 1, 3).await;
+        group.found().await;
+        assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
+        for i in 1..3 {
+            group.start_voter(i).await;
+            group.client().voters().add(&name(i), WITHIN).await.unwrap();
+        }
+        group.settle().await;
+        group.kill(0).await;
+        group.disks[0] = Disk::default();
+        group.restart(0).await;
+        assert_eq!(read(&group.processes[0].raft, "a").await, Ok((1, "x".into())));
+        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+    });
+}
+
+#[test]
+fn all_voters_are_replaced_one_by_one_and_a_client_follows() {
+    paused(async {
+        let mut group = with_spares(4, 3).await;
+        let (client, node) = (group.client(), group.processes[6].node.clone());
+        for old in 0..3 {
+            if old == 0 {
+                group.kill(old).await;
+            }
+            let tool = Voters::find(&node, REGISTER, ms(100)).await.unwrap();
+            tool.replace(&name(old), &name(old + 3), WITHIN).await.unwrap();
+            sleep(secs(1)).await;
+            assert_eq!(swap(&client, "a", old as u64 + 1, "y").await, Ok(true));
+            let status = tool.status(ms(100)).await;
+            assert_eq!(seated(&status), [old + 1, old + 2, old + 3]);
+            if old > 0 {
+                assert_eq!((&status.voters[0].name, status.voters[0].role), (&name(old), Role::Spare));
+                group.kill(old).await;
+            }
+        }
+        assert_eq!(read(&client, "a").await, Ok((4, "y".into())));
+        // One name that is still right is enough.
+        assert_eq!(read(&Raft::new(&node, ["n000", "n004"]), "a").await, Ok((4, "y".into())));
+        assert!(Voters::find(&node, "another", ms(100)).await.is_none());
+    });
+}
+
+#[test]
+fn group_grows_to_five_and_shrinks_to_one() {
+    paused(async {
+        let group = with_spares(5, 2).await;
+        let voters = group.client().voters().clone();
+        for i in 3..5 {
+            voters.add(&name(i), WITHIN).await.unwrap();
+        }
+        assert_eq!(seated(&group.settle().await), [0, 1, 2, 3, 4]);
+        for i in 0..4 {
+            voters.remove(&name(i), WITHIN).await.unwrap();
+            sleep(secs(2)).await;
+        }
+        assert_eq!(seated(&group.settle().await), [4]);
+        assert_says(voters.remove("n004", WITHIN).await, "a group has 1 to 7 voters");
+        assert_eq!(swap(&group.client(), "a", 1, "y").await, Ok(true));
+    });
+}
+
+#[test]
+fn change_that_cannot_work_is_refused_with_its_reason() {
+    paused(async {
+        let mut group = with_spares(6, 1).await;
+        let ([_, a, b], voters) = (group.roles().await, group.client().voters().clone());
+        assert_says(voters.replace("n009", "n003", WITHIN).await, "refused: n009 is no voter");
+        assert_says(voters.replace("n000", "n001", WITHIN).await, "n001 is a voter already");
+        assert_says(voters.add("n009", WITHIN).await, "it is no member of the cluster");
+        assert_says(voters.add("n004", WITHIN).await, "it runs no voter");
+
+        let mut elsewhere: Group = Group::founded(7, 4).await;
+        elsewhere.kill(3).await;
+        group.processes[3].voter.take().unwrap().stop().await;
+        group.disks[3] = elsewhere.disks[3].clone();
+        group.start_voter(3).await;
+        assert_says(voters.add("n003", WITHIN).await, "its file is that of another group");
+
+        group.kill(a).await;
+        sleep(secs(2)).await;
+        assert_says(voters.remove(&name(b), WITHIN).await, "only 1 of the 2 voters would answer");
+        assert_eq!(seated(&group.status().await), [0, 1, 2]);
+    });
+}
+
+#[test]
+fn change_whose_leader_dies_is_completed_or_undone() {
+    let mut ends = BTreeSet::new();
+    for seed in seeds("CHANGE", 8).0 {
+        let is_changed = paused(async {
+            let mut group = with_spares(seed, 1).await;
+            let ([leader, old, other], voters) = (group.roles().await, group.client().voters().clone());
+            let change = spawn(async move { voters.replace(&name(old), "n003", WITHIN).await });
+            // A change takes some 60 ms, and has its two steps at the end.
+            sleep(ms(25 + seed * 5 % 46)).await;
+            group.kill(leader).await;
+            let result = change.await.unwrap();
+            group.restart(leader).await;
+            sleep(secs(4)).await;
+            let seated = seated(&group.settle().await);
+            let is_changed = seated.contains(&3);
+            let mut expected = [leader, other, if is_changed { 3 } else { old }];
+            expected.sort();
+            assert_eq!(seated, expected);
+            assert!(
+                matches!(result, Err(RaftError::Unknown(_))) || result.is_ok() == is_changed,
+                "{result:?}"
+            );
+            println!("{seed}: {result:?}, changed: {is_changed}");
+            is_changed
+        });
+        ends.insert(is_changed);
+    }
+    assert_eq!(ends.len(), 2, "all leaders died too early, or all too late");
+}
