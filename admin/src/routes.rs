@@ -16,6 +16,7 @@ mod events;
 mod health;
 mod keys;
 mod members;
+mod raft;
 mod steering;
 
 /// The largest body of a request.
@@ -50,6 +51,8 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/force-leave", "POST", to(steering::force_leave)))
         .service(path("/v1/drain", "POST", to(steering::drain)))
         .service(path("/v1/tags", "POST", to(steering::tags)))
+        .service(path("/v1/raft", "GET", to(raft::status)))
+        .service(path("/v1/raft/voters", "POST", to(raft::change)))
         .service(path("/v1/keys", "GET", to(keys::list)))
         .service(path("/v1/keys/install", "POST", to(keys::install)))
         .service(path("/v1/keys/use", "POST", to(keys::use_key)))

@@ -9,16 +9,25 @@ use std::sync::mpsc;
 
 use actix_memberlist::Cluster;
 use actix_memberlist_admin::{Access, Admin};
+use actix_memberlist_raft::RaftRegister;
 use actix_web::{App, HttpServer};
+use memberlist_tests::directory::Directory;
+use memberlist_tests::loopback::PATIENCE;
 
 const TOKEN: &str = "0123456789abcdef0123";
 
 /// Serves the routes of a node, on a thread that ends with the test.
 fn serve() -> SocketAddr {
+    serve_beside(async |_| ())
+}
+
+/// [`serve`], with something else that is started first and kept.
+fn serve_beside<T>(start: impl AsyncFnOnce(&Cluster) -> T + Send + 'static) -> SocketAddr {
     let (sender, addr) = mpsc::channel();
     std::thread::spawn(move || {
         actix::System::new().block_on(async {
             let node = Cluster::builder("inside").bind_addr("127.0.0.1:0").start().await.unwrap();
+            let _kept = start(&node).await;
             let (admin, access) = (Admin::new(&node).unwrap(), Access::Token(TOKEN.parse().unwrap()));
             let server = HttpServer::new(move || App::new().service(admin.scope("/cluster", access.clone())));
             let server = server.workers(1).disable_signals().bind("127.0.0.1:0").unwrap();
@@ -29,19 +38,54 @@ fn serve() -> SocketAddr {
     addr.recv().unwrap()
 }
 
+/// Runs a command for the node that is served there, and returns its exit status and all that it prints.
+fn command(addr: SocketAddr, token: &str, args: &[&str]) -> (i32, String) {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
+    for name in ["MEMBERLIST_NODE", "MEMBERLIST_SOCKET", "MEMBERLIST_TOKEN_FILE"] {
+        program.env_remove(name);
+    }
+    let url = format!("http://{addr}/cluster");
+    let output = program.env("MEMBERLIST_TOKEN", token).args(["--url", &url]).args(args).output().unwrap();
+    let said = [output.stdout, output.stderr].concat();
+    (output.status.code().unwrap(), String::from_utf8(said).unwrap())
+}
+
+#[test]
+fn raft_shows_the_voters_and_replaces_one() {
+    let directory = Directory::new();
+    let folder = directory.path().to_owned();
+    let addr = serve_beside(async move |inside| {
+        let mut kept = Vec::new();
+        for name in ["old", "new"] {
+            let node = Cluster::builder(name).bind_addr("127.0.0.1:0").start().await.unwrap();
+            node.join(&[&inside.view().local().addr.to_string()]).await.unwrap();
+            let voter = RaftRegister::new(&node, ["old"]).voter(folder.join(name)).start().await.unwrap();
+            kept.push((node, voter));
+        }
+        for node in kept.iter().map(|(node, _)| node).chain([inside]) {
+            assert_eq!(node.ready(actix_memberlist::Until::Members(3), PATIENCE).await, Ok(true));
+        }
+        RaftRegister::new(inside, ["old"]).read(&String::new(), PATIENCE).await.unwrap();
+        kept
+    });
+    let ask = |line: &str| command(addr, TOKEN, &line.split(' ').collect::<Vec<_>>());
+    let (code, said) = ask("raft");
+    let without_ids = said.split_whitespace().filter(|word| word.len() != 16).collect::<Vec<_>>().join(" ");
+    let voters = "new spare 0 - - - old leader 1 0..1@1 1 0";
+    assert_eq!(
+        (code, without_ids),
+        (0, format!("NAME ID ROLE TERM LOG APPLIED LAG {voters} old leads in term 1"))
+    );
+    assert_eq!(ask("raft replace typo new"), (1, "refused: typo is no voter\n".into()));
+    assert_eq!(ask("raft --group a&b"), (1, "no member answers as a voter of the group \"a&b\"\n".into()));
+    assert_eq!(ask("raft replace old new"), (0, "new is a voter, old is no voter any more\n".into()));
+    assert_eq!(ask("raft add old"), (0, "old is a voter\n".into()));
+}
+
 #[test]
 fn commands_reach_a_node_inside_an_application_with_its_token() {
-    let url = format!("http://{}/cluster", serve());
-    let ask = |token: &str, args: &[&str]| {
-        let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
-        for name in ["MEMBERLIST_NODE", "MEMBERLIST_SOCKET", "MEMBERLIST_TOKEN_FILE"] {
-            program.env_remove(name);
-        }
-        let output =
-            program.env("MEMBERLIST_TOKEN", token).args(["--url", &url]).args(args).output().unwrap();
-        let said = [output.stdout, output.stderr].concat();
-        (output.status.code().unwrap(), String::from_utf8(said).unwrap())
-    };
+    let addr = serve();
+    let ask = |token: &str, args: &[&str]| command(addr, token, args);
     let (code, said) = ask(TOKEN, &["members"]);
     assert!(code == 0 && said.contains("inside"), "{said}");
     assert_eq!(ask(TOKEN, &["tags", "set", "role=web"]).1, "role=web\n");

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 const TOKEN: &str = "0123456789abcdef0123";
 
 /// All routes that need a token.
-const GUARDED: [(&str, &str); 20] = [
+const GUARDED: [(&str, &str); 22] = [
     ("GET", "/metrics"),
     ("GET", "/v1/info"),
     ("GET", "/v1/members"),
@@ -40,6 +40,8 @@ const GUARDED: [(&str, &str); 20] = [
     ("POST", "/v1/keys/remove"),
     ("POST", "/v1/keys/rotate"),
     ("POST", "/v1/label"),
+    ("GET", "/v1/raft"),
+    ("POST", "/v1/raft/voters"),
 ];
 
 async fn node(name: &str) -> Cluster {

@@ -17,6 +17,7 @@ use crate::client::{Client, Target};
 use crate::output::{Failure, names, print, say, shown, span, table, text};
 use crate::settings::tag;
 
+mod raft;
 mod status;
 mod top;
 
@@ -120,6 +121,8 @@ pub(crate) enum Ask {
         /// The new label
         label: String,
     },
+    /// Show the voters of a Raft group, or change them; the exit status is 1 without a leader
+    Raft(raft::Raft),
 }
 
 #[derive(Subcommand)]
@@ -266,6 +269,7 @@ pub(crate) async fn run(ask: Ask, target: &Target, json: bool) -> Result<(), Fai
             })
         }
         Ask::Keys(command) => keys(&node, command, json).await,
+        Ask::Raft(command) => raft::run(&node, command, json).await,
         Ask::Label { label } => {
             let answer = node.post("/v1/label", &json!({ "label": label })).await?;
             rolled(&answer, json, &format!("the label {label:?}"))
