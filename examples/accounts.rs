@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! cargo run --example accounts -- --chaos --seconds 60
+//! cargo run --example accounts -- --chaos --seconds 60 --register raft
 //! tests/postgres cargo run --example accounts -- --chaos --seconds 60 --register postgres
 //! ```
 //!
@@ -40,6 +41,8 @@ mod process;
 mod storage;
 #[path = "accounts/summary.rs"]
 mod summary;
+#[path = "accounts/voters.rs"]
+mod voters;
 
 use process::Role;
 use storage::{Row, Storage};

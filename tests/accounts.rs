@@ -283,6 +283,12 @@ fn accounts_with_postgres_lose_nothing_when_writes_of_a_killed_node_arrive_late(
     assert_balanced("--register postgres --chaos --seed 32 --seconds 17");
 }
 
+#[test]
+#[ignore = "takes 25 s"]
+fn accounts_with_raft_lose_nothing_when_a_voter_is_killed_and_loses_its_file() {
+    assert_balanced("--register raft --chaos --seed 32 --seconds 20");
+}
+
 /// Sends a signal to a run while one of its nodes is frozen. Returns all that it prints, once no process is left that
 /// could print more.
 fn end_while_frozen(signal: Signal) -> Vec<String> {

@@ -23,7 +23,7 @@ const LONG: std::ops::Range<u64> = 6_000..14_000;
 enum Fault {
     /// SIGKILL, and a restart.
     Kill,
-    /// SIGKILL while writes are under way, which arrive when another node has the accounts.
+    /// SIGKILL while writes are under way, which arrive when another node has the accounts. A voter loses its file.
     KillWithLateWrites,
     /// SIGSTOP, and SIGCONT.
     Freeze,
@@ -85,6 +85,7 @@ pub(crate) async fn run(run: &Run, nodes: &mut Vec<Node>, changes: &mut Vec<Chan
                     run.tell("join", nodes.last());
                     run.settle(nodes).await?;
                     begin(Cause::Planned);
+                    run.keep_voters_among(&nodes[1..]).await?;
                     leave(run, nodes.remove(0)).await?;
                     run.settle(nodes).await?;
                     continue;
@@ -155,6 +156,10 @@ async fn strike(run: &Run, node: &mut Node, fault: Fault, ms: u64) -> Result<(),
             }
             run.tell("kill", Some(node));
             node.process.kill();
+            if let (Fault::KillWithLateWrites, Some(voters)) = (fault, &run.voters) {
+                run.tell("lose_file", Some(node));
+                voters.lose_file(node)?;
+            }
             sleep(length).await;
             *node = run.restart(node).await?;
             run.tell("restart", Some(node));

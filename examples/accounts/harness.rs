@@ -9,12 +9,13 @@ use actix_memberlist_services::{PostgresRegister, Register, Services};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::node::{self, Settings};
+use crate::node::{self, Authority, Settings};
 use crate::notes::{self, Asker, Notes};
 use crate::options::Options;
 use crate::process::{Process, Role};
 use crate::storage::Storage;
 use crate::summary::{Change, Summary};
+use crate::voters::Voters;
 use crate::{Error, chaos};
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
@@ -41,6 +42,7 @@ pub(crate) struct Run {
     member: Cluster,
     storage: Storage,
     notes: Notes,
+    pub(crate) voters: Option<Voters>,
     /// How many nodes were started.
     started: Cell<u32>,
 }
@@ -58,7 +60,9 @@ pub(crate) async fn run(options: Options) -> Result<(), Error> {
     let services = Services::start(&member).await?;
     let accounts = services.keys("account");
     let storage = Storage { addr, node: 0 };
-    let run = Run { options, name, began: Instant::now(), member, storage, notes, started: Cell::new(0) };
+    let voters = options.raft.then(|| Voters::new(&member, &name));
+    let run =
+        Run { options, name, began: Instant::now(), member, storage, notes, voters, started: Cell::new(0) };
     let mut nodes = Vec::new();
     for _ in 0..run.options.nodes {
         nodes.push(run.start_node().await?);
@@ -120,15 +124,28 @@ impl Run {
             bind,
             seed: self.addr(),
             storage: self.storage.addr,
-            postgres: self.options.postgres.clone(),
+            authority: match (&self.voters, &self.options.postgres) {
+                (Some(voters), _) => voters.authority(&name),
+                (None, Some(url)) => Authority::Postgres(url.clone()),
+                (None, None) => Authority::View,
+            },
             accounts: self.options.accounts,
         };
         let (process, addr) = Process::start(&Role::Node(settings), self.notes.clone()).await?;
         Ok(Node { name, addr, process })
     }
 
+    /// Sees to it that the voters, if there are any, are three of these nodes.
+    pub(crate) async fn keep_voters_among(&self, nodes: &[Node]) -> Result<(), Error> {
+        match &self.voters {
+            Some(voters) => voters.keep_among(self, nodes).await,
+            None => Ok(()),
+        }
+    }
+
     /// Waits until these nodes are the members and deposits succeed, so that one change is not measured with the next.
     pub(crate) async fn settle(&self, nodes: &mut [Node]) -> Result<(), Error> {
+        self.keep_voters_among(nodes).await?;
         let began = Instant::now();
         let mut complete_since = began;
         while began.elapsed() < PATIENCE {

@@ -2,10 +2,12 @@
 
 use std::cell::Cell;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use actix_memberlist::network::SystemNetwork;
 use actix_memberlist::{Cluster, ClusterBuilder, Config};
+use actix_memberlist_raft::RaftRegister;
 use actix_memberlist_services::{PostgresRegister, Services};
 use serde::{Deserialize, Serialize};
 
@@ -32,8 +34,21 @@ pub(crate) struct Settings {
     pub(crate) bind: SocketAddr,
     pub(crate) seed: SocketAddr,
     pub(crate) storage: SocketAddr,
-    pub(crate) postgres: Option<String>,
+    pub(crate) authority: Authority,
     pub(crate) accounts: u32,
+}
+
+/// What decides which node has an account.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Authority {
+    View,
+    /// The register on the server with this connection string.
+    Postgres(String),
+    /// The register of these voters. The node runs a voter, or a spare, with that file.
+    Raft {
+        voters: Vec<String>,
+        file: PathBuf,
+    },
 }
 
 /// A member of a run's cluster. The label keeps out the nodes of other runs, which may get a port that was ours.
@@ -43,14 +58,24 @@ pub(crate) fn builder(run: &str, name: &str, bind: SocketAddr) -> ClusterBuilder
 
 /// Runs a node until SIGTERM makes it leave.
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
-    let Settings { run, name, process, bind, seed, storage, postgres, accounts } = settings;
+    let Settings { run, name, process, bind, seed, storage, authority, accounts } = settings;
     let node = builder(&run, &name, bind).seeds(seed).start().await?;
     // By view, a node that has not joined yet would take all accounts for its own.
     node.join(&[&seed.to_string()]).await?;
     let services = Services::start(&node).await?;
-    let postgres = postgres.as_deref().map(PostgresRegister::new).transpose()?;
-    let register = postgres.map(|postgres| RunRegister { run, postgres });
-    let keyed = crate::host(&services, Storage { addr: storage, node: process }, register)?;
+    let storage = Storage { addr: storage, node: process };
+    let (keyed, _voter) = match authority {
+        Authority::View => (crate::host(&services, storage, None::<RunRegister>)?, None),
+        Authority::Postgres(url) => {
+            let register = RunRegister { run, postgres: PostgresRegister::new(&url)? };
+            (crate::host(&services, storage, Some(register))?, None)
+        }
+        Authority::Raft { voters, file } => {
+            let register = RaftRegister::new(&node, voters);
+            let voter = register.voter(file).start().await?;
+            (crate::host(&services, storage, Some(register))?, Some(voter))
+        }
+    };
     Report::Listening(node.view().local().addr).send();
 
     let (asker, stop) = (Asker { process, accounts, per_second: RATE }, Cell::new(false));

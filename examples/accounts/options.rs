@@ -11,7 +11,7 @@ const USAGE: &str = "\
 accounts [OPTION]..
   --nodes N                 processes that host accounts (default 3)
   --seconds S               how long the run lasts once the cluster is up (default 10)
-  --register view|postgres  what decides which node has an account (default view)
+  --register KIND           what decides which node has an account: view (default), postgres or raft
   --postgres URL            the server for --register postgres (default: DATABASE_URL)
   --chaos                   kill, freeze and cut off nodes, and let them leave and join
   --planned                 only let them leave and join
@@ -34,6 +34,8 @@ pub(crate) struct Options {
     pub(crate) seconds: u32,
     /// The connection string, if the register is in PostgreSQL.
     pub(crate) postgres: Option<String>,
+    /// Whether three of the nodes keep the register.
+    pub(crate) raft: bool,
     pub(crate) changes: Changes,
     pub(crate) seed: u64,
     pub(crate) accounts: u32,
@@ -52,6 +54,7 @@ impl Options {
             nodes: 3,
             seconds: 10,
             postgres: None,
+            raft: false,
             changes: Changes::None,
             seed: 0,
             accounts: 16,
@@ -82,14 +85,18 @@ impl Options {
             }
         }
         options.postgres = match register.as_str() {
-            "view" if url.is_some() => return Err("--postgres needs --register postgres".into()),
-            "view" => None,
+            "view" | "raft" if url.is_some() => return Err("--postgres needs --register postgres".into()),
+            "view" | "raft" => None,
             "postgres" => Some(url.or_else(|| std::env::var("DATABASE_URL").ok()).ok_or(
                 "--register postgres needs a server: give --postgres URL, set DATABASE_URL, \
                  or put tests/postgres before the command, which starts one",
             )?),
-            _ => return Err("--register: it is view or postgres".into()),
+            _ => return Err("--register: it is view, postgres or raft".into()),
         };
+        options.raft = register == "raft";
+        if options.raft && options.nodes < 3 {
+            return Err("--register raft needs at least 3 nodes".into());
+        }
         if options.changes != Changes::None && options.nodes < 2 {
             return Err("--chaos and --planned need at least 2 nodes".into());
         }
