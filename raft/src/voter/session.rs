@@ -85,7 +85,7 @@ impl Session {
             }),
             Err(error) => {
                 store.disk.close().await;
-                Err(format!("cannot be started from: {error}"))
+                Err(format!("cannot be started from: {}", reason(&error)))
             }
         }
     }
@@ -116,9 +116,8 @@ impl Session {
         };
         log_leaders.await;
         match self.metrics(|metrics| metrics.running_state.clone()) {
-            Err(Fatal::StorageError(error)) => error.to_string(),
-            Err(Fatal::Stopped) => "openraft has stopped".to_owned(),
-            Err(Fatal::Panicked) | Ok(()) => "openraft has panicked".to_owned(),
+            Err(fatal) => reason(&fatal),
+            Ok(()) => reason(&Fatal::Panicked),
         }
     }
 
@@ -224,6 +223,15 @@ impl Session {
     }
 }
 
+/// The reason of openraft's end. It keeps an error of the store only as text, behind a dump of what it was doing.
+fn reason(fatal: &Fatal<Types>) -> String {
+    let text = fatal.to_string();
+    match text.split_once(&format!("{}: ", std::any::type_name::<std::io::Error>())) {
+        Some((_, of_store)) => of_store.to_owned(),
+        None => format!("openraft has ended: {text}"),
+    }
+}
+
 impl From<RaftError<Types, ClientWriteError<Types>>> for Failure {
     fn from(error: RaftError<Types, ClientWriteError<Types>>) -> Self {
         match error {
@@ -233,7 +241,7 @@ impl From<RaftError<Types, ClientWriteError<Types>>> for Failure {
                 Self::Unknown("it lost the lead before a majority had the entry".to_owned())
             }
             RaftError::APIError(error) => Self::Refused(error.to_string()),
-            RaftError::Fatal(error) => Self::Unknown(error.to_string()),
+            RaftError::Fatal(error) => Self::Unknown(reason(&error)),
         }
     }
 }

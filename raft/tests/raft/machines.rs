@@ -128,7 +128,7 @@ fn voter_stops_at_a_command_that_panics_until_the_program_is_mended() {
         assert!(matches!(group.client().write(&Step::Risky, WITHIN).await, Err(RaftError::Unknown(_))));
         let status = group.until(|status| status.voters[0].role == Role::Failed).await;
         assert!(
-            problem(&status, 0).contains("entry 3 cannot be applied: the state machine has panicked"),
+            problem(&status, 0).starts_with("entry 3 cannot be applied: the state machine has panicked"),
             "{status:?}"
         );
         assert_says(group.client().read(&1, WITHIN).await, "not done");
@@ -171,7 +171,11 @@ fn leader_with_a_full_disk_gives_way_and_returns_when_there_is_room() {
         for _ in 0..2 {
             let status = group.status().await;
             assert_eq!(status.voters[leader].role, Role::Failed);
-            assert!(problem(&status, leader).contains("no storage space"), "{status:?}");
+            assert!(
+                problem(&status, leader).starts_with("its file cannot be")
+                    && problem(&status, leader).ends_with("no storage space"),
+                "{status:?}"
+            );
             sleep(secs(5)).await;
         }
         group.disks[leader].medium().is_full = false;
