@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use actix_memberlist::{Cluster, Config, MemberState, Until};
 use memberlist_protocol::membership::suspicion::Bounds;
-use memberlist_tests::{World, ms, paused, secs};
+use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::Instant;
 
 /// Nodes on loopback that have joined the first, and how long that took from the first join call
@@ -86,5 +86,34 @@ fn crash_is_known_to_all_within_the_bounds_of_the_paper() {
         );
         assert!(times[19] <= worst, "{n} nodes: {:?} is more than {worst:?}", times[19]);
         assert!(times[10] <= median, "{n} nodes: {:?} is more than {median:?}", times[10]);
+    }
+}
+
+/// A process ends while one node is cut off, until the gossip of that is over. Returns the time from
+/// then until that node holds it for dead, too. It may have heard `one_accusation`.
+async fn missed_verdict(seed: u64, one_accusation: bool) -> Duration {
+    const NODES: usize = 40;
+    let (late, ended) = (NODES - 2, NODES - 1);
+    let world = World::cluster(seed, Config::lan(), NODES).await;
+    // The push/pulls that follow a join are over.
+    tokio::time::sleep(secs(10)).await;
+    let others: Vec<_> = (0..NODES).filter(|i| *i != late).map(addr).collect();
+    world.network.partition(&[addr(late)], &others);
+    if one_accusation {
+        world.accuse(late, ended, "n000");
+    }
+    world.kill(ended).await;
+    tokio::time::sleep(secs(2)).await;
+    world.network.heal();
+    let dead = |world: &World| world.all_hold([late], ended, MemberState::Dead);
+    world.wait_until(secs(300), dead).await.expect("a crash is noticed")
+}
+
+#[test]
+fn node_that_has_missed_a_verdict_does_not_wait_out_its_suspicion() {
+    for one_accusation in [true, false] {
+        let times: Vec<_> = (0..8).map(|seed| paused(missed_verdict(seed, one_accusation))).collect();
+        println!("{times:?}");
+        assert!(times.iter().all(|time| *time < secs(10)), "{times:?}");
     }
 }

@@ -41,6 +41,7 @@ mod application_ping;
 mod checks;
 mod indirect;
 mod late;
+mod missed_verdicts;
 mod neighbour;
 mod order;
 mod round;
@@ -52,6 +53,7 @@ use checks::LivenessChecks;
 use indirect::RelayedPings;
 pub use indirect::pingable;
 use late::LatePings;
+use missed_verdicts::MissedVerdicts;
 use neighbour::Neighbour;
 use order::ProbeOrder;
 use round::{ProbePhase, ProbeRound};
@@ -62,7 +64,7 @@ use silence::RecentLosses;
 enum Turn {
     /// The round of each member, in a random order.
     Random,
-    /// The round of the neighbour on the ring.
+    /// The round of the neighbour on the ring, or of a suspect whose verdict this node may have missed.
     Neighbour,
 }
 
@@ -89,6 +91,7 @@ pub struct Detector {
     members: MemberRoundTrips,
     order: ProbeOrder,
     neighbour: Neighbour,
+    missed_verdicts: MissedVerdicts,
     losses: RecentLosses,
     /// When the next round of each [`Turn`] begins.
     next_probe: [Option<Instant>; 2],
@@ -121,6 +124,7 @@ impl Detector {
             config,
             order: ProbeOrder::default(),
             neighbour: Neighbour::default(),
+            missed_verdicts: MissedVerdicts::default(),
             losses: RecentLosses::default(),
             next_probe,
             rounds: [None, None],
@@ -373,6 +377,9 @@ impl Detector {
                     return Ok(None);
                 }
                 self.members.note(&id, rtt);
+                if differs {
+                    self.probe_a_suspect(view, now);
+                }
                 Ok(Some(Action::Measured { id, rtt, payload, differs }))
             }
             ExpectedAnswer::ApplicationPing(ping) => {

@@ -89,10 +89,12 @@ impl Detector {
             // Where answers are late or lost, more pings would only add to that.
             Turn::Neighbour if !self.is_witness() => None,
             // Its random turn may be running, which says more.
-            Turn::Neighbour => self.neighbour.of(view).filter(|neighbour| {
-                !self.rounds.iter().flatten().any(|round| round.target.id == neighbour.id)
-                    && self.is_pinged_over_streams(neighbour)
-            }),
+            Turn::Neighbour => {
+                self.missed_verdicts.take(view).or_else(|| self.neighbour.of(view)).filter(|member| {
+                    !self.rounds.iter().flatten().any(|round| round.target.id == member.id)
+                        && self.is_pinged_over_streams(member)
+                })
+            }
         };
         let Some(target) = target else { return };
         // Helpers get as much time as the member itself.

@@ -116,3 +116,21 @@ fn neighbour_that_pings_is_pinged_before_the_last_ack_is_too_old() {
     }
     assert_eq!(bench.detector.due(), Some(answered + ms(2500)));
 }
+
+#[test]
+fn each_suspect_gets_one_turn_of_the_neighbour_while_digests_differ() {
+    let mut bench = Bench::new(200);
+    bench.put(member(9).turned(MemberState::Suspect, 4, bench.now));
+    bench.put(member(3).turned(MemberState::Suspect, 4, bench.now + ms(1)));
+    bench.view = bench.view.clone().settled(Some(bench.now));
+    let own = bench.view.members().digest();
+    // The members that are pinged at once after an ack of a random member.
+    let mut after_ack = |digest| {
+        bench.detector.next_probe[Turn::Neighbour as usize] = Some(bench.now + ms(60_000));
+        let ack = Ack { seq: pings(&bench.step())[0].seq, payload: Bytes::new(), digest: Some(digest) };
+        bench.detector.ack(ack, ANSWERED_BY, &bench.view, bench.now).unwrap();
+        (bench.detector.due() == Some(bench.now)).then(|| bench.probe())
+    };
+    let probed = [own, own, own ^ 1, own ^ 1, own ^ 1, own ^ 1].map(&mut after_ack);
+    assert_eq!(probed.each_ref().map(Option::as_deref), [None, None, None, Some("m9"), Some("m3"), None]);
+}
