@@ -13,6 +13,10 @@ use siphasher::sip::SipHasher13;
 use crate::membership::{Member, MemberState, NodeId, View};
 use crate::wire::Wire;
 
+mod places;
+
+pub(crate) use places::Places;
+
 /// Parts into which a node cuts its segment, with one member in each that relays to the rest.
 const PARTS: usize = 4;
 
@@ -59,7 +63,7 @@ impl Segment {
 pub struct Ring {
     rev: Option<u64>,
     own: u64,
-    places: Vec<(u64, Arc<Member>)>,
+    places: Places,
     /// Whether all present members take relayed broadcasts.
     complete: bool,
 }
@@ -72,9 +76,7 @@ impl Ring {
         }
         let local = view.local();
         let takes_relays = |member: &Member| wire.has_version_2(member.versions);
-        let others = view.alive().filter(|member| member.id != local.id && takes_relays(member));
-        self.places = others.map(|member| (place(&member.id), member.clone())).collect();
-        self.places.sort_unstable_by_key(|(place, _)| *place);
+        self.places.follow(view, |member| member.state.is_present() && takes_relays(member));
         self.complete = takes_relays(local) && self.places.len() + 1 >= view.alive_count();
         (self.rev, self.own) = (Some(view.rev()), place(&local.id));
     }
@@ -157,7 +159,7 @@ impl Ring {
 
     /// The number of members in a segment, without the local node.
     pub fn count(&self, segment: Segment) -> usize {
-        let below = |place: u64| self.places.partition_point(|(at, _)| *at < place);
+        let below = |place| self.places.rank(place);
         let up_to_last = self.places.partition_point(|(at, _)| *at <= segment.last);
         if segment.first <= segment.last {
             up_to_last - below(segment.first)
@@ -168,7 +170,7 @@ impl Ring {
 
     /// All members in ring order, beginning with the first of a segment.
     fn from(&self, segment: Segment) -> impl Iterator<Item = &(u64, Arc<Member>)> {
-        let (before, from) = self.places.split_at(self.places.partition_point(|(at, _)| *at < segment.first));
+        let (before, from) = self.places.split_at(self.places.rank(segment.first));
         from.iter().chain(before)
     }
 }

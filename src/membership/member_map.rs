@@ -158,6 +158,34 @@ impl MemberMap {
         entries.filter_map(|entry| Some((entry.fingerprint, entry.member.as_ref()?)))
     }
 
+    /// The records of an earlier copy that this map does not have, and those that it has besides. It looks
+    /// only at pages that the two do not share. `None` if there are more than `max`, or the pages were
+    /// dealt anew.
+    pub(crate) fn changes_since<'a>(
+        &'a self,
+        old: &'a Self,
+        max: usize,
+    ) -> Option<[Vec<&'a Arc<Member>>; 2]> {
+        if (self.key, self.page_count()) != (old.key, old.page_count()) {
+            return None;
+        }
+        let records = |page: &'a Page| page.iter().filter_map(|entry| entry.member.as_ref());
+        let only_in = |page, other| {
+            records(page).filter(move |member| !records(other).any(|same| Arc::ptr_eq(member, same)))
+        };
+        let (mut gone, mut come) = (Vec::new(), Vec::new());
+        let shelves = old.shelves.iter().zip(self.shelves.iter()).filter(|(old, new)| !Arc::ptr_eq(old, new));
+        let pages = shelves.flat_map(|(old, new)| old.iter().zip(new.iter()));
+        for (old, new) in pages.filter(|(old, new)| !Arc::ptr_eq(old, new)) {
+            gone.extend(only_in(old, new));
+            come.extend(only_in(new, old));
+            if gone.len() + come.len() > max {
+                return None;
+            }
+        }
+        Some([gone, come])
+    }
+
     fn pages(&self) -> impl Iterator<Item = &Page> {
         self.shelves.iter().flat_map(|shelf| shelf.iter())
     }

@@ -22,7 +22,9 @@ pub(super) struct MissedVerdicts {
 impl MissedVerdicts {
     fn next<'a>(&self, view: &'a View) -> Option<&'a Arc<Member>> {
         let last = self.last.as_ref().map(|(since, name)| (*since, &**name));
-        let suspects = view.all().filter(|m| m.state == MemberState::Suspect);
+        // Mostly there is none, and the table is not walked.
+        let suspects =
+            view.all().filter(|m| m.state == MemberState::Suspect).take(view.count(MemberState::Suspect));
         suspects.filter(|m| Some((m.since, m.name())) > last).min_by_key(|m| (m.since, m.name()))
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::{Detector, Turn, member_at};
-use crate::gossip::ring::place;
+use crate::gossip::ring::{Places, place};
 use crate::membership::{Member, MemberState, Name, View};
 use crate::wire::message::Ping;
 
@@ -20,26 +20,26 @@ pub(super) struct Neighbour {
     /// The number of the view that it was found in.
     rev: Option<u64>,
     name: Option<Name>,
+    living: Places,
 }
 
 impl Neighbour {
     /// The neighbour in that view.
     pub(super) fn of(&mut self, view: &View) -> Option<Arc<Member>> {
         if self.rev != Some(view.rev()) {
-            (self.rev, self.name) = (Some(view.rev()), neighbour(view));
+            self.living.follow(view, |member| member.state == MemberState::Alive);
+            (self.rev, self.name) = (Some(view.rev()), neighbour(place(&view.local().id), &self.living));
+            self.living.free_if_small();
         }
         view.get(self.name.as_ref()?).cloned()
     }
 }
 
-fn neighbour(view: &View) -> Option<Name> {
-    let own = place(&view.local().id);
-    let living = view.all().filter(|m| m.state == MemberState::Alive && m.id != view.local().id);
-    let mut others: Vec<_> = living.map(|member| (place(&member.id), member)).collect();
+fn neighbour(own: u64, others: &Places) -> Option<Name> {
     if others.is_empty() {
         return None;
     }
-    let rank = others.iter().filter(|(place, _)| *place < own).count();
+    let rank = others.rank(own);
     let members = others.len() + 1;
     let neighbour = match members - rank {
         // The last three of an odd number look after each other in a circle.
@@ -48,15 +48,14 @@ fn neighbour(view: &View) -> Option<Name> {
         _ => rank ^ 1,
     };
     let index = neighbour - usize::from(neighbour > rank);
-    let (_, (_, member), _) = others.select_nth_unstable_by_key(index, |(place, _)| *place);
-    Some(member.id.shared_name().clone())
+    Some(others[index].1.id.shared_name().clone())
 }
 
 impl Detector {
     /// Notes a ping that came from the address `from`. One of the neighbour shows that it is there, so
     /// it is pinged only if its next one does not come. [`Detector::due`] may be later afterwards.
     pub fn pinged_by(&mut self, ping: &Ping, from: SocketAddr, view: &View, now: Instant) {
-        let Neighbour { rev, name } = &self.neighbour;
+        let Neighbour { rev, name, .. } = &self.neighbour;
         let is_neighbour = *rev == Some(view.rev()) && name.as_ref() == Some(ping.from.shared_name());
         if is_neighbour && member_at(view, &ping.from, from).is_some() {
             let mut expected = now + self.config.probe_interval + self.ack_timeout();
