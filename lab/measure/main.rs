@@ -23,6 +23,12 @@
 //!
 //! Actors that are registered under names, and a topic with 1,000 subscribers; its rate to one, beside that of plain messages.
 //!
+//! ```text
+//! cargo run --release --example measure -- --workload large --members 50000 --churn 50 --seconds 360
+//! ```
+//!
+//! One real node among members that are played, on Linux: see `large.rs`.
+//!
 //! Processor time and memory are the process's; that of messages is both processes'.
 
 #![allow(clippy::disallowed_methods, reason = "the tasks of a program, which no supervisor looks after")]
@@ -42,6 +48,8 @@ use tokio::sync::mpsc;
 mod bare;
 #[path = "../../examples/common/mod.rs"]
 mod common;
+#[cfg(target_os = "linux")]
+mod large;
 mod messages;
 mod receiver;
 mod registry;
@@ -54,11 +62,12 @@ type Error = Box<dyn std::error::Error>;
 /// The time limit for each step.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|large (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
                      [--entries N (default 100000)] \
+                     [--members N (default 50000)] [--churn N a minute (default: 1 in 1000)] [--loss PERCENT] [--real] \
                      [--placement apart|caller-on-node|one-arbiter|processes|processes-one-thread (default apart)]";
 
 struct Options {
@@ -73,6 +82,10 @@ struct Options {
     count: u64,
     entries: usize,
     placement: Placement,
+    members: usize,
+    churn: u32,
+    loss: u8,
+    is_real: bool,
 }
 
 fn options() -> Result<Options, lexopt::Error> {
@@ -89,7 +102,12 @@ fn options() -> Result<Options, lexopt::Error> {
         count: 1_000_000,
         entries: 100_000,
         placement: Placement::Apart,
+        members: 50_000,
+        churn: 0,
+        loss: 0,
+        is_real: false,
     };
+    let mut churn = None;
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
         match arg {
@@ -104,6 +122,10 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("size") => options.size = args.value()?.parse()?,
             Long("count") => options.count = args.value()?.parse()?,
             Long("entries") => options.entries = args.value()?.parse()?,
+            Long("members") => options.members = args.value()?.parse()?,
+            Long("churn") => churn = Some(args.value()?.parse()?),
+            Long("loss") => options.loss = args.value()?.parse()?,
+            Long("real") => options.is_real = true,
             Long("placement") => {
                 let name: String = args.value()?.parse()?;
                 let names = Placement::ALL.map(|(name, _)| name);
@@ -121,11 +143,26 @@ fn options() -> Result<Options, lexopt::Error> {
     }
     let known = ["converge", "steady", "broadcast", "leave", "crash", "all"];
     let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS].concat();
-    if !known.contains(&&*options.workload) && options.workload != receiver::WORKLOAD {
+    #[cfg(target_os = "linux")]
+    let (known, children) =
+        ([&known[..], &[large::WORKLOAD]].concat(), [receiver::WORKLOAD, large::subject::WORKLOAD]);
+    #[cfg(not(target_os = "linux"))]
+    let children = [receiver::WORKLOAD];
+    if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
         return Err(format!("no workload {:?}: there are {known:?}", options.workload).into());
     }
     if options.nodes < 2 {
         return Err("--nodes must be at least 2".into());
+    }
+    options.churn = churn.unwrap_or((options.members / 1000) as u32);
+    if !(10..=1_000_000).contains(&options.members) || options.churn > 60_000 || options.loss > 50 {
+        return Err("--members is 10 to 1000000, --churn at most 60000, and --loss at most 50".into());
+    }
+    if options.workload == "large" && (options.access.key.is_some() || !options.access.label.is_empty()) {
+        return Err("large takes no --key and no --label".into());
+    }
+    if options.is_real && (options.loss > 0 || options.members > 2000) {
+        return Err("--real takes no --loss, and at most 2000 --members".into());
     }
     Ok(options)
 }
@@ -153,6 +190,16 @@ async fn main() -> ExitCode {
 async fn run(options: &Options) -> Result<bool, Error> {
     if options.workload == receiver::WORKLOAD {
         return receiver::run(options).await.map(|()| true);
+    }
+    #[cfg(target_os = "linux")]
+    match &*options.workload {
+        large::subject::WORKLOAD => return large::subject::run(options).await.map(|()| true),
+        large::WORKLOAD => {
+            let Options { members, churn, loss, is_real, .. } = options;
+            let head = json!({ "workload": "large", "members": members, "churn": churn, "loss": loss, "real": is_real });
+            return Ok(print(head, large::run(options).await?));
+        }
+        _ => {}
     }
     raise_open_files(options.nodes);
     if registry::WORKLOADS.contains(&&*options.workload) {
@@ -389,8 +436,13 @@ fn round(figure: f64) -> f64 {
 
 /// The resident memory of this process in KiB, or 0 where the system has no such file.
 fn rss_kb() -> u64 {
+    memory_kb("VmRSS:")
+}
+
+/// A line of the status of this process, in kB.
+fn memory_kb(name: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
     line.trim().trim_end_matches(" kB").parse().unwrap_or(0)
 }
 

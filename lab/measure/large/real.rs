@@ -1,0 +1,91 @@
+//! Real nodes in this process around the one that is measured.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use actix::clock::sleep;
+use actix::{Arbiter, ArbiterHandle};
+use actix_memberlist::{Broadcast, Cluster, Config, Until};
+use futures_util::future::try_join_all;
+
+use super::subject::{Subject, payload};
+use super::{Others, cast};
+use crate::{Error, Options, PATIENCE};
+
+const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
+
+pub(super) struct Nodes {
+    config: Config,
+    arbiter: ArbiterHandle,
+    nodes: RefCell<Vec<Cluster>>,
+    /// The member that leaves next, and the number of the next one that joins.
+    guest: Cell<Option<Cluster>>,
+    next: Cell<usize>,
+}
+
+impl Nodes {
+    /// Starts all members but one, and waits until their joins are gossiped.
+    pub(super) async fn start(options: &Options) -> Result<Self, Error> {
+        crate::raise_open_files(options.members);
+        let (config, arbiter, count) = (options.config.clone(), Arbiter::new().handle(), options.members - 1);
+        let this =
+            Self { config, arbiter, nodes: RefCell::default(), guest: Cell::default(), next: count.into() };
+        let first = this.node(0, ANY_PORT).await?;
+        this.nodes.borrow_mut().push(first);
+        let others = try_join_all((1..count).map(|i| this.node(i, ANY_PORT))).await?;
+        try_join_all(others.iter().map(|node| node.ready(Until::Members(count), PATIENCE))).await?;
+        while others.iter().any(|node| node.metrics().broadcasts_queued > 0) {
+            sleep(Duration::from_millis(500)).await;
+        }
+        this.nodes.borrow_mut().extend(others);
+        Ok(this)
+    }
+
+    async fn node(&self, i: usize, addr: SocketAddr) -> Result<Cluster, Error> {
+        let builder =
+            Cluster::builder(cast::name(i)).config(self.config.clone()).arbiter(self.arbiter.clone());
+        let builder = if i == 0 { builder } else { builder.seeds(self.seed()) };
+        Ok(builder.bind(addr).start().await?)
+    }
+}
+
+impl Others for Nodes {
+    fn seed(&self) -> String {
+        self.nodes.borrow()[0].view().local().addr.to_string()
+    }
+
+    async fn churn(&self) -> Result<(), Error> {
+        match self.guest.take() {
+            Some(guest) => drop(actix::spawn(async move {
+                let _ = guest.leave(PATIENCE).await;
+                guest.shutdown().await;
+            })),
+            None => self.guest.set(Some(self.node(self.next.replace(self.next.get() + 1), ANY_PORT).await?)),
+        }
+        Ok(())
+    }
+
+    async fn restart(&self, count: usize) -> Result<(), Error> {
+        let restarts = (1..=count).map(async |i| {
+            let old = self.nodes.borrow()[i].clone();
+            old.shutdown().await;
+            let new = self.node(i, old.view().local().addr).await?;
+            self.nodes.borrow_mut()[i] = new;
+            Ok::<_, Error>(())
+        });
+        try_join_all(restarts).await.map(drop)
+    }
+
+    async fn broadcast(&self, subject: &Subject) -> Result<Duration, Error> {
+        let mut times = Vec::new();
+        for i in 0..5 {
+            let origin = self.nodes.borrow().iter().cycle().nth(7 * i).cloned().ok_or("no member")?;
+            origin.broadcast_bytes(Broadcast::new(payload()))?;
+            times.push(subject.heard().await?);
+            sleep(Duration::from_secs(1)).await;
+        }
+        times.sort();
+        Ok(times[times.len() / 2])
+    }
+}

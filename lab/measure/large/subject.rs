@@ -1,0 +1,153 @@
+//! The node that is measured: its process, and the handle of that. It answers each line with a line of JSON.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::process::Stdio;
+use std::rc::Rc;
+use std::time::{Duration, Instant, SystemTime};
+
+use actix::prelude::*;
+use actix_memberlist::{Cluster, MemberState, Until, UserBytes};
+use bytes::Bytes;
+use cpu_time::ProcessTime;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::sync::Mutex;
+
+use crate::{Error, Options, PATIENCE};
+
+/// The name of the workload that the node's process runs.
+pub(crate) const WORKLOAD: &str = "subject";
+
+/// The name of the node.
+pub(super) const NAME: &str = "subject";
+
+/// The figures of the node since its start.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Report {
+    pub(super) cpu: Duration,
+    pub(super) peak_kb: u64,
+    /// Payload, in and out.
+    pub(super) bytes: u64,
+    pub(super) queued: u64,
+    pub(super) dropped: BTreeMap<String, u64>,
+    pub(super) dead: usize,
+    /// The members that it knows in a second instance.
+    pub(super) restarted: usize,
+    /// The time on the way of the last broadcast, if one has come since the last report.
+    heard: Option<Duration>,
+}
+
+/// The payload of a broadcast that is sent now: 100 bytes, which begin with the time.
+pub(super) fn payload() -> Bytes {
+    let mut bytes = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().to_le_bytes().to_vec();
+    bytes.resize(100, 0);
+    bytes.into()
+}
+
+struct Listener(Rc<Cell<Option<Duration>>>);
+
+impl Actor for Listener {
+    type Context = Context<Self>;
+}
+
+impl Handler<UserBytes> for Listener {
+    type Result = ();
+
+    fn handle(&mut self, heard: UserBytes, _: &mut Context<Self>) {
+        let sent =
+            heard.bytes.first_chunk().map(|time| Duration::from_nanos(u128::from_le_bytes(*time) as u64));
+        self.0.set(sent.and_then(|sent| (SystemTime::UNIX_EPOCH + sent).elapsed().ok()));
+    }
+}
+
+/// Runs the node. Its first line of input is its seed.
+pub(crate) async fn run(options: &Options) -> Result<(), Error> {
+    let mut lines = BufReader::new(tokio::io::stdin()).lines();
+    let (seed, start, heard) = (lines.next_line().await?.ok_or("no seed")?, Instant::now(), Rc::default());
+    let builder = Cluster::builder(NAME).config(options.config.clone()).bind_addr("127.0.0.1:0");
+    let node = builder.serve_bytes(Listener(Rc::clone(&heard)).start().recipient()).start().await?;
+    node.join(&[&seed]).await?;
+    if !node.ready(Until::Members(options.members), PATIENCE).await? {
+        return Err(format!("it knows only {} members", node.view().alive_count()).into());
+    }
+    println!("{}", start.elapsed().as_secs_f64() * 1000.0);
+    while lines.next_line().await?.is_some_and(|line| line == "report") {
+        let (cpu, metrics, view) = (ProcessTime::now().as_duration(), node.metrics(), node.view());
+        let report = Report {
+            cpu,
+            peak_kb: crate::memory_kb("VmHWM:"),
+            bytes: metrics.bytes_sent
+                + metrics.bytes_received
+                + metrics.stream_bytes_sent
+                + metrics.stream_bytes_received,
+            queued: metrics.news_queued,
+            dropped: metrics.dropped.into_iter().map(|(why, count)| (why.to_owned(), count)).collect(),
+            dead: view.count(MemberState::Dead),
+            restarted: view.alive().filter(|member| member.incarnation > 1).count(),
+            heard: heard.take(),
+        };
+        println!("{}", serde_json::to_string(&report)?);
+    }
+    let start = Instant::now();
+    node.leave(PATIENCE).await?;
+    println!("{}", start.elapsed().as_secs_f64() * 1000.0);
+    node.shutdown().await;
+    Ok(())
+}
+
+/// The handle of the node's process, which is killed when this is dropped.
+pub(super) struct Subject {
+    _process: Child,
+    pipes: Mutex<(ChildStdin, Lines<BufReader<ChildStdout>>)>,
+}
+
+impl Subject {
+    /// Starts the process, and returns it with the milliseconds of its join.
+    pub(super) async fn start(options: &Options, seed: &str) -> Result<(Self, f64), Error> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args([
+            "--workload",
+            WORKLOAD,
+            "--profile",
+            &options.profile,
+            "--members",
+            &options.members.to_string(),
+        ]);
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
+        let (input, output) = process.stdin.take().zip(process.stdout.take()).ok_or("no pipes")?;
+        let subject = Self { _process: process, pipes: Mutex::new((input, BufReader::new(output).lines())) };
+        let join_ms = subject.ask(seed).await?;
+        Ok((subject, join_ms))
+    }
+
+    async fn ask<T: DeserializeOwned>(&self, line: &str) -> Result<T, Error> {
+        let (input, output) = &mut *self.pipes.lock().await;
+        input.write_all(format!("{line}\n").as_bytes()).await?;
+        Ok(serde_json::from_str(&output.next_line().await?.ok_or("the node's process has ended")?)?)
+    }
+
+    pub(super) async fn report(&self) -> Result<Report, Error> {
+        self.ask("report").await
+    }
+
+    /// The time on the way of the broadcast that was just sent.
+    pub(super) async fn heard(&self) -> Result<Duration, Error> {
+        let start = Instant::now();
+        while start.elapsed() < PATIENCE {
+            // A report walks all members, which would hold up the broadcast.
+            actix::clock::sleep(Duration::from_millis(200)).await;
+            if let Some(time) = self.report().await?.heard {
+                return Ok(time);
+            }
+        }
+        Err("a broadcast has not arrived".into())
+    }
+
+    /// Lets it leave, and returns the milliseconds of that.
+    pub(super) async fn leave(&self) -> Result<f64, Error> {
+        self.ask("leave").await
+    }
+}
