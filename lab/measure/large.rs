@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `join_ms` | from its start until it knows all members |
 //! | `cpu_percent`, `kbit_s` | of one core; payload in and out together. Both over `--seconds`, with `--churn` members that join or leave in a minute |
+//! | `exchanges` | of full states, which it has begun in that time. Without one the two figures are too low: with 50,000 members that takes 360 s |
 //! | `rss_mb` | the most memory that its process has had by then |
 //! | `broadcast_ms` | from a member's call until its program has the bytes |
 //! | `wrong_after_restart_s` | from the restart of a tenth of the members until it knows each new instance; `null` after two minutes |
@@ -88,6 +89,11 @@ async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value
             }
         };
         let ((), (wrong, mut dropped)) = tokio::try_join!(others.restart(count), watch)?;
+        if let Some((why, count)) =
+            dropped.iter().find(|(why, count)| why.starts_with("stream_") && **count > 0)
+        {
+            return Err(format!("the figures would be wrong: the node counts {count} of {why}").into());
+        }
         dropped.retain(|why, count| {
             *count -= after.dropped.get(why).unwrap_or(&0);
             *count > 0
@@ -98,6 +104,7 @@ async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value
             "cpu_percent": round((after.cpu - before.cpu).as_secs_f64() / seconds * 100.0),
             "rss_mb": round(after.peak_kb as f64 / 1000.0),
             "kbit_s": round((after.bytes - before.bytes) as f64 * 8.0 / 1000.0 / seconds),
+            "exchanges": after.exchanges - before.exchanges,
             "broadcast_ms": round(broadcast.as_secs_f64() * 1000.0),
             "wrong_after_restart_s": wrong.map(|time| round(time.as_secs_f64())),
             "held_for_dead": held_for_dead,

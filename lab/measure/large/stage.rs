@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use memberlist_protocol::gossip::ring::{self, Segment};
+use memberlist_protocol::wire::compression::{BLOCK, BLOCK_HEAD, BlockHead, WORTHWHILE, pack_block};
 use memberlist_protocol::wire::message::{Ack, Message, UserBroadcast};
 use memberlist_protocol::wire::native;
 use memberlist_protocol::wire::packet::header::Envelope;
@@ -226,14 +227,35 @@ impl Stage {
     }
 }
 
+/// The bit in a frame's length which says that it goes in compressed blocks.
+const PACKED: u32 = 1 << 31;
+
 async fn read_frame(stream: &mut TcpStream) -> io::Result<Bytes> {
-    let mut frame = vec![0; stream.read_u32_le().await? as usize];
-    stream.read_exact(&mut frame).await?;
+    let field = stream.read_u32_le().await?;
+    let (len, mut frame) = ((field & !PACKED) as usize, Vec::new());
+    if field & PACKED == 0 {
+        frame.resize(len, 0);
+        stream.read_exact(&mut frame).await?;
+    }
+    while frame.len() < len {
+        let mut head = [0; BLOCK_HEAD];
+        stream.read_exact(&mut head).await?;
+        let head = BlockHead::read(head, len - frame.len()).map_err(io::Error::other)?;
+        let mut block = vec![0; head.packed];
+        stream.read_exact(&mut block).await?;
+        head.unpack(&block, &mut frame).map_err(io::Error::other)?;
+    }
     Ok(frame.into())
 }
 
 async fn write_frame(stream: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
-    stream.write_all(&[&(frame.len() as u32).to_le_bytes(), frame].concat()).await
+    let len = frame.len() as u32;
+    if frame.len() < WORTHWHILE {
+        return stream.write_all(&[&len.to_le_bytes(), frame].concat()).await;
+    }
+    let mut out = (len | PACKED).to_le_bytes().to_vec();
+    frame.chunks(BLOCK).for_each(|block| _ = pack_block(block, &mut out));
+    stream.write_all(&out).await
 }
 
 impl Others for Stage {

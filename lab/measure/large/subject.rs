@@ -31,6 +31,8 @@ pub(super) struct Report {
     pub(super) peak_kb: u64,
     /// Payload, in and out.
     pub(super) bytes: u64,
+    /// The exchanges of full states that it has begun.
+    pub(super) exchanges: u64,
     pub(super) queued: u64,
     pub(super) dropped: BTreeMap<String, u64>,
     pub(super) dead: usize,
@@ -83,6 +85,7 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
                 + metrics.bytes_received
                 + metrics.stream_bytes_sent
                 + metrics.stream_bytes_received,
+            exchanges: metrics.states_dialled,
             queued: metrics.news_queued,
             dropped: metrics.dropped.into_iter().map(|(why, count)| (why.to_owned(), count)).collect(),
             dead: view.count(MemberState::Dead),
