@@ -1,4 +1,8 @@
 #![doc = include_str!("../README.md")]
+#![cfg_attr(
+    not(feature = "testing"),
+    allow(unreachable_pub, reason = "that feature exports the parts of a voter")
+)]
 
 mod encoding;
 mod error;
