@@ -117,6 +117,7 @@ async fn teach(session: &Session, id: u64, node: Node, until: Instant) -> Result
 }
 
 /// Ends what an interrupted change has left: two sets of voters become the newer one, and learners go.
+/// Fails on a leader that is no voter any more.
 async fn tidy(session: &Session) -> Result<(), Failure> {
     let change = async |change| {
         let changed: Result<_, RaftError<Types, ClientWriteError<Types>>> =
@@ -126,7 +127,10 @@ async fn tidy(session: &Session) -> Result<(), Failure> {
     if let [_, .., newer] = &list(session).get_joint_config()[..] {
         change(ChangeMembers::ReplaceAllVoters(newer.clone())).await?;
     }
-    let learners: BTreeSet<_> = list(session).learner_ids().collect();
+    let list = list(session);
+    // A leader that has taken itself out leads for a moment longer, and openraft does not refuse its changes.
+    list.get_node(&session.store.id).ok_or(Failure::NotLeader)?;
+    let learners: BTreeSet<_> = list.learner_ids().collect();
     if learners.is_empty() { Ok(()) } else { change(ChangeMembers::RemoveNodes(learners)).await }
 }
 

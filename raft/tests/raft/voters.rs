@@ -168,6 +168,17 @@ fn group_grows_to_five_and_shrinks_to_one() {
 }
 
 #[test]
+fn leader_that_was_removed_is_added_again_at_once() {
+    paused(async {
+        let group = with_spares(5, 0).await;
+        let (leader, voters) = (name(group.leader().await), group.client().voters().clone());
+        voters.remove(&leader, WITHIN).await.unwrap();
+        voters.add(&leader, WITHIN).await.unwrap();
+        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+    });
+}
+
+#[test]
 fn change_that_cannot_work_is_refused_with_its_reason() {
     paused(async {
         let mut group = with_spares(6, 1).await;
