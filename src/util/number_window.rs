@@ -16,6 +16,11 @@ impl<const WORDS: usize> NumberWindow<WORDS> {
         Self { top, seen: [0; WORDS] }
     }
 
+    /// The number at which the window ends.
+    pub(crate) fn top(&self) -> u64 {
+        self.top
+    }
+
     fn place(number: u64) -> (usize, u64) {
         ((number % Self::SIZE / 64) as usize, 1 << (number % 64))
     }

@@ -16,6 +16,7 @@
 //! recorded stream never opens again, nor under another label. A stream is cut into records, whose
 //! nonces number them for each direction.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use aes_gcm::aead::AeadInOut;
@@ -28,7 +29,10 @@ use zeroize::Zeroizing;
 
 use super::WireError;
 use crate::keyring::{Key, KeyId};
-use crate::util::number_window::NumberWindow;
+
+mod replay;
+
+pub use replay::{ReplayWindow, WINDOW};
 
 old_names!(wire::encryption);
 
@@ -37,9 +41,6 @@ pub const SEAL_HEAD: usize = 20;
 
 /// Bytes of the authentication tag behind an encrypted body.
 pub const TAG: usize = 16;
-
-/// Packets of one instance that may overtake each other.
-pub const WINDOW: u64 = 1024;
 
 /// Most bytes of a stream that are encrypted together.
 pub const MAX_RECORD: usize = 16 * 1024;
@@ -116,29 +117,6 @@ fn nonce(first: u8, counter: u64) -> [u8; 12] {
     nonce
 }
 
-/// The replay window of one instance: which of its last [`WINDOW`] counters have been received.
-#[derive(Clone, Debug)]
-pub struct ReplayWindow(NumberWindow<{ (WINDOW / 64) as usize }>);
-
-impl Default for ReplayWindow {
-    fn default() -> Self {
-        Self(NumberWindow::new(0))
-    }
-}
-
-impl ReplayWindow {
-    /// Whether a packet with that counter may be new: it is neither in the window already nor too
-    /// old for it.
-    pub fn is_new(&self, counter: u64) -> bool {
-        counter < u64::MAX && self.0.is_new(counter)
-    }
-
-    /// Records a counter that [is new](Self::is_new).
-    pub fn note(&mut self, counter: u64) {
-        self.0.note(counter);
-    }
-}
-
 /// The key and the replay window of one instance that sends encrypted packets.
 struct Sender {
     key: KeyId,
@@ -165,6 +143,8 @@ pub struct Encryption {
     own: Option<(u64, Cipher)>,
     counter: u64,
     senders: BTreeMap<u64, Sender>,
+    /// The number of senders that were members when room was last made.
+    of_members: usize,
     opened: u64,
 }
 
@@ -178,7 +158,7 @@ impl Encryption {
     /// With these keys, the primary one first. Without any it decrypts nothing.
     pub fn new(keys: &[Key]) -> Self {
         let roots = keys.iter().map(DerivationKey::of).collect();
-        Self { roots, own: None, counter: 0, senders: BTreeMap::new(), opened: 0 }
+        Self { roots, own: None, counter: 0, senders: BTreeMap::new(), of_members: 0, opened: 0 }
     }
 
     /// Replaces the keys. Replay windows and counters stay.
@@ -306,20 +286,18 @@ impl Encryption {
     /// Drops the replay windows of instances that are no members and were silent for the longest
     /// time, when there are too many.
     fn make_room(&mut self, runs: impl FnOnce(&mut dyn FnMut(u64))) {
-        if self.senders.len() < SPARE_RUNS {
+        if self.senders.len() < self.of_members + SPARE_RUNS {
             return;
         }
-        let mut members = std::collections::BTreeSet::new();
-        runs(&mut |run| _ = members.insert(run));
-        let mut strangers: Vec<_> = self.senders.iter().filter(|(run, _)| !members.contains(run)).collect();
-        if strangers.len() < SPARE_RUNS {
-            return;
-        }
-        strangers.sort_unstable_by_key(|(_, sender)| sender.heard);
-        let oldest: Vec<u64> = strangers[..strangers.len() / 2].iter().map(|(run, _)| **run).collect();
-        for run in oldest {
-            self.senders.remove(&run);
-        }
+        let mut members = Vec::new();
+        runs(&mut |run| members.push(run));
+        members.sort_unstable();
+        let strangers = self.senders.iter().filter(|(run, _)| members.binary_search(run).is_err());
+        let mut strangers: Vec<_> = strangers.map(|(run, sender)| (Reverse(sender.heard), *run)).collect();
+        self.of_members = self.senders.len() - strangers.len();
+        // Half of the room is free afterwards, so that not each new sender has all members listed.
+        strangers.sort_unstable();
+        strangers.iter().skip(SPARE_RUNS / 2).for_each(|(_, run)| drop(self.senders.remove(run)));
     }
 
     /// This node's share of a new stream's key.

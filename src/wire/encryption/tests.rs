@@ -145,7 +145,9 @@ fn a_window_agrees_with_a_set() {
     let mut state = 1_u64;
     for _ in 0..50_000 {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        let counter = (highest + (state >> 33) % 200).saturating_sub((state >> 50) % 1500);
+        // Now and then the sender has sent much to others.
+        let step = if state >> 60 == 0 { 3000 } else { 200 };
+        let counter = (highest + (state >> 33) % step).saturating_sub((state >> 50) % 1500);
         let expected = !seen.contains(&counter) && (counter > highest || highest - counter < WINDOW);
         assert_eq!(window.is_new(counter), expected, "{counter} with {highest}");
         if expected {
@@ -170,6 +172,23 @@ fn windows_of_members_outlive_any_number_of_other_runs() {
         assert!(b.senders() <= SPARE_RUNS + 1);
     }
     assert_eq!(open(&mut b, 2, true, &first).unwrap_err(), WireError::Replayed);
+}
+
+#[test]
+fn members_are_seldom_listed_however_many_of_them_send() {
+    let (ring, mut listed) = (keys(&[1]), 0);
+    let (mut b, mut sender) = (Encryption::new(&ring), Encryption::new(&ring));
+    // Every fourth is a stranger.
+    let members = || (1000..9000).filter(|run| run % 4 != 0);
+    for run in 1000..9000 {
+        let list = |known: &mut dyn FnMut(u64)| {
+            listed += 1;
+            members().for_each(known);
+        };
+        b.open(2, true, HEAD.len(), &mut seal(&mut sender, run, Some(2), b"x"), list).unwrap();
+    }
+    assert!(listed <= 8000 / (SPARE_RUNS / 2), "{listed}");
+    assert!((6000..=6000 + SPARE_RUNS).contains(&b.senders()), "{}", b.senders());
 }
 
 fn half([run, number]: [u64; 2]) -> KeyShare {
