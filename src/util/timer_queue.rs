@@ -54,6 +54,11 @@ impl<K: Ord + Clone> TimerQueue<K> {
         self.order.first().map(|(at, _)| *at)
     }
 
+    /// The key of the first timer, due or not.
+    pub fn first(&self) -> Option<&K> {
+        self.order.first().map(|(_, key)| key)
+    }
+
     /// The key of the first timer, if that is due at `now`.
     pub fn first_due(&self, now: Instant) -> Option<&K> {
         self.order.first().filter(|(at, _)| *at <= now).map(|(_, key)| key)

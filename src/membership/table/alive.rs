@@ -161,9 +161,7 @@ impl Members {
         let evict = if self.members.len() < self.config.max_members {
             None
         } else {
-            let gone = self.members.iter().filter(|m| m.state.is_gone() && m.id != self.local.id);
-            let longest = gone.min_by(|a, b| (a.since, a.name()).cmp(&(b.since, b.name())));
-            Some(longest.ok_or(UpdateDropReason::TableFull)?.id.shared_name().clone())
+            Some(self.reaping.first().ok_or(UpdateDropReason::TableFull)?.clone())
         };
         let broadcast = Some((m.id.shared_name().clone(), Message::Alive(m.clone())));
         let member = Arc::new(m.into_member(now));

@@ -629,7 +629,7 @@ fn a_member_that_came_back_is_not_forgotten() {
 }
 
 #[test]
-fn full_table_replaces_only_the_member_that_is_gone_the_longest() {
+fn full_table_replaces_only_the_gone_member_that_would_be_forgotten_first() {
     let mut bench = Bench::with(Config { max_members: 3, ..believing() });
     bench.alive(alive("x", RUN, 1, 2)).unwrap();
     bench.alive(alive("y", RUN, 1, 3)).unwrap();
@@ -637,6 +637,11 @@ fn full_table_replaces_only_the_member_that_is_gone_the_longest() {
     bench.dead("x", RUN, 1, "a").unwrap();
     assert_eq!(names(&bench.alive(alive("z", RUN, 1, 4)).unwrap()), ["reaped", "joined"]);
     assert_eq!(bench.table.members().len(), 3);
+    bench.dead("y", RUN, 1, "a").unwrap();
+    bench.wait(Duration::from_secs(60));
+    bench.dead("z", RUN, 1, "z").unwrap();
+    bench.alive(alive("w", RUN, 1, 5)).unwrap();
+    assert_eq!((bench.state("y"), bench.state("z")), (Some((MemberState::Dead, 1)), None));
 }
 
 #[test]
