@@ -124,7 +124,11 @@ impl Sight {
                         self.lost.entry(member.id.clone()).or_insert(Lost { since: at, was_suspected });
                     } else {
                         back = self.lost.get(&member.id).map(|lost| lost.since);
-                        self.lost.retain(|id, _| id.name() != member.name());
+                        let [first, last] =
+                            [0, u64::MAX].map(|run| NodeId::new(member.id.shared_name().clone(), run));
+                        while let Some((id, _)) = self.lost.range(&first..=&last).next() {
+                            self.lost.remove(&id.clone());
+                        }
                     }
                 }
             }
