@@ -273,6 +273,8 @@ impl BroadcastQueue {
             }
         }
         node.counters.gossip.observe(self::now().saturating_duration_since(now));
+        // Rounds follow each change of the members.
+        node.relays.borrow_mut().keep_ready(&view, &node.config);
     }
 
     /// Sets the time of the next round. Without broadcasts there is none.

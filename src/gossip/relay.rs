@@ -124,6 +124,13 @@ impl<T> Relays<T> {
         }
     }
 
+    /// Keeps the ring of a large cluster up to date, so that a broadcast does not wait for that at each hop.
+    pub fn keep_ready(&mut self, view: &View, config: &Config) {
+        if view.members().is_large() {
+            self.ring.follow(view, config.wire);
+        }
+    }
+
     /// Whether own broadcasts are relayed: all members take relays, and gossip and probes, which
     /// find what relays miss, are on.
     pub fn are_on(&mut self, view: &View, config: &Config) -> bool {

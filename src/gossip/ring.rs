@@ -20,6 +20,11 @@ pub(crate) use places::Places;
 /// Parts into which a node cuts its segment, with one member in each that relays to the rest.
 const PARTS: usize = 4;
 
+/// A long segment is cut into more parts, to save hops: one for so many members, up to [`MAX_PARTS`]. Only the
+/// first few nodes on the way of a broadcast have such a segment.
+const LONG_PART: usize = 256;
+const MAX_PARTS: usize = 16;
+
 /// Random members of a part of which the nearest is chosen.
 const CANDIDATES: usize = 3;
 
@@ -110,10 +115,11 @@ impl Ring {
         ];
         let counts = sides.map(|side| side.map_or(0, |side| self.count(side)));
         let all: usize = counts.iter().sum();
-        let mut parts = Vec::with_capacity(PARTS + 1);
+        let wanted = (all / LONG_PART).clamp(PARTS, MAX_PARTS);
+        let mut parts = Vec::with_capacity(wanted + 1);
         for (side, count) in sides.into_iter().zip(counts) {
             let Some(side) = side.filter(|_| count > 0) else { continue };
-            self.cut(side, count, (PARTS * count).div_ceil(all).min(count), &mut parts);
+            self.cut(side, count, (wanted * count).div_ceil(all).min(count), &mut parts);
         }
         parts
     }
@@ -259,6 +265,29 @@ mod tests {
             assert!(got.values().all(|times| *times == 1), "{n}: {got:?}");
             assert!(hops <= 1 + (n as f64).log(3.0).ceil() as usize, "{n} members, {hops} hops");
         }
+    }
+
+    #[test]
+    fn fifty_times_the_members_take_few_more_hops() {
+        let hops = |n| {
+            let (mut ring, mut rng) = (ring(0, 1..n), Xoshiro256PlusPlus::seed_from_u64(1));
+            // All have the same view, so one ring serves for each in turn.
+            let (mut holders, mut hops) =
+                (vec![(ring.own, Segment::all_but(ring.own), 0_usize)], BTreeMap::new());
+            let origin = ring.own;
+            while let Some((own, segment, hop)) = holders.pop() {
+                ring.own = own;
+                for part in ring.split(segment) {
+                    let to = place(&ring.delegate(part, &mut rng, |_| None).unwrap().id);
+                    assert!(to != origin && hops.insert(to, hop + 1).is_none());
+                    holders.push((to, part, hop + 1));
+                }
+            }
+            assert_eq!(hops.len(), n - 1);
+            hops.values().sum::<usize>() as f64 / hops.len() as f64
+        };
+        let (few, many) = (hops(1000), hops(50_000));
+        assert!(many < 1.4 * few, "{few} and {many} hops on average");
     }
 
     #[test]

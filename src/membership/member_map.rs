@@ -23,6 +23,9 @@ use crate::membership::{Member, MemberState};
 /// Average members per page above which the number of pages doubles. Each entry takes 16 bytes.
 const CROWDED: usize = 16;
 
+/// The number of members from which a table is large.
+const LARGE: usize = 512;
+
 /// A place in a page. A free one has no member.
 #[derive(Clone, Default)]
 struct Entry {
@@ -64,6 +67,11 @@ impl MemberMap {
     /// Whether there is no member.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// Whether there are so many members that it pays to follow changes, in place of handling all.
+    pub fn is_large(&self) -> bool {
+        self.len() >= LARGE
     }
 
     /// The number of members in `state`.

@@ -7,9 +7,6 @@ use std::sync::Arc;
 use super::place;
 use crate::membership::{Member, MemberMap, View};
 
-/// The number of members from which changes are followed. That keeps a copy of the table alive.
-const LARGE: usize = 512;
-
 /// The most changes that are followed. Each moves half of the list, so more take longer than a new one.
 const MAX_CHANGES: usize = 128;
 
@@ -17,7 +14,7 @@ const MAX_CHANGES: usize = 128;
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     list: Vec<(u64, Arc<Member>)>,
-    /// The table that the list stems from, if that is large.
+    /// The table that the list stems from, if that is large enough to be worth the memory of a copy.
     of: Option<MemberMap>,
 }
 
@@ -37,7 +34,7 @@ impl Places {
                 self.list.sort_unstable_by_key(|(place, _)| *place);
             }
         }
-        self.of = (new.len() >= LARGE).then(|| new.clone());
+        self.of = new.is_large().then(|| new.clone());
     }
 
     /// Frees the list, unless that would make the next update slow.
@@ -112,7 +109,7 @@ mod tests {
             let (view, mut anew) = (View::new(rev, local.clone(), map.clone()), Places::default());
             looks.set(0);
             places.follow(&view, wanted);
-            followed += usize::from(changes > 0 && map.len() > LARGE && looks.get() <= 2 * changes);
+            followed += usize::from(changes > 0 && map.is_large() && looks.get() <= 2 * changes);
             anew.follow(&view, wanted);
             assert_eq!(places.len(), anew.len());
             assert!(places.iter().zip(anew.iter()).all(|(a, b)| a.0 == b.0 && Arc::ptr_eq(&a.1, &b.1)));
