@@ -65,6 +65,9 @@ pub enum Ticket<T> {
 /// The resolution of the times at which updates were queued. So two years fit into four bytes.
 const TICK: Duration = Duration::from_millis(16);
 
+/// The rounds that it takes to send each waiting update once, from which gossip is behind.
+const BEHIND: usize = 4;
+
 /// The broadcast queues of a node, and the packets that they fill. `T` is the owner's ticket for an
 /// application broadcast.
 #[derive(Debug)]
@@ -174,6 +177,14 @@ impl<T> Gossip<T> {
     /// Whether the queues are empty.
     pub fn is_empty(&self) -> bool {
         self.queues.updates.is_empty() && self.queues.users.is_empty()
+    }
+
+    /// Whether more membership updates wait than some rounds have room for. Each then takes many times its usual
+    /// time to reach all members.
+    pub fn is_behind(&self, config: &Config) -> bool {
+        let round = config.gossip_nodes * config.packet_size();
+        let is_on = round > 0 && !config.gossip_interval.is_zero();
+        is_on && self.queues.updates.room(BroadcastOrigin::Own) > BEHIND * round
     }
 
     /// The number of queued membership updates, and of application broadcasts, relayed ones included.

@@ -322,6 +322,7 @@ impl NodeState {
         self.node.counters.drop_many(UpdateDropReason::Vetoed, unanswered);
         drop(state);
         self.push_pull_if_due(now);
+        self.catch_up(now);
         self.reconnect(now);
         self.check_reachability(now);
     }
@@ -365,6 +366,7 @@ impl NodeState {
         let due = [
             Some(state.members.due()),
             state.schedule.next,
+            state.schedule.catch_up,
             state.admission.due(),
             state.reconnect.due(),
             state.reachability.due(),

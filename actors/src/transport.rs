@@ -17,6 +17,7 @@ use memberlist_protocol::gossip::relay::Relays;
 use memberlist_protocol::membership::{Name, NodeId};
 use memberlist_protocol::util::rate_limit::TokenBucket;
 use rand::RngExt;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::core::inbox::{ReadyCheck, keep_waker};
@@ -96,6 +97,8 @@ pub(crate) struct TransportNode {
     pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
     /// Former instances of this node.
     pub(crate) former_instances: RefCell<FormerInstances>,
+    /// The memory that is free for answers in push/pulls, in KiB.
+    pub(crate) room_for_states: Semaphore,
 }
 
 deref_to!(TransportNode.node: Rc<NodeLocal>);

@@ -22,7 +22,7 @@ pub struct AntiEntropyBackoff {
 impl AntiEntropyBackoff {
     /// A back-off that allows the first exchange at once.
     pub fn new(config: &Config, now: Instant) -> Self {
-        Self { next: now, wait: shortest(config) }
+        Self { next: now, wait: shortest_pause(config) }
     }
 
     /// Whether an exchange may start now; if so, it counts as started. Each one waits twice as long
@@ -39,12 +39,13 @@ impl AntiEntropyBackoff {
 
     /// Notes that an exchange has brought updates, so that another one soon may bring more.
     pub fn helped(&mut self, config: &Config, now: Instant) {
-        self.wait = shortest(config);
+        self.wait = shortest_pause(config);
         self.next = self.next.min(now + self.wait);
     }
 }
 
-fn shortest(config: &Config) -> Duration {
+/// The shortest pause between two exchanges that a node begins because it has missed updates.
+pub fn shortest_pause(config: &Config) -> Duration {
     config.push_pull_interval / 6
 }
 

@@ -9,6 +9,7 @@ use rand::Rng;
 use crate::config::Config;
 use crate::membership::table::Members;
 use crate::membership::{Member, MemberState, NodeId, Versions, View};
+use crate::wire::Wire;
 use crate::wire::message::{Alive, Remembered};
 use crate::wire::state::{OwnBytes, Refusal, State, StateHeader};
 
@@ -154,19 +155,25 @@ pub fn known(view: &View) -> Bytes {
 /// This node's state without the members that are on a peer's list of what it [knows](known).
 pub fn rest(members: &Members, known: &[u8]) -> OwnBytes {
     let known: Vec<u32> = known.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
-    let (local, mut bytes, mut count) = (members.local(), Vec::new(), 1);
+    // If a peer's list is not in order, it only gets members that it knows already.
+    let rest =
+        members.members().fingerprinted().filter(|(known_as, _)| known.binary_search(known_as).is_err());
+    some_records(members.local(), rest.map(|(_, member)| member), members.config().wire)
+}
+
+/// A state with this node's own record and some others.
+pub(super) fn some_records<'a>(
+    local: &Member,
+    others: impl Iterator<Item = &'a Arc<Member>>,
+    wire: Wire,
+) -> OwnBytes {
+    let (mut bytes, mut count) = (Vec::new(), 0);
     let mut append = |member: &Member| {
-        let told = Remembered { alive: Alive::of(member), state: member.state };
-        members.config().wire.append_remembered(&told, &mut bytes);
+        wire.append_remembered(&Remembered { alive: Alive::of(member), state: member.state }, &mut bytes);
+        count += 1;
     };
     append(local);
-    for (fingerprint, member) in members.members().fingerprinted() {
-        // If a peer's list is not in order, it only gets members that it knows already.
-        if known.binary_search(&fingerprint).is_err() && member.id != local.id {
-            append(member);
-            count += 1;
-        }
-    }
+    others.filter(|member| member.id != local.id).for_each(|member| append(member));
     OwnBytes { header: header(local, count), members: bytes.into() }
 }
 
@@ -190,7 +197,6 @@ mod tests {
 
     use super::*;
     use crate::membership::{Evidence, VersionRange};
-    use crate::wire::Wire;
     use crate::wire::message::{Dead, Suspect};
 
     fn table(n: usize) -> (Members, Xoshiro256PlusPlus, Instant) {

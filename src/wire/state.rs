@@ -3,12 +3,14 @@
 //! The members of a received state stay bytes until each is needed, so a state of 20 MiB costs 20 MiB.
 
 use std::collections::VecDeque;
+use std::mem::take;
 use std::net::SocketAddr;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 use super::message::Remembered;
 pub use super::message::StateHeader;
+use super::native::Step;
 pub use super::refusal::Refusal;
 use super::{Wire, WireError, hashicorp, native};
 use crate::membership::{MemberState, NodeId, Versions, canonical};
@@ -29,8 +31,7 @@ pub struct State {
     pub header: StateHeader,
     /// The application's state.
     pub user: Bytes,
-    /// The members that the sender knows, if it asks for the rest.
-    known: Option<Bytes>,
+    question: Option<Question>,
     wire: Wire,
     members: Bytes,
     /// The parts of `members` that are still to be read, without those that the reader knows already.
@@ -39,6 +40,17 @@ pub struct State {
     sender: Option<Box<Remembered>>,
     /// The first members with the reader's own name.
     namesakes: Vec<Remembered>,
+}
+
+/// The question of a node that wants less than the full state in answer to its own.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Question {
+    /// The list of the members that it [knows](crate::sync::push_pull::known): it asks for the rest.
+    Known(Bytes),
+    /// The [summary](crate::sync::differences::summary) of its table: it asks for a comparison.
+    Summary(Bytes),
+    /// The names whose records it [wants](crate::sync::differences::wanted).
+    Wanted(Bytes),
 }
 
 /// Most members with the reader's own name that are kept apart. An honest state has one at most.
@@ -60,8 +72,8 @@ pub struct Unchecked {
 impl Unchecked {
     fn new(wire: Wire, header: StateHeader, members: Bytes, user: Bytes) -> Self {
         let left = header.members;
-        let (known, unread, sender, namesakes) = Default::default();
-        let state = State { header, user, known, wire, members, unread, sender, namesakes };
+        let (question, unread, sender, namesakes) = Default::default();
+        let state = State { header, user, question, wire, members, unread, sender, namesakes };
         Self { state, at: None, read: 0, unknown: 0, left }
     }
 
@@ -180,7 +192,24 @@ impl State {
         Self::head(&StateHeader { join: false, tentative: true, ..header.clone() }, known_len)
     }
 
-    /// Encodes the same header for that wire.
+    /// Encodes the parts of a state with a question. Only [`Question::Wanted`] has the application's state beside
+    /// it. The last two are only for nodes that [understand them](Wire::has_version_3).
+    pub fn asking(own: OwnBytes, question: Question, user: &[u8]) -> [Bytes; 3] {
+        let (step, rest) = match question {
+            Question::Known(known) => {
+                return [Self::head_asking_for_rest(&own.header, known.len()).into(), own.members, known];
+            }
+            Question::Summary(summary) => (Step::Summary, summary),
+            Question::Wanted(names) => {
+                (Step::Wanted, [&(names.len() as u32).to_le_bytes(), &names[..], user].concat().into())
+            }
+        };
+        let (user_len, mut head) = (u32::try_from(rest.len()).unwrap_or(u32::MAX), Vec::with_capacity(64));
+        native::encode_reply_in(Some(step), &Ok(StateHeader { user_len, ..own.header }), &mut head);
+        [head.into(), own.members, rest]
+    }
+
+    /// Encodes the header for members that are encoded already on that wire.
     pub fn head_on(wire: Wire, header: &StateHeader, user_len: usize) -> Vec<u8> {
         match wire {
             Wire::Native => Self::head(header, user_len),
@@ -222,8 +251,8 @@ impl State {
     /// # Errors
     /// The reason why they cannot be read.
     pub fn begin(bytes: Bytes) -> Result<Result<Unchecked, Refusal>, WireError> {
-        let (reply, head) = native::decode_reply(&bytes)?;
-        let header = match reply {
+        let (reply, step, head) = native::decode_reply_and_step(&bytes)?;
+        let mut header = match reply {
             Ok(header) => header,
             Err(_) if head < bytes.len() => return Err(WireError::Trailing),
             Err(refusal) => return Ok(Err(refusal)),
@@ -232,14 +261,19 @@ impl State {
         if user_at < head {
             return Err(WireError::Truncated);
         }
-        let asks_for_rest = header.tentative && !header.join;
-        let mut unchecked =
-            Unchecked::new(Wire::Native, header, bytes.slice(head..user_at), bytes.slice(user_at..));
-        if asks_for_rest {
-            unchecked.state.header.tentative = false;
-            unchecked.state.known = Some(std::mem::take(&mut unchecked.state.user));
-            unchecked.state.header.user_len = 0;
-        }
+        let mut user = bytes.slice(user_at..);
+        let question = match step {
+            Some(Step::Summary) => Some(Question::Summary(take(&mut user))),
+            Some(Step::Wanted) => {
+                let len = user.try_get_u32_le().ok().map(|len| len as usize).filter(|len| *len <= user.len());
+                Some(Question::Wanted(user.split_to(len.ok_or(WireError::Truncated)?)))
+            }
+            None if !header.join && take(&mut header.tentative) => Some(Question::Known(take(&mut user))),
+            None => None,
+        };
+        header.user_len = user.len() as u32;
+        let mut unchecked = Unchecked::new(Wire::Native, header, bytes.slice(head..user_at), user);
+        unchecked.state.question = question;
         Ok(Ok(unchecked))
     }
 
@@ -275,7 +309,12 @@ impl State {
 
     /// What the sender [knows](crate::sync::push_pull::known), if it asks for the rest alone.
     pub fn known(&self) -> Option<&[u8]> {
-        self.known.as_deref()
+        if let Some(Question::Known(known)) = &self.question { Some(known) } else { None }
+    }
+
+    /// The sender's question, if it wants less than the full state.
+    pub fn question(&self) -> Option<&Question> {
+        self.question.as_ref()
     }
 
     /// The members with the reader's own name.
@@ -396,6 +435,26 @@ mod tests {
         let plain =
             State::decode(State::encode(header(), std::iter::empty(), b"user"), "me").unwrap().unwrap();
         assert_eq!((plain.known(), &plain.user[..]), (None, &b"user"[..]));
+    }
+
+    #[test]
+    fn a_question_survives_the_wire_and_one_that_is_cut_is_refused() {
+        let (own, list) = (OwnBytes { header: header(), members: Bytes::new() }, Bytes::from_static(b"list"));
+        for (question, user) in [
+            (Question::Known(list.clone()), &b""[..]),
+            (Question::Summary(list.clone()), b""),
+            (Question::Wanted(list), b"user"),
+            (Question::Wanted(Bytes::new()), b""),
+        ] {
+            let bytes = Bytes::from(State::asking(own.clone(), question.clone(), user).concat());
+            let read = State::decode(bytes.clone(), "me").unwrap().unwrap();
+            assert_eq!((read.question(), &read.user[..]), (Some(&question), user));
+            assert_eq!((read.header.join, read.header.tentative), (false, false));
+            assert!((0..bytes.len()).all(|cut| State::decode(bytes.slice(..cut), "me").is_err()));
+        }
+        let [head, ..] = State::asking(own, Question::Wanted(Bytes::new()), b"");
+        let too_long = [&head[..], &1_u32.to_le_bytes()].concat();
+        assert_eq!(State::decode(too_long.into(), "me"), Err(WireError::Truncated));
     }
 
     #[test]

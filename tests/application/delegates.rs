@@ -19,7 +19,7 @@ const SOON: Duration = secs(10);
 
 /// How an actor of the program answers.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Manner {
+pub(super) enum Manner {
     Well,
     Late,
     Never,
@@ -59,7 +59,7 @@ impl Manner {
 }
 
 /// A shared state: a set of words that grows.
-struct Words<const KEY: u8> {
+pub(super) struct Words<const KEY: u8> {
     seen: Shared,
     manner: Manner,
 }
@@ -101,13 +101,13 @@ impl SharedState for Blue {
 
 /// The words that an actor has, and the states that it was given.
 #[derive(Clone, Default)]
-struct Shared {
-    words: Rc<RefCell<BTreeSet<String>>>,
+pub(super) struct Shared {
+    pub(super) words: Rc<RefCell<BTreeSet<String>>>,
     merges: Rc<RefCell<Vec<Merge>>>,
 }
 
 /// Shares a set with one word, or with none if that is empty.
-fn share<const KEY: u8>(node: &Cluster, word: &str, manner: Manner) -> Shared
+pub(super) fn share<const KEY: u8>(node: &Cluster, word: &str, manner: Manner) -> Shared
 where
     Words<KEY>: SharedState,
 {

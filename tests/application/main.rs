@@ -4,6 +4,7 @@
 
 mod blocking_handlers;
 mod delegates;
+mod large_clusters;
 mod leadership;
 mod shared_values;
 mod threads;

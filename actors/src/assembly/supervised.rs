@@ -9,6 +9,7 @@ use actix::Addr;
 use memberlist_protocol::detector::probe::Detector;
 use memberlist_protocol::gossip::relay::Relays;
 use memberlist_protocol::gossip::stream_fallback::StreamFallback;
+use tokio::sync::Semaphore;
 
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
@@ -106,6 +107,7 @@ pub(super) fn start_actors(
         seen_broadcasts,
         relays,
         former_instances: RefCell::new(former_instances),
+        room_for_states: Semaphore::new(node.config.max_state_size.div_ceil(1024)),
     });
     supervisor.supervise(TRANSPORT, 16, move || Transport::new(n.clone(), transport.clone()));
 

@@ -1,6 +1,5 @@
 //! Push/pull at once, to get the applications' shared states, and to pass on this node's own before it leaves.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use memberlist_protocol::membership::{Member, MemberState};
@@ -19,7 +18,7 @@ const ATTEMPTS: usize = 3;
 pub(crate) async fn push_pull_now(node: &NodeShared) {
     for _ in 0..ATTEMPTS {
         let Some(partner) = partners(node, 1).pop() else { return };
-        if push_pull_with(node, partner.addr).await {
+        if push_pull_with(node, &partner).await {
             return;
         }
     }
@@ -28,7 +27,7 @@ pub(crate) async fn push_pull_now(node: &NodeShared) {
 /// Does a push/pull with some members, to pass on what only this node may know: changes of the shared
 /// states, and that it leaves.
 pub(crate) async fn push_pull_before_leave(node: &NodeShared) {
-    join_all(partners(node, ATTEMPTS).iter().map(|partner| push_pull_with(node, partner.addr))).await;
+    join_all(partners(node, ATTEMPTS).iter().map(|partner| push_pull_with(node, partner))).await;
 }
 
 fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {
@@ -39,8 +38,9 @@ fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {
         .sample(count, &mut *shared_rng, |member| member.state == MemberState::Alive && member.id != *own)
 }
 
-async fn push_pull_with(node: &NodeShared, addr: SocketAddr) -> bool {
+async fn push_pull_with(node: &NodeShared, partner: &Member) -> bool {
     let (reply, done) = oneshot::channel();
-    let exchange = ToTransport::Join { addr, whom: None, why: PushPull::Periodic, reply };
+    let why = PushPull::Periodic.or_differences(&node.view.borrow(), partner, node.config.wire);
+    let exchange = ToTransport::Join { addr: partner.addr, whom: None, why, reply };
     node.mailboxes.transport.command(exchange).is_ok() && matches!(done.await, Ok(Ok(_)))
 }

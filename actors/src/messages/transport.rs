@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use memberlist_protocol::membership::{Member, Name, NodeId};
+use memberlist_protocol::membership::{Member, Name, NodeId, View};
+use memberlist_protocol::sync::differences;
+use memberlist_protocol::wire::Wire;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::key_rotation::{RotationCommand, RotationStatus};
 use tokio::time::Instant;
@@ -35,6 +37,15 @@ pub(crate) enum PushPull {
     Heal,
     /// Anti-entropy, with a member whose digest of the present members differs from this node's.
     AntiEntropy,
+    /// The periodic push/pull or anti-entropy in a large cluster, where only the differences are exchanged.
+    Differences,
+}
+
+impl PushPull {
+    /// This reason, unless only the differences are exchanged with that member.
+    pub(crate) fn or_differences(self, view: &View, partner: &Member, wire: Wire) -> Self {
+        if differences::are_exchanged(view, partner, wire) { Self::Differences } else { self }
+    }
 }
 
 /// The answer to a [`MemberCommand`], or the reason why there is none.

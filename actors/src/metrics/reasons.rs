@@ -40,6 +40,8 @@ drop_reasons! {
     TooManyStreams "streams" "too_many_streams"
     /// A stream that was closed because too many from its address are open and wait.
     TooManyStreamsOfSource "streams" "too_many_streams_of_source"
+    /// A push/pull that was not answered because too many answers to others were being sent.
+    TooManyStates "streams" "too_many_states"
     /// A stream that took too long.
     StreamTimeout "streams" "stream_timeout"
     /// A stream that broke.

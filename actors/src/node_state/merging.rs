@@ -7,9 +7,9 @@ use crate::core::{Reply, now};
 use crate::messages::PushPull;
 use memberlist_protocol::membership::table::{Change, UpdateDropReason};
 use memberlist_protocol::membership::{MemberState, NodeId};
-use memberlist_protocol::sync::push_pull;
+use memberlist_protocol::sync::{differences, push_pull};
 use memberlist_protocol::wire::message::Remembered;
-use memberlist_protocol::wire::state::{OwnBytes, Refusal, State};
+use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State};
 
 use super::{MembershipState, NodeState, UpdateSource};
 
@@ -23,8 +23,8 @@ pub(super) struct Merging {
     admitted: Option<NodeId>,
     /// The reason for the push/pull, and its duration in milliseconds; none if the peer dialled.
     why: Option<(PushPull, u32)>,
-    /// The number of members when it began, and the digest of those that were present.
-    before: (usize, u32),
+    /// The number of members when it began, the digest of those that were present, and the table's version.
+    before: (usize, u32, u64),
     reply: Option<Reply<Result<NodeId, Refusal>>>,
 }
 
@@ -38,7 +38,7 @@ impl MembershipState {
         reply: Option<Reply<Result<NodeId, Refusal>>>,
     ) {
         let roster = self.members.roster();
-        let before = (roster.len(), roster.digest());
+        let before = (roster.len(), roster.digest(), self.members.version());
         let admitted = admitted.then(|| peer.header.from.clone());
         self.merging.push_back(Merging { peer, admitted, why, before, reply });
     }
@@ -64,11 +64,12 @@ impl NodeState {
         own
     }
 
-    /// The state with which this node answers a peer's: its own, without the records that the peer
-    /// has listed as known.
+    /// The state with which this node answers a peer's: its own, or the part that the peer asks for.
     pub(super) fn answer_state(&self, peer: &State) -> OwnBytes {
-        match peer.known() {
-            Some(known) => push_pull::rest(&self.state.borrow().members, known),
+        match peer.question() {
+            Some(Question::Known(known)) => push_pull::rest(&self.state.borrow().members, known),
+            Some(Question::Summary(_)) => differences::wanted(&self.state.borrow().members.view(), &[]),
+            Some(Question::Wanted(names)) => differences::wanted(&self.state.borrow().members.view(), names),
             None => self.own_state(peer.header.join),
         }
     }
@@ -166,14 +167,18 @@ impl NodeState {
     fn is_behind(&self, merging: &Merging, now: Instant) -> bool {
         match merging.why.map(|(why, _)| why) {
             Some(PushPull::Join | PushPull::Rejoin | PushPull::FollowUp { .. }) => true,
-            Some(PushPull::Periodic | PushPull::Heal | PushPull::AntiEntropy) => false,
+            Some(PushPull::Periodic | PushPull::Heal | PushPull::AntiEntropy | PushPull::Differences) => {
+                false
+            }
             None => !merging.peer.header.join && self.state.borrow().schedule.is_learning(now),
         }
     }
 
     /// Schedules what follows a merged state, and replies once the view shows it.
     fn finish_merge(&self, merging: Merging, now: Instant) {
-        let (len, digest) = merging.before;
+        let (len, digest, version) = merging.before;
+        let changes = self.state.borrow().members.version() - version;
+        self.note_changes(changes, now);
         let grown = self.state.borrow().members.roster().len() > len;
         let (why, millis) = merging.why.unzip();
         match why {
@@ -188,7 +193,7 @@ impl NodeState {
             Some(PushPull::FollowUp { .. }) => {
                 self.followed_up(merging.peer.header.from.shared_name(), grown, now)
             }
-            Some(PushPull::AntiEntropy) => {
+            Some(PushPull::AntiEntropy | PushPull::Differences) => {
                 let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
                 if members.roster().digest() != digest {
                     schedule.anti_entropy.helped(&self.node.config, now);

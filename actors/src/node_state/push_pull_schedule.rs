@@ -1,13 +1,13 @@
 //! The schedule of push/pulls, which exchange full states: periodic ones, those after a join, and
-//! those that repair what gossip has missed (anti-entropy).
+//! those that repair what gossip has missed (anti-entropy) or has no room for.
 
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::config::Config;
 use memberlist_protocol::membership::table::Change;
-use memberlist_protocol::membership::{MemberState, Name};
-use memberlist_protocol::sync::anti_entropy::AntiEntropyBackoff;
-use memberlist_protocol::sync::push_pull;
+use memberlist_protocol::membership::{Member, MemberState, Name};
+use memberlist_protocol::sync::anti_entropy::{AntiEntropyBackoff, shortest_pause};
+use memberlist_protocol::sync::{differences, push_pull};
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
@@ -32,6 +32,11 @@ const SOON: f64 = 1.0;
 /// missed.
 const SETTLED: f64 = 10.0;
 
+/// While gossip is behind: the changes by one exchange after which the next one follows soon, and the part of the
+/// usual pause that is. A node has to hear of a restart before it gives up on the former instance.
+const MANY_CHANGES: u64 = 16;
+const HURRY: f64 = 0.2;
+
 /// The schedule of one node.
 pub(super) struct PushPullSchedule {
     pub(super) next: Option<Instant>,
@@ -45,6 +50,8 @@ pub(super) struct PushPullSchedule {
     /// The time until which this node learns the members of the cluster that it has joined.
     learning: Option<Instant>,
     pub(super) anti_entropy: AntiEntropyBackoff,
+    /// The time of the next exchange of differences, while gossip is behind.
+    pub(super) catch_up: Option<Instant>,
     /// The members that have come back since a push/pull was last moved forward for that, and the
     /// earliest time at which it may be again.
     returned: u32,
@@ -61,6 +68,7 @@ impl PushPullSchedule {
             joined: now,
             learning: None,
             anti_entropy: AntiEntropyBackoff::new(config, now),
+            catch_up: None,
             returned: 0,
             next_return: now,
         }
@@ -89,8 +97,46 @@ impl NodeState {
             .or_else(|| push_pull::partner(&view, &mut *node.rng.borrow_mut()));
         if let Some(partner) = partner.filter(|_| !members.is_leaving()) {
             let lists = node.config.wire.has_version_2(partner.versions);
-            let why = if schedule.follow_ups > 0 { PushPull::FollowUp { lists } } else { PushPull::Periodic };
+            let why = match schedule.follow_ups {
+                0 => PushPull::Periodic.or_differences(&view, &partner, node.config.wire),
+                _ => PushPull::FollowUp { lists },
+            };
             node.command(ToTransport::PushPull { addr: partner.addr, why });
+        }
+    }
+
+    /// Exchanges differences with a random member every few seconds while gossip is behind, as when thousands
+    /// have restarted. Digests do not show then what is missing, since they never settle.
+    pub(super) fn catch_up(&self, now: Instant) {
+        let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
+        let is_due = schedule.catch_up.take_if(|at| *at <= now).is_some();
+        if schedule.catch_up.is_some() || !members.roster().is_large() {
+            return;
+        }
+        let (config, rng) = (&self.node.config, &mut *self.node.rng.borrow_mut());
+        let may_begin = self.follows_up() && !schedule.is_learning(now) && !members.is_leaving();
+        schedule.catch_up = (may_begin && self.node.gossip.borrow().is_behind(config))
+            .then(|| now + catch_up_pause(config, if is_due { 1.0 } else { HURRY }, rng));
+        if !is_due || schedule.catch_up.is_none() {
+            return;
+        }
+        let view = members.view();
+        let is_partner = |member: &Member| {
+            member.state == MemberState::Alive
+                && member.id != view.local().id
+                && differences::are_exchanged(&view, member, config.wire)
+        };
+        if let Some(partner) = view.members().sample(1, rng, is_partner).pop() {
+            self.node.command(ToTransport::PushPull { addr: partner.addr, why: PushPull::Differences });
+        }
+    }
+
+    /// Moves the next catching up forward if an exchange has made many changes.
+    pub(super) fn note_changes(&self, changes: u64, now: Instant) {
+        if let Some(at) =
+            self.state.borrow_mut().schedule.catch_up.as_mut().filter(|_| changes >= MANY_CHANGES)
+        {
+            *at = (*at).min(now + catch_up_pause(&self.node.config, HURRY, &mut self.node.rng.borrow_mut()));
         }
     }
 
@@ -155,13 +201,14 @@ impl NodeState {
     pub(super) fn start_anti_entropy(&self, name: &str, now: Instant) {
         let mut state = self.state.borrow_mut();
         let MembershipState { members, schedule, .. } = &mut *state;
-        let Some(addr) = members.roster().get(name).map(|member| member.addr) else { return };
+        let Some(partner) = members.roster().get(name) else { return };
         if self.follows_up()
             && !members.is_leaving()
             && schedule.anti_entropy.begins(&self.node.config, members.roster().present(), now)
         {
             up(&self.node.counters.settlings);
-            self.node.command(ToTransport::PushPull { addr, why: PushPull::AntiEntropy });
+            let why = PushPull::AntiEntropy.or_differences(&members.view(), partner, self.node.config.wire);
+            self.node.command(ToTransport::PushPull { addr: partner.addr, why });
         }
     }
 
@@ -180,6 +227,11 @@ impl NodeState {
         }
         self.push_pull_within(SETTLED, now);
     }
+}
+
+/// About that part of the shortest pause of anti-entropy.
+fn catch_up_pause(config: &Config, part: f64, rng: &mut Xoshiro256PlusPlus) -> Duration {
+    shortest_pause(config).mul_f64(part * (0.5 + rng.random::<f64>()))
 }
 
 /// The number of members that these changes bring back. Without changes it is one if a newer

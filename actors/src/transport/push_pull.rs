@@ -1,5 +1,5 @@
-//! Push/pull: the exchange of full states over a stream, from both sides, with the applications'
-//! shared states.
+//! Push/pull: the exchange of full states over a stream, with the applications' shared states. The side
+//! that is dialled is in [`serving`].
 //!
 //! ```text
 //! there:  state        back:  state, or a refusal
@@ -9,6 +9,8 @@
 //! A join needs the consent of both sides: without the confirmation, a joiner whose application
 //! refuses would be a member of a cluster that it is not in. Until it arrives, the joiner is not
 //! merged.
+//!
+//! An exchange of [`differences`] has two such rounds on one stream.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,25 +20,27 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use memberlist_protocol::keyring::EncryptionMode;
 use memberlist_protocol::membership::table::UpdateDropReason;
-use memberlist_protocol::membership::{Member, MemberState, NodeId, canonical};
-use memberlist_protocol::sync::push_pull;
+use memberlist_protocol::membership::{Member, MemberState, NodeId};
+use memberlist_protocol::sync::{differences, push_pull};
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::message::{Alive, Remembered};
-use memberlist_protocol::wire::state::{OwnBytes, Refusal, State, StateHeader};
+use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State, StateHeader};
 use memberlist_protocol::wire::stream::StreamKind;
 use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 
 mod admission;
+mod serving;
 
 use self::admission::{admit, is_of_former_cluster, member};
-use crate::core::{InboxRefusal, LogLine, Subject, log, logs, now};
+pub(crate) use self::serving::{Joiner, serve};
+use crate::core::{InboxRefusal, LogLine, Subject, log, now};
 use crate::messages::{PushPull, ToDelegates, ToState};
 use crate::metrics::{DropReason, up};
 use crate::security::mismatch::{labelled, refused};
 use crate::streams::limits::StreamPermit;
-use crate::streams::{FramedStream, StreamCredentials, StreamError, count, dial};
+use crate::streams::{FramedStream, StreamError, count, dial};
 use crate::transport::TransportNode;
 use crate::transport::other_keys;
 use crate::types::JoinError;
@@ -46,74 +50,6 @@ const READ_PER_TURN: usize = 1024;
 
 /// Dead members that are taken from one answer.
 const MAX_UNKNOWN_DEAD: usize = 256;
-
-/// Longest refusal: a number and a reason.
-const MAX_REFUSAL: usize = 1024;
-
-/// A node that has joined with an older key or label, by which alone it can be reached.
-pub(crate) struct Joiner {
-    pub(crate) id: NodeId,
-    pub(crate) addr: SocketAddr,
-    pub(crate) credentials: StreamCredentials,
-}
-
-/// Serves the exchange with a peer that has dialled. Returns the peer if it has joined on an
-/// encrypted stream.
-pub(crate) async fn serve(
-    node: &Rc<TransportNode>,
-    stream: &mut FramedStream<'_>,
-    from: SocketAddr,
-) -> Result<Option<Joiner>, StreamError> {
-    let bytes = stream.frame(node.config.max_state_size).await?;
-    let len = bytes.len() as u64;
-    let Ok(peer) = read(node, bytes, (from.ip(), 0).into()).await? else {
-        return Err(WireError::Kind.into());
-    };
-    let at = peer.sender()?.map_or(from, |sender| canonical(sender.alive.addr));
-    stream.met(from, at).await?;
-    node.counters.size_remote.observe_value(len);
-    let (joining, tentative) = (peer.header.join, peer.header.tentative);
-    let (user, id) = (peer.user.clone(), named(&peer, from));
-    let answer = match admit(node, &peer, from).await {
-        Ok(admitted) => {
-            let peer = Box::new(peer.clone());
-            ask(node, |reply| ToState::PushPull { peer, admitted, reply }).await?.map(|own| (own, admitted))
-        }
-        Err(refusal) => Err(refusal),
-    };
-    let admitted = match answer {
-        Ok((own, admitted)) => {
-            let shared = export(node, joining).await;
-            let head = State::head_on(node.config.wire, &own.header, shared.len());
-            stream.write(&[&head, &own.members, &shared]).await?;
-            admitted
-        }
-        Err(refusal) => {
-            refused(node, &refusal, &id, at, Some(peer.header.versions));
-            stream.write(&[&State::refuse_on(node.config.wire, refusal)]).await?;
-            return Ok(None);
-        }
-    };
-    if tentative {
-        let confirmation = stream.frame(MAX_REFUSAL).await?;
-        if !confirmation.is_empty() {
-            let refusal = State::begin(confirmation)?.err().ok_or(WireError::Kind)?;
-            node.counters.drop(DropReason::JoinRefused);
-            let (peer, why) = (logs::node(&id), logs::text(refusal));
-            let who = Subject::node(&id, at);
-            log!(node, LogLine::Refused.of(who), warn, %peer, %from, %why, "a joiner refuses this node");
-            return Ok(None);
-        }
-        node.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
-    }
-    let joiner = stream.credentials().filter(|_| joining).map(|credentials| Joiner {
-        id: id.clone(),
-        addr: at,
-        credentials,
-    });
-    merge_shared(node, id, joining, user);
-    Ok(joiner)
-}
 
 /// Does a push/pull with the node at `addr`, and returns its id once its state is merged. If it
 /// refuses the key of this node, the node's other keys are [tried](other_keys).
@@ -130,7 +66,7 @@ pub(crate) async fn push_pull(
     // Only now: a busy peer may take long to accept, and the state would be old by then.
     let (own, tentative) = own_part(node, why, join).await?;
     let key = node.codec().seals().primary();
-    let answer = send_and_receive(node, &mut stream, addr, own).await;
+    let answer = exchange(node, &mut stream, addr, own, why).await;
     if matches!(answer, Err(StreamError::Refused(Refusal::Key)))
         && other_keys::is_one_accepted(node, &permit, addr, key).await
     {
@@ -176,22 +112,45 @@ async fn own_part(
 ) -> Result<([Bytes; 3], bool), JoinError> {
     let is_alone = node.view.borrow().members().len() == 1;
     let mut own = match why {
-        // The peer knows the members already: this node has just learned them from others.
-        PushPull::FollowUp { .. } => introduction(node, join),
+        // The peer knows the members already, or nearly all.
+        PushPull::FollowUp { .. } | PushPull::Differences => introduction(node, join),
         // A busy seed has no time for a joiner whose first frame takes long.
         PushPull::Join | PushPull::Rejoin if is_alone => introduction(node, join),
         _ => ask(node, |reply| ToState::OwnState { join, reply }).await.map_err(|_| JoinError::Lost)?,
     };
     let tentative = (join && node.gated || why == PushPull::Rejoin) && node.config.wire.has_tentative_joins();
     own.header.tentative = tentative;
-    let (head, rest) = if why == (PushPull::FollowUp { lists: true }) {
-        let known = push_pull::known(&node.view.borrow());
-        (State::head_asking_for_rest(&own.header, known.len()), known)
-    } else {
-        let shared = export(node, join).await;
-        (State::head_on(node.config.wire, &own.header, shared.len()), shared)
+    let question = match why {
+        PushPull::FollowUp { lists: true } => Question::Known(push_pull::known(&node.view.borrow())),
+        PushPull::Differences => Question::Summary(differences::summary(node.view.borrow().members())),
+        _ => {
+            let shared = export(node, join).await;
+            let head = State::head_on(node.config.wire, &own.header, shared.len());
+            return Ok(([head.into(), own.members, shared], tentative));
+        }
     };
-    Ok(([head.into(), own.members, rest], tentative))
+    Ok((State::asking(own, question, &[]), tentative))
+}
+
+/// Opens the stream, sends `own`, and returns the peer's records, or its refusal.
+async fn exchange(
+    node: &Rc<TransportNode>,
+    stream: &mut FramedStream<'_>,
+    addr: SocketAddr,
+    own: [Bytes; 3],
+    why: PushPull,
+) -> Result<Result<State, Refusal>, StreamError> {
+    stream.open(StreamKind::PushPull).await?;
+    match send_and_receive(node, stream, addr, own).await? {
+        Ok(compared) if why == PushPull::Differences => {
+            let (own, wanted) =
+                differences::find(&node.view.borrow(), &compared.user, &mut *node.rng.borrow_mut())?;
+            drop(compared);
+            let own = State::asking(own, Question::Wanted(wanted), &export(node, false).await);
+            send_and_receive(node, stream, addr, own).await
+        }
+        answer => Ok(answer),
+    }
 }
 
 /// Sends this node's state, in parts, to a peer that it has dialled, and reads the peer's state, or
@@ -202,7 +161,6 @@ async fn send_and_receive(
     addr: SocketAddr,
     own: [Bytes; 3],
 ) -> Result<Result<State, Refusal>, StreamError> {
-    stream.open(StreamKind::PushPull).await?;
     let written = stream.write(&own.each_ref().map(|part| &part[..])).await;
     // The answer may take its time; nodes that start together all wait for one seed.
     drop(own);

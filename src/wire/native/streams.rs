@@ -257,22 +257,40 @@ struct WireStateHeader<'a> {
     from: WireId<'a>,
     versions: [u8; 6],
     /// 0: no; 1: yes; 2: yes, and the joiner decides last; 3: no, and instead of the application's
-    /// state follows a list of what the sender knows.
+    /// state follows a list of what the sender knows; 4: no, and a summary follows instead; 5: no, and
+    /// ahead of the application's state go the names that the sender wants, and their length in 4 bytes.
     join: u8,
     members: u32,
     user_len: u32,
 }
 
+/// The step of an exchange of [differences](crate::sync::differences) that a state belongs to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::wire) enum Step {
+    Summary = 4,
+    Wanted = 5,
+}
+
 /// Encodes the header of a full state, or a refusal, and appends it.
 pub fn encode_reply(reply: &Result<StateHeader, Refusal>, out: &mut Vec<u8>) {
+    encode_reply_in(None, reply, out);
+}
+
+/// Encodes the same, perhaps for a step of an exchange of differences.
+pub(in crate::wire) fn encode_reply_in(
+    step: Option<Step>,
+    reply: &Result<StateHeader, Refusal>,
+    out: &mut Vec<u8>,
+) {
     let wire = reply.as_ref().map_err(Refusal::to_wire).map(|header| WireStateHeader {
         from: (&header.from).into(),
         versions: header.versions.to_bytes(),
-        join: match (header.join, header.tentative) {
-            (false, false) => 0,
-            (true, false) => 1,
-            (true, true) => 2,
-            (false, true) => 3,
+        join: match (step, header.join, header.tentative) {
+            (None, false, false) => 0,
+            (None, true, false) => 1,
+            (None, true, true) => 2,
+            (None, false, true) => 3,
+            (Some(step), ..) => step as u8,
         },
         members: header.members,
         user_len: header.user_len,
@@ -285,21 +303,33 @@ pub fn encode_reply(reply: &Result<StateHeader, Refusal>, out: &mut Vec<u8>) {
 /// # Errors
 /// The reason why they cannot be read.
 pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize), WireError> {
+    match decode_reply_and_step(bytes)? {
+        (reply, None, used) => Ok((reply, used)),
+        (_, Some(_), _) => Err(WireError::Malformed),
+    }
+}
+
+/// The header of a state or a refusal, its step, and its bytes.
+type ReplyAndStep = (Result<StateHeader, Refusal>, Option<Step>, usize);
+
+/// Reads the same, also in an exchange of differences.
+pub(in crate::wire) fn decode_reply_and_step(bytes: &[u8]) -> Result<ReplyAndStep, WireError> {
     let (wire, used): (Result<WireStateHeader<'_>, WireRefusal<'_>>, _) = first(bytes)?;
-    let reply = match wire {
-        Ok(header) => Ok(StateHeader {
-            from: header.from.checked()?,
-            versions: Versions::from_bytes(header.versions),
-            join: match header.join {
-                0 | 3 => false,
-                1 | 2 => true,
-                _ => return Err(WireError::Malformed),
-            },
-            tentative: header.join >= 2,
-            members: header.members,
-            user_len: header.user_len,
-        }),
-        Err((code, text)) => Err(Refusal::from_wire(code, text)),
+    let header = match wire {
+        Ok(header) => header,
+        Err((code, text)) => return Ok((Err(Refusal::from_wire(code, text)), None, used)),
     };
-    Ok((reply, used))
+    let from = header.from.checked()?;
+    let (join, tentative, step) = match header.join {
+        0 => (false, false, None),
+        1 => (true, false, None),
+        2 => (true, true, None),
+        3 => (false, true, None),
+        4 => (false, false, Some(Step::Summary)),
+        5 => (false, false, Some(Step::Wanted)),
+        _ => return Err(WireError::Malformed),
+    };
+    let (versions, members, user_len) =
+        (Versions::from_bytes(header.versions), header.members, header.user_len);
+    Ok((Ok(StateHeader { from, versions, join, tentative, members, user_len }), step, used))
 }

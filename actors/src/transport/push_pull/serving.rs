@@ -1,0 +1,155 @@
+//! The side of a push/pull that a peer has dialled.
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use memberlist_protocol::membership::{NodeId, canonical};
+use memberlist_protocol::sync::differences;
+use memberlist_protocol::wire::WireError;
+use memberlist_protocol::wire::state::{Question, State};
+use tokio::sync::SemaphorePermit;
+use tokio::time::timeout;
+
+use super::admission::admit;
+use super::{ask, export, merge_shared, named, read};
+use crate::core::{LogLine, Subject, log, logs};
+use crate::messages::ToState;
+use crate::metrics::DropReason;
+use crate::security::mismatch::refused;
+use crate::streams::{FramedStream, StreamCredentials, StreamError};
+use crate::transport::TransportNode;
+
+/// Longest refusal: a number and a reason.
+const MAX_REFUSAL: usize = 1024;
+
+/// The longest answer with differences that is sent whatever else is.
+const SHORT_ANSWER: usize = 64 << 10;
+
+/// The bytes of a member in a state if it has a short name, and no tags.
+const SHORT_RECORD: usize = 40;
+
+/// A node that has joined with an older key or label, by which alone it can be reached.
+pub(crate) struct Joiner {
+    pub(crate) id: NodeId,
+    pub(crate) addr: SocketAddr,
+    pub(crate) credentials: StreamCredentials,
+}
+
+/// A peer's state that has been answered.
+struct Answered {
+    peer: State,
+    /// The address that the peer has as a member.
+    at: SocketAddr,
+    /// Whether the application has admitted the peer itself.
+    admitted: bool,
+}
+
+/// Serves the exchange with a peer that has dialled. Returns the peer if it has joined on an
+/// encrypted stream.
+pub(crate) async fn serve(
+    node: &Rc<TransportNode>,
+    stream: &mut FramedStream<'_>,
+    from: SocketAddr,
+) -> Result<Option<Joiner>, StreamError> {
+    let mut answered = answer(node, stream, from).await?;
+    if answered.take_if(|first| matches!(first.peer.question(), Some(Question::Summary(_)))).is_some() {
+        answered = answer(node, stream, from).await?;
+    }
+    let Some(Answered { peer, at, admitted }) = answered else { return Ok(None) };
+    let (joining, user, id) = (peer.header.join, peer.user.clone(), named(&peer, from));
+    if peer.header.tentative {
+        let confirmation = stream.frame(MAX_REFUSAL).await?;
+        if !confirmation.is_empty() {
+            let refusal = State::begin(confirmation)?.err().ok_or(WireError::Kind)?;
+            node.counters.drop(DropReason::JoinRefused);
+            let (peer, why) = (logs::node(&id), logs::text(refusal));
+            let who = Subject::node(&id, at);
+            log!(node, LogLine::Refused.of(who), warn, %peer, %from, %why, "a joiner refuses this node");
+            return Ok(None);
+        }
+        node.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
+    }
+    let joiner = stream.credentials().filter(|_| joining).map(|credentials| Joiner {
+        id: id.clone(),
+        addr: at,
+        credentials,
+    });
+    merge_shared(node, id, joining, user);
+    Ok(joiner)
+}
+
+/// Reads a state and answers it; `None` if the answer is a refusal.
+async fn answer(
+    node: &Rc<TransportNode>,
+    stream: &mut FramedStream<'_>,
+    from: SocketAddr,
+) -> Result<Option<Answered>, StreamError> {
+    let bytes = stream.frame(node.config.max_state_size).await?;
+    let len = bytes.len() as u64;
+    let Ok(peer) = read(node, bytes, (from.ip(), 0).into()).await? else {
+        return Err(WireError::Kind.into());
+    };
+    let at = peer.sender()?.map_or(from, |sender| canonical(sender.alive.addr));
+    stream.met(from, at).await?;
+    node.counters.size_remote.observe_value(len);
+    // An answer with differences is mostly short, and does not wait behind full states.
+    let is_whole = matches!(peer.question(), None | Some(Question::Known(_)));
+    let mut room = None;
+    let answer = match admit(node, &peer, from).await {
+        Ok(admitted) => {
+            if is_whole {
+                room = Some(take_room(node, state_size(node)).await?);
+            }
+            let peer = Box::new(peer.clone());
+            ask(node, |reply| ToState::PushPull { peer, admitted, reply }).await?.map(|own| (own, admitted))
+        }
+        Err(refusal) => Err(refusal),
+    };
+    let (own, admitted) = match answer {
+        Ok(answer) => answer,
+        Err(refusal) => {
+            refused(node, &refusal, &named(&peer, from), at, Some(peer.header.versions));
+            stream.write(&[&State::refuse_on(node.config.wire, refusal)]).await?;
+            return Ok(None);
+        }
+    };
+    let (rest, len) = match peer.question() {
+        Some(Question::Summary(summary)) => {
+            let comparison = differences::compare(node.view.borrow().members(), summary)?;
+            let len = comparison.len();
+            (comparison, len)
+        }
+        _ => (export(node, peer.header.join).await, own.members.len()),
+    };
+    if room.is_none() && len > SHORT_ANSWER {
+        room = Some(node.room_for_states.try_acquire_many(kib(node, len)).map_err(|_| no_room(node))?);
+    }
+    stream.write(&[&State::head_on(node.config.wire, &own.header, rest.len()), &own.members, &rest]).await?;
+    drop(room);
+    Ok(Some(Answered { peer, at, admitted }))
+}
+
+/// An estimate of the bytes of this node's full state.
+fn state_size(node: &TransportNode) -> usize {
+    // The table may have grown since the last one, as by a join.
+    (node.counters.size_local.load(Relaxed) as usize).max(SHORT_RECORD * node.view.borrow().members().len())
+}
+
+/// Waits until the answers that are being sent leave room for one more. Each join changes the table, so a seed of
+/// thousands would else hold hundreds of different states.
+async fn take_room(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
+    // The peer still waits then.
+    let room = timeout(node.config.tcp_timeout / 2, node.room_for_states.acquire_many(kib(node, len))).await;
+    room.ok().and_then(Result::ok).ok_or_else(|| no_room(node))
+}
+
+/// The room that an answer takes. The largest one fits if it is alone.
+fn kib(node: &TransportNode, len: usize) -> u32 {
+    len.min(node.config.max_state_size).div_ceil(1024) as u32
+}
+
+fn no_room(node: &TransportNode) -> StreamError {
+    node.counters.drop(DropReason::TooManyStates);
+    StreamError::Unserved
+}

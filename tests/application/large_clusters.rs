@@ -1,0 +1,129 @@
+//! Nodes with large tables: push/pull by differences, catching up while gossip is behind, and the memory of a seed.
+//! Two nodes are real, and the other members are records.
+
+use std::any::Any;
+use std::net::SocketAddr;
+
+use actix_memberlist::network::Network;
+use actix_memberlist::{Cluster, Config, MemberState};
+use bytes::Bytes;
+use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::wire::message::{Alive, Remembered, StateHeader};
+use memberlist_protocol::wire::packet::header::Envelope;
+use memberlist_protocol::wire::state::State;
+use memberlist_protocol::wire::stream::StreamKind;
+use memberlist_tests::{World, addr, paused, secs, seed, silent};
+use tokio::io::AsyncWriteExt;
+use tokio::time::sleep;
+
+use crate::delegates::{Manner, share};
+
+/// The records of a member of wire version 2, with which no differences are exchanged, in those states.
+fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered> {
+    let at = SocketAddr::from(([10, 5, (i / 250) as u8, (i % 250) as u8], 9));
+    let mut alive =
+        Alive::of(&Member::new(NodeId::new(format!("m{i}"), 1), at, 1, std::time::Instant::now()));
+    (alive.versions.protocol.max, alive.meta) = (2, vec![i as u8; 100].into());
+    states.iter().map(move |state| Remembered { alive: alive.clone(), state: *state })
+}
+
+/// Sends a node the full state of the first of these members, and does not read the answer. Returns what keeps the
+/// stream open.
+async fn tell(world: &World, to: usize, members: impl Iterator<Item = Remembered>) -> Box<dyn Any> {
+    let members: Vec<_> = members.collect();
+    let (from, versions) = (members[0].alive.id.clone(), members[0].alive.versions);
+    let header = StateHeader { from, versions, join: false, tentative: false, members: 0, user_len: 0 };
+    let state = State::encode(header, members.into_iter(), &[]);
+    let endpoint = world.network.bind("10.9.9.9:0".parse().unwrap()).await.unwrap();
+    let mut stream = endpoint.dial(addr(to)).await.unwrap();
+    let opening = Envelope::new("").unwrap().open_stream(StreamKind::PushPull);
+    stream.write_all(&[&opening[..], &(state.len() as u32).to_le_bytes(), &state].concat()).await.unwrap();
+    Box::new((stream, endpoint))
+}
+
+fn stream_bytes(node: &Cluster) -> u64 {
+    let metrics = node.metrics();
+    metrics.stream_bytes_sent + metrics.stream_bytes_received
+}
+
+#[test]
+fn regular_push_pull_brings_what_differs_and_the_shared_states_in_few_bytes() {
+    paused(async {
+        let config = Config { push_pull_interval: secs(30), compress_streams: false, ..silent() };
+        let mut world = World::new(1, config);
+        world.start(2).await;
+        world.nodes[1].join(&[&seed(0)]).await.unwrap();
+        sleep(secs(20)).await;
+        for node in 0..2 {
+            // Each remembers others that have left.
+            let former =
+                (0..600).flat_map(|i| records(1000 * node + i, &[MemberState::Alive, MemberState::Left]));
+            let _open = tell(&world, node, former).await;
+            sleep(secs(1)).await;
+            assert_eq!(world.nodes[node].view().count(MemberState::Left), 600);
+        }
+        let before = stream_bytes(&world.nodes[0]);
+        let words = [0, 1].map(|i| share::<1>(&world.nodes[i], &format!("of-{i}"), Manner::Well));
+        for (node, meta) in world.nodes.iter().zip(["first", "second"]) {
+            node.set_meta(Bytes::from_static(meta.as_bytes())).await.unwrap();
+        }
+        // Only one of them is told of a member, and of its leave.
+        let _open = tell(&world, 1, records(5000, &[MemberState::Alive])).await;
+        let knows =
+            |state| move |world: &World| world.nodes[0].view().get("m5000").map(|m| m.state) == Some(state);
+        world.wait_until(secs(600), knows(MemberState::Alive)).await.unwrap();
+        let _open = tell(&world, 1, records(5000, &[MemberState::Left])).await;
+        world.wait_until(secs(600), knows(MemberState::Left)).await.unwrap();
+
+        let meta = |node: usize, of| world.nodes[node].view().get(world.id(of).name()).unwrap().meta.to_vec();
+        assert_eq!([meta(1, 0), meta(0, 1)], [&b"first"[..], b"second"]);
+        assert!(words.iter().all(|shared| shared.words.borrow().len() == 2));
+        let bytes = stream_bytes(&world.nodes[0]) - before;
+        assert!(bytes < 20_000, "{bytes}, where one full state has 80,000");
+    });
+}
+
+#[test]
+fn node_whose_gossip_is_behind_exchanges_differences_until_it_is_not() {
+    paused(async {
+        let config = Config { probe_interval: secs(0), ..Config::lan() };
+        let world = World::cluster(2, config, 2).await;
+        sleep(secs(60)).await;
+        let _open = tell(&world, 0, (0..2000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
+        // Of the first node's gossip, one packet in 2,000 goes to the second.
+        let knows_all = |world: &World| world.nodes[1].view().alive_count() == 2002;
+        world.wait_until(secs(10), knows_all).await.unwrap();
+
+        let is_calm = |world: &World| world.nodes.iter().all(|node| node.metrics().news_queued == 0);
+        world.wait_until(secs(600), is_calm).await.unwrap();
+        let before = world.nodes[0].metrics().states_dialled;
+        sleep(secs(200)).await;
+        assert!(before > 20 && world.nodes[0].metrics().states_dialled <= before + 1, "{before}");
+    });
+}
+
+#[test]
+fn answers_that_nobody_reads_take_no_more_memory_than_the_largest_state() {
+    paused(async {
+        let mut world =
+            World::new(3, Config { max_state_size: 1_500_000, compress_streams: false, ..silent() });
+        world.start(2).await;
+        for count in [5000, 1] {
+            let _open = tell(&world, 0, (0..count).flat_map(|i| records(i, &[MemberState::Alive]))).await;
+            sleep(secs(1)).await;
+        }
+        // There is room for two answers.
+        assert_eq!(1_500_000 / world.nodes[0].metrics().state_size, 2);
+        let mut open = Vec::new();
+        for i in 0..5 {
+            open.push(tell(&world, 0, records(i, &[MemberState::Alive])).await);
+            sleep(secs(1) / 10).await;
+        }
+        sleep(secs(6)).await;
+        let metrics = world.nodes[0].metrics();
+        assert_eq!((metrics.streams_open, metrics.dropped["too_many_states"]), (2, 3));
+        // A joiner waits for their room.
+        world.nodes[1].join(&[&seed(0)]).await.unwrap();
+        assert_eq!(world.nodes[1].view().alive_count(), 5002);
+    });
+}
