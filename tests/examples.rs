@@ -353,11 +353,12 @@ fn leader_is_one_member_until_it_is_killed_or_leaves_and_none_without_a_majority
 #[test]
 #[cfg(target_os = "linux")]
 fn node_among_played_members_joins_hears_a_broadcast_and_learns_of_restarts() {
-    let arguments = "--workload large --members 600 --churn 60 --seconds 1 --profile local";
+    let arguments = "--workload large --members 1500 --restarts 1000 --gone 100 --churn 60 --seconds 1 --profile local \
+                     --key AAECAwQFBgcICQoLDA0ODw==";
     let output = Command::new(programs::example("measure")).args(arguments.split(' ')).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    for figure in ["join_ms", "rss_mb", "kbit_s", "broadcast_ms", "wrong_after_restart_s"] {
+    for figure in ["join_ms", "rss_mb", "kbit_s", "broadcast_ms", "wrong_after_restart_s", "joins_s"] {
         assert!(line[figure].as_f64() > Some(0.0), "{figure} of {line}");
     }
 }

@@ -67,7 +67,8 @@ const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|a
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
                      [--entries N (default 100000)] \
-                     [--members N (default 50000)] [--churn N a minute (default: 1 in 1000)] [--loss PERCENT] [--real] \
+                     [--members N (default 50000)] [--churn N a minute (default: 1 in 1000)] [--restarts N] [--gone N] \
+                     [--loss PERCENT] [--real] \
                      [--placement apart|caller-on-node|one-arbiter|processes|processes-one-thread (default apart)]";
 
 struct Options {
@@ -84,6 +85,8 @@ struct Options {
     placement: Placement,
     members: usize,
     churn: u32,
+    restarts: usize,
+    gone: usize,
     loss: u8,
     is_real: bool,
 }
@@ -104,10 +107,12 @@ fn options() -> Result<Options, lexopt::Error> {
         placement: Placement::Apart,
         members: 50_000,
         churn: 0,
+        restarts: 0,
+        gone: 0,
         loss: 0,
         is_real: false,
     };
-    let mut churn = None;
+    let (mut churn, mut restarts) = (None, None);
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
         match arg {
@@ -125,6 +130,8 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("members") => options.members = args.value()?.parse()?,
             Long("churn") => churn = Some(args.value()?.parse()?),
             Long("loss") => options.loss = args.value()?.parse()?,
+            Long("restarts") => restarts = Some(args.value()?.parse()?),
+            Long("gone") => options.gone = args.value()?.parse()?,
             Long("real") => options.is_real = true,
             Long("placement") => {
                 let name: String = args.value()?.parse()?;
@@ -155,14 +162,25 @@ fn options() -> Result<Options, lexopt::Error> {
         return Err("--nodes must be at least 2".into());
     }
     options.churn = churn.unwrap_or((options.members / 1000) as u32);
-    if !(10..=1_000_000).contains(&options.members) || options.churn > 60_000 || options.loss > 50 {
-        return Err("--members is 10 to 1000000, --churn at most 60000, and --loss at most 50".into());
+    if options.members < 10 || options.churn > 60_000 || options.loss > 50 {
+        return Err("--members is at least 10, --churn at most 60000, and --loss at most 50".into());
     }
-    if options.workload == "large" && (options.access.key.is_some() || !options.access.label.is_empty()) {
-        return Err("large takes no --key and no --label".into());
+    if options.workload == "large" && !options.access.label.is_empty() {
+        return Err("large takes no --label".into());
     }
-    if options.is_real && (options.loss > 0 || options.members > 2000) {
-        return Err("--real takes no --loss, and at most 2000 --members".into());
+    options.restarts = restarts.unwrap_or(options.members / 10);
+    if options.restarts > options.members - 2 {
+        return Err("--restarts is at most two less than --members".into());
+    }
+    if options.workload == "large"
+        && options.members.saturating_add(options.gone) > options.config.max_members
+    {
+        return Err(
+            format!("--members and --gone are at most {} together", options.config.max_members).into()
+        );
+    }
+    if options.is_real && (options.loss > 0 || options.gone > 0 || options.members > 2000) {
+        return Err("--real takes no --loss and no --gone, and at most 2000 --members".into());
     }
     Ok(options)
 }
@@ -195,8 +213,8 @@ async fn run(options: &Options) -> Result<bool, Error> {
     match &*options.workload {
         large::subject::WORKLOAD => return large::subject::run(options).await.map(|()| true),
         large::WORKLOAD => {
-            let Options { members, churn, loss, is_real, .. } = options;
-            let head = json!({ "workload": "large", "members": members, "churn": churn, "loss": loss, "real": is_real });
+            let Options { members, gone, churn, restarts, loss, is_real, .. } = options;
+            let head = json!({ "workload": "large", "members": members, "gone": gone, "churn": churn, "restarts": restarts, "loss": loss, "real": is_real });
             return Ok(print(head, large::run(options).await?));
         }
         _ => {}

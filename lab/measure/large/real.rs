@@ -11,17 +11,20 @@ use futures_util::future::try_join_all;
 
 use super::subject::{Subject, payload};
 use super::{Others, cast};
-use crate::{Error, Options, PATIENCE};
+use crate::{Access, Error, Options, PATIENCE};
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
 pub(super) struct Nodes {
     config: Config,
+    access: Access,
     arbiter: ArbiterHandle,
     nodes: RefCell<Vec<Cluster>>,
-    /// The member that leaves next, and the number of the next one that joins.
+    /// The member that goes next, and the number of the next one that joins.
     guest: Cell<Option<Cluster>>,
     next: Cell<usize>,
+    /// The number of the member that broadcasts next.
+    origin: Cell<usize>,
 }
 
 impl Nodes {
@@ -29,8 +32,9 @@ impl Nodes {
     pub(super) async fn start(options: &Options) -> Result<Self, Error> {
         crate::raise_open_files(options.members);
         let (config, arbiter, count) = (options.config.clone(), Arbiter::new().handle(), options.members - 1);
-        let this =
-            Self { config, arbiter, nodes: RefCell::default(), guest: Cell::default(), next: count.into() };
+        let access = Access { key: options.access.key.clone(), ..Access::default() };
+        let (nodes, guest, origin) = Default::default();
+        let this = Self { config, access, arbiter, nodes, guest, next: count.into(), origin };
         let first = this.node(0, ANY_PORT).await?;
         this.nodes.borrow_mut().push(first);
         let others = try_join_all((1..count).map(|i| this.node(i, ANY_PORT))).await?;
@@ -46,7 +50,7 @@ impl Nodes {
         let builder =
             Cluster::builder(cast::name(i)).config(self.config.clone()).arbiter(self.arbiter.clone());
         let builder = if i == 0 { builder } else { builder.seeds(self.seed()) };
-        Ok(builder.bind(addr).start().await?)
+        Ok(self.access.grant(builder).bind(addr).start().await?)
     }
 }
 
@@ -57,6 +61,7 @@ impl Others for Nodes {
 
     async fn churn(&self) -> Result<(), Error> {
         match self.guest.take() {
+            Some(guest) if !self.next.get().is_multiple_of(2) => guest.shutdown().await,
             Some(guest) => drop(actix::spawn(async move {
                 let _ = guest.leave(PATIENCE).await;
                 guest.shutdown().await;
@@ -78,14 +83,11 @@ impl Others for Nodes {
     }
 
     async fn broadcast(&self, subject: &Subject) -> Result<Duration, Error> {
-        let mut times = Vec::new();
-        for i in 0..5 {
-            let origin = self.nodes.borrow().iter().cycle().nth(7 * i).cloned().ok_or("no member")?;
-            origin.broadcast_bytes(Broadcast::new(payload()))?;
-            times.push(subject.heard().await?);
-            sleep(Duration::from_secs(1)).await;
-        }
-        times.sort();
-        Ok(times[times.len() / 2])
+        sleep(Duration::from_secs(1)).await;
+        let origin =
+            self.nodes.borrow().iter().cycle().nth(self.origin.replace(self.origin.get() + 7)).cloned();
+        let origin = origin.ok_or("no member")?;
+        origin.broadcast_bytes(Broadcast::new(payload()))?;
+        subject.heard().await
     }
 }

@@ -3,47 +3,52 @@
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd;
 use std::time::{Duration, Instant};
 
 use actix::clock::{interval, sleep, timeout};
 use bytes::Bytes;
-use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, FuturesUnordered};
+use futures_util::{StreamExt, TryStreamExt};
 use memberlist_protocol::gossip::ring::{self, Segment};
-use memberlist_protocol::wire::compression::{BLOCK, BLOCK_HEAD, BlockHead, WORTHWHILE, pack_block};
-use memberlist_protocol::wire::message::{Ack, Message, UserBroadcast};
-use memberlist_protocol::wire::native;
-use memberlist_protocol::wire::packet::header::Envelope;
-use memberlist_protocol::wire::packet::packing::Packer;
+use memberlist_protocol::keyring::EncryptionMode;
+use memberlist_protocol::membership::Member;
+use memberlist_protocol::wire::message::{Ack, Alive, Message, UserBroadcast};
+use memberlist_protocol::wire::packet::packing::{Packer, PacketMessages};
+use memberlist_protocol::wire::packet::{Labels, PacketCodec};
 use memberlist_protocol::wire::relay::RelayMessage;
+use memberlist_protocol::wire::state::{Question, State};
 use memberlist_protocol::wire::stream::StreamKind;
+use memberlist_protocol::wire::{WireError, native};
 use nix::sys::socket::{self, ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, sockopt};
 use rand::RngExt;
 use socket2::{Domain, Socket, Type};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::io::Interest;
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::Notify;
 
 use super::Others;
-use super::cast::Cast;
+use super::cast::{Cast, decode};
+use super::frames::Frames;
 use super::subject::{Subject, payload};
 use crate::{Error, Options};
 
-/// The parts into which each hop of a broadcast cuts its segment of the ring.
-const PARTS: u64 = 4;
+/// The members that join through the node at the same time: more than it has room for.
+const JOINERS: usize = 300;
 
 pub(super) struct Stage {
     cast: RefCell<Cast>,
     datagrams: UdpSocket,
     streams: TcpListener,
-    envelope: Envelope,
+    codec: RefCell<PacketCodec>,
     /// The probability that a datagram is lost, in each direction.
     loss: f64,
     has_churn: bool,
-    /// The id of the broadcast that was last given to the node, and the signal that it has relayed that.
+    /// The id of the broadcast that was last given to the node, the time and the width of the last part in which it
+    /// has relayed that, and the signal of the first.
     broadcast: Cell<u64>,
+    part: Cell<(Instant, u64)>,
     relayed: Notify,
 }
 
@@ -64,14 +69,21 @@ impl Stage {
         let port = streams.local_addr()?.port();
         let datagrams = UdpSocket::from_std(bind(Type::DGRAM, port)?.into())?;
         socket::setsockopt(&datagrams, sockopt::Ipv4PacketInfo, &true)?;
+        let keys = options.access.key.as_ref().map(std::slice::from_ref);
         Ok(Self {
-            cast: RefCell::new(Cast::new(&options.config, options.members - 1, port)),
+            cast: RefCell::new(Cast::new(&options.config, options.members - 1, options.gone, port)),
             datagrams,
             streams,
-            envelope: Envelope::new("")?,
+            codec: RefCell::new(PacketCodec::new(
+                &options.config,
+                Labels::new(""),
+                keys,
+                EncryptionMode::Required,
+            )?),
             loss: f64::from(options.loss) / 100.0,
             has_churn: options.churn > 0,
             broadcast: Cell::new(0),
+            part: Cell::new((Instant::now(), 0)),
             relayed: Notify::new(),
         })
     }
@@ -86,11 +98,14 @@ impl Stage {
             tokio::select! {
                 received = self.datagrams.async_io(Interest::READABLE, || self.receive(&mut buf)) => {
                     let (len, to) = received?;
-                    self.answer(&buf[..len], to)?;
+                    self.answer(&mut buf[..len], to)?;
                 }
                 accepted = self.streams.accept() => exchanges.push(self.serve(accepted?.0)),
                 Some(served) = exchanges.next() => served?,
-                _ = probes.tick() => self.send_from_anybody(true)?,
+                _ = probes.tick() => {
+                    self.cast.borrow_mut().accuse_former();
+                    self.send_from_anybody(true)?;
+                }
                 _ = gossip.tick() => self.send_from_anybody(false)?,
             }
         }
@@ -101,54 +116,66 @@ impl Stage {
     }
 
     /// Reads a datagram, and returns its length and the address that it was sent to.
-    fn receive(&self, buf: &mut [u8]) -> io::Result<(usize, IpAddr)> {
+    fn receive(&self, buf: &mut [u8]) -> io::Result<(usize, Ipv4Addr)> {
         let (mut parts, mut control) = ([IoSliceMut::new(buf)], nix::cmsg_space!(nix::libc::in_pktinfo));
         let fd = self.datagrams.as_raw_fd();
         let read = socket::recvmsg::<SockaddrIn>(fd, &mut parts, Some(&mut control), MsgFlags::empty())?;
         match read.cmsgs()?.next() {
             Some(ControlMessageOwned::Ipv4PacketInfo(info)) => {
-                Ok((read.bytes, Ipv4Addr::from_bits(u32::from_be(info.ipi_addr.s_addr)).into()))
+                Ok((read.bytes, Ipv4Addr::from_bits(u32::from_be(info.ipi_addr.s_addr))))
             }
             _ => Err(io::Error::other("a datagram without its address")),
         }
     }
 
-    /// Sends the node a packet from an address: what `first` puts into it, and updates.
-    fn send(&self, from: IpAddr, first: impl FnOnce(&mut Packer<'_>)) -> io::Result<()> {
-        let to = self.cast.borrow().subject().map(|subject| subject.addr);
-        let (Some(SocketAddr::V4(to)), IpAddr::V4(from)) = (to, from) else { return Ok(()) };
-        let mut buf = vec![0; self.cast.borrow().config().packet_size()];
-        let mut packer = Packer::new(&self.envelope, &mut buf);
-        first(&mut packer);
-        self.cast.borrow_mut().fill(&mut packer);
-        let Some(packet) = packer.written().filter(|_| !self.is_lost()) else { return Ok(()) };
-        let address = |ip: Ipv4Addr| nix::libc::in_addr { s_addr: ip.to_bits().to_be() };
-        let info =
-            nix::libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address(from), ipi_addr: address(from) };
-        let (parts, control) = ([IoSlice::new(packet)], [ControlMessage::Ipv4PacketInfo(&info)]);
-        let to = SockaddrIn::from(SocketAddrV4::new(*to.ip(), to.port()));
+    /// Sends the node a member's packet, with a message and updates.
+    fn send(&self, from: &Member, first: Option<Message>) -> Result<(), Error> {
+        self.send_packet(from, |packer, is_lost| {
+            first.iter().for_each(|message| _ = packer.push(message));
+            self.cast.borrow_mut().fill(packer, is_lost);
+        })
+    }
+
+    /// Sends the node a packet with what `fill` puts into it, which learns whether it will be lost.
+    fn send_packet(&self, from: &Member, fill: impl FnOnce(&mut Packer<'_>, bool)) -> Result<(), Error> {
+        let Some(subject) = self.cast.borrow().subject() else { return Ok(()) };
+        let (SocketAddr::V4(to), IpAddr::V4(host)) = (subject.addr, from.addr.ip()) else { return Ok(()) };
+        let mut buf = vec![0; self.cast.borrow().config().packet_size() - self.codec.borrow().overhead()];
+        let (mut packer, is_lost, mut packet) = (Packer::body(&mut buf), self.is_lost(), Vec::new());
+        fill(&mut packer, is_lost);
+        let Some(body) = packer.written().filter(|_| !is_lost) else { return Ok(()) };
+        self.codec.borrow_mut().wrap(from.id.run(), Some(subject.id.run()), body, &mut packet)?;
+        let host = nix::libc::in_addr { s_addr: host.to_bits().to_be() };
+        let info = nix::libc::in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: host, ipi_addr: host };
+        let (parts, control) = ([IoSlice::new(&packet)], [ControlMessage::Ipv4PacketInfo(&info)]);
+        let to = SockaddrIn::from(to);
         socket::sendmsg(self.datagrams.as_raw_fd(), &parts, &control, MsgFlags::empty(), Some(&to))?;
         Ok(())
     }
 
-    fn send_from_anybody(&self, is_ping: bool) -> io::Result<()> {
+    fn send_from_anybody(&self, is_ping: bool) -> Result<(), Error> {
         let mut cast = self.cast.borrow_mut();
         let (Some(subject), sender) = (cast.subject(), cast.anybody()) else { return Ok(()) };
         let ping = is_ping.then(|| cast.ping(&sender, &subject));
         drop(cast);
-        self.send(sender.addr.ip(), |packer| ping.iter().for_each(|ping| _ = packer.push(ping)))
+        self.send(&sender, ping)
     }
 
     /// Lets the member at the address `to` answer a packet of the node.
-    fn answer(&self, packet: &[u8], to: IpAddr) -> Result<(), Error> {
-        if self.is_lost() {
-            return Ok(());
-        }
-        for part in self.envelope.parts(packet)? {
+    fn answer(&self, packet: &mut [u8], to: Ipv4Addr) -> Result<(), Error> {
+        let member = self.cast.borrow().at(to).filter(|member| member.state.is_present());
+        let Some(member) = member.filter(|_| !self.is_lost()) else { return Ok(()) };
+        let body = match self.codec.borrow_mut().unwrap(member.id.run(), packet, |_| {}) {
+            // It is for a former instance.
+            Err(WireError::Seal) => return Ok(()),
+            unwrapped => unwrapped?.body.to_vec(),
+        };
+        for part in PacketMessages::of(&body)? {
             let part = part?;
             let answer = match native::decode_relay(part).transpose()? {
                 Some(RelayMessage::Relay(relay)) => {
                     if relay.broadcast.id == self.broadcast.get() {
+                        self.part.set((Instant::now(), relay.segment.last.wrapping_sub(relay.segment.first)));
                         self.relayed.notify_waiters();
                     }
                     Some(Message::Ack(Ack { seq: relay.seq, payload: Bytes::new(), digest: None }))
@@ -156,8 +183,8 @@ impl Stage {
                 Some(_) => None,
                 None => self.hear(&native::decode(part)?),
             };
-            if let Some(answer) = answer {
-                self.send(to, |packer| _ = packer.push(&answer))?;
+            if answer.is_some() {
+                self.send(&member, answer)?;
             }
         }
         Ok(())
@@ -169,37 +196,65 @@ impl Stage {
             Message::Ping(ping) => cast.ack(ping.seq, &ping.target),
             Message::IndirectPing(ping) => cast.ack(ping.seq, &ping.target),
             update => {
-                cast.apply(update);
+                cast.hear(update);
                 None
             }
         }
     }
 
-    /// Serves a connection of the node: a ping, or an exchange of full states.
-    async fn serve(&self, mut stream: TcpStream) -> Result<(), Error> {
-        let mut head = self.envelope.open_stream(StreamKind::PushPull);
+    /// Serves a connection of the node: a ping, or an exchange.
+    async fn serve(&self, stream: TcpStream) -> Result<(), Error> {
+        let run = self.cast.borrow().first().id.run();
         // A probe may only ask whether the host takes a connection.
-        if stream.read_exact(&mut head).await.is_err() {
-            return Ok(());
-        }
-        let Ok(frame) = read_frame(&mut stream).await else { return Ok(()) };
-        if head != self.envelope.open_stream(StreamKind::PushPull) {
+        let Ok((mut frames, kind)) = Frames::accept(stream, &self.codec, run).await else { return Ok(()) };
+        let Ok(frame) = frames.read().await else { return Ok(()) };
+        if kind != StreamKind::PushPull {
             if let Some(ack) = native::decode(&frame).ok().and_then(|ping| self.hear(&ping)) {
                 // It may have had its answer in a datagram meanwhile.
-                let _ = write_frame(&mut stream, &native::encoded(&ack, usize::MAX)?).await;
+                let _ = frames.write(&native::encoded(&ack, usize::MAX)?).await;
             }
             return Ok(());
         }
-        let (answer, is_mutual) = self.cast.borrow_mut().exchange(frame)?;
-        write_frame(&mut stream, &answer).await?;
-        let subject = self.cast.borrow().subject();
-        if let Some(subject) = subject.filter(|_| is_mutual) {
-            let mut stream = TcpStream::connect(subject.addr).await?;
-            stream.write_all(&head).await?;
-            write_frame(&mut stream, &answer).await?;
-            read_frame(&mut stream).await?;
+        let (state, partner) = (decode(frame)?, self.cast.borrow_mut().partner());
+        let answer = self.cast.borrow_mut().answer(&partner, &state)?;
+        frames.write(&answer).await?;
+        // For each regular exchange of the node, a member begins one with it.
+        match state.question() {
+            Some(Question::Summary(_)) => {
+                let state = decode(frames.read().await?)?;
+                let answer = self.cast.borrow_mut().answer(&partner, &state)?;
+                frames.write(&answer).await?;
+                self.exchange_differences().await
+            }
+            None if !state.header.join => self.dial(partner.local(), &answer).await.map(drop),
+            _ => Ok(()),
         }
+    }
+
+    async fn exchange_differences(&self) -> Result<(), Error> {
+        let partner = self.cast.borrow_mut().partner();
+        let Some((mut frames, compared)) = self.dial(partner.local(), &Cast::summary(&partner)).await? else {
+            return Ok(());
+        };
+        let state = self.cast.borrow_mut().differences(&partner, &decode(compared)?.user)?;
+        frames.write(&state).await?;
+        // The node may have no room for a long answer.
+        drop(frames.read().await);
         Ok(())
+    }
+
+    /// Sends the node a member's state. Returns the stream and the answer, unless the node has no room for that or
+    /// has ended.
+    async fn dial(&self, from: &Member, state: &[u8]) -> Result<Option<(Frames, Bytes)>, Error> {
+        let to = self.cast.borrow().subject().ok_or("it is no member")?.addr;
+        let socket = TcpSocket::new_v4()?;
+        socket.bind((from.addr.ip(), 0).into())?;
+        let exchange = async {
+            let mut frames = Frames::open(socket.connect(to).await?, &self.codec, from.id.run()).await?;
+            frames.write(state).await?;
+            frames.read().await.map(|answer| (frames, answer))
+        };
+        Ok(exchange.await.ok())
     }
 
     /// Gives the node a new broadcast for a segment of that width around it, after a change of the members: on a real
@@ -221,46 +276,29 @@ impl Stage {
             kind: "".into(),
             bytes: payload(),
         };
-        let (relay, start) = (native::encode_relay(1, segment, &broadcast)?, Instant::now());
-        self.send(origin.addr.ip(), |packer| _ = packer.push_encoded(&relay))?;
+        let relay = native::encode_relay(1, segment, &broadcast)?;
+        let start = Instant::now();
+        self.send_packet(&origin, |packer, _| _ = packer.push_encoded(&relay))?;
         Ok(start)
     }
-}
-
-/// The bit in a frame's length which says that it goes in compressed blocks.
-const PACKED: u32 = 1 << 31;
-
-async fn read_frame(stream: &mut TcpStream) -> io::Result<Bytes> {
-    let field = stream.read_u32_le().await?;
-    let (len, mut frame) = ((field & !PACKED) as usize, Vec::new());
-    if field & PACKED == 0 {
-        frame.resize(len, 0);
-        stream.read_exact(&mut frame).await?;
-    }
-    while frame.len() < len {
-        let mut head = [0; BLOCK_HEAD];
-        stream.read_exact(&mut head).await?;
-        let head = BlockHead::read(head, len - frame.len()).map_err(io::Error::other)?;
-        let mut block = vec![0; head.packed];
-        stream.read_exact(&mut block).await?;
-        head.unpack(&block, &mut frame).map_err(io::Error::other)?;
-    }
-    Ok(frame.into())
-}
-
-async fn write_frame(stream: &mut TcpStream, frame: &[u8]) -> io::Result<()> {
-    let len = frame.len() as u32;
-    if frame.len() < WORTHWHILE {
-        return stream.write_all(&[&len.to_le_bytes(), frame].concat()).await;
-    }
-    let mut out = (len | PACKED).to_le_bytes().to_vec();
-    frame.chunks(BLOCK).for_each(|block| _ = pack_block(block, &mut out));
-    stream.write_all(&out).await
 }
 
 impl Others for Stage {
     fn seed(&self) -> String {
         self.cast.borrow().first().addr.to_string()
+    }
+
+    async fn greet(&self) -> Result<(), Error> {
+        let members = (0..)
+            .map_while(|i| self.cast.borrow().numbered(i))
+            .take_while(|_| self.codec.borrow().seals_out());
+        for (i, member) in members.enumerate() {
+            self.send_packet(&member, |packer, _| _ = packer.push(&Message::Alive(Alive::of(&member))))?;
+            if i % 20 == 0 {
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+        Ok(())
     }
 
     async fn churn(&self) -> Result<(), Error> {
@@ -273,21 +311,23 @@ impl Others for Stage {
         Ok(())
     }
 
-    /// The node does each hop of the way itself, from the whole ring down to one member. A hop that is lost is repeated,
-    /// and only the repetition counts.
+    /// The node does each hop of the way itself, from the whole ring down to one member: a hop ends with the last
+    /// part that it sends, and its next segment is as wide as that. A hop that is lost is repeated, and only the
+    /// repetition counts.
     async fn broadcast(&self, subject: &Subject) -> Result<Duration, Error> {
-        let (mut time, mut width, members) =
-            (Duration::ZERO, u64::MAX - 2, self.cast.borrow().present() as u64);
+        let (mut time, mut width) = (Duration::ZERO, u64::MAX - 2);
+        let gap = u64::MAX / self.cast.borrow().present() as u64;
         let mut tries = 0..40;
-        while width > u64::MAX / members * PARTS / 2 && tries.next().is_some() {
+        while width > 2 * gap && tries.next().is_some() {
             let start = self.relay(width).await?;
             if timeout(Duration::from_secs(1), self.relayed.notified()).await.is_ok() {
-                time += start.elapsed();
-            } else if width > u64::MAX / members * PARTS * PARTS {
-                continue;
+                sleep(Duration::from_millis(30)).await;
+                let (sent, part) = self.part.get();
+                (time, width) = (time + (sent - start), part);
+            } else if width < 16 * gap {
+                // A narrow segment may have no other member.
+                break;
             }
-            // A narrow segment may have no other member.
-            width /= PARTS;
         }
         for _ in tries {
             subject.report().await?;
@@ -297,5 +337,20 @@ impl Others for Stage {
             }
         }
         Err("the node relays no broadcast".into())
+    }
+
+    async fn join(&self, count: usize) -> Result<Option<Duration>, Error> {
+        let join = async |i| {
+            let (joiner, state) = self.cast.borrow_mut().joiner(i);
+            for _ in 0..10 {
+                if let Some((_, answer)) = self.dial(&joiner, &state).await? {
+                    return State::begin(answer)?.map(drop).map_err(|refusal| refusal.to_string().into());
+                }
+            }
+            Err(Error::from("the node answers no joiner"))
+        };
+        let start = Instant::now();
+        stream::iter(1..=count).map(join).buffer_unordered(JOINERS).try_collect::<()>().await?;
+        Ok(Some(start.elapsed()))
     }
 }

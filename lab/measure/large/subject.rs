@@ -31,10 +31,11 @@ pub(super) struct Report {
     pub(super) peak_kb: u64,
     /// Payload, in and out.
     pub(super) bytes: u64,
-    /// The exchanges of full states that it has begun.
+    /// The push/pulls that it has begun.
     pub(super) exchanges: u64,
     pub(super) queued: u64,
     pub(super) dropped: BTreeMap<String, u64>,
+    /// The dead members, without those that came later than this node.
     pub(super) dead: usize,
     /// The members that it knows in a second instance.
     pub(super) restarted: usize,
@@ -70,12 +71,14 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let (seed, start, heard) = (lines.next_line().await?.ok_or("no seed")?, Instant::now(), Rc::default());
     let builder = Cluster::builder(NAME).config(options.config.clone()).bind_addr("127.0.0.1:0");
+    let builder = options.access.grant(builder);
     let node = builder.serve_bytes(Listener(Rc::clone(&heard)).start().recipient()).start().await?;
     node.join(&[&seed]).await?;
     if !node.ready(Until::Members(options.members), PATIENCE).await? {
         return Err(format!("it knows only {} members", node.view().alive_count()).into());
     }
     println!("{}", start.elapsed().as_secs_f64() * 1000.0);
+    let guests = super::cast::name(options.members - 1);
     while lines.next_line().await?.is_some_and(|line| line == "report") {
         let (cpu, metrics, view) = (ProcessTime::now().as_duration(), node.metrics(), node.view());
         let report = Report {
@@ -88,7 +91,10 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
             exchanges: metrics.states_dialled,
             queued: metrics.news_queued,
             dropped: metrics.dropped.into_iter().map(|(why, count)| (why.to_owned(), count)).collect(),
-            dead: view.count(MemberState::Dead),
+            dead: view
+                .all()
+                .filter(|member| member.state == MemberState::Dead && member.name() < &*guests)
+                .count(),
             restarted: view.alive().filter(|member| member.incarnation > 1).count(),
             heard: heard.take(),
         };
@@ -109,16 +115,9 @@ pub(super) struct Subject {
 
 impl Subject {
     /// Starts the process, and returns it with the milliseconds of its join.
-    pub(super) async fn start(options: &Options, seed: &str) -> Result<(Self, f64), Error> {
+    pub(super) async fn start(seed: &str) -> Result<(Self, f64), Error> {
         let mut command = Command::new(std::env::current_exe()?);
-        command.args([
-            "--workload",
-            WORKLOAD,
-            "--profile",
-            &options.profile,
-            "--members",
-            &options.members.to_string(),
-        ]);
+        command.args(std::env::args_os().skip(1)).args(["--workload", WORKLOAD]);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
         let (input, output) = process.stdin.take().zip(process.stdout.take()).ok_or("no pipes")?;
         let subject = Self { _process: process, pipes: Mutex::new((input, BufReader::new(output).lines())) };
