@@ -1,4 +1,4 @@
-//! Any bytes on streams: headers, frames of links, full states, addresses, key-rotation commands,
+//! Any bytes on streams: headers, frames of links, full states and differences, addresses, key-rotation commands,
 //! compressed blocks, encrypted records, schemas, and values of the application. Decoded values are
 //! encoded again, and must have the same meaning.
 
@@ -7,7 +7,8 @@
 use std::{
     collections::BTreeMap,
     fmt::Debug,
-    sync::{LazyLock, Mutex},
+    sync::{Arc, LazyLock, Mutex},
+    time::Instant,
 };
 
 use bytes::Bytes;
@@ -15,6 +16,8 @@ use libfuzzer_sys::fuzz_target;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::keyring::{EncryptionMode, Key};
 use memberlist_protocol::link::Lane;
+use memberlist_protocol::membership::{Member, MemberMap, MemberState, NodeId, View};
+use memberlist_protocol::sync::differences;
 use memberlist_protocol::wire::encryption::{Encryption, KeyShare, MAX_RECORD, Opening, StreamEnd, TAG};
 use memberlist_protocol::wire::key_rotation::{MAX_ORDER, MAX_STANDING};
 use memberlist_protocol::wire::link::{ClockFrame, Frame, MessageKind, TypeFrame};
@@ -23,9 +26,11 @@ use memberlist_protocol::wire::packet::header::{Envelope, MAX_LABEL, PacketHeade
 use memberlist_protocol::wire::packet::{Labels, PacketCodec};
 use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::Mismatch;
-use memberlist_protocol::wire::state::{Refusal, State};
+use memberlist_protocol::wire::state::{Question, Refusal, State};
 use memberlist_protocol::wire::stream::{StreamKind, StreamRejection};
 use memberlist_protocol::wire::{WireError, compression, link, native, shared_state};
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -179,6 +184,33 @@ fn state(step: u8, bytes: &[u8]) {
     assert_eq!((&reread.header, &reread.user), (&whole.header, &whole.user));
     assert!(std::iter::from_fn(|| reread.next_member()).eq(members));
     users(&state.user);
+    match whole.question() {
+        Some(Question::Known(list) | Question::Summary(list) | Question::Wanted(list)) => differences(list),
+        None => differences(&state.user),
+    }
+}
+
+/// Reads the bytes as each step of an exchange of differences. What a node makes of one, it reads as the next.
+fn differences(bytes: &[u8]) {
+    static VIEW: LazyLock<View> = LazyLock::new(|| {
+        let (mut members, now) = (MemberMap::new(1), Instant::now());
+        for i in 0..8 {
+            let mut member = Member::new(NodeId::new(format!("n{i}"), 1), ([127, 0, 0, 1], 1).into(), 1, now);
+            member.state = if i < 6 { MemberState::Alive } else { MemberState::Dead };
+            members.put(Arc::new(member));
+        }
+        View::new(1, members.get("n0").expect("it is there").clone(), members)
+    });
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+    if let Ok(comparison) = differences::compare(VIEW.members(), bytes) {
+        let (own, _) = differences::find(&VIEW, &comparison, &mut rng).expect("a comparison");
+        assert_eq!(own.header.members, 1, "a table does not differ from itself");
+    }
+    let found = differences::find(&VIEW, bytes, &mut rng).map(|(own, _)| own);
+    for own in found.into_iter().chain([differences::wanted(&VIEW, bytes)]) {
+        let written = State::asking(own, Question::Wanted(Bytes::new()), &[]).concat();
+        State::decode(written.into(), "me").expect("a state").expect("no refusal");
+    }
 }
 
 fn refused(refusal: Refusal) {
