@@ -38,7 +38,7 @@ pub(crate) struct Settings {
     pub(crate) accounts: u32,
 }
 
-/// What decides which node has an account.
+/// The authority on which node has an account.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Authority {
     View,

@@ -30,7 +30,7 @@ impl Voters {
         Self { register: RaftRegister::new(member, &names), names: RefCell::new(names), folder }
     }
 
-    /// What the node with that name is started with.
+    /// The authority that the node with that name is started with.
     pub(crate) fn authority(&self, node: &str) -> Authority {
         Authority::Raft { voters: self.names.borrow().clone(), file: self.folder.join(node) }
     }

@@ -50,7 +50,7 @@ impl PeerMessage for Inquiry {
     const LANE: Lane = Lane::Urgent;
 }
 
-/// What a voter knows of itself and its group.
+/// A voter's knowledge of itself and its group.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct State {
     /// The id of its file.
@@ -67,7 +67,7 @@ pub(crate) struct State {
     /// The voters and learners, as the entry with the index `seats_index` lists them.
     pub(crate) seats: Vec<Seat>,
     pub(crate) seats_index: u64,
-    /// What keeps it from working.
+    /// The reason why it does not work.
     pub(crate) problem: Option<String>,
 }
 

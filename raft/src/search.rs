@@ -42,7 +42,7 @@ impl Leader {
     }
 }
 
-/// What a node knows of the voters, and its search for their leader.
+/// A node's knowledge of the voters, and its search for their leader.
 #[derive(Debug)]
 pub(crate) struct Search {
     pub(crate) group: Group,

@@ -40,7 +40,7 @@ pub struct VoterStatus {
     pub log: Option<Log>,
     /// The number of the leader's entries that it has not confirmed, if there is a leader.
     pub lag: Option<u64>,
-    /// What keeps it from working.
+    /// The reason why it does not work.
     pub problem: Option<String>,
 }
 

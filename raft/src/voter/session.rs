@@ -59,7 +59,7 @@ pub(super) struct Session {
     pub(super) changing: Mutex<()>,
     /// Ends the transfer of a snapshot when the next one begins.
     pub(super) next_snapshot: Notify,
-    /// What a founder with an empty log waits for.
+    /// The reason why a founder with an empty log waits.
     pub(super) waits_for: RefCell<Option<String>>,
 }
 
