@@ -1,4 +1,4 @@
-//! The cast: what tens of thousands of members say to one node. They share one table, so each costs a record.
+//! The cast: the messages of tens of thousands of members to one node. They share one table, so each costs a record.
 //!
 //! What all members send to random others, each receives as well. So the node gets a ping in each probe interval,
 //! a packet of gossip as often as a member sends one, each update as often as a member repeats it, and an exchange
@@ -59,8 +59,8 @@ pub(super) struct Cast {
 }
 
 impl Cast {
-    /// A cast of that many members, all with this port, each at an address of loopback of its own.
-    /// So many others have left.
+    /// A cast of `count` members and `gone` that have left, all with this port, each at an address of loopback of its
+    /// own.
     pub(super) fn new(config: &Config, count: usize, gone: usize, port: u16) -> Self {
         let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(0), Instant::now());
         let mut table = Members::new(Arc::new(config.clone()), member(config, 0, port, &mut rng), 0);
@@ -140,8 +140,9 @@ impl Cast {
             let suspect = Suspect { id: id.clone(), incarnation, from, evidence: NO_ANSWER };
             self.announce(Message::Suspect(suspect), Duration::ZERO);
         }
-        let dead =
-            Dead { id, incarnation, from: by.clone(), by, confirmed_by: vec![other], evidence: NO_ANSWER };
+        // A table believes no verdict but its own.
+        let from = self.first().id.shared_name().clone();
+        let dead = Dead { id, incarnation, from, by, confirmed_by: vec![other], evidence: NO_ANSWER };
         self.announce(Message::Dead(dead), self.config().frozen_host_limit.unwrap_or_default());
     }
 

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::AsRawFd;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use actix::clock::{interval, sleep, timeout};
 use bytes::Bytes;
@@ -45,10 +45,10 @@ pub(super) struct Stage {
     /// The probability that a datagram is lost, in each direction.
     loss: f64,
     has_churn: bool,
-    /// The id of the broadcast that was last given to the node, the time and the width of the last part in which it
-    /// has relayed that, and the signal of the first.
+    /// The id of the broadcast that was last given to the node, the time and the width of each part in which it has
+    /// relayed that, and the signal of the first.
     broadcast: Cell<u64>,
-    part: Cell<(Instant, u64)>,
+    parts: RefCell<Vec<(SystemTime, u64)>>,
     relayed: Notify,
 }
 
@@ -69,6 +69,7 @@ impl Stage {
         let port = streams.local_addr()?.port();
         let datagrams = UdpSocket::from_std(bind(Type::DGRAM, port)?.into())?;
         socket::setsockopt(&datagrams, sockopt::Ipv4PacketInfo, &true)?;
+        socket::setsockopt(&datagrams, sockopt::ReceiveTimestampns, &true)?;
         let keys = options.access.key.as_ref().map(std::slice::from_ref);
         Ok(Self {
             cast: RefCell::new(Cast::new(&options.config, options.members - 1, options.gone, port)),
@@ -83,7 +84,7 @@ impl Stage {
             loss: f64::from(options.loss) / 100.0,
             has_churn: options.churn > 0,
             broadcast: Cell::new(0),
-            part: Cell::new((Instant::now(), 0)),
+            parts: RefCell::default(),
             relayed: Notify::new(),
         })
     }
@@ -97,8 +98,8 @@ impl Stage {
         loop {
             tokio::select! {
                 received = self.datagrams.async_io(Interest::READABLE, || self.receive(&mut buf)) => {
-                    let (len, to) = received?;
-                    self.answer(&mut buf[..len], to)?;
+                    let (len, to, at) = received?;
+                    self.answer(&mut buf[..len], to, at)?;
                 }
                 accepted = self.streams.accept() => exchanges.push(self.serve(accepted?.0)),
                 Some(served) = exchanges.next() => served?,
@@ -115,17 +116,24 @@ impl Stage {
         self.cast.borrow_mut().rng.random_bool(self.loss)
     }
 
-    /// Reads a datagram, and returns its length and the address that it was sent to.
-    fn receive(&self, buf: &mut [u8]) -> io::Result<(usize, Ipv4Addr)> {
-        let (mut parts, mut control) = ([IoSliceMut::new(buf)], nix::cmsg_space!(nix::libc::in_pktinfo));
-        let fd = self.datagrams.as_raw_fd();
+    /// Reads a datagram, and returns its length, the address that it was sent to, and the time of that by the kernel.
+    fn receive(&self, buf: &mut [u8]) -> io::Result<(usize, Ipv4Addr, SystemTime)> {
+        let mut control = nix::cmsg_space!(nix::libc::in_pktinfo, nix::libc::timespec);
+        let (mut parts, fd) = ([IoSliceMut::new(buf)], self.datagrams.as_raw_fd());
         let read = socket::recvmsg::<SockaddrIn>(fd, &mut parts, Some(&mut control), MsgFlags::empty())?;
-        match read.cmsgs()?.next() {
-            Some(ControlMessageOwned::Ipv4PacketInfo(info)) => {
-                Ok((read.bytes, Ipv4Addr::from_bits(u32::from_be(info.ipi_addr.s_addr))))
+        let (mut to, mut at) = (None, SystemTime::now());
+        for message in read.cmsgs()? {
+            match message {
+                ControlMessageOwned::Ipv4PacketInfo(info) => {
+                    to = Some(u32::from_be(info.ipi_addr.s_addr).into())
+                }
+                ControlMessageOwned::ScmTimestampns(time) => {
+                    at = SystemTime::UNIX_EPOCH + Duration::from(time)
+                }
+                _ => {}
             }
-            _ => Err(io::Error::other("a datagram without its address")),
         }
+        Ok((read.bytes, to.ok_or(io::Error::other("a datagram without its address"))?, at))
     }
 
     /// Sends the node a member's packet, with a message and updates.
@@ -162,7 +170,7 @@ impl Stage {
     }
 
     /// Lets the member at the address `to` answer a packet of the node.
-    fn answer(&self, packet: &mut [u8], to: Ipv4Addr) -> Result<(), Error> {
+    fn answer(&self, packet: &mut [u8], to: Ipv4Addr, at: SystemTime) -> Result<(), Error> {
         let member = self.cast.borrow().at(to).filter(|member| member.state.is_present());
         let Some(member) = member.filter(|_| !self.is_lost()) else { return Ok(()) };
         let body = match self.codec.borrow_mut().unwrap(member.id.run(), packet, |_| {}) {
@@ -175,7 +183,9 @@ impl Stage {
             let answer = match native::decode_relay(part).transpose()? {
                 Some(RelayMessage::Relay(relay)) => {
                     if relay.broadcast.id == self.broadcast.get() {
-                        self.part.set((Instant::now(), relay.segment.last.wrapping_sub(relay.segment.first)));
+                        self.parts
+                            .borrow_mut()
+                            .push((at, relay.segment.last.wrapping_sub(relay.segment.first)));
                         self.relayed.notify_waiters();
                     }
                     Some(Message::Ack(Ack { seq: relay.seq, payload: Bytes::new(), digest: None }))
@@ -259,7 +269,7 @@ impl Stage {
 
     /// Gives the node a new broadcast for a segment of that width around it, after a change of the members: on a real
     /// way each hop is another node, which has not relayed anything since the last change.
-    async fn relay(&self, width: u64) -> Result<Instant, Error> {
+    async fn relay(&self, width: u64) -> Result<SystemTime, Error> {
         if self.has_churn {
             self.cast.borrow_mut().churn();
         }
@@ -277,7 +287,8 @@ impl Stage {
             bytes: payload(),
         };
         let relay = native::encode_relay(1, segment, &broadcast)?;
-        let start = Instant::now();
+        self.parts.take();
+        let start = SystemTime::now();
         self.send_packet(&origin, |packer, _| _ = packer.push_encoded(&relay))?;
         Ok(start)
     }
@@ -311,8 +322,8 @@ impl Others for Stage {
         Ok(())
     }
 
-    /// The node does each hop of the way itself, from the whole ring down to one member: a hop ends with the last
-    /// part that it sends, and its next segment is as wide as that. A hop that is lost is repeated, and only the
+    /// The node does each hop of the way itself, from the whole ring down to one member. A hop ends when it sends the
+    /// middle one of its parts, and its next segment is as wide as that. A hop that is lost is repeated, and only the
     /// repetition counts.
     async fn broadcast(&self, subject: &Subject) -> Result<Duration, Error> {
         let (mut time, mut width) = (Duration::ZERO, u64::MAX - 2);
@@ -322,8 +333,9 @@ impl Others for Stage {
             let start = self.relay(width).await?;
             if timeout(Duration::from_secs(1), self.relayed.notified()).await.is_ok() {
                 sleep(Duration::from_millis(30)).await;
-                let (sent, part) = self.part.get();
-                (time, width) = (time + (sent - start), part);
+                let parts = self.parts.take();
+                let (sent, part) = parts[parts.len() / 2];
+                (time, width) = (time + sent.duration_since(start)?, part);
             } else if width < 16 * gap {
                 // A narrow segment may have no other member.
                 break;
