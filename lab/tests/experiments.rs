@@ -100,3 +100,9 @@ fn cluster_that_is_started_anew_without_its_records_agrees() {
     let rows = run("I1", &options(12)).expect("it is there");
     assert!(are_zero(&rows, "never_agreed"), "{rows:?}");
 }
+
+#[test]
+fn nodes_that_restart_at_once_are_known_again_and_nobody_is_held_for_dead() {
+    let rows = run("restart-at-once", &options(12)).expect("it is there");
+    assert!(are_zero(&rows, "false_dead") && are_zero(&rows, "held_for_dead"), "{rows:?}");
+}

@@ -176,6 +176,7 @@ pub const ALL: &[(&str, &str, Run)] = &[
     ("rapid-bootstrap", "1,000 nodes start at once, ten seconds after the first", rapid::bootstrap),
     ("rapid-crash", "ten of 1,000 crash at once", rapid::crash),
     ("I1", "all of 4,500 nodes are started anew within a minute, without their records", restart::mass),
+    ("restart-at-once", "a quarter of 2,000 nodes are started anew in the same moment", restart::at_once),
     ("I2", "one member reaches one other alone", partial_failures::semi_detached),
     ("I3", "halves, or one and the rest, are apart for ten minutes", partial_failures::partition),
     (

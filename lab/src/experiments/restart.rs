@@ -1,9 +1,9 @@
-//! I1: all nodes are restarted within a minute, and none of them knows its last incarnation.
+//! Restarts of nodes that do not know their last incarnation: all within a minute (I1), or a quarter at once.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use actix_memberlist::Config;
+use actix_memberlist::{Config, MemberState};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -99,6 +99,68 @@ pub(super) fn mass(options: &Options) -> Vec<Row> {
             ("packets_node_s", packets.into()),
             ("bytes_node_s", sent.into()),
             ("bytes_max", most.into()),
+        ]
+    };
+    options.policies().map(row).collect()
+}
+
+/// The results of a run in which a quarter of the nodes restart at once.
+#[derive(Default)]
+struct AtOnce {
+    /// The time until each of the other nodes knew all new instances, the shortest first.
+    right: Vec<Option<Duration>>,
+    wrongly: usize,
+    /// The most members that one of them held for dead at a time, and the longest queue of gossip of one
+    /// whose view has just become right.
+    held_for_dead: usize,
+    queued: u64,
+}
+
+async fn run_at_once(n: usize, seed: u64, config: Config) -> AtOnce {
+    let mut fleet = Fleet::of(n, seed, config).await;
+    while fleet.running().any(|(_, node)| node.metrics().news_queued > 0) {
+        sleep(Duration::from_secs(1)).await;
+    }
+    drop(fleet.heard());
+    let (restarted, begin, mut seen) = (fleet.some(n / 4, seed), Instant::now(), AtOnce::default());
+    for &i in &restarted {
+        fleet.kill(i).await;
+        fleet.start(i).await;
+    }
+    let new: Vec<_> = restarted.iter().map(|i| fleet.node(*i).view().local().id.clone()).collect();
+    let mut wrong: Vec<_> = (0..n).filter(|i| !restarted.contains(i)).map(|i| fleet.node(i)).collect();
+    while !wrong.is_empty() && begin.elapsed() < PATIENCE {
+        sleep(Duration::from_millis(250)).await;
+        wrong.retain(|node| {
+            let view = node.view();
+            seen.held_for_dead = seen.held_for_dead.max(view.count(MemberState::Dead));
+            let is_right = new.iter().all(|id| view.get(id.name()).is_some_and(|member| member.id == *id));
+            if is_right {
+                seen.queued = seen.queued.max(node.metrics().news_queued);
+                seen.right.push(Some(begin.elapsed()));
+            }
+            !is_right
+        });
+    }
+    seen.right.extend(wrong.iter().map(|_| None));
+    seen.wrongly = fleet.false_alarms().0;
+    fleet.end().await;
+    seen
+}
+
+pub(super) fn at_once(options: &Options) -> Vec<Row> {
+    let n = options.nodes.unwrap_or(2000);
+    let row = |policy: Policy| {
+        let seen = options.runs(async |seed| run_at_once(n, seed, options.config(policy)).await);
+        vec![
+            ("policy", policy.name().into()),
+            ("nodes", n.into()),
+            ("runs", seen.len().into()),
+            ("false_dead", sum(&seen, |seen| seen.wrongly)),
+            ("held_for_dead", seen.iter().map(|seen| seen.held_for_dead).max().into()),
+            ("queued", seen.iter().map(|seen| seen.queued).max().into()),
+            ("half_right_s", time(&seen, 0.5, |seen| seen.right[seen.right.len() / 2])),
+            ("all_right_s", time(&seen, 0.5, |seen| seen.right.last().copied().flatten())),
         ]
     };
     options.policies().map(row).collect()
