@@ -356,8 +356,8 @@ settings! {
     tombstone_retention: Duration as Span = secs(24 * 3600) => ms(1)..=YEAR, or 0;
     /// Most tombstones. 4,096.
     max_tombstones: usize = 4096 => 0..=MANY;
-    /// Most members in the table, dead ones included. Beyond it, the member that has been gone for
-    /// the longest time makes room; if there is none, the new one is refused. One exchange of
+    /// Most members in the table, dead ones included. Beyond it, the gone member that would be
+    /// forgotten first makes room; if there is none, the new one is refused. One exchange of
     /// states may fill the table, since a new node has to learn of all members at once; invented
     /// members are probed like all others, and delay their probes. Twice the expected number of
     /// members is a good bound. 1 to 1,000,000. 100,000.
@@ -417,7 +417,8 @@ settings! {
     /// Most bytes of the application's shared states, all keys together, and never more than half
     /// of `max_state_size`. A state without room is not sent, and is counted. 0 to 1 GiB. 8 MiB.
     max_shared_state: usize as Size = 8 << 20 => 0..=1 << 30;
-    /// Largest full state that is accepted from a peer, in bytes. 64 KiB to 1 GiB. 20 MiB.
+    /// Largest full state that is accepted from a peer, in bytes, and the memory for those that are
+    /// being sent in answer. 64 KiB to 1 GiB. 20 MiB.
     max_state_size: usize as Size = 20 << 20 => 64 << 10..=1 << 30;
     /// Most open streams. Further ones wait to be accepted, or are not dialled. Streams that others
     /// have dialled take at most half of them. 4 to 65,536. 512.
