@@ -32,7 +32,7 @@ use super::Others;
 use super::cast::{Cast, decode};
 use super::frames::Frames;
 use super::subject::{Subject, payload};
-use crate::{Error, Options};
+use crate::{Error, Options, PATIENCE};
 
 /// The members that join through the node at the same time: more than it has room for.
 const JOINERS: usize = 300;
@@ -354,10 +354,13 @@ impl Others for Stage {
     async fn join(&self, count: usize) -> Result<Option<Duration>, Error> {
         let join = async |i| {
             let (joiner, state) = self.cast.borrow_mut().joiner(i);
-            for _ in 0..10 {
+            let start = Instant::now();
+            // A seed without room closes the stream, and a joiner tries again.
+            while start.elapsed() < 5 * PATIENCE {
                 if let Some((_, answer)) = self.dial(&joiner, &state).await? {
                     return State::begin(answer)?.map(drop).map_err(|refusal| refusal.to_string().into());
                 }
+                sleep(Duration::from_millis(100)).await;
             }
             Err(Error::from("the node answers no joiner"))
         };
