@@ -20,9 +20,11 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 21] = [
+const DOCUMENTS: [&str; 24] = [
     "README.md",
     "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
     "docs/benchmarks.md",
     "docs/config.md",
     "docs/configuration.md",
@@ -36,6 +38,7 @@ const DOCUMENTS: [&str; 21] = [
     "docs/protocol.md",
     "docs/raft.md",
     "docs/security.md",
+    "docs/stability.md",
     "docs/testing.md",
     "docs/troubleshooting.md",
     "fuzz/README.md",
