@@ -114,6 +114,8 @@ struct AtOnce {
     /// whose view has just become right.
     held_for_dead: usize,
     queued: u64,
+    views: Views,
+    rates: Rates,
 }
 
 async fn run_at_once(n: usize, seed: u64, config: Config) -> AtOnce {
@@ -123,13 +125,14 @@ async fn run_at_once(n: usize, seed: u64, config: Config) -> AtOnce {
     }
     drop(fleet.heard());
     let (restarted, begin, mut seen) = (fleet.some(n / 4, seed), Instant::now(), AtOnce::default());
+    seen.rates.tick(&fleet.nodes);
     for &i in &restarted {
         fleet.kill(i).await;
         fleet.start(i).await;
     }
     let new: Vec<_> = restarted.iter().map(|i| fleet.node(*i).view().local().id.clone()).collect();
     let mut wrong: Vec<_> = (0..n).filter(|i| !restarted.contains(i)).map(|i| fleet.node(i)).collect();
-    while !wrong.is_empty() && begin.elapsed() < PATIENCE {
+    for quarter in 1.. {
         sleep(Duration::from_millis(250)).await;
         wrong.retain(|node| {
             let view = node.view();
@@ -141,6 +144,13 @@ async fn run_at_once(n: usize, seed: u64, config: Config) -> AtOnce {
             }
             !is_right
         });
+        if quarter % 4 == 0 {
+            fleet.note(&BTreeSet::new(), &mut seen.views);
+            seen.rates.tick(&fleet.nodes);
+            if wrong.is_empty() || begin.elapsed() > PATIENCE {
+                break;
+            }
+        }
     }
     seen.right.extend(wrong.iter().map(|_| None));
     seen.wrongly = fleet.false_alarms().0;
@@ -152,6 +162,8 @@ pub(super) fn at_once(options: &Options) -> Vec<Row> {
     let n = options.nodes.unwrap_or(2000);
     let row = |policy: Policy| {
         let seen = options.runs(async |seed| run_at_once(n, seed, options.config(policy)).await);
+        let [packets, sent, _] = Rates::of_all(seen.iter().map(|seen| &seen.rates)).mean();
+        let [views, sizes] = Views::columns(seen.iter().map(|seen| &seen.views));
         vec![
             ("policy", policy.name().into()),
             ("nodes", n.into()),
@@ -159,8 +171,12 @@ pub(super) fn at_once(options: &Options) -> Vec<Row> {
             ("false_dead", sum(&seen, |seen| seen.wrongly)),
             ("held_for_dead", seen.iter().map(|seen| seen.held_for_dead).max().into()),
             ("queued", seen.iter().map(|seen| seen.queued).max().into()),
-            ("half_right_s", time(&seen, 0.5, |seen| seen.right[seen.right.len() / 2])),
-            ("all_right_s", time(&seen, 0.5, |seen| seen.right.last().copied().flatten())),
+            views,
+            sizes,
+            ("half_know_s", time(&seen, 0.5, |seen| seen.right[seen.right.len() / 2])),
+            ("all_know_s", time(&seen, 0.5, |seen| seen.right.last().copied().flatten())),
+            ("packets_node_s", packets.into()),
+            ("bytes_node_s", sent.into()),
         ]
     };
     options.policies().map(row).collect()
