@@ -1,4 +1,7 @@
 //! `#[derive(PeerMessage)]`, which `actix_memberlist` exports together with the trait.
+//!
+//! Programs depend on [actix-memberlist](https://github.com/actix-memberlist/actix-memberlist), not on this crate.
+//! [`PeerMessage`] lists the attributes.
 
 use proc_macro2::TokenStream;
 use quote::quote;

@@ -1,3 +1,4 @@
+#![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc = include_str!("../README.md")]
 #![cfg_attr(
     not(feature = "testing"),
@@ -34,7 +35,7 @@ pub use self::voters::Voters;
 /// The name of the group that holds the register.
 pub const REGISTER: &str = "register";
 
-/// Compiles and runs the programs of the manual.
+/// Compiles and runs the programs of the manual. The file is a link to `docs/raft.md`, and a copy in the package.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/raft.md")]
+#[doc = include_str!("../manual.md")]
 pub struct Manual;
