@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 24] = [
+const DOCUMENTS: [&str; 25] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -40,6 +40,7 @@ const DOCUMENTS: [&str; 24] = [
     "docs/security.md",
     "docs/stability.md",
     "docs/testing.md",
+    "docs/tour.md",
     "docs/troubleshooting.md",
     "fuzz/README.md",
     "tests/README.md",
