@@ -10,7 +10,7 @@
 
 use std::borrow::Cow;
 
-use data_encoding::BASE64;
+use data_encoding::{BASE64, HEXLOWER};
 use serde::Deserialize;
 use zeroize::Zeroizing;
 
@@ -66,7 +66,13 @@ impl Keys {
         text.push_str(if changing { "{\n\"keys\": [\n" } else { "[\n" });
         for (i, key) in self.ring.iter().enumerate() {
             text.push_str(if i == 0 { "  \"" } else { ",\n  \"" });
+            let start = text.len();
             BASE64.encode_append(key.as_bytes(), &mut text);
+            // The base64 of 24 bytes can look like hexadecimal digits, which are tried first.
+            if Key::read(&text[start..]).as_ref() != Ok(key) {
+                text.truncate(start);
+                HEXLOWER.encode_append(key.as_bytes(), &mut text);
+            }
             text.push('"');
         }
         text.push_str("\n]");
@@ -163,6 +169,12 @@ mod tests {
         assert_eq!(text.parse::<Key>(), Err(KeyError::Text));
         let keys = Keys::new(Key::from_bytes(&BASE64.decode(text.as_bytes()).unwrap()).unwrap());
         assert!(keys.encode().contains(text));
+        assert_eq!(Keys::decode(keys.encode().as_bytes()), Ok(keys));
+    }
+
+    #[test]
+    fn a_key_whose_base64_looks_like_hexadecimal_digits_comes_back_from_its_file() {
+        let keys = Keys::new(Key::from_bytes(&BASE64.decode(&[b'7'; 32]).unwrap()).unwrap());
         assert_eq!(Keys::decode(keys.encode().as_bytes()), Ok(keys));
     }
 
