@@ -1,0 +1,87 @@
+//! A new user's second program, which `run` builds outside of the checkout: messages with a derived
+//! KIND, and one actor for each key, on two nodes.
+
+use std::collections::BTreeSet;
+use std::error::Error;
+use std::time::{Duration, Instant};
+
+use actix::prelude::*;
+use actix_memberlist::{Cluster, Config, PeerMessage, Until};
+use actix_memberlist_services::{Keyed, Services};
+use serde::{Deserialize, Serialize};
+
+type Outcome<T = ()> = Result<T, Box<dyn Error>>;
+
+/// The longest wait for anything. A machine that is not busy takes milliseconds.
+const LIMIT: Duration = Duration::from_secs(15);
+
+/// Puts an item into a cart. The answer is the cart's node, and all its items.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "(String, Vec<String>)")]
+struct Add(String);
+
+struct Cart {
+    node: &'static str,
+    items: Vec<String>,
+}
+
+impl Actor for Cart {
+    type Context = Context<Self>;
+}
+
+impl Handler<Add> for Cart {
+    type Result = MessageResult<Add>;
+
+    fn handle(&mut self, Add(item): Add, _: &mut Context<Self>) -> Self::Result {
+        self.items.push(item);
+        MessageResult((self.node.to_owned(), self.items.clone()))
+    }
+}
+
+fn carts(services: &Services, node: &'static str) -> Outcome<Keyed> {
+    let start = async move |_key| Ok(Cart { node, items: Vec::new() });
+    Ok(services.keyed("cart", start).handles::<Add>().start()?)
+}
+
+/// Both nodes have carts, and reach the same one by its key.
+async fn keyed_actors(a: &Services, b: &Services) -> Outcome {
+    let (at_a, at_b) = (carts(a, "a")?, carts(b, "b")?);
+    let keys: Vec<_> = (0..32).map(|user| format!("user-{user}")).collect();
+    // Until each node knows that the other one has carts, they move, and lose their items.
+    let begun = Instant::now();
+    while !keys.iter().all(|key| at_a.at(key).node().is_some_and(|node| Some(node) == at_b.at(key).node())) {
+        assert!(begun.elapsed() < LIMIT, "the nodes do not agree where the carts are");
+        actix::clock::sleep(Duration::from_millis(10)).await;
+    }
+
+    let mut hosts = BTreeSet::new();
+    for key in &keys {
+        let (host, items) = at_a.at(key).ask(&Add("tea".into()), LIMIT).await?;
+        assert_eq!(items, ["tea"], "{key}");
+        let (again, items) = at_b.at(key).ask(&Add("milk".into()), LIMIT).await?;
+        assert_eq!(items, ["tea", "milk"], "{key}");
+        assert_eq!(again, host, "{key}");
+        hosts.insert(host);
+    }
+    assert_eq!(Vec::from_iter(hosts), ["a", "b"]);
+    println!("{} carts on two nodes", keys.len());
+    Ok(())
+}
+
+#[actix::main]
+async fn main() -> Outcome {
+    assert_eq!(Add::KIND, "second.Add/1");
+
+    let node = |name| Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0");
+    let a = node("a").start().await?;
+    let b = node("b").seeds(a.view().local().addr).start().await?;
+    a.ready(Until::Members(2), LIMIT).await?;
+    b.ready(Until::Members(2), LIMIT).await?;
+    let (services_a, services_b) = (Services::start(&a).await?, Services::start(&b).await?);
+
+    keyed_actors(&services_a, &services_b).await?;
+
+    b.shutdown().await;
+    a.shutdown().await;
+    Ok(())
+}
