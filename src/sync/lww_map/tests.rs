@@ -1,0 +1,155 @@
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+use crate::wire::native::{decode_payload, encode_payload};
+
+const SEEDS: u64 = 300;
+
+fn put(map: &mut LwwMap, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
+    let write = map.write(key, value, now);
+    assert_eq!(map.merge(write.clone(), usize::MAX), Ok(true));
+    write
+}
+
+fn of(writes: impl IntoIterator<Item = Write>) -> LwwMap {
+    let mut map = LwwMap::default();
+    writes.into_iter().for_each(|write| _ = map.merge(write, usize::MAX).unwrap());
+    map
+}
+
+/// Writes to few keys at few times, so that many meet and some tie. The values are those of a map,
+/// of a set (empty) or of a counter (a number for each writer).
+fn drawn(rng: &mut Xoshiro256PlusPlus) -> Vec<Write> {
+    let (keys, len) = (rng.random_range(1..40), [20, 0, 8][rng.random_range(0..3)]);
+    let count = rng.random_range(0..120);
+    let mut draw = |_| {
+        let value = rng.random_bool(0.7).then(|| vec![rng.random_range(0..3); len]);
+        LwwMap::default().write(&[rng.random_range(0..keys)], value.as_deref(), rng.random_range(0..6))
+    };
+    (0..count).map(&mut draw).collect()
+}
+
+/// Brings to `to` what `from` has, as nodes do. Returns the number of writes that have travelled.
+fn pull(to: &mut LwwMap, from: &LwwMap, max: usize) -> usize {
+    let (digest, mut after, mut count) = (to.digest(usize::MAX), None::<Vec<u8>>, 0);
+    loop {
+        let page = from.page(&digest, after.as_deref(), max);
+        assert!(page.writes.len() <= 1 || page.writes.iter().map(Write::size).sum::<usize>() <= max);
+        count += page.writes.len();
+        page.writes.into_iter().for_each(|write| _ = to.merge(write, usize::MAX).unwrap());
+        let Some(next) = page.next else { return count };
+        after = Some(next);
+    }
+}
+
+fn merged(one: &LwwMap, other: &LwwMap) -> LwwMap {
+    let mut both = one.clone();
+    pull(&mut both, other, 100);
+    both
+}
+
+#[test]
+fn merging_writes_depends_neither_on_their_order_nor_on_repetition() {
+    for seed in 0..SEEDS {
+        let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
+        let writes = drawn(rng);
+        let mut again: Vec<_> =
+            writes.iter().flat_map(|write| vec![write.clone(); rng.random_range(1..4)]).collect();
+        again.shuffle(rng);
+        let map = of(writes.clone());
+        assert_eq!(map, of(again), "seed {seed}");
+
+        let latest = |key: u8| writes.iter().filter(|write| write.key() == [key]).max_by_key(|w| &w.version);
+        let expected: Vec<_> = (0..=u8::MAX).filter_map(latest).cloned().collect();
+        assert_eq!(map.size(), expected.iter().map(Write::size).sum::<usize>(), "seed {seed}");
+        let (values, tombstones): (Vec<_>, Vec<_>) = expected.into_iter().partition(|w| w.value().is_some());
+        assert_eq!((map.len(), map.tombstones()), (values.len(), tombstones.len()), "seed {seed}");
+        assert_eq!(map.entries().collect::<Vec<_>>(), values, "seed {seed}");
+    }
+}
+
+#[test]
+fn merging_copies_is_commutative_associative_and_idempotent() {
+    for seed in 0..SEEDS {
+        let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
+        let writes = [drawn(rng), drawn(rng), drawn(rng)];
+        let [a, b, c] = writes.clone().map(of);
+        assert_eq!(merged(&a, &b), merged(&b, &a), "seed {seed}");
+        assert_eq!(merged(&merged(&a, &b), &b), merged(&a, &b), "seed {seed}");
+        let all = of(writes.concat());
+        assert_eq!(merged(&merged(&a, &b), &c), all, "seed {seed}");
+        assert_eq!(merged(&a, &merged(&b, &c)), all, "seed {seed}");
+        assert_eq!(a.checksum() == b.checksum(), a == b, "seed {seed}");
+    }
+}
+
+#[test]
+fn write_outranks_one_from_a_clock_that_is_ahead() {
+    let mut map = LwwMap::default();
+    let ahead = put(&mut map, b"k", Some(b"z"), 1_000_000);
+    let later = put(&mut map, b"k", Some(b"a"), 5);
+    assert_eq!(of([later, ahead]).get(b"k").unwrap().value(), Some(&b"a"[..]));
+    assert_eq!(put(&mut map, b"other", None, 6).version.time, 6, "other keys are not affected");
+}
+
+#[test]
+fn tombstone_keeps_a_value_away_until_it_expires() {
+    let mut map = LwwMap::default();
+    let value = put(&mut map, b"k", Some(b"v"), 10);
+    put(&mut map, b"k", None, 20);
+    put(&mut map, b"again", None, 11);
+    let again = put(&mut map, b"again", Some(b"v"), 12);
+    map.expire(20);
+    assert_eq!(map.merge(value, usize::MAX), Ok(false));
+    assert_eq!((map.len(), map.tombstones()), (1, 1));
+    map.expire(21);
+    assert_eq!(map, of([again]), "nothing is left of it");
+}
+
+#[test]
+fn full_map_refuses_only_what_makes_it_grow() {
+    let mut map = LwwMap::default();
+    put(&mut map, b"k", Some(b"abc"), 1);
+    let before = map.clone();
+    assert_eq!(map.merge(map.write(b"k", Some(b"abcde"), 2), 1), Err(NoRoom(2)));
+    assert_eq!(map.merge(map.write(b"new", None, 2), 0), Err(NoRoom(OVERHEAD + 3)));
+    assert_eq!(map, before);
+    assert_eq!(map.merge(map.write(b"k", Some(b"xyz"), 2), 0), Ok(true));
+    assert_eq!(map.merge(map.write(b"k", None, 3), 0), Ok(true));
+}
+
+#[test]
+fn few_differences_among_many_entries_travel_with_few_others() {
+    let mut map = LwwMap::default();
+    (0..100_000_u32).for_each(|n| drop(put(&mut map, &n.to_be_bytes(), Some(b"some value"), 1)));
+    let mut behind = map.clone();
+    assert_eq!(pull(&mut behind, &map, 256 << 10), 0);
+    put(&mut map, &7_u32.to_be_bytes(), None, 2);
+    put(&mut map, b"new", Some(b"value"), 2);
+    let travelled = pull(&mut behind, &map, 256 << 10);
+    assert!(travelled < 250, "{travelled}");
+    assert!(behind == map);
+}
+
+#[test]
+fn digest_that_no_copy_can_have_gets_all_entries() {
+    let mut map = LwwMap::default();
+    let write = put(&mut map, b"k", Some(b"v"), 1);
+    for len in [0, 3, 2 * BUCKETS] {
+        assert_eq!(map.page(&Digest(vec![0; len]), None, 0).writes, std::slice::from_ref(&write), "{len}");
+    }
+    assert_eq!([0, 3, 100].map(|max| map.digest(max).0.len()), [1, 2, 4]);
+}
+
+#[test]
+fn writes_and_their_hashes_keep_their_bytes() {
+    let mut map = LwwMap::default();
+    let write = put(&mut map, b"k", Some(b"v"), 7);
+    let mut bytes = Vec::new();
+    encode_payload(&write, &mut bytes).unwrap();
+    assert_eq!(bytes, [1, b'k', 7, 1, 1, b'v']);
+    assert_eq!(decode_payload(&bytes), Ok(write));
+    assert_eq!(map.checksum(), 16_380_924_735_958_958_990, "SipHash-1-3 with a key of zeros");
+}
