@@ -101,6 +101,13 @@ impl Admin {
             .service(web::scope("").configure(routes::guarded).wrap(from_fn(check)))
     }
 
+    /// `/livez`, `/readyz` and `/metrics` alone, for [`App::service`](actix_web::App::service). They answer
+    /// anybody, and change nothing. The metrics name members that are in trouble.
+    pub fn probes_and_metrics(&self) -> impl HttpServiceFactory + use<> {
+        let (state, access) = (web::Data::from(self.0.clone()), web::Data::new(Access::Nobody));
+        Vec::from(routes::monitoring().map(|route| route.app_data(state.clone()).app_data(access.clone())))
+    }
+
     /// Waits until an operator has asked the node to leave, and it has.
     pub async fn left(&self) {
         self.0.left.notified().await;

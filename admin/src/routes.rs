@@ -31,6 +31,15 @@ pub(crate) fn open(routes: &mut ServiceConfig) {
         .service(path("/readyz", "GET, HEAD", to(health::readyz)));
 }
 
+/// The routes that Kubernetes and Prometheus ask.
+pub(crate) fn monitoring() -> [Resource; 3] {
+    [
+        path("/livez", "GET, HEAD", to(health::livez)),
+        path("/readyz", "GET, HEAD", to(health::readyz)),
+        path("/metrics", "GET, HEAD", to(health::metrics)),
+    ]
+}
+
 /// The routes with access control.
 pub(crate) fn guarded(routes: &mut ServiceConfig) {
     let json = JsonConfig::default().limit(MAX_BODY);

@@ -272,6 +272,26 @@ fn paths_say_which_methods_they_take() {
 }
 
 #[test]
+fn probes_and_metrics_alone_answer_anybody_and_leave_other_paths_to_the_application() {
+    run(async {
+        let node = node("a").await;
+        let own = actix_web::web::to(async || "own");
+        let app = App::new().service(Admin::new(&node).unwrap().probes_and_metrics()).default_service(own);
+        let app = init_service(app).await;
+        for (path, words) in [
+            ("/livez", "it runs"),
+            ("/readyz", "ready"),
+            ("/metrics", "memberlist_links"),
+            ("/v1/keys", "own"),
+        ] {
+            let (status, text) = ask(&app, TestRequest::with_uri(path)).await;
+            assert!(status == 200 && text.as_str().unwrap().contains(words), "{path}: {status} {text}");
+        }
+        node.shutdown().await;
+    });
+}
+
+#[test]
 fn refusal_for_want_of_a_token_names_the_scheme() {
     run(async {
         let node = node("a").await;
