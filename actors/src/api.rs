@@ -1,6 +1,7 @@
 //! The public API of a node: the builder, the handle, peers, subscriptions and shared values.
 
 pub(crate) mod broadcast;
+pub(crate) mod channel;
 pub(crate) mod cluster;
 mod events;
 pub(crate) mod fanout;
@@ -15,6 +16,7 @@ pub(crate) mod recipient;
 pub(crate) mod registration;
 pub(crate) mod requests;
 pub(crate) mod rotation;
+pub(crate) mod shared_types;
 pub(crate) mod shared_value;
 pub(crate) mod signals;
 pub(crate) mod subscription;

@@ -18,7 +18,8 @@
 //! | several actors for one type of messages | [`Cluster::serve_at`], [`Peer::at`] |
 //! | messages to many | [`Cluster::send_all`], [`Cluster::ask_all`]; by gossip: [`Cluster::broadcast`] |
 //! | message handlers | [`Cluster::serve`], [`Cluster::serve_from`], [`Cluster::serve_requests`]: [`PeerMessage`]s; [`Cluster::serve_bytes`]: [`UserBytes`] |
-//! | replicated values | [`Shared`], [`SharedValue`]; the state of an actor: [`Cluster::share`], [`SharedState`] |
+//! | handlers without an actor | [`handler_fn`], [`concurrent_handler_fn`], [`channel()`] |
+//! | replicated values | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`]; with a merge of your own: [`Shared`], [`SharedValue`]; the state of an actor: [`Cluster::share`], [`SharedState`] |
 //! | leader for simple tasks | [`Cluster::is_oldest`], [`View::oldest`] |
 //! | admission control | [`ClusterBuilder::admit`]: [`Admit`] |
 //! | encryption, key rotation | [`ClusterBuilder::key`], [`Keyring`]; [`Cluster::seal_cluster`], [`Cluster::relabel_cluster`]: [`Rollout`] |
@@ -75,6 +76,7 @@ mod transport;
 mod types;
 
 pub use self::api::broadcast::{Broadcast, Spread};
+pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
 pub use self::api::cluster::{Cluster, WeakCluster};
 pub use self::api::fanout::{Fanout, Select};
 pub use self::api::node::{
@@ -82,6 +84,7 @@ pub use self::api::node::{
 };
 pub use self::api::peer::{Peer, Sent};
 pub use self::api::requests::LeaveReport;
+pub use self::api::shared_types::{Shareable, SharedCell, SharedCounter, SharedMap, SharedSet};
 pub use self::api::shared_value::{Shared, SharedValue};
 pub use self::api::subscription::Subscription;
 #[doc(hidden)]

@@ -19,9 +19,11 @@
 //! ```text
 //! cargo run --release --example measure -- --workload registry --nodes 10 --entries 100000
 //! cargo run --release --example measure -- --workload topic --nodes 10
+//! cargo run --release --example measure -- --workload map --nodes 5 --entries 100000
 //! ```
 //!
 //! Actors that are registered under names, and a topic with 1,000 subscribers; its rate to one, beside that of plain messages.
+//! A shared map.
 //!
 //! ```text
 //! cargo run --release --example measure -- --workload large --members 50000 --churn 50 --seconds 360
@@ -53,6 +55,7 @@ mod large;
 mod messages;
 mod receiver;
 mod registry;
+mod shared_map;
 
 use common::access::Access;
 use messages::{Mode, Placement};
@@ -62,7 +65,7 @@ type Error = Box<dyn std::error::Error>;
 /// The time limit for each step.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|large (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|large (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
@@ -149,7 +152,7 @@ fn options() -> Result<Options, lexopt::Error> {
         }
     }
     let known = ["converge", "steady", "broadcast", "leave", "crash", "all"];
-    let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS].concat();
+    let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS, &[shared_map::WORKLOAD]].concat();
     #[cfg(target_os = "linux")]
     let (known, children) =
         ([&known[..], &[large::WORKLOAD]].concat(), [receiver::WORKLOAD, large::subject::WORKLOAD]);
@@ -223,6 +226,10 @@ async fn run(options: &Options) -> Result<bool, Error> {
     if registry::WORKLOADS.contains(&&*options.workload) {
         let head = json!({ "workload": options.workload, "nodes": options.nodes });
         return Ok(print(head, registry::run(options).await?));
+    }
+    if options.workload == shared_map::WORKLOAD {
+        let head = json!({ "workload": options.workload, "nodes": options.nodes });
+        return Ok(print(head, shared_map::run(options).await?));
     }
     if messages::WORKLOADS.contains(&&*options.workload) {
         let mut all_ok = true;

@@ -18,7 +18,7 @@ use crate::state::{Held, IsConnected, Own, OwnClaim, ServeClaim, State, now};
 /// An actor may keep its own registration, which then ends at the moment at which the actor stops.
 /// Otherwise it ends within half a second after that. The registry keeps an address of the actor,
 /// so the actor does not stop because all other addresses are dropped.
-#[must_use = "dropping a registration ends it"]
+#[must_use = "a registration ends when it is dropped, with `let _ =` too: keep it in a variable, or call `.detach()`"]
 pub struct Registration {
     pub(crate) services: Option<Arc<Inner>>,
     pub(crate) entry: Arc<Entry>,

@@ -40,7 +40,7 @@ impl From<Event> for ServiceEvent {
 }
 
 /// A watch. Dropping it ends it, unless it is [detached](Watch::detach).
-#[must_use = "dropping a watch ends it"]
+#[must_use = "a watch ends when it is dropped, with `let _ =` too: keep it in a variable, or call `.detach()`"]
 pub struct Watch(Option<Arc<WatchQueue>>);
 
 impl std::fmt::Debug for Watch {

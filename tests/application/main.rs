@@ -6,5 +6,7 @@ mod blocking_handlers;
 mod delegates;
 mod large_clusters;
 mod leadership;
+mod shared_maps;
+mod shared_maps_under_faults;
 mod shared_values;
 mod threads;

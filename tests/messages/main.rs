@@ -10,6 +10,7 @@ mod deadlines;
 mod delivery_results;
 mod fairness;
 mod flow_control;
+mod functions_and_channels;
 mod listener;
 mod message_types;
 mod numbered_handlers;

@@ -1,12 +1,12 @@
 //! A new user's second program, which `run` builds outside of the checkout: messages with a derived
-//! KIND, and one actor for each key, on two nodes.
+//! KIND, an async handler, a shared map, and one actor for each key, on two nodes.
 
 use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, Config, PeerMessage, Until};
+use actix_memberlist::{Cluster, Config, PeerMessage, Until, handler_fn};
 use actix_memberlist_services::{Keyed, Services};
 use serde::{Deserialize, Serialize};
 
@@ -68,6 +68,23 @@ async fn keyed_actors(a: &Services, b: &Services) -> Outcome {
     Ok(())
 }
 
+/// Asks a node for the price of an item.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Option<u32>")]
+struct Price(String);
+
+/// One node writes a price, and a function on the other one answers with it.
+async fn shared_map_and_function(a: &Cluster, b: &Cluster) -> Outcome {
+    a.shared_map::<String, u32>("prices").await?.insert("tea".into(), 3)?;
+    let prices = b.shared_map::<String, u32>("prices").await?;
+    let _serving = b.serve(handler_fn(async move |Price(item)| prices.get(&item)))?;
+    let peer = a.peers().pop().ok_or("no peer")?;
+    assert_eq!(peer.ask(&Price("tea".into()), LIMIT).await?, Some(3));
+    assert_eq!(peer.ask(&Price("gold".into()), LIMIT).await?, None);
+    println!("tea costs 3 on both nodes");
+    Ok(())
+}
+
 #[actix::main]
 async fn main() -> Outcome {
     assert_eq!(Add::KIND, "second.Add/1");
@@ -79,6 +96,7 @@ async fn main() -> Outcome {
     b.ready(Until::Members(2), LIMIT).await?;
     let (services_a, services_b) = (Services::start(&a).await?, Services::start(&b).await?);
 
+    shared_map_and_function(&a, &b).await?;
     keyed_actors(&services_a, &services_b).await?;
 
     b.shutdown().await;

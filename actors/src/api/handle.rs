@@ -10,9 +10,11 @@ use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
 use crate::api::member_states::MemberStates;
+use crate::api::shared_types::replicas::Replicas;
 use crate::core::Latest;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
+use crate::network::Network;
 use crate::types::BeforeLeave;
 
 /// A node with the state that only its handles need.
@@ -28,6 +30,10 @@ pub(crate) struct HandleNode {
     pub(super) member_states: Mutex<MemberStates>,
     /// The names of shared values.
     pub(super) shared_values: Mutex<BTreeSet<&'static str>>,
+    /// The node's copies of shared maps, sets, cells and counters.
+    pub(super) replicas: Replicas,
+    /// The network, for its time of day.
+    pub(super) network: Arc<dyn Network>,
     /// The actors that are asked before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     /// Whether the node has a thread of its own.
@@ -47,7 +53,7 @@ impl Deref for HandleNode {
 }
 
 impl HandleNode {
-    pub(crate) fn new(joining: Arc<JoiningNode>, own_thread: bool) -> Self {
+    pub(crate) fn new(joining: Arc<JoiningNode>, network: Arc<dyn Network>, own_thread: bool) -> Self {
         Self {
             joining,
             #[cfg(feature = "tls")]
@@ -56,6 +62,8 @@ impl HandleNode {
             shares: Arc::default(),
             member_states: Mutex::default(),
             shared_values: Mutex::default(),
+            replicas: Replicas::default(),
+            network,
             before_leave: Mutex::default(),
             own_thread,
             stop: Notify::new(),

@@ -14,7 +14,8 @@ use crate::types::{SendError, ShareError, SharedState, Stopped, UserBytes, peer_
 
 impl Cluster {
     /// Sends an actor all messages of one type from other nodes: single messages, requests and
-    /// broadcasts. The actor's result is the response to a request.
+    /// broadcasts. The actor's result is the response to a request. An [async function](crate::handler_fn)
+    /// or a [channel](crate::channel()) can take its place.
     ///
     /// Each [`KIND`](PeerMessage::KIND) has one handler, whether it is registered by this method, by
     /// [`serve_from`](Cluster::serve_from) or by [`serve_requests`](Cluster::serve_requests). A later

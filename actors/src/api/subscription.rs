@@ -9,7 +9,7 @@ use crate::messages::ToDelegates;
 ///
 /// An actor that keeps its own subscription keeps itself alive, since the subscription holds its address:
 /// detach it, or keep it elsewhere.
-#[must_use = "dropping a subscription ends it"]
+#[must_use = "a subscription ends when it is dropped, with `let _ =` too: keep it in a variable, or call `.detach()`"]
 pub struct Subscription {
     number: u64,
     node: Option<Weak<Inbox<ToDelegates>>>,

@@ -122,7 +122,7 @@ pub(crate) async fn start(
     let chosen = bind.port() == 0 && advertised.addr.port() == 0;
     let seed_port = if chosen { DEFAULT_PORT } else { addr.port() };
     let joining = Arc::new(JoiningNode::new(shared.clone(), plan.resolver, seed_port));
-    let handle = HandleNode::new(joining.clone(), own_thread);
+    let handle = HandleNode::new(joining.clone(), plan.network.clone(), own_thread);
     #[cfg(feature = "tls")]
     let handle = handle.with_tls(plan.tls.take());
     let handle = Arc::new(handle);

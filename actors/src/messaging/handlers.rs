@@ -43,6 +43,7 @@ mod window;
 
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::route::read;
+pub(crate) use self::window::without_arbiter;
 
 use queue::{ExcessBytes, HandlerItem, HandlerQueue, MessageQueue};
 use route::{Route, busy, is_alike, pause_if, refused, unserved};

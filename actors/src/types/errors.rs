@@ -226,7 +226,7 @@ impl From<TooLarge> for SendError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShareError {
-    /// The value might not fit: see [`Shared`](crate::Shared).
+    /// The value might not fit: see [`Shared`](crate::Shared). Or one entry of a map is too large.
     #[error("the shared value may take {len} bytes; at most {max} are sent")]
     TooLarge {
         /// The most bytes that the value and the change may take together.
@@ -234,7 +234,30 @@ pub enum ShareError {
         /// Bytes allowed.
         max: usize,
     },
-    /// The value is shared by another node, or this node shares another one with the same [`KEY`](crate::SharedValue::KEY).
+    /// The node's maps, sets, cells and counters have no room for the write: see [`SharedMap`](crate::SharedMap).
+    #[error(
+        "the shared values would take more than {max} bytes (max_shared_state); {tombstones} removed keys count \
+         until dead_retention has passed"
+    )]
+    Full {
+        /// Bytes allowed.
+        max: usize,
+        /// The number of removed keys that still take room.
+        tombstones: usize,
+    },
+    /// The node has that many maps, sets, cells and counters already.
+    #[error("a node shares at most {0} maps, sets, cells and counters")]
+    TooMany(usize),
+    /// The name is empty or too long.
+    #[error("the name of a shared value has 1 to {max} bytes, not {len}")]
+    Name {
+        /// Its bytes.
+        len: usize,
+        /// Bytes allowed.
+        max: usize,
+    },
+    /// The value is shared by another node, or this node shares another one with the same [`KEY`](crate::SharedValue::KEY),
+    /// or with the same name and other types.
     #[error("this value, or another one of its name, is shared already")]
     Taken,
     /// The change was made inside of [`Shared::read`](crate::Shared::read), which would wait for itself.

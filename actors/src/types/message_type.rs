@@ -120,7 +120,7 @@ impl fmt::Debug for MessageType {
 }
 
 /// The shape of a type, as far as it can be seen.
-fn shape<T: DeserializeOwned>() -> Shape {
+pub(crate) fn shape<T: DeserializeOwned>() -> Shape {
     let mut tracer = Tracer::default();
     // After a panic of the type's `Deserialize` the rest is unknown.
     while catch(|| tracer.pass::<T>()).unwrap_or(false) {}

@@ -5,6 +5,7 @@
 //! has begun it goes on, and nobody learns when it ends. So it keeps its place for a while, or a
 //! slow handler that works on many at once would get ever more.
 
+use std::cell::Cell;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{AcqRel, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -34,6 +35,24 @@ const PRECISION: Duration = Duration::from_millis(1);
 /// The interval at which one place after the other is released, of requests that were given up and
 /// may still run.
 const RELEASE: Duration = Duration::from_millis(100);
+
+thread_local! {
+    /// Whether the handler that wakes requests on this thread may be on another one next time.
+    static IS_VISITING: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs code that wakes requests for a handler that belongs to no thread. Its pump must not move to this
+/// thread's arbiter, which may end before the handler does.
+pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
+    struct Visit(bool);
+    impl Drop for Visit {
+        fn drop(&mut self) {
+            IS_VISITING.set(self.0);
+        }
+    }
+    let _visit = Visit(IS_VISITING.replace(true));
+    wake()
+}
 
 /// The set of requests that were woken, and the waker of the window's task.
 #[derive(Default)]
@@ -74,7 +93,8 @@ impl Wake for RequestWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        self.woken.home.get_or_init(|| (thread::current().id(), Arbiter::try_current()));
+        let arbiter = || Arbiter::try_current().filter(|_| !IS_VISITING.get());
+        self.woken.home.get_or_init(|| (thread::current().id(), arbiter()));
         if thread::panicking() {
             self.woken.panicked.store(true, Relaxed);
         }

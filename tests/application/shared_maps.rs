@@ -1,0 +1,331 @@
+//! Shared maps, sets, cells and counters: what a program sees of them, what travels, and their limits.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use actix_memberlist::{Cluster, Config, MemberState, SendError, ShareError, Shareable, SharedMap, Wire};
+use memberlist_tests::log::Log;
+use memberlist_tests::loopback::{local, started};
+use memberlist_tests::members::with_cluster;
+use memberlist_tests::{World, addr, ms, paused, secs, seed};
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+/// Less than the time between two push/pulls.
+const AT_ONCE: Duration = secs(1);
+
+type Texts = SharedMap<String, String>;
+
+async fn open<K: Shareable, V: Shareable>(world: &World) -> Vec<SharedMap<K, V>> {
+    let mut maps = Vec::new();
+    for node in &world.nodes {
+        maps.push(node.shared_map("map").await.unwrap());
+    }
+    maps
+}
+
+async fn soon(world: &World, within: Duration, mut done: impl FnMut() -> bool) {
+    assert!(world.wait_until(within, |_| done()).await.is_some(), "{}", world.disagreements(0));
+}
+
+/// Starts one more node, and opens the map on it at once.
+async fn newcomer<K: Shareable, V: Shareable>(world: &mut World) -> SharedMap<K, V> {
+    world.add(world.builder(world.nodes.len()).seeds(seed(0))).await;
+    world.nodes.last().unwrap().shared_map("map").await.unwrap()
+}
+
+fn dropped(node: &Cluster, reason: &str) -> u64 {
+    node.metrics().dropped.into_iter().find(|(name, _)| *name == reason).unwrap().1
+}
+
+#[test]
+fn writes_reach_all_at_once_and_a_newcomer_has_them_when_its_map_opens() {
+    with_cluster(1, Config::lan(), 4, async |mut world| {
+        let maps: Vec<Texts> = open(&world).await;
+        let mut changes = maps[3].watch();
+        maps[0].insert("sky".into(), "blue".into()).unwrap();
+        assert_eq!(maps[0].get("sky").as_deref(), Some("blue"));
+        let start = Instant::now();
+        changes.changed().await.unwrap();
+        assert!(start.elapsed() < ms(50) && maps[3].contains_key("sky"));
+
+        maps[1].insert("grass".into(), "green".into()).unwrap();
+        maps[3].remove("sky").unwrap();
+        let expected = [("grass".to_owned(), "green".to_owned())];
+        soon(&world, AT_ONCE, || maps.iter().all(|map| map.to_vec() == expected)).await;
+        assert_eq!((maps[0].len(), maps[0].get("sky"), maps[0].contains_key("sky")), (1, None, false));
+
+        let late: Texts = newcomer(&mut world).await;
+        assert_eq!(late.to_vec(), expected);
+        assert_eq!(format!("{late:?}"), "SharedMap(\"map\")");
+    });
+}
+
+#[test]
+fn map_is_filled_from_the_one_member_that_has_it() {
+    with_cluster(2, Config::lan(), 8, async |mut world| {
+        let only: Texts = world.nodes[5].shared_map("map").await.unwrap();
+        only.insert("a".into(), "b".into()).unwrap();
+        world.nodes[2].shared_counter("another").await.unwrap();
+        assert_eq!(newcomer::<String, String>(&mut world).await.len(), 1);
+    });
+}
+
+#[test]
+fn map_of_a_node_whose_seeds_are_silent_opens_empty_and_is_filled_later() {
+    with_cluster(3, Config::lan(), 1, async |mut world| {
+        open::<u8, u8>(&world).await[0].insert(1, 2).unwrap();
+        world.network.unplug(addr(0));
+        let start = Instant::now();
+        let late = newcomer::<u8, u8>(&mut world).await;
+        assert!(late.is_empty() && start.elapsed() <= secs(10));
+        world.network.plug_in(addr(0));
+        soon(&world, secs(60), || late.get(&1) == Some(2)).await;
+    });
+}
+
+#[test]
+fn cell_has_the_last_value_and_counter_the_sum_of_all() {
+    with_cluster(4, Config::lan(), 2, async |world| {
+        let [a, b] = [&world.nodes[0], &world.nodes[1]];
+        let cells = [a.shared_cell::<u8>("cell").await.unwrap(), b.shared_cell("cell").await.unwrap()];
+        assert_eq!(cells[0].get(), None);
+        cells[0].set(9).unwrap();
+        soon(&world, AT_ONCE, || cells[1].get() == Some(9)).await;
+        cells[1].clear().unwrap();
+        soon(&world, AT_ONCE, || cells[0].get().is_none()).await;
+
+        let counters = [a.shared_counter("n").await.unwrap(), b.shared_counter("n").await.unwrap()];
+        (0..1000).for_each(|_| counters[0].add(2).unwrap());
+        counters[1].add(-5).unwrap();
+        soon(&world, AT_ONCE, || counters.iter().all(|counter| counter.get() == 1995)).await;
+        counters.iter().for_each(|counter| counter.add(i64::MAX).unwrap());
+        soon(&world, AT_ONCE, || counters.iter().all(|counter| counter.get() == i64::MAX)).await;
+    });
+}
+
+#[test]
+fn each_write_before_a_leave_arrives_and_later_ones_are_refused() {
+    let config = Config { push_pull_interval: Duration::ZERO, ..Config::lan() };
+    with_cluster(5, config, 6, async |world| {
+        let maps = open::<u32, String>(&world).await;
+        let mut written = 0;
+        let writes = async {
+            loop {
+                // Bursts that are too long for a datagram.
+                for _ in 0..20 {
+                    match maps[0].insert(written, "x".repeat(100)) {
+                        Ok(()) => written += 1,
+                        Err(error) => return assert_eq!(error, SendError::Leaving.into()),
+                    }
+                }
+                sleep(ms(1)).await;
+            }
+        };
+        let leave = async {
+            sleep(ms(250)).await;
+            world.nodes[0].leave(secs(5)).await.unwrap();
+            assert_eq!(maps[0].remove(&0), Err(SendError::Leaving.into()));
+            world.kill(0).await;
+        };
+        tokio::join!(writes, leave);
+        assert!(written > 2000);
+        assert_eq!(maps[0].remove(&0), Err(SendError::Stopped.into()));
+        assert_eq!(world.nodes[0].shared_counter("n").await.unwrap_err(), SendError::Stopped.into());
+        soon(&world, AT_ONCE, || maps.iter().all(|map| map.len() == written as usize)).await;
+    });
+}
+
+#[test]
+fn node_that_has_left_and_joined_again_writes_again() {
+    with_cluster(6, Config::lan(), 2, async |world| {
+        let counter = world.nodes[1].shared_counter("n").await.unwrap();
+        counter.add(1).unwrap();
+        world.nodes[1].leave(secs(1)).await.unwrap();
+        world.join([1]).await;
+        counter.add(1).unwrap();
+        assert_eq!(world.nodes[0].shared_counter("n").await.unwrap().get(), 2);
+    });
+}
+
+#[test]
+fn removed_entry_stays_away_from_a_node_that_was_gone_for_less_than_dead_retention() {
+    let config = Config { dead_retention: secs(3600), ..Config::lan() };
+    with_cluster(7, config, 3, async |mut world| {
+        let maps = open::<u8, u8>(&world).await;
+        maps[0].insert(1, 1).unwrap();
+        soon(&world, AT_ONCE, || maps[2].len() == 1).await;
+        world.network.unplug(addr(2));
+        maps[0].remove(&1).unwrap();
+        maps[2].insert(2, 2).unwrap();
+        // Only a node that has never seen the entry is left to know of its removal.
+        let late = newcomer::<u8, u8>(&mut world).await;
+        for i in [0, 1] {
+            world.nodes[i].leave(secs(5)).await.unwrap();
+            world.kill(i).await;
+        }
+        sleep(secs(3400)).await;
+        world.network.plug_in(addr(2));
+        world.join_to(2, 3).await;
+        soon(&world, secs(5), || [&late, &maps[2]].iter().all(|map| map.to_vec() == [(2, 2)])).await;
+    });
+}
+
+#[test]
+fn full_node_refuses_to_grow_until_its_tombstones_have_expired() {
+    let config = Config { max_shared_state: 10 * 17, dead_retention: secs(600), ..Config::lan() };
+    with_cluster(8, config, 1, async |world| {
+        let node = &world.nodes[0];
+        let sets = [node.shared_set::<u8>("a").await.unwrap(), node.shared_set("b").await.unwrap()];
+        (0..10).for_each(|n| sets[usize::from(n % 2)].insert(n).unwrap());
+        assert_eq!(sets[0].insert(10), Err(ShareError::Full { max: 170, tombstones: 0 }));
+        sets[1].remove(&1).unwrap();
+        sleep(secs(599)).await;
+        assert_eq!(sets[0].insert(10), Err(ShareError::Full { max: 170, tombstones: 1 }));
+        assert_eq!((sets[0].contains(&10), dropped(node, "unshared")), (false, 2));
+        sleep(secs(2)).await;
+        sets[0].insert(10).unwrap();
+        assert_eq!(sets[0].to_vec(), [0, 2, 4, 6, 8, 10]);
+    });
+}
+
+#[test]
+fn writes_of_others_have_twice_the_room_and_no_more() {
+    Log::of(async |log| {
+        let mut world = World::new(9, Config::lan());
+        world.start(1).await;
+        world.add(world.builder(1).config(Config { max_shared_state: 5 * 17, ..Config::lan() })).await;
+        world.meet().await;
+        let maps = open::<u8, ()>(&world).await;
+        // The first push/pull is counted too: it came before the second node had opened a map.
+        sleep(AT_ONCE).await;
+        let before = dropped(&world.nodes[1], "unshared");
+        (0..20).for_each(|n| maps[0].insert(n, ()).unwrap());
+        soon(&world, AT_ONCE, || dropped(&world.nodes[1], "unshared") == before + 10).await;
+        assert_eq!(maps[1].len(), 10);
+        assert_eq!(log.with("raise max_shared_state").len(), 1);
+    });
+}
+
+#[test]
+fn hundred_thousand_entries_fit_and_only_differences_travel() {
+    paused(async {
+        let mut world = World::new(10, Config::lan()).unrecorded();
+        world.start(2).await;
+        world.meet().await;
+        let maps: Vec<Texts> = open(&world).await;
+        let insert = |n: usize| maps[0].insert(format!("session-{n:08}"), format!("{n:032}"));
+        (0..100_000).for_each(|n| insert(n).unwrap());
+        soon(&world, secs(5), || maps[1].len() == 100_000).await;
+        let late: Texts = newcomer(&mut world).await;
+        assert_eq!(late.len(), 100_000);
+
+        sleep(secs(10)).await;
+        let bytes = || world.network.stats().bytes;
+        let before = bytes();
+        sleep(secs(120)).await;
+        assert!(bytes() - before < 100_000, "at rest: {}", bytes() - before);
+
+        // Lost while the node cannot be reached, so it has to be pulled.
+        world.network.unplug(addr(2));
+        soon(&world, secs(60), || world.all_hold(0..2, 2, MemberState::Dead)).await;
+        maps[0].remove("session-00000007").unwrap();
+        sleep(secs(10)).await;
+        let before = bytes();
+        world.network.plug_in(addr(2));
+        soon(&world, secs(60), || late.len() == 99_999).await;
+        assert!(bytes() - before < 400_000, "one of 6 MB of entries: {}", bytes() - before);
+
+        let refused = (100_000..200_000).find(|n| insert(*n).is_err()).unwrap();
+        // A key takes 17 bytes, a value 33, and each entry 16 more.
+        assert_eq!(refused, (Config::lan().max_shared_state + 33) / 66);
+    });
+}
+
+#[test]
+fn wrong_names_types_and_sizes_are_refused_with_the_reason() {
+    with_cluster(11, Config::lan(), 1, async |world| {
+        let node = &world.nodes[0];
+        for len in [0, 65] {
+            assert_eq!(
+                node.shared_counter(&"n".repeat(len)).await.unwrap_err(),
+                ShareError::Name { len, max: 64 }
+            );
+        }
+        let map: Texts = node.shared_map("map").await.unwrap();
+        assert_eq!(node.shared_map::<String, u8>("map").await.unwrap_err(), ShareError::Taken);
+        let error = map.insert("k".into(), "v".repeat(1 << 20)).unwrap_err();
+        assert!(matches!(error, ShareError::TooLarge { max: 0x10_0000, .. }), "{error}");
+        map.insert("k".into(), "v".into()).unwrap();
+        assert_eq!(node.shared_map::<String, String>("map").await.unwrap().len(), 1, "it is the same map");
+
+        let json = node.shared_cell::<serde_json::Value>("json").await.unwrap();
+        let error = json.set(serde_json::json!({ "a": 1 })).unwrap_err().to_string();
+        assert!(error.contains("cannot read it back"), "{error}");
+
+        for n in 2..256 {
+            node.shared_counter(&n.to_string()).await.unwrap();
+        }
+        assert_eq!(node.shared_counter("more").await.unwrap_err(), ShareError::TooMany(256));
+
+        let other = world.builder(1).config(Config { wire: Wire::HashiCorp, ..Config::lan() });
+        let error = other.start().await.unwrap().shared_counter("n").await.unwrap_err();
+        assert!(matches!(error, ShareError::Send(SendError::Untyped(_))), "{error}");
+    });
+}
+
+#[test]
+fn maps_of_one_name_and_other_types_stay_apart_and_say_so() {
+    Log::of(async |log| {
+        let world = World::cluster(12, Config::lan(), 2).await;
+        let signed = world.nodes[0].shared_cell::<i32>("cell").await.unwrap();
+        let unsigned = world.nodes[1].shared_cell::<u32>("cell").await.unwrap();
+        signed.set(-1).unwrap();
+        sleep(secs(120)).await;
+        assert_eq!((signed.get(), unsigned.get()), (Some(-1), None));
+        assert!(!log.with("is written as i32 and read as u32").is_empty(), "{:?}", log.with("types"));
+    });
+}
+
+#[test]
+fn nodes_with_and_without_a_new_variant_share_what_both_can_read() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Old {
+        On,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum New {
+        On,
+        Off,
+    }
+    with_cluster(13, Config::lan(), 2, async |world| {
+        let old = world.nodes[0].shared_map::<u8, Old>("map").await.unwrap();
+        let new = world.nodes[1].shared_map::<u8, New>("map").await.unwrap();
+        new.insert(1, New::On).unwrap();
+        new.insert(2, New::Off).unwrap();
+        old.insert(3, Old::On).unwrap();
+        soon(&world, AT_ONCE, || old.len() == 3 && new.len() == 3).await;
+        assert_eq!(BTreeMap::from_iter(old.to_vec()), [(1, Old::On), (3, Old::On)].into());
+        assert_eq!(dropped(&world.nodes[0], "undecodable"), 1);
+    });
+}
+
+#[test]
+fn threads_of_plain_tokio_count_together_over_sockets() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let a = started(local("a")).await;
+        let b = started(local("b").seeds(a.view().local().addr)).await;
+        let counters = [a.shared_counter("n").await.unwrap(), b.shared_counter("n").await.unwrap()];
+        std::thread::scope(|scope| {
+            for counter in counters.iter().cycle().take(4) {
+                scope.spawn(|| (0..1000).for_each(|_| counter.add(1).unwrap()));
+            }
+        });
+        for counter in &counters {
+            let mut changes = counter.watch();
+            let all = changes.wait_for(|()| counter.get() == 4000);
+            tokio::time::timeout(secs(60), all).await.unwrap().unwrap();
+        }
+    });
+}
