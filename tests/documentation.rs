@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 25] = [
+const DOCUMENTS: [&str; 26] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -38,6 +38,7 @@ const DOCUMENTS: [&str; 25] = [
     "docs/protocol.md",
     "docs/raft.md",
     "docs/security.md",
+    "docs/shared-values.md",
     "docs/stability.md",
     "docs/testing.md",
     "docs/tour.md",

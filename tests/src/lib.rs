@@ -36,6 +36,10 @@ pub struct Guide;
 pub struct Messages;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../docs/shared-values.md")]
+pub struct SharedValues;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../docs/keyed-actors.md")]
 pub struct KeyedActors;
 
