@@ -84,7 +84,7 @@ pub use self::api::node::{
 };
 pub use self::api::peer::{Peer, Sent};
 pub use self::api::requests::LeaveReport;
-pub use self::api::shared_types::{Shareable, SharedCell, SharedCounter, SharedMap, SharedSet};
+pub use self::api::shared_types::{Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher};
 pub use self::api::shared_value::{Shared, SharedValue};
 pub use self::api::subscription::Subscription;
 #[doc(hidden)]

@@ -29,7 +29,10 @@ async fn start(options: &Options, others: &[(Cluster, Map)]) -> Result<(Cluster,
 /// Waits until all maps have so many entries.
 async fn until(nodes: &[(Cluster, Map)], entries: usize) -> Result<(), Error> {
     for (_, map) in nodes {
-        timeout(PATIENCE, map.watch().wait_for(|()| map.len() == entries)).await??;
+        let mut watcher = map.watch();
+        while map.len() != entries {
+            timeout(PATIENCE, watcher.changed()).await??;
+        }
     }
     Ok(())
 }

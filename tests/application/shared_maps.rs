@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, Config, MemberState, SendError, ShareError, Shareable, SharedMap, Wire};
+use actix_memberlist::{
+    Cluster, Config, MemberState, SendError, ShareError, Shareable, SharedMap, Stopped, Until, Wire,
+};
 use memberlist_tests::log::Log;
 use memberlist_tests::loopback::{local, started};
 use memberlist_tests::members::with_cluster;
@@ -58,6 +60,10 @@ fn writes_reach_all_at_once_and_a_newcomer_has_them_when_its_map_opens() {
         let late: Texts = newcomer(&mut world).await;
         assert_eq!(late.to_vec(), expected);
         assert_eq!(format!("{late:?}"), "SharedMap(\"map\")");
+
+        let mut changes = late.watch();
+        world.kill(4).await;
+        assert_eq!(changes.changed().await, Err(Stopped));
     });
 }
 
@@ -133,6 +139,30 @@ fn each_write_before_a_leave_arrives_and_later_ones_are_refused() {
         assert_eq!(maps[0].remove(&0), Err(SendError::Stopped.into()));
         assert_eq!(world.nodes[0].shared_counter("n").await.unwrap_err(), SendError::Stopped.into());
         soon(&world, AT_ONCE, || maps.iter().all(|map| map.len() == written as usize)).await;
+    });
+}
+
+#[test]
+fn leave_hands_over_what_no_broadcast_has_brought_or_says_that_nobody_took_it() {
+    Log::of(async |log| {
+        let config = Config { push_pull_interval: Duration::ZERO, ..Config::lan() };
+        let world = World::cluster(14, config, 3).await;
+        let maps = open::<u8, String>(&world).await;
+        sleep(AT_ONCE).await;
+        // Its link gives up a long broadcast, while both stay members through the third node.
+        world.network.partition(&[addr(0)], &[addr(1)]);
+        maps[0].insert(1, "x".repeat(1000)).unwrap();
+        sleep(secs(60)).await;
+        world.kill(2).await;
+        world.network.heal();
+        assert!(maps[1].is_empty());
+        world.nodes[0].leave(secs(60)).await.unwrap();
+        assert_eq!((maps[1].len(), log.with("no member has confirmed").len()), (1, 0));
+
+        let other = world.builder(3).seeds(seed(1)).start().await.unwrap();
+        other.ready(Until::Members(2), secs(10)).await.unwrap();
+        world.nodes[1].leave(secs(5)).await.unwrap();
+        assert_eq!(log.with("no member has confirmed").len(), 1, "the last node has not opened the map");
     });
 }
 
@@ -307,6 +337,14 @@ fn nodes_with_and_without_a_new_variant_share_what_both_can_read() {
         soon(&world, AT_ONCE, || old.len() == 3 && new.len() == 3).await;
         assert_eq!(BTreeMap::from_iter(old.to_vec()), [(1, Old::On), (3, Old::On)].into());
         assert_eq!(dropped(&world.nodes[0], "undecodable"), 1);
+
+        // Once the types are compared, a write is a broadcast and no pull.
+        sleep(AT_ONCE).await;
+        let sent = || world.nodes[0].metrics().user_messages_sent;
+        let before = sent();
+        new.insert(4, New::On).unwrap();
+        soon(&world, AT_ONCE, || old.contains_key(&4)).await;
+        assert_eq!(sent(), before);
     });
 }
 
@@ -324,8 +362,9 @@ fn threads_of_plain_tokio_count_together_over_sockets() {
         });
         for counter in &counters {
             let mut changes = counter.watch();
-            let all = changes.wait_for(|()| counter.get() == 4000);
-            tokio::time::timeout(secs(60), all).await.unwrap().unwrap();
+            while counter.get() != 4000 {
+                tokio::time::timeout(secs(60), changes.changed()).await.unwrap().unwrap();
+            }
         }
     });
 }

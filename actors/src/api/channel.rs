@@ -84,6 +84,7 @@ where
                 let result = call(handler, msg).await;
                 answer.map(|answer| answer.send(result));
             });
+            while calls.try_join_next().is_some() {}
             while calls.len() >= limit.max(1) {
                 calls.join_next().await;
             }

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::api::rotation::dead;
-use crate::api::shared_types::changes;
+use crate::api::shared_types::hand_over::hand_over;
 use crate::api::subscription::Subscription;
 use crate::core::{InboxRefusal, Pump, Reply, after, now};
 use crate::joining::attempts::JoinRequester;
@@ -162,7 +162,7 @@ impl HandleNode {
         let leave = async move {
             let end = after(within);
             node.let_actors_hand_over(within / 2).await;
-            let _refused = changes::flush(&node, end.saturating_duration_since(now()) / 4).await;
+            let _refused = hand_over(&node, end.saturating_duration_since(now()) / 4).await;
             let view = node.view.borrow().clone();
             let others = view.alive().any(|m| m.id != view.local().id);
             // Half of the time that is left is for messages that wait already, and for changes of

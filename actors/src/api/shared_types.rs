@@ -16,17 +16,17 @@ use memberlist_protocol::wire::native;
 use memberlist_protocol::wire::schema::Schema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
 
 use crate::api::cluster::Cluster;
 use crate::api::handle::HandleNode;
-use crate::core::{LogLine, log};
+use crate::core::{Follower, LogLine, log};
 use crate::metrics::DropReason;
 use crate::types::message_type::shape;
-use crate::types::{SendError, ShareError, readable};
+use crate::types::{SendError, ShareError, Stopped, readable};
 
-pub(super) mod changes;
+mod changes;
 mod exchange;
+pub(super) mod hand_over;
 mod pull;
 pub(super) mod replicas;
 
@@ -42,7 +42,7 @@ impl Cluster {
     /// The map of that name, which all nodes share that open it. It lasts as long as one of them runs.
     ///
     /// This waits, for ten seconds at most, until the node has tried its seeds and has the entries of
-    /// another member. If none could be reached the map begins empty, and is filled when they meet.
+    /// another member. If none is reached, or none of 16 has the map, it begins empty and is filled later.
     ///
     /// ```
     /// # async fn example(node: actix_memberlist::Cluster) -> Result<(), actix_memberlist::ShareError> {
@@ -109,7 +109,7 @@ pub struct SharedMap<K, V> {
 
 impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// The value of a key. One that this program cannot read, such as a new variant of an enum from a
-    /// newer node, is logged and counts as absent.
+    /// newer node, is logged, and is `None`. [`to_vec`](Self::to_vec) leaves it out too; `len` and `contains_key` do not.
     pub fn get<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Option<V> {
         self.value_at(&encode(key).ok()?)
     }
@@ -157,10 +157,9 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
         self.len() == 0
     }
 
-    /// A receiver whose `changed` is ready after each write from now on, of this node or another. Writes
-    /// that follow each other quickly may wake it once.
-    pub fn watch(&self) -> watch::Receiver<()> {
-        self.replica.changed.subscribe()
+    /// A watcher of the writes from now on, of this node and of others.
+    pub fn watch(&self) -> Watcher {
+        Watcher { changed: self.replica.changed.follow(), closing: self.node.closing.follow() }
     }
 
     fn read<R>(&self, look: impl FnOnce(&LwwMap) -> R) -> R {
@@ -186,6 +185,32 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
             );
         }
         decoded
+    }
+}
+
+/// A watcher of the writes to a shared value: [`SharedMap::watch`].
+pub struct Watcher {
+    changed: Follower<()>,
+    closing: Follower<bool>,
+}
+
+impl Watcher {
+    /// Waits until there has been a write since the last call. Several may count as one. It is safe to cancel.
+    ///
+    /// # Errors
+    /// [`Stopped`].
+    pub async fn changed(&mut self) -> Result<(), Stopped> {
+        tokio::select! {
+            biased;
+            changed = self.changed.changed() => changed.map_err(|_| Stopped),
+            _ = self.closing.until(|closing| *closing) => Err(Stopped),
+        }
+    }
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watcher").finish_non_exhaustive()
     }
 }
 
@@ -243,8 +268,8 @@ impl<T: Shareable> SharedSet<T> {
         self.0.is_empty()
     }
 
-    /// A receiver of changes, as [`SharedMap::watch`].
-    pub fn watch(&self) -> watch::Receiver<()> {
+    /// A watcher of changes, as [`SharedMap::watch`].
+    pub fn watch(&self) -> Watcher {
         self.0.watch()
     }
 }
@@ -275,8 +300,8 @@ impl<T: Shareable> SharedCell<T> {
         self.0.remove(&())
     }
 
-    /// A receiver of changes, as [`SharedMap::watch`].
-    pub fn watch(&self) -> watch::Receiver<()> {
+    /// A watcher of changes, as [`SharedMap::watch`].
+    pub fn watch(&self) -> Watcher {
         self.0.watch()
     }
 }
@@ -308,8 +333,8 @@ impl SharedCounter {
         })
     }
 
-    /// A receiver of changes, as [`SharedMap::watch`].
-    pub fn watch(&self) -> watch::Receiver<()> {
+    /// A watcher of changes, as [`SharedMap::watch`].
+    pub fn watch(&self) -> Watcher {
         self.0.watch()
     }
 }

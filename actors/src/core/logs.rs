@@ -105,6 +105,7 @@ log_lines! {
     TypesChanged WARN "types of messages in two versions"
     Unanswered WARN "questions that the application did not answer"
     Unshared WARN "shared states without room"
+    NotHandedOver WARN "shared values that no member has taken over"
     Vetoed INFO "newcomers that the application did not let in"
     SourceFailed WARN "sources of seeds that failed"
     SourceLate WARN "sources of seeds that did not answer in time"

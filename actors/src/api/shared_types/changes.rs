@@ -6,7 +6,7 @@ use std::time::Duration;
 use actix::Message;
 use memberlist_protocol::sync::lww_map::Write;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::api::broadcast::{Broadcast, Spread};
 use crate::api::handle::HandleNode;
@@ -49,7 +49,7 @@ pub(super) struct Outgoing(Mutex<Vec<Spread>>);
 pub(super) async fn broadcast_writes(node: Arc<HandleNode>) {
     loop {
         node.replicas.written.notified().await;
-        while let (spreads, bytes @ 1..) = broadcast(&node, ROUND) {
+        while let (spreads, bytes @ 1..) = broadcast(&node) {
             *lock(&node.replicas.outgoing.0) = spreads;
             let pause = if bytes > node.config.gossiped_broadcast_size {
                 // These go over links, and only so many may wait there for a member that is slow.
@@ -63,10 +63,10 @@ pub(super) async fn broadcast_writes(node: Arc<HandleNode>) {
     }
 }
 
-/// Queues at most so many broadcasts of unsent writes. Returns them, and their bytes.
-fn broadcast(node: &HandleNode, max: usize) -> (Vec<Spread>, usize) {
+/// Queues one round of broadcasts of unsent writes. Returns them, and their bytes.
+fn broadcast(node: &HandleNode) -> (Vec<Spread>, usize) {
     let (mut spreads, mut len) = (Vec::new(), 0);
-    for changes in std::iter::from_fn(|| take_unsent(node)).take(max) {
+    for changes in std::iter::from_fn(|| take_unsent(node)).take(ROUND) {
         let spread = peer_message::encode(&changes).and_then(|bytes| {
             len += bytes.len();
             node.broadcast(Changes::KIND, Broadcast::new(bytes))
@@ -102,33 +102,16 @@ fn take_unsent(node: &HandleNode) -> Option<Changes> {
     Some(Changes(changes)).filter(|changes| !changes.0.is_empty())
 }
 
-/// The refusal of writes while a node leaves, which ends when this is dropped.
-pub(crate) struct WritesRefused<'a>(&'a HandleNode);
-
-impl Drop for WritesRefused<'_> {
-    fn drop(&mut self) {
-        self.0.replicas.write().leaves -= 1;
-    }
-}
-
-/// Refuses further writes, and waits for at most `within` until the others have those so far.
-pub(crate) async fn flush(node: &HandleNode, within: Duration) -> WritesRefused<'_> {
-    node.replicas.write().leaves += 1;
-    let refused = WritesRefused(node);
+/// Broadcasts all unsent writes without a pause, and waits until they and those of the last round are sent.
+pub(super) async fn flush(node: &HandleNode) {
     let mut spreads = std::mem::take(&mut *lock(&node.replicas.outgoing.0));
-    let sent = async {
-        loop {
-            spreads.extend(broadcast(node, ROUND).0);
-            if spreads.is_empty() {
-                return;
-            }
-            for spread in spreads.drain(..) {
-                let _ = spread.await;
-            }
+    loop {
+        spreads.extend(broadcast(node).0);
+        if spreads.is_empty() {
+            return;
         }
-    };
-    if timeout(within, sent).await.is_err() {
-        broadcast(node, usize::MAX);
+        for spread in spreads.drain(..) {
+            let _ = spread.await;
+        }
     }
-    refused
 }

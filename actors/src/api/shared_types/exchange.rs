@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use actix::dev::channel;
-use actix::{Actor, Addr, Context, Handler, MessageResult};
+use actix::{
+    Actor, ActorFutureExt, Addr, AtomicResponse, Context, Handler, MessageResult, ResponseFuture, WrapFuture,
+};
 use memberlist_protocol::wire::native;
 use memberlist_protocol::wire::schema::Schema;
 use rand::RngExt;
 
 use super::changes::{self, Changes};
-use super::pull::{self, Pull, Pulls};
+use super::hand_over::{HandOver, take_over};
+use super::pull::{self, Pull, Pulled};
 use super::replicas::Replica;
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
@@ -56,27 +59,24 @@ fn spawn(node: &HandleNode, task: Pump) -> Result<(), Stopped> {
     node.mailboxes.delegates.insist(ToDelegates::Work(task)).map_err(|_| Stopped)
 }
 
-/// The name and the checksum of each map, which travel in each push/pull.
-type Checksums = Vec<(String, u64)>;
-
-/// The actor that merges broadcasts, answers pulls, and notices when one is due.
+/// The actor that merges broadcasts, answers pulls, and notices when one is due. Its state in a push/pull is
+/// the name and the checksum of each map.
 struct Exchange {
     node: Arc<HandleNode>,
-    pulls: Arc<Pulls>,
 }
 
 impl Exchange {
     /// Starts it and its two tasks on the node's thread. They end with the node.
     fn start(node: &Arc<HandleNode>) -> Result<(), Stopped> {
         let (sender, receiver) = channel::channel(0);
-        let (actor, pulls) = (Addr::<Self>::new(sender), Arc::<Pulls>::default());
-        let exchange = Self { node: node.clone(), pulls: pulls.clone() };
+        let (actor, exchange) = (Addr::<Self>::new(sender), Self { node: node.clone() });
         spawn(node, Box::pin(async move { drop(Context::with_receiver(receiver).run(exchange)) }))?;
-        spawn(node, Box::pin(pulls.run(node.clone())))?;
+        spawn(node, Box::pin(pull::run_pulls(node.clone())))?;
         spawn(node, Box::pin(changes::broadcast_writes(node.clone())))?;
         for registration in [
             Registration::messages_from::<Changes>(0, actor.clone().recipient()),
             Registration::messages::<Pull>(0, None, actor.clone().recipient()),
+            Registration::messages_from::<HandOver>(0, actor.clone().recipient()),
             Registration::events(actor.clone().recipient(), Replay::None),
             Registration::share(actor),
         ] {
@@ -95,23 +95,32 @@ impl Handler<FromPeer<Changes>> for Exchange {
 
     fn handle(&mut self, FromPeer { from, msg }: FromPeer<Changes>, _: &mut Context<Self>) {
         for changes in msg.0 {
-            match self.node.replicas.find(&changes.name) {
-                Some(replica) if replica.fingerprint == changes.fingerprint => {
-                    replica.merge(&self.node, changes.writes);
-                }
-                // A pull finds out whether the other types fit.
-                Some(replica) => self.pulls.add(replica, &from),
-                None => {}
+            let Some(replica) = self.node.replicas.find(&changes.name) else { continue };
+            match replica.fits(changes.fingerprint) {
+                Some(true) => replica.merge(&self.node, changes.writes),
+                Some(false) => self.node.counters.drop(DropReason::Undecodable),
+                // A pull compares the types.
+                None => self.node.replicas.pulls.add(replica, &from),
             }
         }
     }
 }
 
 impl Handler<Pull> for Exchange {
-    type Result = MessageResult<Pull>;
+    type Result = AtomicResponse<Self, Pulled>;
 
+    /// Answers after a turn of the node's other actors: a page takes milliseconds, and many may wait.
     fn handle(&mut self, pull: Pull, _: &mut Context<Self>) -> Self::Result {
-        MessageResult(pull.answer(&self.node))
+        let turn = tokio::task::yield_now().into_actor(self);
+        AtomicResponse::new(Box::pin(turn.map(move |(), exchange, _| pull.answer(&exchange.node))))
+    }
+}
+
+impl Handler<FromPeer<HandOver>> for Exchange {
+    type Result = ResponseFuture<Vec<String>>;
+
+    fn handle(&mut self, request: FromPeer<HandOver>, _: &mut Context<Self>) -> Self::Result {
+        Box::pin(take_over(self.node.clone(), request))
     }
 }
 
@@ -124,7 +133,11 @@ impl Handler<MemberEvent> for Exchange {
         let view = self.node.view();
         let is_greeter = lock(&self.node.shared_rng).random_range(0..view.alive_count().max(1)) < GREETERS;
         if is_greeter && member.id != view.local().id {
-            self.node.replicas.all().into_iter().for_each(|replica| self.pulls.add(replica, &member.id));
+            self.node
+                .replicas
+                .all()
+                .into_iter()
+                .for_each(|replica| self.node.replicas.pulls.add(replica, &member.id));
         }
     }
 }
@@ -137,10 +150,7 @@ impl Handler<Export> for Exchange {
     type Result = MessageResult<Export>;
 
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
-        self.node.expire_tombstones();
-        let checksum = |replica: &Arc<Replica>| (replica.name.to_string(), replica.checksum(&self.node));
-        let checksums: Checksums = self.node.replicas.all().iter().map(checksum).collect();
-        MessageResult(super::encode(&checksums).unwrap_or_default().into())
+        MessageResult(super::encode(&self.node.checksums()).unwrap_or_default().into())
     }
 }
 
@@ -148,14 +158,14 @@ impl Handler<Merge> for Exchange {
     type Result = ();
 
     fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
-        let Ok(checksums) = native::decode_payload::<Checksums>(&merge.state) else {
+        let Ok(checksums) = native::decode_payload::<Vec<(String, u64)>>(&merge.state) else {
             return self.node.counters.drop(DropReason::Undecodable);
         };
         for (name, checksum) in checksums {
             if let Some(replica) = self.node.replicas.find(&name)
                 && replica.checksum(&self.node) != checksum
             {
-                self.pulls.add(replica, &merge.from);
+                self.node.replicas.pulls.add(replica, &merge.from);
             }
         }
     }

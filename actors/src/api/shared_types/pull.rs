@@ -29,8 +29,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a new map waits until its node has tried the seeds.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most members that are asked for a new map.
-const FIRST_SOURCES: usize = 16;
+/// The most members that are asked for a new map, or to take one over.
+const SOME_MEMBERS: usize = 16;
 
 /// The most members that wait to be asked for one map.
 const SOURCES: usize = 4;
@@ -51,14 +51,14 @@ impl PeerMessage for Pull {
     const LANE: Lane = Lane::Bulk;
 }
 
-/// The answer to a [`Pull`].
+/// The answer to a [`Pull`]. A number in it is the fingerprint of the answering node's types.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Pulled {
-    Page(Page),
+    Page(u32, Page),
     /// The node has no such map, or is still filling it.
     Unknown,
     /// Its map has other types, and how they differ.
-    OtherTypes(String),
+    OtherTypes(u32, String),
 }
 
 impl Pull {
@@ -66,17 +66,18 @@ impl Pull {
         let replica = node.replicas.find(&self.name).filter(|replica| *replica.is_filled.borrow());
         let (Some(replica), Ok(types)) = (replica, Schema::read(&self.types)) else { return Pulled::Unknown };
         if let Some(why) = replica.mismatch(&types) {
-            return Pulled::OtherTypes(why);
+            return Pulled::OtherTypes(replica.fingerprint, why);
         }
         node.expire_tombstones();
         Pulled::Page(
+            replica.fingerprint,
             replica.read(node, |map| map.page(&self.digest, self.after.as_deref(), node.page_size())),
         )
     }
 }
 
 /// Merges what a member has and this node lacks. Returns whether the member had the map.
-async fn pull(node: &Arc<HandleNode>, replica: &Replica, from: &NodeId) -> Result<bool, AskError> {
+pub(super) async fn pull(node: &Arc<HandleNode>, replica: &Replica, from: &NodeId) -> Result<bool, AskError> {
     node.expire_tombstones();
     // A bucket takes nine bytes, and the digest a quarter of a message at most.
     let digest = replica.read(node, |map| map.digest(node.max_message() / 36));
@@ -85,7 +86,8 @@ async fn pull(node: &Arc<HandleNode>, replica: &Replica, from: &NodeId) -> Resul
     let peer = Peer::new(from.clone(), node.clone());
     loop {
         match peer.ask(&request, PAGE_TIMEOUT).await? {
-            Pulled::Page(Page { writes, next }) => {
+            Pulled::Page(fingerprint, Page { writes, next }) => {
+                replica.remember(fingerprint, true);
                 replica.merge(node, writes);
                 // Also if a faulty member makes no headway.
                 if next <= request.after {
@@ -94,7 +96,8 @@ async fn pull(node: &Arc<HandleNode>, replica: &Replica, from: &NodeId) -> Resul
                 request.after = next;
             }
             Pulled::Unknown => return Ok(false),
-            Pulled::OtherTypes(why) => {
+            Pulled::OtherTypes(fingerprint, why) => {
+                replica.remember(fingerprint, false);
                 let (name, peer, why) = (&*replica.name, logs::node(from), logs::text(&why));
                 node.counters.drop(DropReason::Undecodable);
                 log!(node, LogLine::TypesDiffer, warn, name, %peer, %why, "a shared value has other types there");
@@ -107,16 +110,22 @@ async fn pull(node: &Arc<HandleNode>, replica: &Replica, from: &NodeId) -> Resul
 /// Fills a new replica from the first member that has the map, once the node has tried its seeds.
 pub(super) async fn fill(node: Arc<HandleNode>, replica: Arc<Replica>) {
     let _ = timeout(JOIN_TIMEOUT, tried_seeds(&node)).await;
-    let view = node.view();
-    let sources = view.roster().sample(FIRST_SOURCES, &mut *lock(&node.shared_rng), |member| {
-        member.state == MemberState::Alive && member.id != view.local().id
-    });
-    for source in sources {
-        if pull(&node, &replica, &source.id).await == Ok(true) {
+    for member in some_members(&node) {
+        if pull(&node, &replica, &member).await == Ok(true) {
             break;
         }
     }
     replica.is_filled.replace(true);
+    node.replicas.pulls.added.notify_one();
+}
+
+/// Other members that are alive, at random: all of them in a small cluster.
+pub(super) fn some_members(node: &HandleNode) -> Vec<NodeId> {
+    let view = node.view();
+    let members = view.roster().sample(SOME_MEMBERS, &mut *lock(&node.shared_rng), |member| {
+        member.state == MemberState::Alive && member.id != view.local().id
+    });
+    members.iter().map(|member| member.id.clone()).collect()
 }
 
 async fn tried_seeds(node: &Arc<HandleNode>) {
@@ -144,20 +153,25 @@ impl Pulls {
         }
     }
 
-    /// Runs the pulls. It never ends.
-    pub(super) async fn run(self: Arc<Self>, node: Arc<HandleNode>) {
-        loop {
-            let next = lock(&self.due).pop_front();
-            let Some((replica, from)) = next else {
-                self.added.notified().await;
-                continue;
-            };
-            let _ = replica.is_filled.follow().until(|is_filled| *is_filled).await;
+    /// Takes the first pull whose replica is not being filled.
+    fn take(&self) -> Option<(Arc<Replica>, NodeId)> {
+        let mut due = lock(&self.due);
+        let first = due.iter().position(|(replica, _)| *replica.is_filled.borrow())?;
+        due.remove(first)
+    }
+}
+
+/// Runs the pulls that are due. It never ends.
+pub(super) async fn run_pulls(node: Arc<HandleNode>) {
+    let pulls = &node.replicas.pulls;
+    loop {
+        pulls.added.notified().await;
+        while let Some((replica, from)) = pulls.take() {
             if let Err(error) = pull(&node, &replica, &from).await {
                 let (name, peer) = (&*replica.name, logs::node(&from));
                 log!(node, LogLine::NoExchange, debug, name, %peer, %error, "a shared value was not pulled");
                 // Each of them would wait as long.
-                lock(&self.due).retain(|(_, source)| *source != from);
+                lock(&pulls.due).retain(|(_, source)| *source != from);
             }
         }
     }

@@ -1,20 +1,22 @@
 //! A node's copies of the shared maps, and their limits.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::Hasher;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, SystemTime};
 
 use memberlist_protocol::sync::lww_map::{LwwMap, NoRoom, Write};
 use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::compare;
 use siphasher::sip::SipHasher13;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 
 use super::changes::Outgoing;
+use super::pull::Pulls;
 use crate::api::handle::HandleNode;
 use crate::core::{Latest, LogLine, log};
 use crate::metrics::DropReason;
+use crate::supervisor::lock;
 use crate::types::{SendError, ShareError};
 
 /// The most maps, sets, cells and counters of a node.
@@ -29,6 +31,9 @@ const MAX_ENTRY: usize = 1 << 20;
 /// The bytes of entries in one message. Merging them holds up the node for a millisecond or two.
 const PAGE: usize = 256 << 10;
 
+/// The most types of other nodes that are remembered for one map.
+const COMPARED: usize = 8;
+
 /// The copies of a node. One lock has them all, since they share one limit.
 #[derive(Default)]
 pub(crate) struct Replicas {
@@ -36,6 +41,7 @@ pub(crate) struct Replicas {
     /// Notified when there are writes to broadcast.
     pub(super) written: Notify,
     pub(super) outgoing: Outgoing,
+    pub(super) pulls: Pulls,
 }
 
 /// The part of [`Replicas`] that changes.
@@ -62,9 +68,11 @@ pub(super) struct Replica {
     pub(super) types: Schema,
     /// A hash of `types`.
     pub(super) fingerprint: u32,
+    /// The last fingerprints of other nodes' types that were compared with these, and whether they fit.
+    compared: Mutex<VecDeque<(u32, bool)>>,
     /// Whether the first pull has ended. Until then the copy is not offered to others.
     pub(super) is_filled: Latest<bool>,
-    pub(super) changed: watch::Sender<()>,
+    pub(super) changed: Latest<()>,
 }
 
 impl Replicas {
@@ -104,7 +112,8 @@ impl Replicas {
             types,
             fingerprint: hasher.finish() as u32,
             is_filled: Latest::new(false),
-            changed: watch::Sender::new(()),
+            changed: Latest::new(()),
+            compared: Mutex::default(),
         });
         contents.maps.push(LwwMap::default());
         contents.replicas.push(replica.clone());
@@ -117,6 +126,11 @@ impl Contents {
     /// The map of the replica with that number.
     pub(super) fn map(&self, number: usize) -> &LwwMap {
         &self.maps[number]
+    }
+
+    /// Whether the node leaves, or has left.
+    pub(super) fn is_leaving(&self, node: &HandleNode) -> bool {
+        self.leaves > 0 || node.links.is_leaving()
     }
 
     /// Merges a write into a map, unless all maps would grow beyond `max` bytes.
@@ -156,7 +170,7 @@ impl Replica {
         }
         let now = node.microseconds();
         let mut contents = node.replicas.write();
-        if contents.leaves > 0 || node.links.is_leaving() {
+        if contents.is_leaving(node) {
             return Err(SendError::Leaving.into());
         }
         let map = contents.map(self.number);
@@ -185,7 +199,7 @@ impl Replica {
         if is_first {
             node.replicas.written.notify_one();
         }
-        self.changed.send_replace(());
+        self.changed.replace(());
         Ok(())
     }
 
@@ -202,7 +216,7 @@ impl Replica {
         }
         drop(contents);
         if is_changed {
-            self.changed.send_replace(());
+            self.changed.replace(());
         }
         if refused > 0 {
             let name = &*self.name;
@@ -215,6 +229,23 @@ impl Replica {
                 refused,
                 "writes of others have no room: raise max_shared_state"
             );
+        }
+    }
+
+    /// Whether the types with that fingerprint fit, if that is known.
+    pub(super) fn fits(&self, fingerprint: u32) -> Option<bool> {
+        if fingerprint == self.fingerprint {
+            return Some(true);
+        }
+        lock(&self.compared).iter().find(|(known, _)| *known == fingerprint).map(|(_, fits)| *fits)
+    }
+
+    /// Remembers whether the types with that fingerprint fit.
+    pub(super) fn remember(&self, fingerprint: u32, fits: bool) {
+        if self.fits(fingerprint).is_none() {
+            let mut compared = lock(&self.compared);
+            compared.push_front((fingerprint, fits));
+            compared.truncate(COMPARED);
         }
     }
 
@@ -238,6 +269,12 @@ impl HandleNode {
     /// The time of day, in microseconds since 1970.
     fn microseconds(&self) -> u64 {
         microseconds(self.network.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+    }
+
+    /// The name and the checksum of each map.
+    pub(super) fn checksums(&self) -> Vec<(String, u64)> {
+        self.expire_tombstones();
+        self.replicas.all().iter().map(|replica| (replica.name.to_string(), replica.checksum(self))).collect()
     }
 
     /// Forgets the tombstones that are older than `dead_retention`.
