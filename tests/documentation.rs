@@ -50,11 +50,13 @@ const DOCUMENTS: [&str; 26] = [
 ];
 
 /// Those that are packaged, and read where no other file of the repository is.
-const PACKAGED: [&str; 7] = [
+const PACKAGED: [&str; 9] = [
     "actors/README.md",
     "actors/CHANGELOG.md",
     "admin/README.md",
+    "derive/README.md",
     "raft/README.md",
+    "services/CHANGELOG.md",
     "services/README.md",
     "src/README.md",
     "src/CHANGELOG.md",
@@ -170,7 +172,7 @@ fn the_readme_names_each_example() {
 fn each_package_has_the_text_of_its_licences() {
     for licence in ["LICENSE-MIT", "LICENSE-APACHE"] {
         let own = read(&root().join(licence));
-        for package in ["actors", "admin", "raft", "services"] {
+        for package in ["actors", "admin", "derive", "raft", "services"] {
             let packaged = read(&root().join(package).join(licence));
             assert!(own.len() > 1000 && packaged == own, "{package}/{licence} is not the same as {licence}");
         }
