@@ -46,18 +46,16 @@ pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
         node.ready(Until::Members(count), PATIENCE).await?;
     }
     let key = |i: usize| format!("session-{:08}", i * 7919 % entries);
-    let each = |began: Instant| round(began.elapsed().as_nanos() as f64 / entries as f64);
 
     let (rss, began) = (rss_kb(), Instant::now());
     (0..entries).try_for_each(|i| nodes[i % count].1.insert(key(i), format!("{i:032}")))?;
-    let insert = each(began);
     until(&nodes, entries).await?;
     let everywhere = began.elapsed();
     let memory = rss_kb().saturating_sub(rss) * 1024 / (entries * count) as u64;
 
     let began = Instant::now();
     let ok = (0..entries).all(|i| nodes[0].1.get(&key(i)).is_some());
-    let get = each(began);
+    let get = round(began.elapsed().as_nanos() as f64 / entries as f64);
 
     let began = Instant::now();
     nodes.push(start(options, &nodes).await?);
@@ -72,7 +70,7 @@ pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
     Ok((
         ok,
         json!({
-            "entries": entries, "insert_ns": insert, "everywhere_ms": millis(everywhere), "get_ns": get,
+            "entries": entries, "everywhere_ms": millis(everywhere), "get_ns": get,
             "newcomer_ms": millis(newcomer), "one_write_ms": millis(began.elapsed()), "memory_per_entry": memory,
         }),
     ))

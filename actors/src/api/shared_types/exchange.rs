@@ -133,11 +133,9 @@ impl Handler<MemberEvent> for Exchange {
         let view = self.node.view();
         let is_greeter = lock(&self.node.shared_rng).random_range(0..view.alive_count().max(1)) < GREETERS;
         if is_greeter && member.id != view.local().id {
-            self.node
-                .replicas
-                .all()
-                .into_iter()
-                .for_each(|replica| self.node.replicas.pulls.add(replica, &member.id));
+            for replica in self.node.replicas.all() {
+                self.node.replicas.pulls.add(replica, &member.id);
+            }
         }
     }
 }
