@@ -8,11 +8,14 @@ use actix_memberlist::network::Network;
 use actix_memberlist::{Cluster, Config, MemberState};
 use bytes::Bytes;
 use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::sync::differences;
 use memberlist_protocol::wire::message::{Alive, Remembered, StateHeader};
 use memberlist_protocol::wire::packet::header::Envelope;
-use memberlist_protocol::wire::state::State;
+use memberlist_protocol::wire::state::{Question, State};
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_tests::{World, addr, paused, secs, seed, silent};
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
@@ -33,11 +36,15 @@ async fn tell(world: &World, to: usize, members: impl Iterator<Item = Remembered
     let members: Vec<_> = members.collect();
     let (from, versions) = (members[0].alive.id.clone(), members[0].alive.versions);
     let header = StateHeader { from, versions, join: false, tentative: false, members: 0, user_len: 0 };
-    let state = State::encode(header, members.into_iter(), &[]);
+    send(world, to, &State::encode(header, members.into_iter(), &[])).await
+}
+
+/// Sends a node a state, and does not read the answer. Returns what keeps the stream open.
+async fn send(world: &World, to: usize, state: &[u8]) -> Box<dyn Any> {
     let endpoint = world.network.bind("10.9.9.9:0".parse().unwrap()).await.unwrap();
     let mut stream = endpoint.dial(addr(to)).await.unwrap();
     let opening = Envelope::new("").unwrap().open_stream(StreamKind::PushPull);
-    stream.write_all(&[&opening[..], &(state.len() as u32).to_le_bytes(), &state].concat()).await.unwrap();
+    stream.write_all(&[&opening[..], &(state.len() as u32).to_le_bytes(), state].concat()).await.unwrap();
     Box::new((stream, endpoint))
 }
 
@@ -125,5 +132,30 @@ fn answers_that_nobody_reads_take_no_more_memory_than_the_largest_state() {
         // A joiner waits for their room.
         world.nodes[1].join(&[&seed(0)]).await.unwrap();
         assert_eq!(world.nodes[1].view().alive_count(), 5002);
+    });
+}
+
+#[test]
+fn long_differences_without_room_are_refused_at_once() {
+    paused(async {
+        let mut world =
+            World::new(4, Config { max_state_size: 1_500_000, compress_streams: false, ..silent() });
+        world.start(2).await;
+        let _open = tell(&world, 0, (0..5000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
+        sleep(secs(1)).await;
+        // The second node wants all records of the first, and there is room for two such answers.
+        let (large, small) = (world.nodes[0].view(), world.nodes[1].view());
+        let comparison =
+            differences::compare(large.members(), &differences::summary(small.members())).unwrap();
+        let (own, names) =
+            differences::find(&small, &comparison, &mut Xoshiro256PlusPlus::seed_from_u64(1)).unwrap();
+        let question = State::asking(own, Question::Wanted(names), &[]).concat();
+        let mut open = Vec::new();
+        for _ in 0..3 {
+            open.push(send(&world, 0, &question).await);
+            sleep(secs(1) / 10).await;
+        }
+        let metrics = world.nodes[0].metrics();
+        assert_eq!((metrics.streams_open, metrics.dropped["too_many_states"]), (2, 1));
     });
 }
