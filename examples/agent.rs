@@ -17,16 +17,15 @@ use actix::prelude::*;
 use actix_memberlist::{Broadcast, Cluster, ClusterBuilder, Replay, Seed};
 use clap::Parser;
 use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{interval_at, sleep};
 
-mod common;
 #[path = "agent/options.rs"]
 mod options;
 #[path = "agent/printer.rs"]
 mod printer;
 
+use common::signals::StopSignals;
 use common::terminal::read_lines;
 use options::{Options, Seeds};
 use printer::{Out, Printer, list};
@@ -63,8 +62,7 @@ async fn main() -> ExitCode {
 }
 
 async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Error> {
-    // From here on the signals no longer end the process.
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut signals = StopSignals::listen()?;
     let out = Out { json: options.json };
     let node = builder.start().await?;
     let (name, addr) = (node.view().local().name().to_owned(), node.view().local().addr.to_string());
@@ -88,8 +86,7 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     let mut lines = if options.observe { mpsc::channel(1).1 } else { read_lines(<[u8]>::to_vec)? };
     loop {
         tokio::select! {
-            _ = terminate.recv() => break,
-            _ = interrupt.recv() => break,
+            () = signals.next() => break,
             _ = end.recv() => return Ok(ExitCode::FAILURE),
             () = &mut joining, if !joined => joined = true,
             _ = lists.tick() => list(&node, out),
@@ -105,8 +102,7 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     };
     tokio::select! {
         () = leave => Ok(ExitCode::SUCCESS),
-        _ = terminate.recv() => std::process::exit(INTERRUPTED),
-        _ = interrupt.recv() => std::process::exit(INTERRUPTED),
+        () = signals.next() => std::process::exit(INTERRUPTED),
     }
 }
 

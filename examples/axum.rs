@@ -1,8 +1,8 @@
 //! A web service on plain tokio, with axum: without an actix system, and without actors of its own.
 //!
 //! ```text
-//! NAME=a BIND=127.0.0.1:7001 HTTP=127.0.0.1:8001 cargo run --example axum
-//! NAME=b BIND=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --example axum
+//! NAME=a BIND=127.0.0.1:7001 HTTP=127.0.0.1:8001 cargo run --example axum --features web
+//! NAME=b BIND=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --example axum --features web
 //! curl -X PUT localhost:8001/words/blue; curl localhost:8002/words; curl localhost:8002/members
 //! ```
 

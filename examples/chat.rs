@@ -19,12 +19,10 @@ use std::time::Duration;
 use actix::prelude::*;
 use actix_memberlist::{Cluster, FromPeer, MemberEvent, MemberState, PeerMessage, Replay, Sent, Spread};
 use serde::{Deserialize, Serialize};
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
-mod common;
-
 use common::options::Options;
+use common::signals::StopSignals;
 use common::terminal::{printable, read_lines, text};
 
 type Error = Box<dyn std::error::Error>;
@@ -124,14 +122,13 @@ async fn chat(options: Options) -> Result<(), Error> {
     );
     options.join(&node).await?;
 
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let mut signals = StopSignals::listen()?;
     let mut lines = read_lines(text)?;
     let mut spread = None;
     loop {
         let line = tokio::select! {
             line = lines.recv() => line,
-            _ = terminate.recv() => None,
-            _ = interrupt.recv() => None,
+            () = signals.next() => None,
         };
         let Some(line) = line else { break };
         match line.split_whitespace().next() {

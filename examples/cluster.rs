@@ -2,7 +2,7 @@
 //! node leave.
 //!
 //! ```text
-//! cargo run --release --example cluster -- --nodes 5 --profile local
+//! cargo run --example cluster -- --nodes 5 --profile local
 //! ```
 //!
 //! With `--key` (`openssl rand -hex 32` makes one) all packets are encrypted. With it or `--label`
@@ -31,8 +31,6 @@ use lexopt::prelude::*;
 use memberlist_protocol::membership::suspicion::Bounds;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
-
-mod common;
 
 use common::access::Access;
 

@@ -1,9 +1,9 @@
 //! Leader election: one member leads, and another one takes over when it is gone.
 //!
 //! ```text
-//! cargo run --example leader -- --name a --bind 127.0.0.1:7001
-//! cargo run --example leader -- --name b --bind 127.0.0.1:7002 --join 127.0.0.1:7001
-//! cargo run --example leader -- --name c --bind 127.0.0.1:7003 --join 127.0.0.1:7001
+//! cargo run --example leader --features services -- --name a --bind 127.0.0.1:7001
+//! cargo run --example leader --features services -- --name b --bind 127.0.0.1:7002 --join 127.0.0.1:7001
+//! cargo run --example leader --features services -- --name c --bind 127.0.0.1:7003 --join 127.0.0.1:7001
 //! ```
 //!
 //! Then kill the one that leads.
@@ -27,8 +27,6 @@ use actix::prelude::*;
 use actix_memberlist::{Cluster, MemberState, NodeId};
 use actix_memberlist_services::{RegisterError, ServiceEvent, Services};
 use lexopt::prelude::*;
-
-mod common;
 
 use common::options::Options;
 

@@ -1,8 +1,8 @@
 //! A chat with rooms, each of which is a topic, and with notices of who comes and goes.
 //!
 //! ```text
-//! cargo run --example rooms -- --name ann --bind 127.0.0.1:7001
-//! cargo run --example rooms -- --name bob --bind 127.0.0.1:7002 --join 127.0.0.1:7001
+//! cargo run --example rooms --features services -- --name ann --bind 127.0.0.1:7001
+//! cargo run --example rooms --features services -- --name bob --bind 127.0.0.1:7002 --join 127.0.0.1:7001
 //! ```
 //!
 //! Everybody begins in the room `lobby`. A line goes to those in the room, `/join ROOM` enters
@@ -17,8 +17,6 @@ use actix::prelude::*;
 use actix_memberlist::PeerMessage;
 use actix_memberlist_services::{Registration, ServiceEvent, Services, Topic, TopicEvent, Watch};
 use serde::{Deserialize, Serialize};
-
-mod common;
 
 use common::options::Options;
 use common::terminal::{printable, read_lines, text};

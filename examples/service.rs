@@ -2,8 +2,8 @@
 //!
 //! ```text
 //! export CLUSTER_KEY=$(openssl rand -hex 32)
-//! NAME=a BIND=127.0.0.1:7001 HTTP=127.0.0.1:8001 cargo run --example service
-//! NAME=b BIND=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --example service
+//! NAME=a BIND=127.0.0.1:7001 HTTP=127.0.0.1:8001 cargo run --example service --features web
+//! NAME=b BIND=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --example service --features web
 //! curl -X PUT -d blue localhost:8001/items/sky && curl localhost:8002/{items/sky,members,readyz,metrics}
 //! ```
 

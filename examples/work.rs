@@ -1,9 +1,9 @@
 //! A pool of workers over several processes. When one is killed, its work is done by another.
 //!
 //! ```text
-//! cargo run --example work -- --name a --bind 127.0.0.1:7001
-//! cargo run --example work -- --name b --bind 127.0.0.1:7002 --join 127.0.0.1:7001
-//! cargo run --example work -- --name c --bind 127.0.0.1:7003 --join 127.0.0.1:7001 --jobs 100
+//! cargo run --example work --features services -- --name a --bind 127.0.0.1:7001
+//! cargo run --example work --features services -- --name b --bind 127.0.0.1:7002 --join 127.0.0.1:7001
+//! cargo run --example work --features services -- --name c --bind 127.0.0.1:7003 --join 127.0.0.1:7001 --jobs 100
 //! ```
 //!
 //! Each process has a worker. Of the processes with `--jobs`, one hands out jobs, eight at a time,
@@ -20,8 +20,6 @@ use actix_memberlist_services::{Choice, Services};
 use futures_util::{StreamExt, stream};
 use lexopt::prelude::*;
 use serde::{Deserialize, Serialize};
-
-mod common;
 
 use common::options::Options;
 

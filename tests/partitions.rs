@@ -3,7 +3,7 @@
 //!
 //! A release build has larger clusters and more seeds; `HEAL_SEEDS` says how many are apart for ten
 //! minutes. The longest test runs only with
-//! `cargo test --release -p memberlist-tests --test partitions -- --ignored`.
+//! `cargo test --release -p memberlist-tests --features full partitions:: -- --ignored`.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;

@@ -1,7 +1,5 @@
 //! The commands of the program `memberlist` for a node inside an application.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;

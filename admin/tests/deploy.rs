@@ -1,8 +1,6 @@
 //! The files that ship with the program: the tool for which a file is made reads it, if it is
 //! installed, and the commands, options and metrics in the files exist.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 

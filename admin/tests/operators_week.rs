@@ -1,7 +1,5 @@
 //! The tasks of an operator's week with five agents on loopback, each done by a command.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::fmt::Debug;
 use std::fs::File;
 use std::io::{BufRead, BufReader};

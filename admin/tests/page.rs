@@ -1,8 +1,6 @@
 //! The live page in a real browser, while the cluster changes. If chromium is missing, or cannot
 //! run at all, the test says so and does nothing.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;

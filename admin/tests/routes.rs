@@ -1,7 +1,5 @@
 //! The routes within an application: access control, limits, and the answers to wrong requests.
 
-#![allow(clippy::unwrap_used, reason = "a test may panic")]
-
 use std::future::poll_fn;
 use std::time::Duration;
 

@@ -7,8 +7,6 @@ use actix_memberlist::discover::{FromDns, FromFile};
 use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, Seed, Wire};
 use clap::Parser;
 
-use super::common;
-
 /// Run a node of a cluster until it is told to leave
 #[derive(Parser)]
 #[command(args_override_self = true)]

@@ -6,23 +6,28 @@ use actix_memberlist::{ClusterBuilder, Key};
 
 /// The values of these options. All nodes of a cluster have the same key and label.
 #[derive(Default)]
-pub(crate) struct Access {
-    pub(crate) key: Option<Key>,
-    pub(crate) label: String,
-    pub(crate) accepted: Vec<String>,
-    pub(crate) rejoin_file: Option<String>,
-    pub(crate) keyring_file: Option<String>,
+pub struct Access {
+    /// `--key`
+    pub key: Option<Key>,
+    /// `--label`
+    pub label: String,
+    /// The labels that the node accepts besides its own.
+    pub accepted: Vec<String>,
+    /// `--rejoin-file`
+    pub rejoin_file: Option<String>,
+    /// `--keyring-file`
+    pub keyring_file: Option<String>,
 }
 
 impl Access {
     /// Sets the key, in any form that the library reads.
-    pub(crate) fn set_key(&mut self, key: OsString) -> Result<(), lexopt::Error> {
+    pub fn set_key(&mut self, key: OsString) -> Result<(), lexopt::Error> {
         self.key = Some(super::value("key", key, str::parse)?);
         Ok(())
     }
 
     /// Sets the key and the labels of a node.
-    pub(crate) fn grant(&self, builder: ClusterBuilder) -> ClusterBuilder {
+    pub fn grant(&self, builder: ClusterBuilder) -> ClusterBuilder {
         let builder = builder.label(self.label.as_str()).accept_labels(self.accepted.clone());
         match &self.key {
             Some(key) => builder.key(key.clone()),
@@ -32,7 +37,7 @@ impl Access {
 
     /// Sets the files that a node keeps over a restart. Nodes of one program have a file each:
     /// `part` is added to the name.
-    pub(crate) fn remember(&self, builder: ClusterBuilder, part: &str) -> ClusterBuilder {
+    pub fn remember(&self, builder: ClusterBuilder, part: &str) -> ClusterBuilder {
         let builder = match &self.rejoin_file {
             Some(path) => builder.rejoin_file(format!("{path}{part}")),
             None => builder,

@@ -9,12 +9,17 @@ use super::access::Access;
 use super::value;
 
 /// The values of these options.
-pub(crate) struct Options {
-    pub(crate) name: String,
-    pub(crate) bind: BindAddr,
-    pub(crate) seeds: Vec<Seed>,
-    pub(crate) config: Config,
-    pub(crate) access: Access,
+pub struct Options {
+    /// `--name`
+    pub name: String,
+    /// `--bind`
+    pub bind: BindAddr,
+    /// `--join`
+    pub seeds: Vec<Seed>,
+    /// The settings of `--profile`.
+    pub config: Config,
+    /// `--key` and `--label`
+    pub access: Access,
 }
 
 impl Options {
@@ -24,7 +29,7 @@ impl Options {
     /// Reads the command line. Further options are passed to `other`, which returns whether it
     /// knows them. If the line is wrong, or asks for help, this prints `usage` and ends the
     /// program.
-    pub(crate) fn read(
+    pub fn read(
         usage: &str,
         other: impl FnMut(&str, &mut lexopt::Parser) -> Result<bool, lexopt::Error>,
     ) -> Self {
@@ -67,13 +72,13 @@ impl Options {
     }
 
     /// A node with these options.
-    pub(crate) fn builder(&self) -> ClusterBuilder {
+    pub fn builder(&self) -> ClusterBuilder {
         let builder = Cluster::builder(&self.name).config(self.config.clone()).bind_addr(self.bind.clone());
         self.access.grant(builder)
     }
 
     /// The same for a node that may start before its seeds: it looks for them as long as it runs.
-    pub(crate) fn searching(&self) -> ClusterBuilder {
+    pub fn searching(&self) -> ClusterBuilder {
         match self.seeds.as_slice() {
             [] => self.builder(),
             seeds => self.builder().seeds(seeds.to_vec()),
@@ -81,7 +86,7 @@ impl Options {
     }
 
     /// Joins the others through the seeds, if there are any.
-    pub(crate) async fn join(&self, node: &Cluster) -> Result<(), actix_memberlist::JoinError> {
+    pub async fn join(&self, node: &Cluster) -> Result<(), actix_memberlist::JoinError> {
         if self.seeds.is_empty() {
             return Ok(());
         }

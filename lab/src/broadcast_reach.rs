@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use crate::experiments::{Arrivals, Fleet, broadcast};
-use crate::{ms, secs};
+use memberlist_tests::{ms, secs};
 
 /// Bytes of a broadcast.
 const LEN: usize = 100;

@@ -7,7 +7,7 @@ use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, MemberState};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::{World, addr};
+use memberlist_tests::{World, addr};
 
 /// The durations of the steps, in virtual time.
 #[derive(Debug)]

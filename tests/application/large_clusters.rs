@@ -19,7 +19,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
-use crate::delegates::{Manner, share};
+use super::delegates::{Manner, share};
 
 /// The records of a member of wire version 2, with which no differences are exchanged, in those states.
 fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered> {

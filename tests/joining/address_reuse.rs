@@ -9,7 +9,7 @@ use actix_memberlist::{Cluster, Config, MemberState, Until, Wire};
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::time::sleep;
 
-use super::dns::Names;
+use super::resolver::Names;
 
 const MINUTE: Duration = secs(60);
 

@@ -2,17 +2,14 @@
 //! which a node is known that is bound to all addresses of its host.
 
 use std::io;
-use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::task::{Context as Cx, Poll};
 
 use actix_memberlist::network::{Binding, Connection, Host, Interface, Network, SystemNetwork};
 use actix_memberlist::{Cluster, Config, JoinError, MemberState, Refusal, StartError, Until, VersionRange};
-use memberlist_protocol::wire::packet::header::Envelope;
-use memberlist_protocol::wire::stream::{OTHER_WIRE, StreamKind};
 use memberlist_tests::altered_network::{Alteration, Altered};
-use memberlist_tests::loopback::{local, started, wait_until};
+use memberlist_tests::loopback::started;
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -123,38 +120,6 @@ fn empty_network_list_isolates_a_node_and_self_denial_stops_its_start() {
     });
 }
 
-/// Over real sockets, where IPv4 comes in its mapped form to a socket of IPv6.
-#[actix::test]
-async fn mapped_source_address_is_checked_as_its_ipv4_address() {
-    let start = |nets: &[&str]| {
-        Cluster::builder("a")
-            .config(allowing(nets))
-            .bind("[::]:0".parse().expect("an address"))
-            .advertise("127.0.0.1:0".parse().expect("an address"))
-            .plaintext()
-            .start()
-    };
-    let open = start(&["127.0.0.0/8"]).await.expect("it starts");
-    let at = SocketAddr::from(([127, 0, 0, 1], open.view().local().addr.port()));
-    UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.send_to(b"GET /", at)).expect("it is sent");
-    wait_until("it is counted", || dropped(&open, "foreign") == 1).await;
-    assert_eq!(dropped(&open, "not_allowed_packet"), 0);
-    TcpStream::connect(at).and_then(|mut stream| stream.write_all(b"GET /")).expect("it is taken");
-    wait_until("it is counted", || dropped(&open, "foreign") == 2).await;
-    assert_eq!(dropped(&open, "not_allowed_stream"), 0);
-    open.shutdown().await;
-
-    let shut = start(&["127.0.0.1/32"]).await.expect("it starts");
-    let at = SocketAddr::from(([127, 0, 0, 1], shut.view().local().addr.port()));
-    // Another address of loopback; not every system has more than one.
-    if let Ok(socket) = UdpSocket::bind("127.0.0.2:0") {
-        socket.send_to(b"GET /", at).expect("it is sent");
-        wait_until("it is counted", || dropped(&shut, "not_allowed_packet") == 1).await;
-        assert_eq!(dropped(&shut, "foreign"), 0);
-    }
-    shut.shutdown().await;
-}
-
 fn speaking(min: u8, max: u8, current: u8) -> Config {
     Config { delegate_version: VersionRange { min, max, current }, ..Config::lan() }
 }
@@ -193,59 +158,6 @@ fn member_between_two_versions_spreads_neither_to_the_other() {
         }
         assert_eq!(both.view().get("new").map(|m| m.versions.delegate.current), Some(2));
     });
-}
-
-/// The answer to a stream that begins with `bytes`, up to its end.
-fn answer(to: SocketAddr, bytes: &[u8]) -> Vec<u8> {
-    let mut stream = TcpStream::connect(to).expect("it accepts");
-    stream.set_read_timeout(Some(secs(30))).expect("a limit");
-    stream.write_all(bytes).expect("it takes them");
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).expect("an end");
-    answer
-}
-
-#[actix::test]
-async fn later_wire_version_is_refused_on_streams_and_counted_in_packets() {
-    let node = started(local("a")).await;
-    let at = node.view().local().addr;
-    for (i, first) in [0xB2, 0xBF].into_iter().enumerate() {
-        // As short as the answer, and longer than what is read of it.
-        for bytes in [vec![first; OTHER_WIRE.len()], vec![first; 100_000]] {
-            assert_eq!(answer(at, &bytes), OTHER_WIRE);
-        }
-        wait_until("it is counted", || dropped(&node, "wire_version") == 2 * (i as u64 + 1)).await;
-    }
-    UdpSocket::bind("127.0.0.1:0").and_then(|socket| socket.send_to(&[0xB2, 0, 1], at)).expect("it is sent");
-    wait_until("it is counted", || dropped(&node, "wire_version") == 5).await;
-    node.shutdown().await;
-}
-
-/// Accepts one stream, reads so many bytes, and refuses as a node of a later wire version does.
-fn later_wire(listener: TcpListener, read_first: usize) -> std::thread::JoinHandle<()> {
-    std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().expect("a stream");
-        stream.read_exact(&mut vec![0; read_first]).expect("a stream's beginning");
-        stream.write_all(&[0xFF, 0xFF, 0xFF, 0xFF, 0xB2, 0xB4]).expect("it is heard");
-        // By then the node may have closed the stream.
-        let _ = stream.shutdown(std::net::Shutdown::Write);
-        let _ = std::io::copy(&mut stream, &mut std::io::sink());
-    })
-}
-
-#[actix::test]
-async fn a_join_of_a_node_with_a_later_wire_version_fails_with_that_reason() {
-    let node = started(local("a")).await;
-    let opening = Envelope::new("").expect("no label").open_stream(StreamKind::PushPull).len();
-    for read_first in [1, opening + 4] {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let at = listener.local_addr().expect("its address").to_string();
-        let later = later_wire(listener, read_first);
-        assert_eq!(join(&node, &at).await, Err(JoinError::Refused(Refusal::Wire)));
-        later.join().expect("it ends well");
-    }
-    assert_eq!(dropped(&node, "wire_version"), 2);
-    node.shutdown().await;
 }
 
 /// A connection that takes nothing any more, but still has an answer to be read.
@@ -334,20 +246,6 @@ fn node_bound_to_all_addresses_is_known_by_one_of_its_host() {
         let Err(StartError::Config(error)) = nowhere else { panic!("it starts") };
         assert!(error.field == "advertise" && error.limit.contains(".advertise(..)"), "{error}");
     });
-}
-
-#[actix::test]
-async fn node_listening_off_loopback_needs_a_key_though_it_advertises_loopback() {
-    let builder = || {
-        Cluster::builder("a")
-            .bind("0.0.0.0:0".parse().expect("an address"))
-            .advertise("127.0.0.1:0".parse().expect("an address"))
-    };
-    let Err(StartError::Config(error)) = builder().start().await else { panic!("it starts") };
-    assert_eq!(error.field, "key");
-    let node = builder().plaintext().start().await.expect("it starts");
-    assert!(node.view().local().addr.ip().is_loopback());
-    node.shutdown().await;
 }
 
 #[test]

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use actix_memberlist::{Cluster, Config, JoinError, MemberEvent, MemberState, Refusal, Replay, Until};
-use memberlist_tests::loopback::{dead_port, local, port, real, started};
 use memberlist_tests::{AT_ONCE, World, addr, drain, events, ms, paused, secs, seed, silent};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -212,20 +211,6 @@ fn many_silent_seeds_do_not_use_up_the_streams_of_a_node() {
         assert_eq!((joined.reached.len(), joined.failed.len()), (1, 900));
         assert!(joined.failed.iter().all(|(_, error)| *error == JoinError::Timeout));
         assert_eq!(world.nodes[0].metrics().dropped["too_many_streams"], 0);
-    });
-}
-
-#[test]
-fn a_thousand_seeds_on_loopback_of_which_half_refuse_are_joined() {
-    real(async {
-        let (a, b) = (started(local("a")).await, started(local("b")).await);
-        let (dead, alive) = (dead_port(), port(&a));
-        let seeds: Vec<String> =
-            (0..1000).map(|i| format!("127.0.0.1:{}", if i % 2 == 0 { dead } else { alive })).collect();
-        let joined = b.join_seeds(&seeds).await.expect("a answers");
-        assert_eq!(joined.reached.len(), 1);
-        let first = joined.failed.iter().find(|(_, error)| !matches!(error, JoinError::Unreachable(..)));
-        assert_eq!((joined.failed.len(), first), (500, None));
     });
 }
 

@@ -11,8 +11,8 @@ use actix_memberlist_services::{Key, KeyedBuilder};
 use memberlist_tests::ms;
 use serde::{Deserialize, Serialize};
 
-use crate::ledger::Ledger;
-use crate::storage::Storage;
+use super::ledger::Ledger;
+use super::storage::Storage;
 
 /// Adds one to the balance, and returns that. `None` if the fence has refused it.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]

@@ -10,10 +10,10 @@ use memberlist_tests::campaign::put;
 use memberlist_tests::{World, addr, secs, seed};
 use tokio::time::{Instant, sleep};
 
-use crate::account::{Account, Branch, Deposit};
-use crate::ledger::Ledger;
-use crate::register::FaultyRegister;
-use crate::storage::{Mistake, Storage};
+use super::account::{Account, Branch, Deposit};
+use super::ledger::Ledger;
+use super::register::FaultyRegister;
+use super::storage::{Mistake, Storage};
 use memberlist_tests::task_set::TaskSet;
 
 #[derive(Clone, Copy, Debug, PartialEq)]

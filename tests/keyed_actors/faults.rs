@@ -15,10 +15,10 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Duration, Instant, sleep};
 
-use crate::account::Balance;
-use crate::bank::{BOTH, Bank, Promise, keys};
-use crate::register::Way;
-use crate::storage::Mistake;
+use super::account::Balance;
+use super::bank::{BOTH, Bank, Promise, keys};
+use super::register::Way;
+use super::storage::Mistake;
 
 /// The number of seeds without `KEYED_SEEDS`.
 const SEEDS: u64 = if cfg!(debug_assertions) { 6 } else { 200 };

@@ -7,8 +7,8 @@ use actix_memberlist_services::Term;
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::sleep;
 
-use crate::bank::{Bank, Promise};
-use crate::register::Way;
+use super::bank::{Bank, Promise};
+use super::register::Way;
 
 /// The node and the term of each step of the job, without repetitions.
 type Steps = Rc<RefCell<Vec<(usize, Term)>>>;

@@ -7,7 +7,7 @@ use actix_memberlist_services::{KeyedError, StopReason};
 use memberlist_tests::ms;
 use tokio::time::Instant;
 
-use crate::storage::Tables;
+use super::storage::Tables;
 
 /// One start of an actor.
 #[derive(Clone, Debug)]

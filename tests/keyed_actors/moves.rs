@@ -12,8 +12,8 @@ use memberlist_tests::campaign::spawn;
 use memberlist_tests::{addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
-use crate::bank::{BOTH, Bank, Promise, keys};
-use crate::register::Way;
+use super::bank::{BOTH, Bank, Promise, keys};
+use super::register::Way;
 
 /// Starts the actors of the first `n` keys.
 async fn touch(bank: &Bank, n: usize) {

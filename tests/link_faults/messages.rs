@@ -10,7 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::delivery_ledger::Pages;
+use super::delivery_ledger::Pages;
 
 /// A message, by the lane that its type names.
 #[derive(Message, Serialize, Deserialize)]

@@ -1,19 +1,14 @@
 //! Sockets that report errors, and a socket call that blocks its thread.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use actix_memberlist::network::SystemNetwork;
-use actix_memberlist::{Cluster, Config, MemberState, NodeEvent, Replay};
+use actix_memberlist::{Config, MemberState, Replay};
 use memberlist_tests::altered_network::{Alteration, Altered};
-use memberlist_tests::listen::node_events;
-use memberlist_tests::{World, drain, events, ms, paused, secs, seed};
-use tokio::time::{sleep, timeout};
-
-use super::{SOON, next};
+use memberlist_tests::{World, drain, events, paused, secs, seed};
+use tokio::time::sleep;
 
 /// Has the sockets of a network report errors instead of datagrams, or instead of streams.
 #[derive(Clone, Default)]
@@ -93,55 +88,5 @@ fn node_that_cannot_accept_streams_still_answers_datagrams() {
         assert!(told.is_empty(), "{told:?}");
         faults.of_streams.store(false, Relaxed);
         assert!(world.nodes[1].join(&[&seed(0)]).await.is_ok());
-    });
-}
-
-/// Has the next read of a datagram take a second and a half.
-#[derive(Clone)]
-struct Sticky(Arc<AtomicBool>);
-
-impl Alteration for Sticky {
-    fn before_recv(&self) -> io::Result<()> {
-        if self.0.swap(false, Relaxed) {
-            // The point of it: a call that should not block does.
-            std::thread::sleep(ms(1500));
-        }
-        Ok(())
-    }
-}
-
-#[test]
-fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
-    actix::System::new().block_on(async {
-        let stick = Arc::new(AtomicBool::new(false));
-        let config = Config { stall_after: ms(300), ..Config::local() };
-        let bind: SocketAddr = ([127, 0, 0, 1], 0).into();
-        let a = Cluster::builder("a")
-            .config(config.clone())
-            .bind(bind)
-            .network(Altered(SystemNetwork, Sticky(stick.clone())));
-        let a = a.start().await.expect("it starts");
-        let b = Cluster::builder("b").config(config).bind(bind).start().await.expect("it starts");
-        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
-        let mut told = node_events(&a);
-        stick.store(true, Relaxed);
-        // Other handlers may seem to hang as well, on a machine that is slow enough.
-        let since = loop {
-            if let NodeEvent::Stalled { actor: "Transport", since } = next(&mut told).await {
-                break since;
-            }
-        };
-        assert!(since >= ms(300));
-        assert!(a.metrics().stalls >= 1);
-        // The first probe after it has a longer timeout. Its answer restores the health score
-        // within a moment.
-        let doubted = async {
-            while a.metrics().degraded_probes == 0 {
-                sleep(ms(5)).await;
-            }
-        };
-        timeout(SOON, doubted).await.expect("health falls");
-        a.shutdown().await;
-        b.shutdown().await;
     });
 }

@@ -1,16 +1,16 @@
 //! The beginning and the end of a node: a start that fails leaves nothing bound, and nothing runs after a shutdown.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::SocketAddr;
 use std::task::Poll;
 
-use actix::{Arbiter, System};
+use actix::Arbiter;
 use actix_memberlist::network::Network;
 use actix_memberlist::network::memory::Stats;
 use actix_memberlist::{
     AskError, Broadcast, Cause, Cluster, ClusterBuilder, Config, Join, JoinError, Key, Leave, MemberEvent,
     MemberState, Members, NodeEvent, NotSent, Replay, SendError, SetMeta, StartError, Stopped, Until,
-    UpdateError, View,
+    UpdateError,
 };
 use futures_util::{FutureExt, StreamExt};
 use memberlist_tests::listen::heard;
@@ -18,44 +18,7 @@ use memberlist_tests::loopback::local;
 use memberlist_tests::{AT_ONCE, World, addr, events, ms, paused, secs, seed, silent};
 use tokio::time::{sleep, timeout};
 
-use super::SOON;
 use super::events_and_views::all_seen;
-
-/// An address that is free for datagrams and streams just now.
-fn free_port() -> SocketAddr {
-    loop {
-        let tcp = TcpListener::bind(("127.0.0.1", 0)).expect("there is a free port");
-        let addr = tcp.local_addr().expect("it is bound");
-        if UdpSocket::bind(addr).is_ok() {
-            return addr;
-        }
-    }
-}
-
-#[test]
-fn start_at_a_half_taken_address_binds_nothing() {
-    System::new().block_on(async {
-        let busy = |started: Result<Cluster, StartError>, at: SocketAddr| match started {
-            Err(StartError::Bind(addr, error)) => {
-                assert_eq!((addr, error.kind()), (at, std::io::ErrorKind::AddrInUse));
-            }
-            other => panic!("{other:?}"),
-        };
-        let at = free_port();
-        let datagrams = UdpSocket::bind(at).expect("it is free");
-        busy(local("n").bind(at).start().await, at);
-        let streams = TcpListener::bind(at).expect("the node has given it back");
-        drop(datagrams);
-        busy(local("n").bind(at).start().await, at);
-        drop(UdpSocket::bind(at).expect("the node has given it back"));
-        drop(streams);
-        let node = local("n").bind(at).start().await.expect("all of it is free");
-        busy(local("other").bind(at).start().await, at);
-        node.shutdown().await;
-        let again = local("n").bind(at).start().await.expect("a shutdown gives it back at once");
-        again.shutdown().await;
-    });
-}
 
 #[test]
 fn failed_start_names_the_setting_and_leaves_nothing_bound() {
@@ -125,24 +88,6 @@ fn node_starts_and_leaves_without_any_actix_system() {
         assert!(b.leave(secs(10)).await.expect("it runs").announced);
         b.shutdown().await;
         assert!(a.is_running() && !b.is_running());
-        a.shutdown().await;
-    });
-}
-
-#[test]
-fn a_node_outlives_the_system_in_which_it_was_started_and_can_still_leave() {
-    let (a, b) = actix::System::new().block_on(async {
-        let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
-        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
-        // As a web server does it on SIGTERM.
-        actix::System::current().stop();
-        (a, b)
-    });
-    actix::System::new().block_on(async {
-        assert!(b.leave(secs(10)).await.expect("it runs").announced);
-        let has_left = |view: &View| view.get("b").is_some_and(|b| b.state == MemberState::Left);
-        assert_eq!(a.ready(has_left, secs(10)).await, Ok(true));
-        b.shutdown().await;
         a.shutdown().await;
     });
 }
@@ -321,27 +266,6 @@ fn suspicion_that_runs_at_the_shutdown_never_fires() {
         assert!(matches!(node_events.borrow()[..], [NodeEvent::Stopped]), "{:?}", node_events.borrow());
         assert_eq!(world.nodes[0].view().rev(), last.rev());
         assert_eq!(world.state(0, 2), Some(MemberState::Suspect));
-    });
-}
-
-#[test]
-fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
-    actix::System::new().block_on(async {
-        for ip in [[127, 0, 0, 1].into(), std::net::IpAddr::V6(Ipv6Addr::LOCALHOST)] {
-            let start = async |name: &str| {
-                let bind = SocketAddr::new(ip, 0);
-                Cluster::builder(name).config(Config::local()).bind(bind).start().await.expect("it starts")
-            };
-            let (a, b) = (start("a").await, start("b").await);
-            let at = a.view().local().addr;
-            assert_eq!(at.ip(), ip);
-            assert!(std::net::UdpSocket::bind(at).is_err() && std::net::TcpListener::bind(at).is_err());
-            b.join(&[&at.to_string()]).await.expect("it joins");
-            assert_eq!(a.ready(Until::Members(2), SOON).await, Ok(true));
-            b.shutdown().await;
-            a.shutdown().await;
-            assert!(std::net::UdpSocket::bind(at).is_ok(), "the port is free again");
-        }
     });
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message, MessageResult};
 use actix_memberlist::{AskError, Cause, Cluster, Config, NotSent, PeerMessage, SendError};
 use bytes::Bytes;
-use memberlist_tests::loopback::{local, started};
+use memberlist_tests::loopback::started;
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, paused, secs};
 use serde::{Deserialize, Serialize};
@@ -150,29 +150,5 @@ fn answer_too_large_for_its_asker_is_an_error_and_delays_nothing() {
         assert_eq!(last.expect("it fits").len(), 20);
         let Err(AskError::Reply(why)) = long else { panic!("{long:?}") };
         assert!(why.contains("400") && why.contains("100000"), "{why}");
-    });
-}
-
-#[test]
-fn refused_messages_are_each_reported_however_many_are_read_at_once() {
-    // More refusals than a receiver remembers.
-    const MANY: usize = 60_000;
-    actix::System::new().block_on(async {
-        let config = Config { peer_queue_depth: MANY, ..Config::local() };
-        let node = |name| started(local(name).config(config.clone()));
-        let (one, other) = (node("one").await, node("other").await);
-        let there = other.view().local().clone();
-        one.join(&[&there.addr.to_string()]).await.expect("it is there");
-        let peer = one.peer(&there.id).expect("it is there");
-        let all: Vec<_> = (0..MANY).map(|_| peer.send_bytes(Bytes::new()).expect("there is room")).collect();
-        for sent in all {
-            let outcome = timeout(SOON, sent).await.expect("in time");
-            assert_eq!(outcome, Err(NotSent::Never(Cause::NoHandler)));
-        }
-        assert_eq!(peer.status().dropped, MANY as u64);
-        assert_eq!(other.metrics().lanes["ordered"].refused, MANY as u64);
-        for node in [one, other] {
-            node.shutdown().await;
-        }
     });
 }

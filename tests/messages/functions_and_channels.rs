@@ -3,14 +3,14 @@
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
-use actix::{Arbiter, Message};
+use actix::Message;
 use actix_memberlist::{
     AskError, Config, FromPeer, MemberEvent, PeerMessage, Replay, Until, channel, concurrent_handler_fn,
     handler_fn,
 };
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{PATIENCE, local, real, started};
+use memberlist_tests::loopback::{PATIENCE, local, started};
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, ms, secs};
 use serde::{Deserialize, Serialize};
@@ -124,26 +124,6 @@ fn channel_takes_member_events() {
         let _subscription = world.nodes[0].subscribe(to, Replay::None).unwrap();
         world.nodes[1].leave(secs(1)).await.unwrap();
         assert!(matches!(events.recv().await, Some((MemberEvent::Left { .. }, _))));
-    });
-}
-
-#[test]
-fn channel_outlives_the_arbiter_that_has_answered_first() {
-    real(async {
-        let node = started(local("a")).await;
-        let (to, mut requests) = channel();
-        node.serve(to).unwrap().detach();
-        for n in 0..3 {
-            let (peer, arbiter) = (node.loopback(), Arbiter::new());
-            let answer = async {
-                let (Double(n), responder) = requests.recv().await.unwrap();
-                arbiter.spawn_fn(move || responder.send(2 * n));
-            };
-            let request = Double(n);
-            assert_eq!(tokio::join!(peer.ask(&request, PATIENCE), answer).0, Ok(2 * n));
-            arbiter.stop();
-            arbiter.join().unwrap();
-        }
     });
 }
 

@@ -15,7 +15,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
-use crate::actors::{Desk, Quote, SOON, cluster, with_cluster};
+use super::actors::{Desk, Quote, SOON, cluster, with_cluster};
 
 /// The number of seeds without `CLAIM_SEEDS`.
 const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 1000 };

@@ -14,7 +14,7 @@
 //! `REGISTRY_SEED=17` runs one seed and prints what happens in it, `REGISTRY_SEEDS=10000` runs ten thousand:
 //!
 //! ```text
-//! REGISTRY_SEED=17 cargo test -p memberlist-tests --test service_registry faults -- --nocapture
+//! REGISTRY_SEED=17 cargo test service_registry::faults -- --nocapture
 //! ```
 
 use std::cell::RefCell;
@@ -35,8 +35,8 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
-use crate::actors::{Desk, Panic, Quote, Stop};
-use crate::ledger::{EndWatch, Hearing, Listener, Numbered, Pages, differences};
+use super::actors::{Desk, Panic, Quote, Stop};
+use super::ledger::{EndWatch, Hearing, Listener, Numbered, Pages, differences};
 
 /// The number of seeds without `REGISTRY_SEEDS`.
 const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 2000 };

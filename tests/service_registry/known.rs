@@ -9,7 +9,7 @@ use actix_memberlist_services::{NotKnown, Registration, Services};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{Instant, sleep};
 
-use crate::actors::{Desk, Ear, Price, Quote, cluster, with_cluster};
+use super::actors::{Desk, Ear, Price, Quote, cluster, with_cluster};
 
 fn desk(services: &Services, name: &str) -> Registration {
     services.register::<Quote>(name, Desk(1).start()).unwrap()

@@ -9,7 +9,7 @@ use memberlist_tests::listen::heard;
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::sleep;
 
-use crate::actors::{Desk, Price, Quote, SOON, Stop, with_cluster};
+use super::actors::{Desk, Price, Quote, SOON, Stop, with_cluster};
 
 const WITHIN: Duration = secs(2);
 

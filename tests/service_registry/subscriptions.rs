@@ -12,7 +12,7 @@
 //! `SUBSCRIPTION_SEED=17` runs one seed and prints what happens in it, `SUBSCRIPTION_SEEDS=10000` runs ten thousand:
 //!
 //! ```text
-//! SUBSCRIPTION_SEED=17 cargo test -p memberlist-tests --test service_registry subscriptions -- --nocapture
+//! SUBSCRIPTION_SEED=17 cargo test service_registry::subscriptions -- --nocapture
 //! ```
 
 use std::cell::RefCell;
@@ -30,8 +30,8 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
-use crate::actors::with_cluster;
-use crate::ledger::Numbered;
+use super::actors::with_cluster;
+use super::ledger::Numbered;
 
 const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 2000 };
 

@@ -8,7 +8,7 @@ use memberlist_tests::{World, addr, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::actors::{Ear, Heard, Numeric, Price, SOON, Stop, with_cluster};
+use super::actors::{Ear, Heard, Numeric, Price, SOON, Stop, with_cluster};
 
 fn price(from: usize, n: u32) -> Heard {
     Heard::Price(format!("n{from:03}"), n)

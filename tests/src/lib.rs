@@ -1,64 +1,15 @@
-//! Fixtures for tests of sockets, processes and hosts, beside the clusters in memory of
-//! [`memberlist_lab`].
+//! Test fixtures that need only the core library: clusters in virtual time, and nodes on loopback.
 
-pub use memberlist_lab::*;
-
-#[cfg(unix)]
-pub mod agents;
 pub mod altered_network;
 pub mod campaign;
-pub mod certificates;
 pub mod directory;
-pub mod dns;
-pub mod faulty_proxy;
-pub mod hashicorp_nodes;
-pub mod host_cluster;
+pub mod forged;
 pub mod listen;
+pub mod log;
 pub mod loopback;
+pub mod members;
 pub mod moving_host;
-pub mod netns;
-pub mod process;
-pub mod programs;
-pub mod sources;
 pub mod task_set;
+mod world;
 
-/// Compiles and runs the program in the README, and below those of the other documents.
-#[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-pub struct Readme;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/guide.md")]
-pub struct Guide;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/messages.md")]
-pub struct Messages;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/shared-values.md")]
-pub struct SharedValues;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/keyed-actors.md")]
-pub struct KeyedActors;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/metrics.md")]
-pub struct Scraping;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/hashicorp.md")]
-pub struct HashiCorp;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/configuration.md")]
-pub struct Configuration;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/security.md")]
-pub struct Security;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/testing.md")]
-pub struct Testing;
+pub use world::*;

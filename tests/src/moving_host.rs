@@ -9,7 +9,8 @@ use std::task::{Context as Cx, Poll};
 
 use actix_memberlist::network::memory::MemoryNetwork;
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Host, Interface, Network};
-use memberlist_lab::{World, addr};
+
+use crate::{World, addr};
 
 /// A host with several addresses on the network, whose interfaces are as the test sets them.
 #[derive(Clone)]

@@ -10,7 +10,7 @@
 #![allow(clippy::expect_used, reason = "a panic here says what is wrong with the arguments")]
 
 use memberlist_lab::broadcast_reach::{Trouble, Way, reach};
-use memberlist_lab::paused;
+use memberlist_tests::paused;
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();

@@ -3,7 +3,8 @@
 
 use std::time::Instant;
 
-use memberlist_lab::{paused, story};
+use memberlist_lab::story;
+use memberlist_tests::paused;
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();

@@ -17,7 +17,7 @@ use super::member_events::{Said, Views};
 use super::policy::Policy;
 use super::recovery::QUIET;
 use super::table::{Row, mean, sum, time};
-use crate::paused;
+use memberlist_tests::paused;
 
 /// The time limit for the detection of a crash by all.
 const PATIENCE: Duration = Duration::from_secs(180);

@@ -14,7 +14,7 @@ use super::member_events::Views;
 use super::policy::Policy;
 use super::recovery::QUIET;
 use super::table::{Row, mean, sum, time};
-use crate::addr;
+use memberlist_tests::addr;
 
 /// The number of the first address without a node.
 const NOBODY: usize = 40_000;

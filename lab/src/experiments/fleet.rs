@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use super::load::Load;
 use super::member_events::{Ear, Heard, Said, Told, Views, spawn};
-use crate::addr;
+use memberlist_tests::addr;
 
 /// Nodes over a network in memory.
 pub struct Fleet {

@@ -35,7 +35,7 @@ pub use plot::plot;
 pub use policy::Policy;
 pub use table::{Figure, Row, json, markdown};
 
-use crate::paused;
+use memberlist_tests::paused;
 
 /// The interval at which progress is printed.
 const TELL: Duration = Duration::from_secs(10);

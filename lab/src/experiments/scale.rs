@@ -9,7 +9,7 @@ use super::Options;
 use super::fleet::Fleet;
 use super::recovery::QUIET;
 use super::table::Row;
-use crate::paused;
+use memberlist_tests::paused;
 
 /// How long the calm cluster is measured.
 const IDLE: Duration = Duration::from_secs(60);

@@ -18,8 +18,8 @@ use super::member_events::{Said, Views};
 use super::policy::Policy;
 use super::recovery::QUIET;
 use super::table::{Figure, Row, mean, sum, time};
-use crate::paused;
 use crate::simulator::LAG;
+use memberlist_tests::paused;
 
 /// The results of one run.
 #[derive(Default)]

@@ -25,7 +25,7 @@ use super::forged_packets::Forger;
 use super::invariants::{Broken, Rule, Sayings, Told, broken, ensure};
 use super::network_faults::{NetworkFaults, calm};
 use super::schedule::{Event, Fault, draw};
-use crate::{addr, paused};
+use memberlist_tests::{addr, paused};
 
 mod apply_faults;
 mod calm_checks;

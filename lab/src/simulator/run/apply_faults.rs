@@ -14,9 +14,9 @@ use rand::RngExt;
 use tokio::time::{Instant, sleep};
 
 use super::{SEEDS, Sim, spawn};
-use crate::addr;
 use crate::simulator::invariants::Broken;
 use crate::simulator::schedule::{Event, Fault};
+use memberlist_tests::addr;
 
 impl Sim {
     /// Whether node `i` is a seed, and all other seeds have left. Nodes without a source of seeds

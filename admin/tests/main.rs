@@ -1,0 +1,9 @@
+//! The routes, the live page, the CLI and the files that ship with it.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod application;
+mod deploy;
+mod operators_week;
+mod page;
+mod routes;

@@ -1,0 +1,140 @@
+//! One actor for each account, in several processes that are killed, frozen and cut off. No money is lost.
+//!
+//! ```text
+//! cargo run -p memberlist-accounts -- --chaos --seconds 60
+//! cargo run -p memberlist-accounts -- --chaos --seconds 60 --register raft
+//! tests/postgres cargo run -p memberlist-accounts -- --chaos --seconds 60 --register postgres
+//! ```
+//!
+//! This file has what a service would have: the actor, its start, and a deposit. An actor keeps its balance in
+//! memory and writes the new sum, so a write of an outdated actor would lose money. The fence in
+//! `storage.rs` refuses such writes.
+//!
+//! The program starts its other processes itself: the nodes, and one with the balances in SQLite. It ends with a
+//! summary, whose figures `summary.rs` explains, and fails if a deposit was lost or counted twice, or if
+//! storage took a stale write. A run with PostgreSQL leaves one row of its own in the register's table.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use actix::prelude::*;
+use actix_memberlist::PeerMessage;
+use actix_memberlist_services::{Key, Keyed, KeyedError, Register, Services, Term};
+use serde::{Deserialize, Serialize};
+
+mod chaos;
+mod cut;
+mod harness;
+mod node;
+mod notes;
+mod options;
+mod process;
+mod storage;
+mod summary;
+mod voters;
+
+use process::Role;
+use storage::{Row, Storage};
+
+type Error = Box<dyn std::error::Error>;
+
+/// The time limit for one deposit.
+const WITHIN: Duration = Duration::from_secs(3);
+
+/// A payment into an account.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Outcome")]
+#[peer_message(kind = "accounts.deposit/1")]
+struct Deposit {
+    id: i64,
+    cents: i64,
+}
+
+/// The outcome of a deposit.
+#[derive(Clone, Copy, PartialEq, MessageResponse, Serialize, Deserialize)]
+enum Outcome {
+    /// The deposit is in storage.
+    Stored,
+    /// The deposit is not in storage and never will be, so it may be made again.
+    NotStored,
+    /// Only storage can tell, by the deposit's id.
+    Unknown,
+}
+
+/// The actor of one account.
+struct Account {
+    balance: i64,
+    /// The account's row in storage, with the fence that goes along with each write.
+    row: Row,
+}
+
+impl Account {
+    /// Raises the account's fence and reads its balance, in one statement. From then on, storage refuses the writes
+    /// of all earlier actors. The fence is the term; without one, storage counts it up itself.
+    async fn load(storage: &Storage, key: Key, term: Option<Term>) -> Result<Self, Error> {
+        let (row, balance) = storage.load(&key, term.map(i64::from)).await?;
+        Ok(Self { balance, row })
+    }
+}
+
+impl Actor for Account {
+    type Context = Context<Self>;
+}
+
+impl Handler<Deposit> for Account {
+    // The next deposit waits until this one is written.
+    type Result = AtomicResponse<Self, Outcome>;
+
+    fn handle(&mut self, deposit: Deposit, _: &mut Context<Self>) -> Self::Result {
+        self.balance += deposit.cents;
+        let written = self.row.write(self.balance, deposit.id).into_actor(self).map(|taken, _, ctx| {
+            let outcome = match taken {
+                Ok(true) => return Outcome::Stored,
+                Ok(false) => Outcome::NotStored,
+                Err(_) => Outcome::Unknown,
+            };
+            // A newer actor has the account, or the balance in memory may be wrong. The next message loads it anew.
+            ctx.stop();
+            outcome
+        });
+        AtomicResponse::new(Box::pin(written))
+    }
+}
+
+/// Lets this node host accounts: numbered with a register, else by its view of the cluster.
+fn host(services: &Services, storage: Storage, register: Option<impl Register>) -> Result<Keyed, Error> {
+    let accounts = match register {
+        Some(register) => services
+            .numbered(register)
+            .keyed("account", async move |key: Key, term: Term| {
+                Account::load(&storage, key, Some(term)).await
+            })
+            .handles::<Deposit>()
+            .start()?,
+        None => services
+            .keyed("account", async move |key: Key| Account::load(&storage, key, None).await)
+            .handles::<Deposit>()
+            .start()?,
+    };
+    Ok(accounts)
+}
+
+/// Pays one cent into an account, on whichever node its actor runs.
+async fn deposit(accounts: &Keyed, account: &str, id: i64) -> Outcome {
+    match accounts.at(account).ask(&Deposit { id, cents: 1 }, WITHIN).await {
+        Ok(outcome) => outcome,
+        Err(KeyedError::Never(_)) => Outcome::NotStored,
+        Err(_) => Outcome::Unknown,
+    }
+}
+
+#[actix::main]
+async fn main() -> ExitCode {
+    common::logs("error");
+    common::exit_code(match Role::of_this_process() {
+        Ok(None) => harness::run(options::Options::read()).await,
+        Ok(Some(Role::Storage)) => storage::serve(),
+        Ok(Some(Role::Node(settings))) => node::run(settings).await,
+        Err(error) => Err(error),
+    })
+}

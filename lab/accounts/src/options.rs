@@ -1,0 +1,126 @@
+//! The command line.
+
+use std::ops::RangeInclusive;
+
+use lexopt::prelude::*;
+use serde_json::Value;
+
+const USAGE: &str = "\
+accounts [OPTION]..
+  --nodes N                 processes that host accounts (default 3)
+  --seconds S               how long the run lasts once the cluster is up (default 10)
+  --register KIND           what decides which node has an account: view (default), postgres or raft
+  --postgres URL            the server for --register postgres (default: DATABASE_URL)
+  --chaos                   kill, freeze and cut off nodes, and let them leave and join
+  --planned                 only let them leave and join
+  --seed N                  what the chaos is drawn from (default 0)
+  --accounts N              how many accounts there are (default 16)
+  --rate N                  deposits a second by the first process; each node adds 20 (default 320)
+  --json                    print lines of JSON";
+
+/// What happens to the nodes during a run.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Changes {
+    None,
+    Planned,
+    PlannedAndFaults,
+}
+
+/// The values of the options.
+pub(crate) struct Options {
+    pub(crate) nodes: u32,
+    pub(crate) seconds: u32,
+    /// The connection string, if the register is in PostgreSQL.
+    pub(crate) postgres: Option<String>,
+    /// Whether three of the nodes keep the register.
+    pub(crate) raft: bool,
+    pub(crate) changes: Changes,
+    pub(crate) seed: u64,
+    pub(crate) accounts: u32,
+    pub(crate) rate: u32,
+    json: bool,
+}
+
+impl Options {
+    /// Reads the command line. If it is wrong, or asks for help, this prints the usage and ends the program.
+    pub(crate) fn read() -> Self {
+        common::or_usage(Self::parse(), USAGE)
+    }
+
+    fn parse() -> Result<Self, lexopt::Error> {
+        let mut options = Self {
+            nodes: 3,
+            seconds: 10,
+            postgres: None,
+            raft: false,
+            changes: Changes::None,
+            seed: 0,
+            accounts: 16,
+            rate: 320,
+            json: false,
+        };
+        let (mut register, mut url) = (String::from("view"), None);
+        let mut args = lexopt::Parser::from_env();
+        while let Some(arg) = args.next()? {
+            match arg {
+                Long("nodes") => options.nodes = number("nodes", &mut args, 1..=50)?,
+                Long("seconds") => options.seconds = number("seconds", &mut args, 1..=86_400)?,
+                Long("register") => register = args.value()?.string()?,
+                Long("postgres") => url = Some(common::value("postgres", args.value()?, str::parse)?),
+                Long("chaos") => options.changes = Changes::PlannedAndFaults,
+                Long("planned") => options.changes = Changes::Planned,
+                Long("seed") => options.seed = common::value("seed", args.value()?, str::parse)?,
+                Long("accounts") => options.accounts = number("accounts", &mut args, 1..=500)?,
+                Long("rate") => options.rate = number("rate", &mut args, 1..=100_000)?,
+                Long("json") => options.json = true,
+                Long("help") => {
+                    println!("{USAGE}");
+                    std::process::exit(0);
+                }
+                // It may be a connection string with its password.
+                Value(_) => return Err("an argument belongs to no option".into()),
+                _ => return Err(arg.unexpected()),
+            }
+        }
+        options.postgres = match register.as_str() {
+            "view" | "raft" if url.is_some() => return Err("--postgres needs --register postgres".into()),
+            "view" | "raft" => None,
+            "postgres" => Some(url.or_else(|| std::env::var("DATABASE_URL").ok()).ok_or(
+                "--register postgres needs a server: give --postgres URL, set DATABASE_URL, \
+                 or put tests/postgres before the command, which starts one",
+            )?),
+            _ => return Err("--register: it is view, postgres or raft".into()),
+        };
+        options.raft = register == "raft";
+        if options.raft && options.nodes < 3 {
+            return Err("--register raft needs at least 3 nodes".into());
+        }
+        if options.changes != Changes::None && options.nodes < 2 {
+            return Err("--chaos and --planned need at least 2 nodes".into());
+        }
+        if options.changes != Changes::None && !cfg!(unix) {
+            return Err("--chaos and --planned need the signals of Unix".into());
+        }
+        Ok(options)
+    }
+
+    /// Prints an event, which is an object whose first field is `event`.
+    pub(crate) fn print(&self, event: &Value) {
+        if self.json {
+            return println!("{event}");
+        }
+        let words = event.as_object().into_iter().flatten().map(|(name, value)| match value {
+            Value::String(text) if name == "event" => format!("{text}:"),
+            Value::String(text) => format!("{name}={text}"),
+            _ => format!("{name}={value}"),
+        });
+        println!("{}", words.collect::<Vec<_>>().join(" "));
+    }
+}
+
+fn number(option: &str, args: &mut lexopt::Parser, range: RangeInclusive<u32>) -> Result<u32, lexopt::Error> {
+    common::value(option, args.value()?, |text| {
+        let number = text.parse().ok().filter(|number| range.contains(number));
+        number.ok_or_else(|| format!("it is a number from {} to {}", range.start(), range.end()))
+    })
+}

@@ -1,0 +1,484 @@
+//! The yardstick: the cost and the speed of a cluster, measured through the public API alone.
+//!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload all --nodes 300 --profile lan
+//! ```
+//!
+//! All nodes are in this process, on loopback; all join node 0 at once. It prints one JSON object a
+//! line. `bare_udp` is the cost of the datagrams of `steady` between bare sockets, without a
+//! cluster.
+//!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload best_effort --size 64 --count 2000000 --placement apart
+//! ```
+//!
+//! Messages between two nodes. `errors` are calls that failed, but for those that found no room: these are repeated.
+//! p50 and p99 are of the call itself. `ok` means that there were none and that at least 99 % have arrived. With
+//! `--placement processes` the receiver is another process, which this one starts.
+//!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload registry --nodes 10 --entries 100000
+//! cargo run --release -p memberlist-measure -- --workload topic --nodes 10
+//! cargo run --release -p memberlist-measure -- --workload map --nodes 5 --entries 100000
+//! ```
+//!
+//! Actors that are registered under names, and a topic with 1,000 subscribers; its rate to one, beside that of plain messages.
+//! A shared map.
+//!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload large --members 50000 --churn 50 --seconds 360
+//! ```
+//!
+//! One real node among members that are played, on Linux: see `large.rs`.
+//!
+//! Processor time and memory are the process's; that of messages is both processes'.
+
+#![allow(clippy::disallowed_methods, reason = "the tasks of a program, which no supervisor looks after")]
+
+use std::{
+    process::ExitCode,
+    time::{Duration, Instant},
+};
+
+use actix::prelude::*;
+use actix_memberlist::{Broadcast, Cluster, Config, MemberEvent, MemberState, Replay, Until, UserBytes};
+use cpu_time::ProcessTime;
+use lexopt::prelude::*;
+use serde_json::{Map, Value, json};
+use tokio::sync::mpsc;
+
+mod bare;
+#[cfg(target_os = "linux")]
+mod large;
+mod messages;
+mod receiver;
+mod registry;
+mod shared_map;
+
+use common::access::Access;
+use messages::{Mode, Placement};
+
+type Error = Box<dyn std::error::Error>;
+
+/// The time limit for each step.
+const PATIENCE: Duration = Duration::from_secs(120);
+
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|large (default all)] \
+                     [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
+                     [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
+                     [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
+                     [--entries N (default 100000)] \
+                     [--members N (default 50000)] [--churn N a minute (default: 1 in 1000)] [--restarts N] [--gone N] \
+                     [--loss PERCENT] [--real] \
+                     [--placement apart|caller-on-node|one-arbiter|processes|processes-one-thread (default apart)]";
+
+struct Options {
+    workload: String,
+    nodes: usize,
+    profile: String,
+    config: Config,
+    seconds: u64,
+    arbiters: usize,
+    access: Access,
+    size: usize,
+    count: u64,
+    entries: usize,
+    placement: Placement,
+    members: usize,
+    churn: u32,
+    restarts: usize,
+    gone: usize,
+    loss: u8,
+    is_real: bool,
+}
+
+fn options() -> Result<Options, lexopt::Error> {
+    let cores = std::thread::available_parallelism().map_or(1, Into::into);
+    let mut options = Options {
+        workload: "all".into(),
+        nodes: 100,
+        profile: "lan".into(),
+        config: Config::lan(),
+        seconds: 10,
+        arbiters: cores,
+        access: Access::default(),
+        size: 64,
+        count: 1_000_000,
+        entries: 100_000,
+        placement: Placement::Apart,
+        members: 50_000,
+        churn: 0,
+        restarts: 0,
+        gone: 0,
+        loss: 0,
+        is_real: false,
+    };
+    let (mut churn, mut restarts) = (None, None);
+    let mut args = lexopt::Parser::from_env();
+    while let Some(arg) = args.next()? {
+        match arg {
+            Long("workload") => options.workload = args.value()?.parse()?,
+            Long("nodes") => options.nodes = args.value()?.parse()?,
+            Long("profile") => {
+                options.profile = args.value()?.parse()?;
+                options.config = common::profile(&options.profile)?;
+            }
+            Long("seconds") => options.seconds = args.value()?.parse()?,
+            Long("arbiters") => options.arbiters = args.value()?.parse()?,
+            Long("size") => options.size = args.value()?.parse()?,
+            Long("count") => options.count = args.value()?.parse()?,
+            Long("entries") => options.entries = args.value()?.parse()?,
+            Long("members") => options.members = args.value()?.parse()?,
+            Long("churn") => churn = Some(args.value()?.parse()?),
+            Long("loss") => options.loss = args.value()?.parse()?,
+            Long("restarts") => restarts = Some(args.value()?.parse()?),
+            Long("gone") => options.gone = args.value()?.parse()?,
+            Long("real") => options.is_real = true,
+            Long("placement") => {
+                let name: String = args.value()?.parse()?;
+                let names = Placement::ALL.map(|(name, _)| name);
+                let unknown = || format!("no placement {name:?}: there are {names:?}");
+                options.placement = Placement::of(&name).ok_or_else(unknown)?;
+            }
+            Long("key") => options.access.set_key(args.value()?)?,
+            Long("label") => options.access.label = args.value()?.parse()?,
+            Long("help") => {
+                println!("{USAGE}");
+                std::process::exit(0);
+            }
+            other => return Err(other.unexpected()),
+        }
+    }
+    let known = ["converge", "steady", "broadcast", "leave", "crash", "all"];
+    let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS, &[shared_map::WORKLOAD]].concat();
+    #[cfg(target_os = "linux")]
+    let (known, children) =
+        ([&known[..], &[large::WORKLOAD]].concat(), [receiver::WORKLOAD, large::subject::WORKLOAD]);
+    #[cfg(not(target_os = "linux"))]
+    let children = [receiver::WORKLOAD];
+    if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
+        return Err(format!("no workload {:?}: there are {known:?}", options.workload).into());
+    }
+    if options.nodes < 2 {
+        return Err("--nodes must be at least 2".into());
+    }
+    options.churn = churn.unwrap_or((options.members / 1000) as u32);
+    if options.members < 10 || options.churn > 60_000 || options.loss > 50 {
+        return Err("--members is at least 10, --churn at most 60000, and --loss at most 50".into());
+    }
+    if options.workload == "large" && !options.access.label.is_empty() {
+        return Err("large takes no --label".into());
+    }
+    options.restarts = restarts.unwrap_or(options.members / 10);
+    if options.restarts > options.members - 2 {
+        return Err("--restarts is at most two less than --members".into());
+    }
+    if options.workload == "large"
+        && options.members.saturating_add(options.gone) > options.config.max_members
+    {
+        return Err(
+            format!("--members and --gone are at most {} together", options.config.max_members).into()
+        );
+    }
+    if options.is_real && (options.loss > 0 || options.gone > 0 || options.members > 2000) {
+        return Err("--real takes no --loss and no --gone, and at most 2000 --members".into());
+    }
+    Ok(options)
+}
+
+#[actix::main]
+async fn main() -> ExitCode {
+    common::logs("error");
+    let options = match options() {
+        Ok(options) => options,
+        Err(error) => {
+            eprintln!("{error}\n{USAGE}");
+            return ExitCode::FAILURE;
+        }
+    };
+    match run(&options).await {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run(options: &Options) -> Result<bool, Error> {
+    if options.workload == receiver::WORKLOAD {
+        return receiver::run(options).await.map(|()| true);
+    }
+    #[cfg(target_os = "linux")]
+    match &*options.workload {
+        large::subject::WORKLOAD => return large::subject::run(options).await.map(|()| true),
+        large::WORKLOAD => {
+            let Options { members, gone, churn, restarts, loss, is_real, .. } = options;
+            let head = json!({ "workload": "large", "members": members, "gone": gone, "churn": churn, "restarts": restarts, "loss": loss, "real": is_real });
+            return Ok(print(head, large::run(options).await?));
+        }
+        _ => {}
+    }
+    raise_open_files(options.nodes);
+    if registry::WORKLOADS.contains(&&*options.workload) {
+        let head = json!({ "workload": options.workload, "nodes": options.nodes });
+        return Ok(print(head, registry::run(options).await?));
+    }
+    if options.workload == shared_map::WORKLOAD {
+        let head = json!({ "workload": options.workload, "nodes": options.nodes });
+        return Ok(print(head, shared_map::run(options).await?));
+    }
+    if messages::WORKLOADS.contains(&&*options.workload) {
+        let mut all_ok = true;
+        for mode in Mode::of(&options.workload) {
+            all_ok &= print(messages::head(options, *mode), messages::run(options, *mode).await?);
+        }
+        if options.workload != "best_effort" && options.placement.is_one_process() {
+            println!("{}", bare::tcp(options).await?);
+        }
+        return Ok(all_ok);
+    }
+    let wanted = |workload: &str| options.workload == workload || options.workload == "all";
+    let arbiters: Vec<Arbiter> = (0..options.arbiters).map(|_| Arbiter::new()).collect();
+    let mut nodes = Vec::new();
+    for i in 0..options.nodes {
+        let mut builder =
+            Cluster::builder(format!("node-{i}")).config(options.config.clone()).bind("127.0.0.1:0".parse()?);
+        builder = options.access.grant(builder);
+        if !arbiters.is_empty() {
+            builder = builder.arbiter(arbiters[i % arbiters.len()].handle());
+        }
+        nodes.push(builder.start().await?);
+    }
+
+    let head = |workload: &str| {
+        let Options { nodes, profile, arbiters, .. } = options;
+        json!({ "workload": workload, "nodes": nodes, "profile": profile, "arbiters": arbiters })
+    };
+    let converged = converge(&nodes).await;
+    let mut all_ok = converged.0;
+    if wanted("converge") {
+        print(head("converge"), converged);
+    }
+    if wanted("steady") {
+        all_ok &= print(head("steady"), steady(&nodes, options.seconds).await);
+    }
+    if wanted("broadcast") {
+        all_ok &= print(head("broadcast"), broadcast(&nodes).await?);
+    }
+    if wanted("leave") && nodes.len() > 2 {
+        all_ok &= print(head("leave"), leave(&mut nodes).await?);
+    }
+    if wanted("crash") {
+        all_ok &= print(head("crash"), crash(&mut nodes).await?);
+    }
+    for node in &nodes {
+        node.shutdown().await;
+    }
+    if wanted("steady") {
+        println!("{}", bare::udp(options).await?);
+    }
+    Ok(all_ok)
+}
+
+/// Prints a line with the parameters of a workload, whether all went well, and the figures. Returns
+/// whether all went well.
+fn print(head: Value, (ok, figures): (bool, Value)) -> bool {
+    let mut line = Map::new();
+    for part in [head, json!({ "ok": ok }), figures] {
+        line.extend(part.as_object().cloned().unwrap_or_default());
+    }
+    println!("{}", Value::Object(line));
+    ok
+}
+
+/// Measures the time from the first join until each node sees all.
+async fn converge(nodes: &[Cluster]) -> (bool, Value) {
+    let seed = nodes[0].view().local().addr.to_string();
+    let (start, cpu) = (Instant::now(), ProcessTime::now());
+    let all = nodes.len();
+    let mut tasks = Vec::new();
+    for node in &nodes[1..] {
+        let (node, seed) = (node.clone(), seed.clone());
+        tasks.push(actix::spawn(async move {
+            node.join(&[&seed]).await.inspect_err(|error| eprintln!("{error}")).is_ok()
+        }));
+    }
+    for node in nodes {
+        let node = node.clone();
+        tasks.push(actix::spawn(async move { node.ready(Until::Members(all), PATIENCE).await == Ok(true) }));
+    }
+    let mut ok = true;
+    for task in tasks {
+        ok &= task.await.unwrap_or(false);
+    }
+    let figures = json!({
+        "converged_ms": millis(start.elapsed()),
+        "cpu_s": round(cpu.elapsed().as_secs_f64()),
+        "rss_mb": round(rss_kb() as f64 / 1024.0),
+    });
+    (ok, figures)
+}
+
+/// Measures the cost of a cluster in which nothing changes.
+async fn steady(nodes: &[Cluster], seconds: u64) -> (bool, Value) {
+    // The joins have to be gossiped first.
+    let deadline = Instant::now() + PATIENCE;
+    while nodes.iter().any(|node| node.metrics().broadcasts_queued > 0) && Instant::now() < deadline {
+        actix::clock::sleep(Duration::from_millis(100)).await;
+    }
+    actix::clock::sleep(Duration::from_secs(2)).await;
+    let count = || {
+        let metrics = nodes.iter().map(Cluster::metrics);
+        metrics.fold((0, 0), |(packets, bytes), m| (packets + m.packets_sent, bytes + m.bytes_sent))
+    };
+    let (before, rss, start, cpu) = (count(), rss_kb(), Instant::now(), ProcessTime::now());
+    actix::clock::sleep(Duration::from_secs(seconds)).await;
+    let (cpu, time, after) = (cpu.elapsed(), start.elapsed().as_secs_f64(), count());
+    let node_seconds = nodes.len() as f64 * time;
+    let suspected: usize = nodes.iter().map(|node| node.view().count(MemberState::Suspect)).sum();
+    let whole = nodes.iter().all(|node| node.view().alive_count() == nodes.len());
+    let figures = json!({
+        "cpu_ms_per_node_s": round(cpu.as_secs_f64() * 1000.0 / node_seconds),
+        "rss_kb_per_node": rss / nodes.len() as u64,
+        "packets_per_node_s": round((after.0 - before.0) as f64 / node_seconds),
+        "bytes_per_node_s": round((after.1 - before.1) as f64 / node_seconds),
+    });
+    (whole && suspected == 0, figures)
+}
+
+/// An actor that sends the time of each message that counts.
+struct Listener<M> {
+    counts: Box<dyn Fn(&M) -> bool>,
+    times: mpsc::UnboundedSender<Instant>,
+}
+
+impl<M: 'static> Actor for Listener<M> {
+    type Context = Context<Self>;
+}
+
+impl<M: Message<Result = ()> + 'static> Handler<M> for Listener<M> {
+    type Result = ();
+    fn handle(&mut self, message: M, _: &mut Context<Self>) {
+        if (self.counts)(&message) {
+            let _ = self.times.send(Instant::now());
+        }
+    }
+}
+
+/// Measures how soon a broadcast reaches the program on each node, for several in turn, each from
+/// another node.
+async fn broadcast(nodes: &[Cluster]) -> Result<(bool, Value), Error> {
+    const ROUNDS: usize = 5;
+    let (heard, mut times) = mpsc::unbounded_channel();
+    let mut served = Vec::new();
+    for node in nodes {
+        let listener = Listener { counts: Box::new(|_: &UserBytes| true), times: heard.clone() }.start();
+        served.push(node.serve_bytes(listener.recipient())?);
+    }
+    actix::clock::sleep(Duration::from_millis(200)).await;
+    let sent = |nodes: &[Cluster]| nodes.iter().map(|node| node.metrics().packets_sent).sum::<u64>();
+    let (mut latencies, mut least, before) = (Vec::new(), usize::MAX, sent(nodes));
+    for round in 0..ROUNDS {
+        let start = Instant::now();
+        nodes[round * nodes.len() / ROUNDS].broadcast_bytes(Broadcast::new(vec![0; 100]))?;
+        let mut reached = 0;
+        while reached < nodes.len() - 1 {
+            match actix::clock::timeout(Duration::from_secs(10), times.recv()).await {
+                Ok(Some(at)) => latencies.push(at - start),
+                _ => break,
+            }
+            reached += 1;
+        }
+        least = least.min(reached);
+    }
+    let packets = (sent(nodes) - before) / ROUNDS as u64;
+    latencies.sort();
+    let at = |share: f64| latencies.get(((latencies.len() as f64 * share) as usize).min(latencies.len() - 1));
+    let at = |share: f64| at(share).copied().map(millis);
+    let figures = json!({
+        "reached": least, "p50_ms": at(0.5), "p99_ms": at(0.99), "max_ms": at(1.0), "packets": packets,
+    });
+    Ok((least == nodes.len() - 1, figures))
+}
+
+/// Ends the last node by `end`. Returns whether all others have noticed, and when the first and the
+/// last one did.
+async fn gone<F: Future<Output = ()>>(
+    nodes: &mut Vec<Cluster>,
+    state: MemberState,
+    end: impl FnOnce(Cluster) -> F,
+) -> Result<(bool, Option<Duration>, Option<Duration>), Error> {
+    let node = nodes.pop().ok_or("no node is left")?;
+    let whom = node.view().local().name().to_owned();
+    let (seen, mut sightings) = mpsc::unbounded_channel();
+    let mut watching = Vec::new();
+    for other in &*nodes {
+        let whom = whom.clone();
+        let is_gone = move |event: &MemberEvent| {
+            event.member().is_some_and(|member| member.name() == whom && member.state == state)
+        };
+        let listener = Listener { counts: Box::new(is_gone), times: seen.clone() }.start();
+        watching.push(other.subscribe(listener.recipient(), Replay::None)?);
+    }
+    actix::clock::sleep(Duration::from_millis(200)).await;
+    let start = Instant::now();
+    end(node).await;
+    let mut times = Vec::new();
+    while times.len() < nodes.len() {
+        let left = PATIENCE.saturating_sub(start.elapsed());
+        let Ok(Some(at)) = actix::clock::timeout(left, sightings.recv()).await else { break };
+        times.push(at.saturating_duration_since(start));
+    }
+    Ok((times.len() == nodes.len(), times.iter().min().copied(), times.iter().max().copied()))
+}
+
+async fn leave(nodes: &mut Vec<Cluster>) -> Result<(bool, Value), Error> {
+    let (ok, _, all) = gone(nodes, MemberState::Left, |node| async move {
+        let _ = node.leave(Duration::from_secs(5)).await;
+        node.shutdown().await;
+    })
+    .await?;
+    Ok((ok, json!({ "all_ms": all.map(millis) })))
+}
+
+async fn crash(nodes: &mut Vec<Cluster>) -> Result<(bool, Value), Error> {
+    let (ok, first, all) =
+        gone(nodes, MemberState::Dead, |node| async move { node.shutdown().await }).await?;
+    Ok((ok, json!({ "first_ms": first.map(millis), "all_ms": all.map(millis) })))
+}
+
+fn millis(time: Duration) -> f64 {
+    round(time.as_secs_f64() * 1000.0)
+}
+
+fn round(figure: f64) -> f64 {
+    (figure * 1000.0).round() / 1000.0
+}
+
+/// The resident memory of this process in KiB, or 0 where the system has no such file.
+fn rss_kb() -> u64 {
+    memory_kb("VmRSS:")
+}
+
+/// A line of the status of this process, in kB.
+fn memory_kb(name: &str) -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+    line.trim().trim_end_matches(" kB").parse().unwrap_or(0)
+}
+
+/// Raises the limit on open files: each node has two sockets, and a stream now and then at both ends.
+fn raise_open_files(nodes: usize) {
+    let wanted = 8 * nodes as u64 + 200;
+    match rlimit::increase_nofile_limit(wanted) {
+        Ok(limit) if limit < wanted => {
+            eprintln!(
+                "only {limit} files may be open, {wanted} are wanted: raise the hard limit (ulimit -Hn)"
+            );
+        }
+        Ok(_) => {}
+        Err(error) => eprintln!("cannot raise the limit on open files to {wanted}: {error}"),
+    }
+}

@@ -1,0 +1,11 @@
+//! The full test tier: real sockets, threads, files and processes, TLS, and the documentation. See `../README.md`.
+
+mod fault_injection;
+mod hashicorp_wire;
+mod metrics;
+#[cfg(unix)]
+mod processes;
+mod repository;
+mod security;
+mod sockets;
+mod user_input;

@@ -1,0 +1,361 @@
+//! The examples that people start in several terminals, as processes whose output is checked.
+
+use std::{
+    io::{BufRead, BufReader, Write},
+    path::{Path, PathBuf},
+    process::{ChildStdin, Command, ExitStatus, Stdio},
+    sync::mpsc::{self, Receiver, RecvTimeoutError},
+    thread,
+    time::{Duration, Instant, SystemTime},
+};
+
+use memberlist_full_tests::process::{Process, http};
+use memberlist_full_tests::programs;
+use nix::sys::signal::Signal;
+
+/// The longest that a test waits for something: the start of a process, a message, the detection of a
+/// crash.
+const SOON: Duration = Duration::from_secs(60);
+
+/// The time after which a broadcast that may have been lost is repeated.
+const AGAIN: Duration = Duration::from_secs(2);
+
+/// An example, with its input and output.
+struct Program {
+    name: String,
+    process: Process,
+    input: Option<ChildStdin>,
+    lines: Receiver<String>,
+    read: Vec<String>,
+    /// The address of its node.
+    addr: String,
+}
+
+impl Program {
+    /// Starts a node, and waits for the line with its address.
+    fn start(program: &Path, name: &str, seed: Option<&str>, more: &[&str]) -> Self {
+        let mut command = Command::new(program);
+        command.args(["--name", name, "--bind", "127.0.0.1:0"]).args(more);
+        if let Some(seed) = seed {
+            command.args(["--join", seed]);
+        }
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (input, output) = (child.stdin.take(), child.stdout.take().unwrap());
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || {
+            for line in BufReader::new(output).lines().map_while(Result::ok) {
+                if sender.send(line).is_err() {
+                    return;
+                }
+            }
+        });
+        let process = Process(child);
+        let (read, addr) = Default::default();
+        let mut started = Self { name: name.into(), process, input, lines, read, addr };
+        let line = started.wait("listens on");
+        started.addr = line.split_whitespace().nth(3).unwrap().into();
+        started
+    }
+
+    /// Waits for a line with this text, after the lines that were waited for before.
+    fn wait(&mut self, wanted: &str) -> String {
+        self.wait_for(wanted, SOON).unwrap_or_else(|why| {
+            panic!("{} did not say {wanted:?}, {why}, but:\n{}", self.name, self.read.join("\n"))
+        })
+    }
+
+    /// The same, but the line may also have come before.
+    fn has_said(&mut self, wanted: &str) {
+        if !self.read.iter().any(|line| line.contains(wanted)) {
+            self.wait(wanted);
+        }
+    }
+
+    fn wait_for(&mut self, wanted: &str, within: Duration) -> Result<String, RecvTimeoutError> {
+        let deadline = Instant::now() + within;
+        loop {
+            let line = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now()))?;
+            self.read.push(line.clone());
+            if line.contains(wanted) {
+                return Ok(line);
+            }
+        }
+    }
+
+    fn type_in(&mut self, line: &str) {
+        writeln!(self.input.as_mut().unwrap(), "{line}").unwrap();
+    }
+
+    /// Waits until it has ended by itself.
+    fn end(&mut self) -> ExitStatus {
+        let deadline = Instant::now() + SOON;
+        while Instant::now() < deadline {
+            if let Some(status) = self.process.try_wait().unwrap() {
+                return status;
+            }
+            thread::sleep(Duration::from_millis(20));
+        }
+        panic!("{} does not end; it has said:\n{}", self.name, self.read.join("\n"));
+    }
+}
+
+/// Types a line again and again until another program shows it, since a broadcast may be lost.
+fn say_until_heard(from: &mut Program, line: &str, to: &mut Program, wanted: &str) {
+    let deadline = Instant::now() + SOON;
+    loop {
+        from.type_in(line);
+        match to.wait_for(wanted, AGAIN) {
+            Ok(_) => return,
+            Err(why) => assert!(Instant::now() < deadline, "{} did not hear {line:?}: {why}", to.name),
+        }
+    }
+}
+
+#[test]
+fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
+    let program = programs::example("chat");
+    let key = ["--key", "000102030405060708090a0b0c0d0e0f"];
+    let mut ann = Program::start(&program, "ann", None, &key);
+    let seed = ann.addr.clone();
+    let mut bob = Program::start(&program, "bob", Some(&seed), &key);
+    ann.wait("* bob joined at ");
+    bob.wait("* ann joined at ");
+
+    say_until_heard(&mut ann, "good morning", &mut bob, "ann: good morning");
+    say_until_heard(&mut bob, "\x1b[31mgood morning", &mut ann, "bob: \u{fffd}[31mgood morning");
+    bob.type_in("/tell ann between us");
+    bob.wait("* ann has it");
+    ann.wait("bob tells you: between us");
+    ann.type_in("/tell carol are you there?");
+    ann.wait("* \"carol\" is not here");
+    ann.type_in("/who");
+    ann.wait(&format!("* ann {seed}: you"));
+    ann.wait(&format!("* bob {}", bob.addr));
+
+    // A message right before the end arrives.
+    bob.type_in("good night");
+    bob.type_in("/quit");
+    assert!(bob.end().success());
+    ann.wait("* bob left");
+    ann.has_said("bob: good night");
+
+    let mut carol = Program::start(&program, "carol", Some(&seed), &key);
+    ann.wait("* carol joined at ");
+    // A node without the key cannot join.
+    let stranger = Command::new(&program)
+        .args(["--name", "eve", "--bind", "127.0.0.1:0", "--join", &seed])
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    assert!(!stranger.status.success(), "{stranger:?}");
+    carol.process.kill().unwrap();
+    carol.process.wait().unwrap();
+    ann.type_in("/tell carol hello?");
+    ann.wait("* carol is dead");
+    ann.has_said("* to carol: ");
+    // The end of the input is a way to leave.
+    ann.input = None;
+    assert!(ann.end().success());
+    assert!(!ann.read.iter().any(|line| line.contains("eve")), "{:?}", ann.read);
+}
+
+#[test]
+fn rooms_example_delivers_messages_to_those_in_the_same_room() {
+    let program = programs::example("rooms");
+    let mut ann = Program::start(&program, "ann", None, &[]);
+    ann.wait("* ann is here");
+    let mut bob = Program::start(&program, "bob", Some(&ann.addr.clone()), &[]);
+    ann.wait("* bob is here");
+    ann.type_in("good morning");
+    bob.wait("ann: good morning");
+    bob.type_in("/join garden");
+    ann.wait("* bob is gone: Stopped");
+    ann.type_in("/join garden");
+    bob.wait("* ann is here");
+    ann.type_in("is anybody here?");
+    bob.wait("ann: is anybody here?");
+    bob.type_in("/who");
+    bob.wait("* bob on bob");
+    bob.type_in("/join lobby");
+    bob.wait("earlier, ann: good morning");
+    ann.wait("* bob is gone: Stopped");
+    bob.type_in("/join garden");
+    ann.wait("* bob is here");
+    bob.process.kill().unwrap();
+    ann.wait("* bob is gone: NodeDead");
+    ann.type_in("/quit");
+    assert!(ann.end().success());
+}
+
+#[test]
+fn work_example_does_the_work_of_a_killed_worker_elsewhere() {
+    let program = programs::example("work");
+    let mut first = Program::start(&program, "first", None, &[]);
+    let seed = first.addr.clone();
+    let mut second = Program::start(&program, "second", Some(&seed), &[]);
+    let mut third = Program::start(&program, "third", Some(&seed), &["--jobs", "200"]);
+    third.wait("says second");
+    second.process.kill().unwrap();
+    assert!(third.end().success());
+    while third.lines.recv().map(|line| third.read.push(line)).is_ok() {}
+    let done = |n: u32| third.read.iter().filter(|line| line.starts_with(&format!("{n}! "))).count();
+    assert!((1..=200).all(|n| done(n) == 1), "{:#?}", third.read);
+    first.process.signal(Signal::SIGTERM);
+    assert!(first.end().success());
+}
+
+/// Requests an item until it has this value and comes from there: a peer may at first be too slow to
+/// be waited for.
+fn item(addr: &str, key: &str, value: &str, from: &str) {
+    let deadline = Instant::now() + SOON;
+    loop {
+        let (head, body) = http(addr, "GET", &format!("/item/{key}"), "");
+        if head.starts_with("http/1.1 200") && head.contains(&format!("x-cache: {from}")) && body == value {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{addr} {key} is no {value:?} from {from:?}: {head}\n{body}");
+        thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn cache_example_asks_others_on_a_miss_and_forgets_what_they_write() {
+    let program = PathBuf::from(env!("CARGO_BIN_EXE_cache"));
+    let start = |name: &str, seed: Option<&str>| {
+        let mut node = Program::start(&program, name, seed, &["--http", "127.0.0.1:0", "--keep", "3600"]);
+        let line = node.wait("serves http://");
+        let http = line.rsplit('/').next().unwrap().to_owned();
+        (node, http)
+    };
+    let (a, a_http) = start("a", None);
+    let (mut b, b_http) = start("b", Some(&a.addr));
+    let (_c, c_http) = start("c", Some(&a.addr));
+    let peers = |http_addr: &str| {
+        let (head, body) = http(http_addr, "GET", "/peers", "");
+        assert!(head.starts_with("http/1.1 200"), "{head}");
+        let peers: serde_json::Value = serde_json::from_str(&body).unwrap();
+        let names = peers.as_array().unwrap().iter();
+        names.map(|peer| peer["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
+    };
+    let wait_for_peers = |http_addr: &str, wanted: &[&str]| {
+        let deadline = Instant::now() + SOON;
+        while peers(http_addr) != wanted {
+            assert!(Instant::now() < deadline, "{:?}", peers(http_addr));
+            thread::sleep(Duration::from_millis(50));
+        }
+    };
+    wait_for_peers(&a_http, &["b", "c"]);
+    wait_for_peers(&b_http, &["a", "c"]);
+    wait_for_peers(&c_http, &["a", "b"]);
+
+    let (head, _) = http(&a_http, "GET", "/item/sky", "");
+    assert!(head.starts_with("http/1.1 404") && head.contains("x-cache: miss"), "{head}");
+    let write = |http_addr: &str, value: &str| {
+        let (head, _) = http(http_addr, "PUT", "/item/sky", value);
+        assert!(head.starts_with("http/1.1 204"), "{head}");
+    };
+    write(&a_http, "blue");
+    item(&a_http, "sky", "blue", "hit");
+    item(&b_http, "sky", "blue", "peer a");
+    item(&b_http, "sky", "blue", "hit");
+    item(&c_http, "sky", "blue", "peer ");
+    item(&c_http, "sky", "blue", "hit");
+
+    // A broadcast may be lost, so the value is written until both others have dropped the old one.
+    let deadline = Instant::now() + SOON;
+    let old = |http_addr: &str| http(http_addr, "GET", "/item/sky", "").1 == "blue";
+    write(&b_http, "grey");
+    while old(&a_http) || old(&c_http) {
+        assert!(Instant::now() < deadline, "a write on b makes nobody forget");
+        thread::sleep(AGAIN);
+        write(&b_http, "grey");
+    }
+    item(&b_http, "sky", "grey", "hit");
+    item(&a_http, "sky", "grey", "");
+    item(&c_http, "sky", "grey", "");
+
+    let (head, _) = http(&a_http, "PUT", &format!("/item/{}", "k".repeat(201)), "x");
+    assert!(head.starts_with("http/1.1 414"), "{head}");
+    let (head, _) = http(&a_http, "PUT", "/item/large", &"x".repeat((64 << 10) + 1));
+    assert!(head.starts_with("http/1.1 413"), "{head}");
+
+    b.process.signal(Signal::SIGTERM);
+    b.wait("b leaves");
+    assert!(b.end().success());
+    wait_for_peers(&a_http, &["c"]);
+}
+
+/// Waits because start times count in seconds: of nodes that start in the same one, the first by name
+/// is the oldest.
+fn wait_for_the_next_second() {
+    let second = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+    let now = second();
+    while second() == now {
+        thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn leader_that_was_stopped_does_nothing_more_when_it_goes_on_beside_its_successor() {
+    let program = programs::example("leader");
+    let mut old = Program::start(&program, "old", None, &["--quorum", "2"]);
+    old.wait("no work: 1 of 2 members that are needed");
+    wait_for_the_next_second();
+    let mut second = Program::start(&program, "second", Some(&old.addr), &["--quorum", "2"]);
+    wait_for_the_next_second();
+    // Of the nodes that stand by, the one that was started last takes over.
+    let mut new = Program::start(&program, "new", Some(&old.addr), &["--quorum", "2"]);
+    old.wait("working");
+    new.wait("old leads");
+    old.process.signal(Signal::SIGSTOP);
+    second.wait("old leads no more");
+    second.wait("new leads");
+    new.wait("working");
+    // Meanwhile its timer has expired several times, all of which it handles at once when it goes on.
+    thread::sleep(Duration::from_secs(5));
+    while old.lines.try_recv().is_ok() {}
+    old.process.signal(Signal::SIGCONT);
+    let work = old.wait_for("working", Duration::from_secs(10));
+    assert!(work.is_err(), "it works beside the new leader: {:?}", old.read);
+    old.has_said("old (this node) leads no more");
+    old.has_said("new leads");
+    while new.lines.try_recv().is_ok() {}
+    new.wait("working");
+}
+
+#[test]
+fn leader_is_one_member_until_it_is_killed_or_leaves_and_none_without_a_majority() {
+    let program = programs::example("leader");
+    let mut zoe = Program::start(&program, "zoe", None, &["--majority"]);
+    zoe.wait("zoe (this node) leads");
+    wait_for_the_next_second();
+    let mut max = Program::start(&program, "max", Some(&zoe.addr), &["--majority"]);
+    wait_for_the_next_second();
+    let mut abe = Program::start(&program, "abe", Some(&zoe.addr), &["--majority"]);
+    for node in [&mut max, &mut abe] {
+        node.wait("zoe leads");
+    }
+    zoe.process.kill().unwrap();
+    max.wait("zoe leads no more");
+    max.wait("abe leads");
+    abe.wait("working");
+    abe.process.signal(Signal::SIGTERM);
+    assert!(abe.end().success());
+    // Of the two that have not left one is dead, and one of two is no majority.
+    max.wait("abe leads no more");
+    let alone = max.wait_for("max (this node) leads", Duration::from_secs(5));
+    assert!(alone.is_err(), "{:?}", max.read);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn node_among_played_members_joins_hears_a_broadcast_and_learns_of_restarts() {
+    let arguments = "--workload large --members 1500 --restarts 1000 --gone 100 --churn 60 --seconds 1 --profile local \
+                     --key AAECAwQFBgcICQoLDA0ODw==";
+    let output = Command::new(programs::binary("measure")).args(arguments.split(' ')).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let line: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    for figure in ["join_ms", "rss_mb", "kbit_s", "broadcast_ms", "wrong_after_restart_s", "joins_s"] {
+        assert!(line[figure].as_f64() > Some(0.0), "{figure} of {line}");
+    }
+}

@@ -1,0 +1,6 @@
+//! Nodes in separate processes, which the tests stop, pause and kill.
+
+mod agents;
+mod examples;
+mod link_faults;
+mod web_services;

@@ -1,0 +1,201 @@
+//! Web services with a node in them, as processes: when one is stopped by SIGTERM under load, its
+//! node leaves, and no acknowledged write is lost.
+
+use std::{
+    collections::BTreeSet,
+    io::{BufRead, BufReader, Read, Write},
+    net::TcpStream,
+    path::Path,
+    process::{Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use actix_memberlist::{Cluster, Config};
+use memberlist_full_tests::process::{Process, http};
+use memberlist_full_tests::programs;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+
+/// The longest that a test waits for something.
+const SOON: Duration = Duration::from_secs(60);
+
+/// How often a service is stopped.
+const STOPS: usize = 20;
+
+/// How long a service gets writes before it is stopped.
+const LOAD: Duration = Duration::from_millis(300);
+
+/// The time between two writes of each of the four writers.
+const PAUSE: Duration = Duration::from_millis(2);
+
+struct Service {
+    process: Process,
+    /// The address of its node.
+    addr: String,
+    /// The address of its web server.
+    http: String,
+}
+
+impl Service {
+    fn start(program: &Path, name: &str, seeds: &str) -> Self {
+        let mut child = Command::new(program)
+            .env("NAME", name)
+            .env("BIND", "127.0.0.1:0")
+            .env("HTTP", "127.0.0.1:0")
+            .env("SEEDS", seeds)
+            .env("CLUSTER_KEY", "000102030405060708090a0b0c0d0e0f")
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
+        // NAME at ADDR serves http://ADDR
+        let line = lines.find_map(|line| line.ok().filter(|line| line.contains(" serves http://")));
+        let line = line.unwrap_or_else(|| panic!("{name} ends before it serves"));
+        let addr = line.split_whitespace().nth(2).unwrap().to_owned();
+        let http = line.rsplit('/').next().unwrap().to_owned();
+        // It would block if its output were not read.
+        thread::spawn(move || lines.for_each(drop));
+        Self { process: Process(child), addr, http }
+    }
+
+    /// Waits until it sees that many members alive.
+    fn wait_for_members(&self, count: usize) {
+        wait(|| self.states().iter().filter(|(_, state)| state == "alive").count() == count);
+    }
+
+    fn states(&self) -> Vec<(String, String)> {
+        let (_, body) = http(&self.http, "GET", "/members", "");
+        let view: Value = serde_json::from_str(&body).unwrap_or_else(|error| panic!("{error}: {body}"));
+        let text = |value: &Value| value.as_str().unwrap().to_owned();
+        let members = view["members"].as_array().unwrap().iter();
+        members.map(|member| (text(&member["name"]), text(&member["state"]))).collect()
+    }
+}
+
+fn wait(mut done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + SOON;
+    while !done() {
+        assert!(Instant::now() < deadline, "it does not come to that");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Writes one name after the other until the server does not answer any more, and returns those that
+/// it has acknowledged. Every other writer keeps its connection.
+fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
+    let connect = || {
+        let stream = TcpStream::connect(http).ok()?;
+        stream.set_read_timeout(Some(SOON)).unwrap();
+        Some(BufReader::new(stream))
+    };
+    let (mut acknowledged, mut kept) = (Vec::new(), None);
+    for i in 0.. {
+        let name = format!("{path}-{writer}-{i}");
+        let Some(mut stream) = kept.take().or_else(connect) else { break };
+        let request = format!("PUT /{name} HTTP/1.1\r\nhost: {http}\r\ncontent-length: 4\r\n\r\ntext");
+        if stream.get_mut().write_all(request.as_bytes()).is_err() {
+            break;
+        }
+        let head: Vec<String> =
+            stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()).collect();
+        match head.first() {
+            Some(status) if status.starts_with("HTTP/1.1 204") => acknowledged.push(name),
+            Some(status) => assert!(status.starts_with("HTTP/1.1 503"), "{status}"),
+            None => break,
+        }
+        kept = Some(stream).filter(|_| writer.is_multiple_of(2));
+        thread::sleep(PAUSE);
+    }
+    acknowledged
+}
+
+/// Stops services of this example under load. `item` is the path of an item, and `has` says whether a
+/// service knows all of these.
+fn stops_are_leaves_and_lose_nothing(example: &str, item: &str, has: impl Fn(&Service, &[String]) -> bool) {
+    let program = programs::example(example);
+    let a = Service::start(&program, "a", "");
+    let b = Service::start(&program, "b", &a.addr);
+    a.wait_for_members(2);
+    let mut ends = Vec::new();
+    for i in 0..STOPS {
+        let name = format!("c{i}");
+        let mut c = Service::start(&program, &name, &format!("{},{}", a.addr, b.addr));
+        c.wait_for_members(3);
+        let writers: Vec<_> = (0..4)
+            .map(|writer| {
+                let (http, path) = (c.http.clone(), format!("{item}{name}"));
+                thread::spawn(move || write_until_it_stops(&http, writer, &path))
+            })
+            .collect();
+        thread::sleep(LOAD);
+        let start = Instant::now();
+        c.process.signal(Signal::SIGTERM);
+        assert!(c.process.wait().unwrap().success(), "{name}");
+        ends.push(start.elapsed());
+        let acknowledged: Vec<String> =
+            writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect();
+        assert!(acknowledged.len() > 4, "{name} was not under load: {acknowledged:?}");
+        for other in [&a, &b] {
+            wait(|| other.states().iter().any(|(known, state)| *known == name && state != "alive"));
+            assert!(other.states().contains(&(name.clone(), "left".into())), "{name}: {:?}", other.states());
+            wait(|| has(other, &acknowledged));
+        }
+    }
+    ends.sort();
+    println!("{example}: stops under load took {ends:?}");
+    // A server waits half a minute for connections that are not closed.
+    assert!(ends[STOPS / 2] < Duration::from_secs(5), "{ends:?}");
+}
+
+#[test]
+fn actix_web_service_leaves_at_each_stop_and_loses_no_write() {
+    stops_are_leaves_and_lose_nothing("service", "items/", |service, names| {
+        let has = |name| http(&service.http, "GET", &format!("/{name}"), "").0.starts_with("http/1.1 200");
+        names.iter().all(has)
+    });
+}
+
+#[test]
+fn axum_service_on_plain_tokio_leaves_at_each_stop_and_loses_no_write() {
+    stops_are_leaves_and_lose_nothing("axum", "words/", |service, names| {
+        let (_, body) = http(&service.http, "GET", "/words", "");
+        let words: BTreeSet<String> = serde_json::from_str(&body).unwrap();
+        names.iter().all(|name| words.contains(name.trim_start_matches("words/")))
+    });
+}
+
+/// Sends this process SIGTERM again and again until `done`, since the node begins to listen for it at
+/// an unknown time.
+async fn terminate_until<T>(done: impl Future<Output = T>) -> T {
+    // With this the signal does not end the process.
+    let _listens = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
+    let mut done = std::pin::pin!(done);
+    loop {
+        match tokio::time::timeout(Duration::from_millis(50), &mut done).await {
+            Ok(done) => return done,
+            Err(_) => kill(Pid::this(), Signal::SIGTERM).unwrap(),
+        }
+    }
+}
+
+#[test]
+fn shutdown_waits_no_longer_after_a_second_signal_or_the_nodes_end() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let start = || Cluster::builder("a").config(Config::local()).bind_addr("127.0.0.1:0").start();
+        let node = start().await.unwrap();
+        let hour = Duration::from_secs(3600);
+        let report =
+            terminate_until(node.shutdown_on_signal(hour, std::future::pending::<()>)).await.unwrap();
+        assert!(report.announced && !node.is_running());
+        let again = node.shutdown_on_signal(hour, std::future::pending::<()>).await;
+        assert!(again.unwrap_err().to_string().contains("stopped"));
+
+        let node = start().await.unwrap();
+        let ended = terminate_until(node.shutdown_on_signal(hour, || node.shutdown())).await;
+        let error = ended.unwrap_err().to_string();
+        assert!(error.contains("stopped"), "it has stopped while requests were open: {error}");
+    });
+}

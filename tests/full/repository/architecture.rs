@@ -1,0 +1,79 @@
+//! The folders of `actors/src` import each other as ARCHITECTURE.md says.
+
+use std::fs::read_to_string;
+
+use memberlist_full_tests::sources::{root, rust_files};
+
+/// The folders, from the top down. Each imports only from rows below its own.
+const ROWS: [&[&str]; 10] = [
+    &["assembly"],
+    &["api"],
+    &["transport", "node_state", "failure_detector", "broadcast_queue", "delegates", "peer_link"],
+    &["joining", "streams"],
+    MUTUAL,
+    &["network"],
+    &["security"],
+    &["core"],
+    &["types"],
+    &["metrics", "supervisor"],
+];
+
+/// Those that import each other: messages carry what waits in queues, and queues wake actors by messages.
+const MUTUAL: &[&str] = &["node", "messages", "messaging"];
+
+/// Panics and traces for tests, which reach into everything.
+const TESTING: &str = "testing";
+
+fn row(folder: &str) -> usize {
+    let row = ROWS.iter().position(|row| row.contains(&folder));
+    row.unwrap_or_else(|| panic!("`{folder}` has no row here, nor in ARCHITECTURE.md"))
+}
+
+/// The folders that a file names in `crate::..`, with the lines.
+fn imports(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let code = text.split_once("#[cfg(test)]\nmod tests").map_or(text, |(code, _)| code);
+    let lines = code.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//"));
+    lines.flat_map(|(at, line)| {
+        line.match_indices("crate::").filter_map(move |(start, _)| {
+            let rest = &line[start + "crate::".len()..];
+            let end = rest.find(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(rest.len());
+            // What begins with a capital is re-exported by the library.
+            Some((at + 1, &rest[..end])).filter(|(_, name)| name.starts_with(char::is_lowercase))
+        })
+    })
+}
+
+#[test]
+fn no_folder_of_the_node_imports_from_its_own_row_or_one_above() {
+    let src = root().join("actors/src");
+    let mut wrong = Vec::new();
+    let mut all = rust_files(&src);
+    all.retain(|path| !path.ends_with("tests.rs"));
+    assert!(all.len() > 100, "the files are elsewhere");
+    for file in all {
+        let path = file.strip_prefix(&src).expect("a file of the node");
+        let first = path.iter().next().expect("a name").to_string_lossy();
+        let folder = first.trim_end_matches(".rs");
+        if ["lib", "compat", TESTING].contains(&folder) {
+            continue;
+        }
+        for (line, imported) in imports(&read_to_string(&file).expect("a file")) {
+            let is_mutual = [folder, imported].iter().all(|name| MUTUAL.contains(name));
+            let is_free = [folder, TESTING].contains(&imported) || is_mutual;
+            if !is_free
+                && src.join(imported).exists() | src.join(format!("{imported}.rs")).exists()
+                && row(imported) <= row(folder)
+            {
+                wrong.push(format!("actors/src/{}:{line} imports `{imported}`", path.display()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "see ARCHITECTURE.md, \"Who imports whom\":\n{}", wrong.join("\n"));
+}
+
+#[test]
+fn the_rows_stand_in_the_architecture() {
+    let rows: Vec<_> = ROWS.iter().map(|row| row.join("  ")).collect();
+    let text = read_to_string(root().join("ARCHITECTURE.md")).expect("the architecture");
+    assert!(text.contains(&rows.join("\n")), "it does not say:\n{}", rows.join("\n"));
+}

@@ -1,0 +1,409 @@
+//! The documentation is true: its links lead somewhere, and the names, tests and settings in it
+//! exist.
+
+use std::collections::{BTreeSet, HashSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use memberlist_full_tests::sources::{root, rust_files};
+
+const README: &str = include_str!("../../../README.md");
+const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
+const TESTS: &str = include_str!("../../README.md");
+const COVERAGE: &str = include_str!("../../memberlist-map.md");
+
+/// Tests of memberlist, with those that are commented out there and one tool.
+const THEIRS: usize = 149;
+
+/// Its known weak points.
+const WEAK_POINTS: usize = 45;
+
+/// The documents that link to other files.
+const DOCUMENTS: [&str; 26] = [
+    "README.md",
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    "SECURITY.md",
+    "docs/benchmarks.md",
+    "docs/config.md",
+    "docs/configuration.md",
+    "docs/from-memberlist.md",
+    "docs/guide.md",
+    "docs/hashicorp.md",
+    "docs/keyed-actors.md",
+    "docs/messages.md",
+    "docs/metrics.md",
+    "docs/operations.md",
+    "docs/protocol.md",
+    "docs/raft.md",
+    "docs/security.md",
+    "docs/shared-values.md",
+    "docs/stability.md",
+    "docs/testing.md",
+    "docs/tour.md",
+    "docs/troubleshooting.md",
+    "fuzz/README.md",
+    "tests/README.md",
+    "tests/memberlist-map.md",
+    "lab/README.md",
+];
+
+/// Those that are packaged, and read where no other file of the repository is.
+const PACKAGED: [&str; 9] = [
+    "actors/README.md",
+    "actors/CHANGELOG.md",
+    "admin/README.md",
+    "derive/README.md",
+    "raft/README.md",
+    "services/CHANGELOG.md",
+    "services/README.md",
+    "src/README.md",
+    "src/CHANGELOG.md",
+];
+
+/// Where the packaged ones find the repository's files: each has one of these in front of its path.
+const REPOSITORY: [&str; 2] = [
+    concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/"),
+    concat!(env!("CARGO_PKG_REPOSITORY"), "/tree/main/"),
+];
+
+fn read(path: &Path) -> String {
+    fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// All Rust sources below these folders, one after the other.
+fn sources(folders: &[&str]) -> String {
+    folders.iter().flat_map(|folder| rust_files(&root().join(folder))).map(|path| read(&path)).collect()
+}
+
+/// The names of all tests.
+fn tests(sources: &str) -> HashSet<&str> {
+    let marked = ["#[test]\n", "#[actix::test]\n", "#[tokio::test]\n"];
+    let after = marked.iter().flat_map(|mark| sources.split(mark).skip(1));
+    after.filter_map(|rest| rest.split_once("fn ")?.1.split_once('(')).map(|(name, _)| name).collect()
+}
+
+/// The text without its blocks of code.
+fn prose(text: &str) -> String {
+    text.split("```").step_by(2).collect()
+}
+
+/// Where a document's links lead.
+fn links(text: &str) -> Vec<String> {
+    let targets = prose(text);
+    let targets = targets.split("](").skip(1).filter_map(|rest| rest.split_once(')'));
+    targets.map(|(target, _)| target.to_owned()).collect()
+}
+
+fn is_web(link: &str) -> bool {
+    link.starts_with("https://")
+}
+
+/// The first block of code in that language.
+fn first_block<'a>(text: &'a str, language: &str) -> &'a str {
+    let start = text.find(&format!("```{language}\n")).expect("a block");
+    let end = text[start + 3..].find("```").expect("its end");
+    &text[start..start + 3 + end]
+}
+
+/// The anchor of a heading, as the web sites of repositories make it.
+fn anchor(heading: &str) -> String {
+    let kept = heading.trim().to_lowercase().replace(' ', "-");
+    kept.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
+}
+
+#[test]
+fn every_link_of_the_documents_leads_somewhere() {
+    let mut count = 0;
+    for document in DOCUMENTS {
+        let path = root().join(document);
+        for link in links(&read(&path)).into_iter().filter(|link| !is_web(link)) {
+            let (file, part) = link.split_once('#').unwrap_or((&link, ""));
+            let target = if file.is_empty() { path.clone() } else { path.with_file_name("").join(file) };
+            assert!(target.exists(), "{document}: {link}");
+            if !part.is_empty() {
+                let text = prose(&read(&target));
+                let headings = text.lines().filter(|line| line.starts_with('#'));
+                let mut anchors = headings.map(|line| anchor(line.trim_start_matches('#')));
+                assert!(anchors.any(|anchor| anchor == part), "{document}: {link}");
+            }
+            count += 1;
+        }
+    }
+    assert!(count > 50, "{count}");
+}
+
+#[test]
+fn packaged_documents_link_to_the_web_and_to_existing_files() {
+    let mut count = 0;
+    for document in PACKAGED {
+        for link in links(&read(&root().join(document))) {
+            assert!(is_web(&link), "{document}: {link} leads nowhere on a registry's page");
+            if let Some(file) = REPOSITORY.iter().find_map(|base| link.strip_prefix(base)) {
+                assert!(root().join(file).exists(), "{document}: {link}");
+                count += 1;
+            }
+        }
+    }
+    assert!(count > 5, "{count}");
+}
+
+#[test]
+fn the_package_of_the_node_is_installed_and_begins_as_the_readme_says() {
+    let packaged = read(&root().join("actors/README.md"));
+    for language in ["toml", "rust"] {
+        assert_eq!(first_block(&packaged, language), first_block(README, language));
+    }
+}
+
+#[test]
+fn the_readme_names_each_example() {
+    for entry in fs::read_dir(root().join("examples")).expect("examples") {
+        let name = entry.expect("an entry").file_name().into_string().expect("a name");
+        if let Some(name) = name.strip_suffix(".rs") {
+            let row = format!("| [`{name}`](examples/{name}.rs) |");
+            assert!(README.contains(&row), "{name}");
+        }
+    }
+}
+
+#[test]
+fn each_package_has_the_text_of_its_licences() {
+    for licence in ["LICENSE-MIT", "LICENSE-APACHE"] {
+        let own = read(&root().join(licence));
+        for package in ["actors", "admin", "derive", "raft", "services"] {
+            let packaged = read(&root().join(package).join(licence));
+            assert!(own.len() > 1000 && packaged == own, "{package}/{licence} is not the same as {licence}");
+        }
+    }
+}
+
+/// A version of Rust as numbers, which can be compared.
+fn rust(version: &str) -> Vec<u32> {
+    version.split('.').map(|part| part.parse().expect("a number")).collect()
+}
+
+/// The packages of Cargo.lock that are built on this platform, with the Rust that each of them takes. Those of other
+/// platforms need not be on this machine.
+fn locked_packages() -> Vec<(String, Vec<u32>)> {
+    let output = |command: &mut Command| {
+        let output = command.current_dir(root()).output().expect("a program of Rust");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("text")
+    };
+    let about = output(Command::new("rustc").arg("-vV"));
+    let host = about.lines().find_map(|line| line.strip_prefix("host: ")).expect("the platform");
+    let arguments = ["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform", host];
+    let metadata = output(Command::new(env!("CARGO")).args(arguments));
+    let metadata: serde_json::Value = serde_json::from_str(&metadata).expect("JSON");
+    let packages = metadata["packages"].as_array().expect("packages").iter();
+    let stated = packages.filter_map(|package| Some((package, package["rust_version"].as_str()?)));
+    stated
+        .map(|(package, version)| (format!("{} takes Rust {version}", package["id"]), rust(version)))
+        .collect()
+}
+
+#[test]
+fn the_stated_rust_is_one_that_all_locked_packages_take() {
+    let stated = env!("CARGO_PKG_RUST_VERSION");
+    assert!(README.contains(&format!("Requires Rust {stated} or later.")), "README.md states no Rust {stated}");
+    let packages = locked_packages();
+    assert!(packages.len() > 100, "{} packages state one", packages.len());
+    // 1.89 is older than 1.89.1, and the same as 1.89.0.
+    let stated = [rust(stated), vec![0]].concat();
+    let newer: Vec<_> =
+        packages.iter().filter(|(_, version)| *version > stated).map(|(package, _)| package).collect();
+    assert!(newer.is_empty(), "the stated Rust is too old: {newer:#?}");
+}
+
+/// What stands in backquotes.
+fn quoted(text: &str) -> impl Iterator<Item = &str> {
+    text.split('`').skip(1).step_by(2)
+}
+
+/// The rows of `memberlist-map.md`: what is covered, and the cell that says by which tests.
+fn coverage() -> impl Iterator<Item = (String, String)> {
+    rows(COVERAGE).into_iter().map(|row| (row[0].trim_matches('`').to_owned(), row[row.len() - 1].clone()))
+}
+
+/// Each test that `memberlist-map.md` names, after its row.
+fn covering() -> Vec<(String, String)> {
+    let is_test = |word: &&str| !word.contains(['.', '(']) && word.contains('_');
+    let tests = |(row, here): (String, String)| -> Vec<_> {
+        quoted(&here).filter(is_test).map(|name| (row.clone(), name.to_owned())).collect()
+    };
+    coverage().flat_map(tests).collect()
+}
+
+/// The rows of a document's tables, by their cells, without heads and rules.
+fn rows(text: &str) -> Vec<Vec<String>> {
+    let text = text.replace("\\|", "/");
+    let text: Vec<_> = text.lines().collect();
+    let head = |i: usize| text.get(i + 1).is_some_and(|next| next.starts_with("|---"));
+    let row = |i: usize| text[i].starts_with("| ") && !head(i);
+    let cells = |i: usize| text[i].trim_matches('|').split('|').map(|cell| cell.trim().to_owned()).collect();
+    (0..text.len()).filter(|i| row(*i)).map(cells).collect()
+}
+
+#[test]
+fn each_feature_of_memberlist_has_a_place_here_or_says_that_it_has_none() {
+    let features: Vec<_> = rows(FROM_MEMBERLIST).into_iter().filter(|row| row.len() == 4).collect();
+    assert!(features.len() > 50, "{}", features.len());
+    for row in &features {
+        assert!(row.iter().all(|cell| !cell.is_empty()), "{row:?}");
+    }
+}
+
+/// The names that sources declare: items and fields, methods, and variants.
+fn declared(sources: &str) -> HashSet<&str> {
+    let name = |text: &str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
+    let mut names = HashSet::new();
+    for line in sources.lines() {
+        let words: Vec<_> = line.split_whitespace().collect();
+        for pair in words.windows(2) {
+            if ["struct", "enum", "trait", "type", "fn", "mod", "pub", "const"].contains(&pair[0]) {
+                names.insert(&pair[1][..name(pair[1])]);
+            }
+        }
+        // A row of the table of settings: `name: type = default;`.
+        let setting = line.strip_prefix("    ").filter(|rest| rest.ends_with(';') && rest.contains(" = "));
+        if let Some((setting, _)) = setting.and_then(|rest| rest.split_once(": ")) {
+            names.insert(setting);
+        }
+        if let Some(variant) = line.strip_prefix("    ").filter(|rest| rest.starts_with(char::is_uppercase)) {
+            names.insert(&variant[..name(variant)]);
+        }
+    }
+    names
+}
+
+/// Whether each part of a path such as `Cluster::join`, `join` or `Cluster` is declared.
+fn is_declared(path: &str, names: &HashSet<&str>) -> bool {
+    path.split("::").all(|word| names.contains(word.trim_end_matches("()")))
+}
+
+#[test]
+fn names_in_the_tables_of_features_and_delegates_are_declared() {
+    let sources = sources(&["src", "actors/src"]);
+    let names = declared(&sources);
+    let (_, delegates) = FROM_MEMBERLIST.split_once("## Delegates").expect("the table of delegates");
+    let (delegates, _) = delegates.split_once("## Settings").expect("its end");
+    let features = rows(FROM_MEMBERLIST).into_iter().filter(|row| row.len() == 4).map(|row| row[3].clone());
+    let delegates = rows(delegates).into_iter().map(|row| row[1].clone());
+    let mut count = 0;
+    for cell in features.chain(delegates) {
+        for path in quoted(&cell) {
+            assert!(is_declared(path.split('.').next().unwrap_or_default(), &names), "{path}: {cell}");
+            count += 1;
+        }
+    }
+    assert!(count > 40, "{count}");
+    assert!(!is_declared("Cluster::no_such_thing", &names));
+}
+
+/// The pages of the manual.
+fn manual() -> impl Iterator<Item = (&'static str, String)> {
+    let pages = DOCUMENTS.into_iter().filter(|page| page.starts_with("docs/") || *page == "README.md");
+    pages.map(|page| (page, read(&root().join(page))))
+}
+
+#[test]
+fn names_settings_and_metrics_in_the_manual_exist() {
+    let sources = sources(&["src", "actors/src", "admin/src", "raft/src", "services/src"]);
+    let names = declared(&sources);
+    // Those of other libraries.
+    let foreign =
+        ["HttpServer", "Delegate", "EventDelegate", "AliveDelegate", "MergeDelegate", "ConflictDelegate"];
+    let mut count = 0;
+    for (page, text) in manual() {
+        for word in quoted(&prose(&text)) {
+            let is_path = word.split_once("::").is_some_and(|(first, rest)| {
+                first.starts_with(char::is_uppercase)
+                    && rest.chars().all(|c| c.is_alphanumeric() || "_:".contains(c))
+            });
+            if is_path && !foreign.iter().any(|name| word.starts_with(name)) {
+                assert!(is_declared(word, &names), "{page}: {word}");
+                count += 1;
+            }
+        }
+        let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
+        // That one is a table in PostgreSQL.
+        let words = words.filter(|word| *word != "memberlist_register");
+        for metric in words.filter(|word| word.starts_with("memberlist_") && !word.ends_with('_')) {
+            let is_it = |known: &actix_memberlist::metrics::Described| metric.starts_with(known.name);
+            assert!(actix_memberlist::metrics::TABLE.iter().any(is_it), "{page}: {metric}");
+            count += 1;
+        }
+    }
+    assert!(count > 150, "{count}");
+}
+
+#[test]
+fn no_page_of_the_manual_is_long() {
+    for (page, text) in manual() {
+        let words = text.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
+        assert!(words <= 2500, "{page} has {words} words");
+    }
+}
+
+#[test]
+fn every_test_that_the_coverage_names_exists() {
+    let sources = sources(&["src", "actors/src", "lab", "tests"]);
+    let covering = covering();
+    let tests = tests(&sources);
+    for (row, name) in &covering {
+        assert!(tests.contains(name.as_str()), "{row}: there is no test {name}");
+    }
+    assert!(covering.len() > 150, "{} names were found", covering.len());
+}
+
+#[test]
+fn tests_and_weak_points_of_memberlist_have_a_row_that_says_something() {
+    let (mut theirs, mut points, covering) = (BTreeSet::new(), BTreeSet::new(), covering());
+    for (row, here) in coverage() {
+        let fresh = match row.parse::<usize>() {
+            Ok(number) => points.insert(number),
+            Err(_) if row.contains('_') || row.starts_with("Test") => theirs.insert(row.clone()),
+            Err(_) => continue,
+        };
+        assert!(fresh, "{row} is there twice");
+        let may_have_none = row.parse::<usize>().is_err() && here.contains("none needed");
+        let says = may_have_none || covering.iter().any(|(of, _)| *of == row);
+        assert!(says, "{row}: {here:?} names no test and no reason");
+    }
+    assert_eq!(theirs.len(), THEIRS);
+    assert_eq!(points, (1..=WEAK_POINTS).collect());
+}
+
+#[test]
+fn each_weak_point_names_the_tests_that_show_it_fixed() {
+    let mut shown = covering();
+    shown.retain(|(row, _)| row.parse::<usize>().is_ok());
+    let points: BTreeSet<_> = shown.iter().map(|(row, _)| row).collect();
+    assert_eq!(points.len(), WEAK_POINTS, "only {points:?} name a test");
+    assert!(shown.len() > 100, "{} names were found", shown.len());
+}
+
+#[test]
+fn nothing_is_left_to_be_filled_in() {
+    for text in [TESTS, COVERAGE] {
+        for word in ["TODO", "FIXME", "to be filled", "not there yet"] {
+            assert!(!text.contains(word), "{word}");
+        }
+    }
+}
+
+#[test]
+fn each_file_of_tests_is_described() {
+    let rows = TESTS.lines().filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
+    let described = rows.flat_map(quoted).filter(|file| file.ends_with(".rs"));
+    let described: BTreeSet<_> = described.map(str::to_owned).collect();
+    let here = &root().join("tests");
+    let mut files = rust_files(here);
+    let is_fixture =
+        |file: &PathBuf| ["src", "full/src", "slow/src"].iter().any(|src| file.starts_with(here.join(src)));
+    files.retain(|file| !is_fixture(file) && !tests(&read(file)).is_empty());
+    let name = |file: &PathBuf| file.strip_prefix(here).expect("it is below").display().to_string();
+    assert_eq!(described, files.iter().map(name).collect());
+}

@@ -1,0 +1,5 @@
+//! Checks of the files in this repository.
+
+mod architecture;
+mod documentation;
+mod planted_bugs;

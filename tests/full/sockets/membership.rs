@@ -1,0 +1,197 @@
+//! Membership over real sockets: binding, a stalled actor, and how quickly a cluster forms.
+
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use actix::System;
+use actix_memberlist::network::SystemNetwork;
+use actix_memberlist::{Cluster, Config, MemberState, NodeEvent, StartError, Until, View};
+use memberlist_tests::altered_network::{Alteration, Altered};
+use memberlist_tests::listen::node_events;
+use memberlist_tests::loopback::local;
+use memberlist_tests::{ms, secs};
+use tokio::time::{Instant, sleep, timeout};
+
+const SOON: Duration = secs(10);
+
+/// An address that is free for datagrams and streams just now.
+fn free_port() -> SocketAddr {
+    loop {
+        let tcp = TcpListener::bind(("127.0.0.1", 0)).expect("there is a free port");
+        let addr = tcp.local_addr().expect("it is bound");
+        if UdpSocket::bind(addr).is_ok() {
+            return addr;
+        }
+    }
+}
+
+#[test]
+fn start_at_a_half_taken_address_binds_nothing() {
+    System::new().block_on(async {
+        let busy = |started: Result<Cluster, StartError>, at: SocketAddr| match started {
+            Err(StartError::Bind(addr, error)) => {
+                assert_eq!((addr, error.kind()), (at, std::io::ErrorKind::AddrInUse));
+            }
+            other => panic!("{other:?}"),
+        };
+        let at = free_port();
+        let datagrams = UdpSocket::bind(at).expect("it is free");
+        busy(local("n").bind(at).start().await, at);
+        let streams = TcpListener::bind(at).expect("the node has given it back");
+        drop(datagrams);
+        busy(local("n").bind(at).start().await, at);
+        drop(UdpSocket::bind(at).expect("the node has given it back"));
+        drop(streams);
+        let node = local("n").bind(at).start().await.expect("all of it is free");
+        busy(local("other").bind(at).start().await, at);
+        node.shutdown().await;
+        let again = local("n").bind(at).start().await.expect("a shutdown gives it back at once");
+        again.shutdown().await;
+    });
+}
+
+#[test]
+fn a_node_outlives_the_system_in_which_it_was_started_and_can_still_leave() {
+    let (a, b) = actix::System::new().block_on(async {
+        let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
+        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
+        // As a web server does it on SIGTERM.
+        actix::System::current().stop();
+        (a, b)
+    });
+    actix::System::new().block_on(async {
+        assert!(b.leave(secs(10)).await.expect("it runs").announced);
+        let has_left = |view: &View| view.get("b").is_some_and(|b| b.state == MemberState::Left);
+        assert_eq!(a.ready(has_left, secs(10)).await, Ok(true));
+        b.shutdown().await;
+        a.shutdown().await;
+    });
+}
+
+#[test]
+fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
+    actix::System::new().block_on(async {
+        for ip in [[127, 0, 0, 1].into(), std::net::IpAddr::V6(Ipv6Addr::LOCALHOST)] {
+            let start = async |name: &str| {
+                let bind = SocketAddr::new(ip, 0);
+                Cluster::builder(name).config(Config::local()).bind(bind).start().await.expect("it starts")
+            };
+            let (a, b) = (start("a").await, start("b").await);
+            let at = a.view().local().addr;
+            assert_eq!(at.ip(), ip);
+            assert!(std::net::UdpSocket::bind(at).is_err() && std::net::TcpListener::bind(at).is_err());
+            b.join(&[&at.to_string()]).await.expect("it joins");
+            assert_eq!(a.ready(Until::Members(2), SOON).await, Ok(true));
+            b.shutdown().await;
+            a.shutdown().await;
+            assert!(std::net::UdpSocket::bind(at).is_ok(), "the port is free again");
+        }
+    });
+}
+
+/// Has the next read of a datagram take a second and a half.
+#[derive(Clone)]
+struct Sticky(Arc<AtomicBool>);
+
+impl Alteration for Sticky {
+    fn before_recv(&self) -> io::Result<()> {
+        if self.0.swap(false, Relaxed) {
+            // The point of it: a call that should not block does.
+            std::thread::sleep(ms(1500));
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
+    actix::System::new().block_on(async {
+        let stick = Arc::new(AtomicBool::new(false));
+        let config = Config { stall_after: ms(300), ..Config::local() };
+        let bind: SocketAddr = ([127, 0, 0, 1], 0).into();
+        let a = Cluster::builder("a")
+            .config(config.clone())
+            .bind(bind)
+            .network(Altered(SystemNetwork, Sticky(stick.clone())));
+        let a = a.start().await.expect("it starts");
+        let b = Cluster::builder("b").config(config).bind(bind).start().await.expect("it starts");
+        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
+        let mut told = node_events(&a);
+        stick.store(true, Relaxed);
+        // Other handlers may seem to hang as well, on a machine that is slow enough.
+        let since = loop {
+            if let NodeEvent::Stalled { actor: "Transport", since } =
+                timeout(SOON, told.recv()).await.expect("in time").expect("the node runs")
+            {
+                break since;
+            }
+        };
+        assert!(since >= ms(300));
+        assert!(a.metrics().stalls >= 1);
+        // The first probe after it has a longer timeout. Its answer restores the health score
+        // within a moment.
+        let doubted = async {
+            while a.metrics().degraded_probes == 0 {
+                sleep(ms(5)).await;
+            }
+        };
+        timeout(SOON, doubted).await.expect("health falls");
+        a.shutdown().await;
+        b.shutdown().await;
+    });
+}
+
+/// Nodes on loopback that have joined the first, and how long that took from the first join call
+/// until each sees all.
+async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
+    let mut nodes = Vec::new();
+    for i in 0..n {
+        let node = Cluster::builder(format!("n{i}")).config(config.clone()).bind(([127, 0, 0, 1], 0).into());
+        nodes.push(node.start().await.expect("a node starts"));
+    }
+    let seed = nodes[0].view().local().addr.to_string();
+    let start = Instant::now();
+    let seeds = [&*seed];
+    let joins = nodes[1..].iter().map(|node| node.join(&seeds));
+    for joined in futures_util::future::join_all(joins).await {
+        joined.expect("a node joins");
+    }
+    for node in &nodes {
+        assert_eq!(node.ready(Until::Members(n), secs(20)).await, Ok(true));
+    }
+    (nodes, start.elapsed())
+}
+
+/// How long it takes until all others hold the last node for left.
+async fn leave(nodes: &[Cluster]) -> Duration {
+    let Some((last, others)) = nodes.split_last() else { return Duration::ZERO };
+    let (name, start) = (last.view().local().name().to_owned(), Instant::now());
+    let report = last.leave(secs(5)).await.expect("it runs");
+    assert!(report.announced);
+    let seen = |node: &Cluster| node.view().get(&name).is_some_and(|m| m.state == MemberState::Left);
+    while !others.iter().all(seen) {
+        assert!(start.elapsed() < secs(20), "the leave message never arrives");
+        tokio::time::sleep(ms(2)).await;
+    }
+    start.elapsed()
+}
+
+#[test]
+fn cluster_on_real_sockets_forms_and_learns_of_a_leave_in_a_second() {
+    actix::System::new().block_on(async {
+        for (config, n) in [(Config::local(), 5), (Config::lan(), 32)] {
+            let (nodes, joined) = cluster(&config, n).await;
+            let left = leave(&nodes).await;
+            println!("{n} nodes: joined in {joined:?}, the leave seen in {left:?}");
+            assert!(joined < secs(1), "{n} nodes joined in {joined:?}");
+            assert!(left < secs(1), "{n} nodes saw the leave in {left:?}");
+            for node in nodes {
+                node.shutdown().await;
+            }
+        }
+    });
+}

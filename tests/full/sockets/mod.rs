@@ -1,0 +1,10 @@
+//! Nodes that use the sockets, threads and files of this machine.
+
+mod blocking_handlers;
+mod dns;
+mod joining;
+mod membership;
+mod messages;
+mod rejoin_file;
+mod seed_sources;
+mod threads;

@@ -1,0 +1,235 @@
+//! A cluster of the example `agent` in processes of their own. Each prints its events as JSON lines, which tests wait for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::path::Path;
+use std::process::{Command, ExitStatus};
+use std::sync::mpsc;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use crate::process::Process;
+
+/// Time for an update to reach all nodes, and for a process to start or to end. Updates that gossip
+/// misses come by push/pull, every 15 s.
+pub const NEWS: Duration = Duration::from_secs(60);
+
+/// Time for a crash to be known everywhere with the settings for one host: 2 x 8 probe intervals of 1 s, a
+/// suspicion of at most 18 s, 4 rounds of gossip; and the same again for a machine that is slow.
+pub const CRASH: Duration = Duration::from_secs(70);
+
+/// Time in which a broadcast reaches all nodes that it does reach: ten rounds of gossip.
+const ROUNDS: Duration = Duration::from_secs(1);
+
+struct Agent {
+    process: Process,
+    /// The address at which it listens.
+    addr: String,
+}
+
+/// Agents by their numbers, and all lines that they have printed, in the order in which these came.
+pub struct Agents {
+    running: BTreeMap<usize, Agent>,
+    lines: Receiver<(usize, Value)>,
+    sender: Sender<(usize, Value)>,
+    read: Vec<(usize, Value)>,
+}
+
+impl Default for Agents {
+    fn default() -> Self {
+        let (sender, lines) = mpsc::channel();
+        Self { running: BTreeMap::new(), lines, sender, read: Vec::new() }
+    }
+}
+
+impl Agents {
+    /// Starts an agent with the settings for one host, which joins through another one, and waits
+    /// until it listens. With the number of an agent that has ended it restarts that node.
+    ///
+    /// # Panics
+    ///
+    /// If it does not start.
+    pub fn start(&mut self, number: usize, program: &Path, seed: Option<usize>, more: &[&str]) {
+        let from = self.now();
+        let mut command = Command::new(program);
+        command.args(["--name", &name(number), "--profile", "local", "--json", "--bind", "127.0.0.1:0"]);
+        command.args(more);
+        if let Some(seed) = seed {
+            command.args(["--join", &self.running[&seed].addr]);
+        }
+        let lines = self.sender.clone();
+        let process = Process::reading(&mut command, move |line| {
+            let line = serde_json::from_str(&line).unwrap_or_else(|_| panic!("no JSON: {line}"));
+            lines.send((number, line)).is_ok()
+        });
+        self.running.insert(number, Agent { process, addr: String::new() });
+        let started = |line: &Value| line["event"] == "started";
+        self.wait(&format!("{} has started", name(number)), from, [number], NEWS, started);
+        let line = self.read[from..].iter().find(|(agent, line)| *agent == number && started(line));
+        let addr = line.and_then(|(_, line)| line["addr"].as_str()).expect("it says where").to_owned();
+        self.running.get_mut(&number).expect("it runs").addr = addr;
+    }
+
+    /// Sends a signal to an agent.
+    ///
+    /// # Panics
+    ///
+    /// If it does not run.
+    pub fn signal(&self, number: usize, signal: Signal) {
+        self.running[&number].process.signal(signal);
+    }
+
+    /// Waits until an agent has ended by itself or by a signal.
+    ///
+    /// # Panics
+    ///
+    /// If it does not run.
+    pub fn end(&mut self, number: usize) -> ExitStatus {
+        self.running.remove(&number).expect("it runs").process.wait().expect("it is ours")
+    }
+
+    /// Writes a line to an agent.
+    ///
+    /// # Panics
+    ///
+    /// If it does not run.
+    pub fn tell(&mut self, number: usize, line: &str) {
+        let agent = self.running.get_mut(&number).expect("it runs");
+        writeln!(agent.process.input(), "{line}").expect("it reads");
+    }
+
+    /// The lines of this kind that agents have printed, beginning at line `from` of all.
+    pub fn said(&mut self, from: usize, event: &str) -> Vec<(usize, Value)> {
+        self.now();
+        self.read[from..].iter().filter(|(_, line)| line["event"] == event).cloned().collect()
+    }
+
+    /// Lets an agent broadcast a line until each agent of `to` has received it: one broadcast
+    /// reaches most, not all.
+    ///
+    /// # Panics
+    ///
+    /// If one does not receive it.
+    pub fn broadcast(&mut self, speaker: usize, text: &str, to: impl IntoIterator<Item = usize>) {
+        let (from, deadline) = (self.now(), Instant::now() + NEWS);
+        let heard = |line: &Value| {
+            line["event"] == "broadcast" && line["from"] == *name(speaker) && line["text"] == text
+        };
+        let mut deaf: Vec<_> = to.into_iter().collect();
+        while !deaf.is_empty() {
+            assert!(Instant::now() < deadline, "{deaf:?} did not hear {}", name(speaker));
+            self.tell(speaker, text);
+            deaf = self.missing(from, deaf, ROUNDS, heard).into_iter().collect();
+        }
+    }
+
+    /// Waits for a line of each agent of `who` for which `wanted` holds, beginning at line `from` of all.
+    ///
+    /// # Panics
+    ///
+    /// If the time is over.
+    pub fn wait(
+        &mut self,
+        what: &str,
+        from: usize,
+        who: impl IntoIterator<Item = usize>,
+        within: Duration,
+        wanted: impl Fn(&Value) -> bool,
+    ) {
+        let start = Instant::now();
+        self.wait_quietly(what, from, who, within, wanted);
+        println!("{what}: seen after {:?}", start.elapsed());
+    }
+
+    /// Like [`wait`](Self::wait), but prints nothing on success.
+    ///
+    /// # Panics
+    ///
+    /// If the time is over.
+    pub fn wait_quietly(
+        &mut self,
+        what: &str,
+        from: usize,
+        who: impl IntoIterator<Item = usize>,
+        within: Duration,
+        wanted: impl Fn(&Value) -> bool,
+    ) {
+        let missing = self.missing(from, who, within, wanted);
+        let since: Vec<_> =
+            self.read[from..].iter().map(|(agent, line)| format!("{agent}: {line}")).collect();
+        assert!(missing.is_empty(), "{missing:?} did not see that {what}; since then:\n{}", since.join("\n"));
+    }
+
+    /// The agents of `who` that have not printed such a line when the time is over.
+    fn missing(
+        &mut self,
+        from: usize,
+        who: impl IntoIterator<Item = usize>,
+        within: Duration,
+        wanted: impl Fn(&Value) -> bool,
+    ) -> BTreeSet<usize> {
+        let (mut missing, deadline): (BTreeSet<_>, _) = (who.into_iter().collect(), Instant::now() + within);
+        for next in from.. {
+            while self.read.len() <= next && !missing.is_empty() {
+                match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                    Ok(line) => self.read.push(line),
+                    Err(_) => return missing,
+                }
+            }
+            match self.read.get(next) {
+                Some((agent, line)) if wanted(line) => drop(missing.remove(agent)),
+                Some(_) => {}
+                None => break,
+            }
+        }
+        missing
+    }
+
+    /// The number of lines so far, which is the position of the next one.
+    pub fn now(&mut self) -> usize {
+        self.read.extend(self.lines.try_iter());
+        self.read.len()
+    }
+
+    /// Lets all running agents leave and end. Returns the events of this kind: each agent, and the
+    /// member.
+    ///
+    /// # Panics
+    ///
+    /// If one ends with an error.
+    pub fn leave(mut self, kind: &str) -> Vec<(usize, String)> {
+        let running: Vec<_> = self.running.keys().copied().collect();
+        for number in &running {
+            self.signal(*number, Signal::SIGTERM);
+        }
+        for number in running {
+            assert_eq!(self.end(number).code(), Some(0), "{}", name(number));
+        }
+        // The threads that read end with the processes, and the channel with them.
+        drop(self.sender);
+        self.read.extend(self.lines.iter());
+        let of_kind = self.read.iter().filter(|(_, line)| line["event"] == kind);
+        of_kind
+            .map(|(agent, line)| (*agent, line["member"].as_str().unwrap_or_default().to_owned()))
+            .collect()
+    }
+}
+
+/// The name of the node of an agent.
+pub fn name(number: usize) -> String {
+    format!("agent-{number}")
+}
+
+/// An event of one of these kinds, about this agent.
+pub fn about(number: usize, kinds: &'static [&'static str]) -> impl Fn(&Value) -> bool {
+    let name = name(number);
+    move |line| kinds.iter().any(|kind| line["event"] == *kind) && line["member"] == *name
+}
+
+/// All agents of `who` but one.
+pub fn others(who: impl IntoIterator<Item = usize>, than: usize) -> Vec<usize> {
+    who.into_iter().filter(|agent| *agent != than).collect()
+}

@@ -1,0 +1,51 @@
+//! Test fixtures for processes, certificates, DNS and the repository's own files.
+
+#[cfg(unix)]
+pub mod agents;
+pub mod certificates;
+pub mod dns;
+pub mod faulty_proxy;
+pub mod process;
+pub mod programs;
+pub mod sources;
+
+/// Compiles and runs the program in the README, and below those of the other documents.
+#[cfg(doctest)]
+#[doc = include_str!("../../../README.md")]
+pub struct Readme;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/guide.md")]
+pub struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/messages.md")]
+pub struct Messages;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/shared-values.md")]
+pub struct SharedValues;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/keyed-actors.md")]
+pub struct KeyedActors;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/metrics.md")]
+pub struct Scraping;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/hashicorp.md")]
+pub struct HashiCorp;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/configuration.md")]
+pub struct Configuration;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/security.md")]
+pub struct Security;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/testing.md")]
+pub struct Testing;

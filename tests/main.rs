@@ -1,0 +1,24 @@
+//! Whole clusters on an in-memory network, in virtual time. See `README.md` in this directory.
+//!
+//! Plain `cargo test` runs this program. Modules that take long to compile or to run require the feature `full`,
+//! which `cargo test --workspace` enables.
+
+mod actix_behaviour;
+mod actor_panics;
+mod application;
+#[cfg(feature = "full")]
+mod broadcast_spread;
+mod joining;
+mod keyed_actors;
+#[cfg(feature = "full")]
+mod link_faults;
+mod membership;
+mod messages;
+mod observability;
+#[cfg(feature = "full")]
+mod overload;
+#[cfg(feature = "full")]
+mod partitions;
+mod service_registry;
+#[cfg(feature = "full")]
+mod timing;

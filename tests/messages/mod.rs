@@ -1,0 +1,20 @@
+//! Messages of a program: bytes and types, to one peer and to all, and their outcomes.
+
+mod backpressure;
+#[cfg(feature = "full")]
+mod blocked_udp_and_mtu;
+mod broadcasts;
+mod datagrams;
+mod deadlines;
+mod delivery_results;
+mod fairness;
+mod flow_control;
+mod functions_and_channels;
+mod listener;
+#[cfg(feature = "full")]
+mod message_types;
+mod numbered_handlers;
+mod peer_messages;
+mod refused_broadcasts;
+mod typed_messages;
+mod user_bytes;

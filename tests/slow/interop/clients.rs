@@ -1,0 +1,150 @@
+//! Clusters with Serf and Alertmanager, which are Debian's packages without changes.
+
+use std::io::{Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::process::Command;
+
+use actix_memberlist::{Broadcast, Cluster, Config, MemberState, VersionRange, Wire};
+use memberlist_slow_tests::hashicorp_nodes::{Process, SOON, host};
+use memberlist_tests::directory::Directory;
+use memberlist_tests::loopback::wait_until;
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::with_others;
+
+/// A port that was free a moment ago. These programs take no port 0.
+fn free(host: Ipv4Addr) -> SocketAddr {
+    TcpListener::bind((host, 0)).and_then(|listener| listener.local_addr()).unwrap()
+}
+
+async fn start(name: &str, config: Config, seed: SocketAddr) -> Cluster {
+    let node = Cluster::builder(name).config(config).bind((seed.ip(), 0).into());
+    let node = if name.starts_with("tagged") { node.tag("role", "cache") } else { node };
+    let node = node.start().await.unwrap();
+    // The seed may still be starting.
+    let start = std::time::Instant::now();
+    while let Err(error) = node.join(&[&seed.to_string()]).await {
+        assert!(start.elapsed() < SOON, "{error}");
+    }
+    node
+}
+
+fn serf_agent(name: &str, bind: SocketAddr, rpc: SocketAddr, more: String) -> Process {
+    let addresses = [format!("-node={name}"), format!("-bind={bind}"), format!("-rpc-addr={rpc}")];
+    Process::start(Command::new("serf").args(["agent", "-profile=local"]).args(addresses).arg(more))
+}
+
+/// What `serf members` says of a member: its status and its tags.
+fn serf(rpc: SocketAddr, name: &str) -> Option<(String, Value)> {
+    let listed =
+        Command::new("serf").args(["members", "-format=json", &format!("-rpc-addr={rpc}")]).output().unwrap();
+    let listed: Value = serde_json::from_slice(&listed.stdout).ok()?;
+    let member = listed["members"].as_array()?.iter().find(|member| member["name"] == name)?;
+    Some((member["status"].as_str()?.to_owned(), member["tags"].clone()))
+}
+
+#[test]
+fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
+    with_others(async {
+        let host = host();
+        let (bind, rpc) = (free(host), free(host));
+        let agent = serf_agent("serf", bind, rpc, "-tag=role=web".into());
+        // The versions of the protocol that Serf speaks on top of memberlist's.
+        let delegate_version = VersionRange { min: 2, max: 5, current: 5 };
+        let config = || Config { wire: Wire::HashiCorp, delegate_version, ..Config::local() };
+        let status = |name: &str, wanted: &str| serf(rpc, name).is_some_and(|(status, _)| status == wanted);
+
+        let node = start("tagged", config(), bind).await;
+        wait_until("Serf lists it", || status("tagged", "alive")).await;
+        assert_eq!(serf(rpc, "tagged").unwrap().1, serde_json::json!({ "role": "cache" }));
+        assert_eq!(node.view().get("serf").unwrap().tags["role"], "web");
+        node.shutdown().await;
+        wait_until("Serf sees it fail", || status("tagged", "failed")).await;
+
+        // Serf takes a leave for one when it is announced as its own agents do it, with a time of their clock that is
+        // later than what it knows: 0, {"LTime": 100, "Node": "polite", "Prune": false}.
+        let node = start("polite", config(), bind).await;
+        wait_until("Serf lists it", || status("polite", "alive")).await;
+        let word = b"\0\x83\xa5LTime\x64\xa4Node\xa6polite\xa5Prune\xc2";
+        node.broadcast_bytes(Broadcast::new(&word[..])).unwrap().await.unwrap();
+        wait_until("Serf has heard it", || status("polite", "leaving")).await;
+        node.leave(SOON).await.unwrap();
+        wait_until("Serf sees it leave", || status("polite", "left")).await;
+
+        // And the other way round.
+        let watcher = start("watcher", config(), bind).await;
+        let state = || watcher.view().get("serf").map(|member| member.state);
+        assert_eq!(state(), Some(MemberState::Alive));
+        // It tells nobody that it leaves before it knows somebody, and it answers a join first.
+        wait_until("Serf lists it", || status("watcher", "alive")).await;
+        let left = Command::new("serf").args(["leave", &format!("-rpc-addr={rpc}")]).output().unwrap();
+        assert!(left.status.success());
+        wait_until("Serf has left", || state() == Some(MemberState::Left)).await;
+        drop(agent);
+        let (bind, rpc) = (free(host), free(host));
+        let again = serf_agent("again", bind, rpc, format!("-join={}", watcher.view().local().addr));
+        let state = || watcher.view().get("again").map(|member| member.state);
+        wait_until("Serf has joined", || state() == Some(MemberState::Alive)).await;
+        drop(again);
+        wait_until("Serf has crashed", || state() == Some(MemberState::Dead)).await;
+    });
+}
+
+/// The number of members that an Alertmanager sees.
+fn alertmanager(web: SocketAddr) -> Option<u32> {
+    let mut stream = TcpStream::connect(web).ok()?;
+    write!(stream, "GET /metrics HTTP/1.0\r\n\r\n").ok()?;
+    let mut text = String::new();
+    stream.read_to_string(&mut text).ok()?;
+    text.lines().find_map(|line| line.strip_prefix("alertmanager_cluster_members "))?.trim().parse().ok()
+}
+
+#[test]
+fn alertmanager_counts_a_node_until_it_leaves_or_crashes() {
+    with_others(async {
+        let host = host();
+        let (bind, web) = (free(host), free(host));
+        let dir = Directory::new();
+        let settings = dir.write("settings.yml", "route:\n  receiver: none\nreceivers:\n- name: none\n");
+        let mut command = Command::new("prometheus-alertmanager");
+        command.arg(format!("--config.file={}", settings.display())).args([
+            format!("--storage.path={}", dir.path().display()),
+            format!("--web.listen-address={web}"),
+            format!("--cluster.listen-address={bind}"),
+            "--cluster.probe-interval=200ms".into(),
+            "--cluster.probe-timeout=100ms".into(),
+            "--cluster.gossip-interval=50ms".into(),
+            "--cluster.settle-timeout=1s".into(),
+        ]);
+        let mut process = Process::start(&mut command);
+        wait_until("Alertmanager runs", || alertmanager(web) == Some(1)).await;
+        let config = || Config { wire: Wire::HashiCorp, ..Config::local() };
+
+        let leaving = start("leaving", config(), bind).await;
+        wait_until("it counts a node", || alertmanager(web) == Some(2)).await;
+        leaving.leave(SOON).await.unwrap();
+        wait_until("it has seen the leave", || alertmanager(web) == Some(1)).await;
+        let crashing = start("crashing", config(), bind).await;
+        wait_until("it counts a node", || alertmanager(web) == Some(2)).await;
+        crashing.shutdown().await;
+        wait_until("it has seen the crash", || alertmanager(web) == Some(1)).await;
+
+        let watcher = start("watcher", config(), bind).await;
+        // It has another name each time it starts.
+        let is_there = |state| {
+            let view = watcher.view();
+            view.all().any(|member| member.name() != "watcher" && member.state == state)
+        };
+        wait_until("there is another one", || is_there(MemberState::Alive)).await;
+        // It tells nobody that it leaves before it knows somebody, and it answers a join first.
+        wait_until("it counts a node", || alertmanager(web) == Some(2)).await;
+        process.signal(Signal::SIGTERM);
+        wait_until("Alertmanager has left", || is_there(MemberState::Left)).await;
+        process.wait().unwrap();
+        let again = Process::start(command.arg(format!("--cluster.peer={}", watcher.view().local().addr)));
+        wait_until("Alertmanager has joined", || is_there(MemberState::Alive)).await;
+        drop(again);
+        wait_until("Alertmanager has crashed", || is_there(MemberState::Dead)).await;
+    });
+}

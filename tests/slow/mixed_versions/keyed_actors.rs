@@ -1,0 +1,145 @@
+//! Keyed actors and jobs in a cluster of release 0.1.2 and the current code.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use memberlist_full_tests::agents::name;
+use serde_json::{Value, json};
+
+use super::replicas::{REPLICAS, Replicas, Version};
+
+/// Each host gets more concurrent requests than it answers directly, so both paths of a result are used.
+const ACCOUNTS: usize = 200;
+
+const SLOTS: u64 = 1024;
+
+/// Longer than a new replica waits before it claims a job that it believes to be free.
+const JOB_OBSERVATION: Duration = Duration::from_millis(1500);
+
+struct Bank {
+    replicas: Replicas,
+    /// The balance that each account must have.
+    balance: u64,
+    /// The latest fencing token of each account, and that of the job. They are `None` without a register.
+    account_terms: Vec<Option<u64>>,
+    job_term: Option<u64>,
+}
+
+impl Bank {
+    /// Starts three replicas of the release.
+    fn start(mut replicas: Replicas) -> Self {
+        for number in REPLICAS {
+            replicas.start(number, Version::Released);
+        }
+        let mut bank = Self { replicas, balance: 0, account_terms: vec![None; ACCOUNTS], job_term: None };
+        bank.check();
+        bank
+    }
+
+    fn replace(&mut self, number: usize, version: Version) {
+        self.replicas.leave(number);
+        self.check();
+        self.replicas.start(number, version);
+        self.check();
+    }
+
+    fn check(&mut self) {
+        self.replicas.wait_until("each replica hosts its share of the slots", "open_slots", |open| {
+            open.iter().all(|slots| *slots != 0)
+                && open.iter().filter_map(Value::as_u64).sum::<u64>() == SLOTS
+        });
+        for number in self.replicas.running() {
+            self.deposit_through(number);
+            self.check_refusals_to(number);
+        }
+        self.check_job();
+        self.replicas.assert_all_messages_were_decoded();
+    }
+
+    fn names(&self) -> BTreeSet<String> {
+        self.replicas.running().into_iter().map(name).collect()
+    }
+
+    /// The balances are right only if all replicas agree on the placement, and each move has kept the state.
+    fn deposit_through(&mut self, number: usize) {
+        self.balance += 1;
+        let receipts = self.replicas.call(number, json!({ "command": "deposit", "accounts": ACCOUNTS }));
+        let receipts = receipts.as_array().unwrap();
+        assert_eq!(receipts.len(), ACCOUNTS);
+        for (receipt, term) in receipts.iter().zip(&mut self.account_terms) {
+            assert_eq!(receipt["balance"], self.balance, "a deposit was lost or repeated: {receipt}");
+            assert!(receipt["term"].as_u64() >= *term, "the term was {term:?} before {receipt}");
+            *term = receipt["term"].as_u64();
+        }
+        let hosts = receipts.iter().map(|receipt| receipt["host"].as_str().unwrap().to_owned());
+        assert_eq!(hosts.collect::<BTreeSet<_>>(), self.names());
+    }
+
+    fn check_refusals_to(&mut self, number: usize) {
+        let hosts = self.replicas.call(number, json!({ "command": "ask_broken", "accounts": 30 }));
+        assert_eq!(serde_json::from_value::<BTreeSet<String>>(hosts).unwrap(), self.names());
+    }
+
+    fn check_job(&mut self) {
+        let is_running = |job: &&Value| job["is_running"] == true;
+        let jobs = self.replicas.wait_until("the job runs on exactly one replica", "job", |jobs| {
+            jobs.iter().filter(is_running).count() == 1
+        });
+        let term = jobs.iter().find(is_running).unwrap()["term"].as_u64();
+        assert!(term >= self.job_term, "the term of the job was {:?} before {jobs:?}", self.job_term);
+        self.job_term = term;
+
+        let start = Instant::now();
+        while start.elapsed() < JOB_OBSERVATION {
+            let jobs = self.replicas.call_all("job");
+            assert!(jobs.iter().filter(is_running).count() <= 1, "the job runs twice: {jobs:?}");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn keyed_actors_and_a_job_survive_a_rolling_upgrade_and_a_rollback() {
+    let mut bank = Bank::start(Replicas::default());
+    for version in [Version::Current, Version::Released] {
+        for number in REPLICAS {
+            bank.replace(number, version);
+        }
+    }
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters() {
+    let mut bank = Bank::start(Replicas::with_voters());
+    let (first_terms, first_job_term) = (bank.account_terms.clone(), bank.job_term);
+    assert!(first_job_term.is_some() && first_terms.iter().all(Option::is_some));
+    for number in REPLICAS {
+        bank.replicas.wait_for_voters();
+        bank.replace(number, Version::Current);
+    }
+    // Each actor and the job have moved at least once, because each process was replaced.
+    assert!(bank.account_terms.iter().zip(first_terms).all(|(last, first)| *last > first));
+    assert!(bank.job_term > first_job_term);
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened() {
+    let mut bank = Bank::start(Replicas::with_voters());
+    // A move raises the register's number above the one that a new, empty register would reach.
+    bank.replace(0, Version::Released);
+    let (last_terms, last_job_term) = (bank.account_terms.clone(), bank.job_term);
+    for number in REPLICAS {
+        bank.replicas.kill(number);
+    }
+    for number in REPLICAS {
+        bank.replicas.start(number, Version::Current);
+    }
+    // The balances were only in memory.
+    bank.balance = 0;
+    bank.check();
+    assert!(bank.account_terms.iter().zip(last_terms).all(|(term, last)| *term > last));
+    assert!(bank.job_term > last_job_term);
+}

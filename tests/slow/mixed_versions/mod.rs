@@ -1,0 +1,41 @@
+//! Nodes of released versions and of today's in one cluster. `tests/released/run` builds the released programs, and runs this.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use memberlist_full_tests::agents::{NEWS, name};
+use memberlist_tests::directory::Directory;
+
+mod agents;
+mod keyed_actors;
+mod raft;
+mod registries;
+mod replicas;
+mod shared_values;
+
+/// Returns the path of a program that `tests/released/run` has built against a release.
+fn released(program: &str, version: &str) -> PathBuf {
+    let dir = env::var_os("RELEASED_PROGRAMS")
+        .expect("RELEASED_PROGRAMS is not set: run tests/released/run cluster");
+    Path::new(&dir).join(version).join(program)
+}
+
+/// A file of one node in the directory of a test.
+fn file(dir: &Directory, number: usize, what: &str) -> PathBuf {
+    dir.file(&format!("{}.{what}", name(number)))
+}
+
+/// Waits until a rejoin file names these nodes, so that they are found again if its own is killed now.
+fn remembers(file: &Path, nodes: impl IntoIterator<Item = usize>) {
+    let lines: Vec<_> = nodes.into_iter().map(|number| format!(" {}\n", name(number))).collect();
+    let deadline = Instant::now() + NEWS;
+    loop {
+        let text = fs::read_to_string(file).unwrap_or_default();
+        if lines.iter().all(|line| text.contains(line)) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{}: {text}", file.display());
+        thread::sleep(Duration::from_millis(50));
+    }
+}

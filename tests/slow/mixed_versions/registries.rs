@@ -1,0 +1,191 @@
+//! Registries of a release and of today's version: nodes see the same entries, ask each other's actors, have one holder
+//! of a name, and hear each message of a topic or that it is missing; while nodes leave, are killed, and are upgraded with the
+//! files that they have kept.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use memberlist_full_tests::agents::{Agents, CRASH, NEWS, name};
+use memberlist_tests::directory::Directory;
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::{file, released, remembers};
+
+const KEY: &str = "000102030405060708090a0b0c0d0e0f";
+const SPARE_KEY: &str = "101112131415161718191a1b1c1d1e1f";
+
+/// The messages that each node publishes at a time.
+const MANY: usize = 50;
+
+/// How long nodes have to agree before they count as agreed.
+const CALM: Duration = Duration::from_secs(1);
+
+struct Mixed {
+    agents: Agents,
+    released: PathBuf,
+    /// The nodes that run, and whether each is of the release.
+    running: BTreeMap<usize, bool>,
+    dir: Directory,
+    rounds: usize,
+}
+
+impl Mixed {
+    /// Starts a node, which knows the key and a seed or, without one, what its files say.
+    fn start(&mut self, number: usize, old: bool, seed: Option<usize>) {
+        let program = if old { &self.released } else { Path::new(env!("CARGO_BIN_EXE_registry")) };
+        let [keys, members] = ["keys", "members"].map(|what| file(&self.dir, number, what));
+        let mut more =
+            vec!["--keyring-file", keys.to_str().unwrap(), "--rejoin-file", members.to_str().unwrap()];
+        if seed.is_some() || self.running.is_empty() {
+            more.extend(["--key", KEY]);
+        }
+        self.agents.start(number, program, seed, &more);
+        self.running.insert(number, old);
+    }
+
+    /// The entries that each running node has printed last.
+    fn entries(&mut self) -> BTreeMap<usize, BTreeSet<String>> {
+        let all = self.agents.said(0, "entries").into_iter();
+        let names = |line: Value| serde_json::from_value(line["entries"].clone()).unwrap();
+        let last: BTreeMap<_, _> = all.map(|(number, line)| (number, names(line))).collect();
+        last.into_iter().filter(|(number, _)| self.running.contains_key(number)).collect()
+    }
+
+    /// Has all claim a name, and waits until they agree: on the actors and subscriptions of those that run, and on one holder.
+    fn agree(&mut self, when: &str, within: Duration) {
+        let expected: BTreeSet<_> = self
+            .running
+            .keys()
+            .flat_map(|number| ["desk", "news"].map(|entry| format!("{entry}@{}", name(*number))))
+            .collect();
+        let (begin, mut since) = (Instant::now(), None);
+        loop {
+            let entries = self.entries();
+            let leaders =
+                |one: &BTreeSet<String>| -> Vec<String> { one.difference(&expected).cloned().collect() };
+            let one = entries.values().next().cloned().unwrap_or_default();
+            let agreed = entries.len() == self.running.len()
+                && entries.values().all(|other| *other == one)
+                && expected.is_subset(&one)
+                && matches!(&leaders(&one)[..], [leader] if leader.starts_with("leader@"));
+            match since {
+                _ if !agreed => {
+                    since = None;
+                    // Those who have lost the name, and those who could not have it, try again.
+                    self.running.keys().for_each(|number| self.agents.tell(*number, "claim"));
+                }
+                None => since = Some(Instant::now()),
+                Some(since) if since.elapsed() >= CALM => break,
+                Some(_) => {}
+            }
+            assert!(begin.elapsed() < within, "{when} they do not agree: {entries:#?}");
+            sleep(Duration::from_millis(100));
+        }
+        println!("{when}: agreed after {:?}", begin.elapsed());
+    }
+
+    /// Has each node ask the actors of all, and publish messages, of which each node hears each or is told that it is missing.
+    fn talk(&mut self) {
+        self.rounds += 1;
+        let (from, round) = (self.agents.now(), self.rounds);
+        let running: Vec<_> = self.running.keys().copied().collect();
+        for number in &running {
+            self.agents.tell(*number, "ask");
+            (0..MANY).for_each(|i| self.agents.tell(*number, &format!("news {round} {i:03}")));
+        }
+        let names: Value = running.iter().map(|number| name(*number)).collect();
+        let answered = |line: &Value| line["event"] == "answers" && line["answers"] == names;
+        self.agents.wait("all desks have answered", from, running.clone(), NEWS, answered);
+
+        let begin = Instant::now();
+        loop {
+            let mut heard: BTreeMap<(usize, String), Vec<String>> = BTreeMap::new();
+            for (number, line) in self.agents.said(from, "news") {
+                let text = |field: &str| line[field].as_str().unwrap().to_owned();
+                heard.entry((number, text("from"))).or_default().push(text("text"));
+            }
+            let mut count: BTreeMap<usize, usize> = BTreeMap::new();
+            for ((number, from), texts) in &heard {
+                assert!(texts.is_sorted_by(|one, next| one < next), "{number} from {from}: {texts:?}");
+                *count.entry(*number).or_default() += texts.len();
+            }
+            for (number, line) in self.agents.said(from, "missed") {
+                *count.entry(number).or_default() +=
+                    usize::try_from(line["count"].as_u64().unwrap()).unwrap();
+            }
+            let all = running.len() * MANY;
+            if heard.len() == running.len().pow(2) && running.iter().all(|number| count[number] == all) {
+                break;
+            }
+            assert!(begin.elapsed() < NEWS, "of {all} messages each heard or missed {count:?}");
+            sleep(Duration::from_millis(20));
+        }
+    }
+
+    /// The keys that a node has told last.
+    fn keys(&mut self, number: usize, event: &str) -> Value {
+        let mut told = self.agents.said(0, event);
+        told.retain(|(teller, _)| *teller == number);
+        told.pop().expect("it has told its keys").1["keys"].clone()
+    }
+
+    fn leave(&mut self, number: usize) {
+        self.agents.tell(number, "leave");
+        assert!(self.agents.end(number).success());
+        self.running.remove(&number);
+    }
+}
+
+#[test]
+#[ignore = "it needs the released program: tests/released/run builds it"]
+fn released_registries_and_todays_agree_through_upgrades() {
+    agree_through_upgrades("0.1.1");
+}
+
+#[test]
+#[ignore = "it needs the released program: tests/released/run builds it"]
+fn registries_of_0_1_2_and_todays_agree_through_upgrades() {
+    agree_through_upgrades("0.1.2");
+}
+
+fn agree_through_upgrades(version: &str) {
+    let released = released("registry", version);
+    let (agents, dir) = (Agents::default(), Directory::new());
+    let mut mixed = Mixed { agents, released, running: BTreeMap::new(), dir, rounds: 0 };
+
+    // Each version joins through the other.
+    for (number, old, seed) in [(0, true, None), (1, false, Some(0)), (2, true, Some(1)), (3, false, Some(2))]
+    {
+        mixed.start(number, old, seed);
+    }
+    mixed.agree("at first", NEWS);
+    mixed.talk();
+
+    for number in [3, 0] {
+        mixed.leave(number);
+        mixed.agree("after a leave", NEWS);
+        mixed.talk();
+        mixed.start(number, number == 0, Some(1));
+        mixed.agree("after it has come back", NEWS);
+    }
+
+    // One of the release is killed and upgraded: all that it is told is where its files are.
+    let from = mixed.agents.now();
+    mixed.agents.tell(2, &format!("key {SPARE_KEY}"));
+    mixed.agents.wait("its keys are kept", from, [2], NEWS, |line| line["event"] == "keys");
+    let keys = mixed.keys(2, "keys");
+    assert_eq!(keys.as_array().map(Vec::len), Some(2));
+    remembers(&file(&mixed.dir, 2, "members"), [0, 1, 3]);
+    mixed.agents.signal(2, Signal::SIGKILL);
+    mixed.agents.end(2);
+    mixed.running.remove(&2);
+    mixed.agree("after a crash", CRASH);
+    mixed.talk();
+    mixed.start(2, false, None);
+    assert_eq!(mixed.keys(2, "started"), keys);
+    mixed.agree("after an upgrade", NEWS);
+    mixed.talk();
+}

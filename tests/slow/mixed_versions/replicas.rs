@@ -1,0 +1,133 @@
+//! A cluster of `replica` processes, each of which runs either release 0.1.2 or the current code.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use memberlist_full_tests::agents::{Agents, NEWS, name};
+use memberlist_tests::directory::Directory;
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+
+use super::{file, released};
+
+/// The numbers of the three replicas, which are also the Raft voters.
+pub const REPLICAS: [usize; 3] = [0, 1, 2];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Version {
+    Released,
+    Current,
+}
+
+#[derive(Default)]
+pub struct Replicas {
+    agents: Agents,
+    running: BTreeMap<usize, Version>,
+    /// Holds the Raft files, if the replicas are voters.
+    raft_dir: Option<Directory>,
+}
+
+impl Replicas {
+    /// Returns a cluster whose replicas run Raft voters, numbered keyed actors and a numbered job.
+    pub fn with_voters() -> Self {
+        Self { raft_dir: Some(Directory::new()), ..Self::default() }
+    }
+
+    pub fn running(&self) -> Vec<usize> {
+        self.running.keys().copied().collect()
+    }
+
+    /// Starts a replica. If a replica of the other version is running, the new replica joins through it.
+    pub fn start(&mut self, number: usize, version: Version) {
+        let program = match version {
+            Version::Released => released("replica", "0.1.2"),
+            Version::Current => PathBuf::from(env!("CARGO_BIN_EXE_replica")),
+        };
+        let seed = self.running.iter().min_by_key(|(_, other)| **other == version).map(|(seed, _)| *seed);
+        let voters = REPLICAS.map(name).join(",");
+        let dir = self.raft_dir.as_ref().map(|dir| file(dir, number, "raft"));
+        let options = dir.iter().flat_map(|dir| ["--voters", &voters, "--raft-dir", dir.to_str().unwrap()]);
+        self.agents.start(number, &program, seed, &options.collect::<Vec<_>>());
+        self.running.insert(number, version);
+        println!("{} runs the version {version:?}", name(number));
+    }
+
+    /// Stops a replica gracefully.
+    pub fn leave(&mut self, number: usize) {
+        self.assert_all_messages_were_decoded();
+        self.call(number, json!({ "command": "leave" }));
+        assert!(self.agents.end(number).success());
+        self.running.remove(&number);
+    }
+
+    pub fn kill(&mut self, number: usize) {
+        self.assert_all_messages_were_decoded();
+        self.agents.signal(number, Signal::SIGKILL);
+        self.agents.end(number);
+        self.running.remove(&number);
+    }
+
+    /// Sends a command to a replica, and returns the value in its reply.
+    pub fn call(&mut self, number: usize, command: Value) -> Value {
+        let from = self.agents.now();
+        self.agents.tell(number, &command.to_string());
+        let what = format!("{} has replied to {command}", name(number));
+        self.agents.wait_quietly(&what, from, [number], NEWS, |line| line["event"] == "reply");
+        let (_, mut reply) = self.agents.said(from, "reply").pop().unwrap();
+        assert!(reply["error"].is_null(), "{command} failed on {}: {}", name(number), reply["error"]);
+        reply["value"].take()
+    }
+
+    /// Sends a command without arguments to each running replica.
+    pub fn call_all(&mut self, command: &str) -> Vec<Value> {
+        self.running().into_iter().map(|number| self.call(number, json!({ "command": command }))).collect()
+    }
+
+    /// Repeats a command on all running replicas until their replies satisfy `is_done`.
+    pub fn wait_until(
+        &mut self,
+        what: &str,
+        command: &str,
+        is_done: impl Fn(&[Value]) -> bool,
+    ) -> Vec<Value> {
+        poll(what, || self.call_all(command), |replies| is_done(replies))
+    }
+
+    /// Waits until both Raft groups have a leader, and each running voter has the whole log. Returns the status
+    /// of the journal's group.
+    pub fn wait_for_voters(&mut self) -> Value {
+        let names: Vec<_> = self.running().into_iter().map(name).collect();
+        let is_healthy = |group: &Value| {
+            let voters = group["voters"].as_array().unwrap();
+            let is_in_sync =
+                |name: &String| voters.iter().any(|voter| voter["name"] == *name && voter["lag"] == 0);
+            names.iter().any(|name| group["leader"] == *name) && names.iter().all(is_in_sync)
+        };
+        let mut replies = self.wait_until("the voters are in sync", "raft_status", |replies| {
+            replies.iter().all(|groups| groups.as_array().unwrap().iter().all(is_healthy))
+        });
+        replies[0][0].take()
+    }
+
+    /// Retries and anti-entropy can hide that one type of message no longer works, but this counter cannot.
+    pub fn assert_all_messages_were_decoded(&mut self) {
+        for (number, dropped) in self.running().into_iter().zip(self.call_all("dropped")) {
+            assert_eq!(dropped["undecodable"], 0, "{} could not decode messages of a peer", name(number));
+        }
+    }
+}
+
+fn poll<T: Debug>(what: &str, mut read: impl FnMut() -> T, is_done: impl Fn(&T) -> bool) -> T {
+    let deadline = Instant::now() + NEWS;
+    loop {
+        let state = read();
+        if is_done(&state) {
+            return state;
+        }
+        assert!(Instant::now() < deadline, "timed out waiting until {what}: {state:?}");
+        sleep(Duration::from_millis(50));
+    }
+}

@@ -1,0 +1,173 @@
+//! Hosts that lose each other: one agent each, in a network namespace of its own, with the settings for a LAN.
+//! The networks are built, cut and mended by the script `netns` of this directory.
+//!
+//! It happens when it is asked for, by `NETNS=1`, as root; what stands in the way is printed, and is
+//! a failure with `NETNS=require`.
+
+use std::time::{Duration, Instant};
+
+use actix_memberlist::Config;
+use memberlist_protocol::membership::suspicion::Bounds;
+use memberlist_slow_tests::host_cluster::{Cluster, Held, name};
+use memberlist_slow_tests::netns::allowed;
+use memberlist_tests::secs;
+
+/// The time that is promised, from the network's return until all agree.
+const HEAL: Duration = secs(30);
+
+/// How long they must go on to agree.
+const WATCH: Duration = secs(10);
+
+/// A cut lasts this long after all hold each other for dead: until no node sends gossip to the dead any more.
+fn silence() -> Duration {
+    Config::lan().gossip_to_the_dead_time + secs(5)
+}
+
+/// From a crash until all know of it, at most: the limit of `timing.rs`.
+fn crash(hosts: usize) -> Duration {
+    let config = Config::lan();
+    let probes = config.probe_interval * (2 * u32::try_from(hosts).unwrap());
+    probes + Bounds::new(&config, hosts).max + 4 * config.gossip_interval
+}
+
+/// Waits until all agree after the network is whole again, and checks that they go on to.
+fn heal(cluster: &mut Cluster) {
+    cluster.wait("all agree", HEAL, Cluster::agree);
+    let from = cluster.watch(WATCH);
+    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.told());
+}
+
+#[test]
+fn halves_that_held_each_other_for_dead_agree_within_30_s_of_healing() {
+    let Some(mut cluster) = allowed().then(|| Cluster::meet("halves", 16)) else { return };
+    let halves = [1..=8, 9..=16];
+    cluster.netns("cut 1-8 9-16");
+    // Half of all are gone at once: fewer are left to confirm a death, and a node that reaches
+    // nobody lowers its own health score first.
+    cluster.wait("each half holds the other for dead", 2 * crash(16), |cluster| {
+        let [one, two] = &halves;
+        one.clone().all(|host| cluster.hold(two.clone(), host, Held::Dead))
+            && two.clone().all(|host| cluster.hold(one.clone(), host, Held::Dead))
+    });
+    cluster.watch(silence());
+    for half in &halves {
+        for host in half.clone() {
+            assert!(cluster.hold(half.clone(), host, Held::Alive), "host {host}:\n{}", cluster.told());
+        }
+    }
+    cluster.netns("mend");
+    heal(&mut cluster);
+}
+
+/// Which packets of a host are lost.
+#[derive(PartialEq)]
+enum Lost {
+    ToTheOthers,
+    FromTheOthers,
+    All,
+}
+
+/// Cuts one host of six off with the command `cut`, and connects it again with the command `mend`.
+fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
+    let Some(mut cluster) = allowed().then(|| Cluster::meet(network, 6)) else { return };
+    let others = cluster.others(3);
+    cluster.netns(cut);
+    let (from, limit) = (cluster.now(), Instant::now() + crash(6));
+    cluster.say(&[1, 3]);
+    let left = limit.saturating_duration_since(Instant::now());
+    cluster
+        .wait("the others hold host 3 for dead", left, |cluster| cluster.hold(others.clone(), 3, Held::Dead));
+    cluster.watch(silence());
+    // Only the packets were lost that should be.
+    assert_eq!(cluster.heard(from, [3], 1), *lost == Lost::ToTheOthers, "{}", cluster.told());
+    assert_eq!(cluster.heard(from, others, 3), *lost == Lost::FromTheOthers, "{}", cluster.told());
+    // The others hold nobody else for dead, even if they get the accusations of host 3.
+    let wrong = |(who, whom, _): &(usize, &str, &str)| *who != 3 && *whom != name(3);
+    assert!(!cluster.said(from, "dead").iter().any(wrong), "of each other:\n{}", cluster.told());
+    cluster.netns(mend);
+    heal(&mut cluster);
+    // The accusations of host 3 may be repeated for a moment. The others reached each other all the time.
+    let own = |said: &(usize, &str, &str)| wrong(said) && !said.2.starts_with("by host-3,");
+    assert!(!cluster.said(from, "dead").iter().any(own), "by each other:\n{}", cluster.told());
+}
+
+#[test]
+fn a_host_that_hears_and_is_not_heard_is_dead_to_the_others_and_soon_back() {
+    lose("mute", &Lost::ToTheOthers, "cut 3 1-6 --one-way", "mend");
+}
+
+#[test]
+fn host_that_receives_nothing_is_dead_to_the_others_who_stay_alive() {
+    lose("deaf", &Lost::FromTheOthers, "cut 1-6 3 --one-way", "mend");
+}
+
+#[test]
+fn a_host_whose_cable_is_pulled_is_dead_to_the_others_and_soon_back() {
+    lose("cable", &Lost::All, "unplug 3", "plug 3");
+}
+
+#[test]
+fn a_host_that_gets_another_address_is_soon_known_by_that_one() {
+    let Some(mut cluster) = allowed().then(|| Cluster::meet_anywhere("move", 5)) else { return };
+    let from = cluster.now();
+    cluster.netns("move 3");
+    // Three looks of the node at its host, and the way of the news.
+    cluster.wait("all know host 3 by its new address", secs(20), |cluster| {
+        let told = [cluster.said(from, "updated"), cluster.said(from, "joined")].concat();
+        let knows = |host| told.contains(&(host, &*name(3), "10.77.0.103:7946"));
+        cluster.others(3).all(knows) && cluster.agree()
+    });
+    let from = cluster.watch(WATCH);
+    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.told());
+}
+
+#[test]
+fn hosts_without_udp_to_some_or_all_others_are_not_suspected() {
+    let Some(mut cluster) = allowed().then(|| Cluster::meet("udp", 6)) else { return };
+    cluster.netns("cut 3 1-6 --udp");
+    cluster.netns("cut 1 2 --udp");
+    let from = cluster.watch(secs(30));
+    for kind in ["suspected", "dead"] {
+        assert_eq!(cluster.said(from, kind), [], "{kind}:\n{}", cluster.told());
+    }
+    // Datagrams were really lost.
+    assert!(cluster.lost_udp(&[3], &[1, 2, 4, 5, 6]), "{}", cluster.told());
+    assert!(cluster.lost_udp(&[1, 2, 4, 5, 6], &[3]), "{}", cluster.told());
+}
+
+/// The time in which a host has to log why it is not reached.
+const PATIENCE: Duration = secs(60);
+
+/// All three send many lines at once, and each line reaches both others.
+fn talk(cluster: &mut Cluster) {
+    let (from, lines) = (cluster.now(), 100);
+    cluster.say_at_once(&[1, 2, 3], lines);
+    cluster.wait("all have heard each line", secs(30), |cluster| {
+        (1..=3).all(|who| cluster.others(who).all(|whom| cluster.lines_heard(from, who, whom) == lines))
+    });
+}
+
+#[test]
+fn a_host_with_a_mistyped_address_says_so_itself() {
+    let mistyped = |host| if host == 3 { "--advertise 10.77.0.13:7946" } else { "" };
+    let Some(mut cluster) = allowed().then(|| Cluster::start("mistyped", 3, mistyped)) else { return };
+    cluster.wait("host 3 has logged why nobody reaches it", PATIENCE, |cluster| {
+        cluster.logged(3, &["look for it at 10.77.0.13:7946, which is not an address of this host"])
+    });
+}
+
+#[test]
+fn a_host_without_udp_says_so_itself_and_nobody_misses_a_line() {
+    let Some(mut cluster) = allowed().then(|| Cluster::meet("blocked", 3)) else { return };
+    cluster.netns("cut 3 1-2 --udp");
+    cluster
+        .wait("host 3 has logged that UDP is blocked", PATIENCE, |cluster| cluster.lost_udp(&[3], &[1, 2]));
+    talk(&mut cluster);
+}
+
+#[test]
+fn host_behind_a_path_of_1280_bytes_misses_no_line() {
+    let Some(mut cluster) = allowed().then(|| Cluster::meet("narrow", 3)) else { return };
+    cluster.netns("narrow 3 1280");
+    talk(&mut cluster);
+}

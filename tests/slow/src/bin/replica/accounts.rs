@@ -1,0 +1,112 @@
+//! Keyed actors whose balances exist only in memory, so a balance survives a move only by a hand-over.
+
+use std::time::Duration;
+
+use actix::prelude::*;
+use actix_memberlist::{Lane, PeerMessage};
+use actix_memberlist_services::{Key, Keyed, KeyedError, NotHandled, Numbered, Services, Term};
+use futures_util::future::join_all;
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::{Result, TIMEOUT};
+
+/// Makes requests pile up at a host, which then returns some results in separate messages.
+const HANDLER_DURATION: Duration = Duration::from_millis(200);
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Receipt")]
+#[peer_message(version = 2, lane = Bulk)]
+struct Deposit {
+    amount: u64,
+}
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+struct Balance(u64);
+
+// cargo-semver-checks cannot inspect a procedural macro, so these check what the derive generates. The
+// mixed clusters check the KIND, because a node refuses a message whose KIND it does not know.
+const _: () = assert!(matches!(Deposit::LANE, Lane::Bulk) && matches!(Balance::LANE, Lane::Ordered));
+
+#[derive(Serialize, Deserialize)]
+pub struct Receipt {
+    balance: u64,
+    host: String,
+    term: Option<u64>,
+}
+
+struct Account {
+    balance: u64,
+    host: String,
+    term: Option<Term>,
+}
+
+impl Account {
+    fn open(key: &Key, host: &str, term: Option<Term>) -> Result<Self> {
+        if key.starts_with("broken") {
+            return Err(host.into());
+        }
+        Ok(Self { balance: 0, host: host.to_owned(), term })
+    }
+}
+
+impl Actor for Account {
+    type Context = Context<Self>;
+}
+
+impl Handler<Deposit> for Account {
+    type Result = ResponseFuture<Receipt>;
+
+    fn handle(&mut self, deposit: Deposit, _: &mut Context<Self>) -> Self::Result {
+        self.balance += deposit.amount;
+        let receipt =
+            Receipt { balance: self.balance, host: self.host.clone(), term: self.term.map(u64::from) };
+        Box::pin(async {
+            sleep(HANDLER_DURATION).await;
+            receipt
+        })
+    }
+}
+
+pub struct Accounts(Keyed);
+
+impl Accounts {
+    pub fn host(services: &Services, numbered: Option<&Numbered>, host: String) -> Result<Self> {
+        let builder = match numbered {
+            Some(numbered) => {
+                numbered.keyed("account", async move |key, term| Account::open(&key, &host, Some(term)))
+            }
+            None => services.keyed("account", async move |key| Account::open(&key, &host, None)),
+        };
+        let keyed = builder
+            .handles::<Deposit>()
+            .idle(Duration::from_secs(3600))
+            .hand_over(|account| Balance(account.balance), |account, saved| account.balance = saved.0)
+            .start()?;
+        Ok(Self(keyed))
+    }
+
+    async fn ask_all(&self, prefix: &str, count: usize) -> Vec<std::result::Result<Receipt, KeyedError>> {
+        let ask = |number| self.0.at(&format!("{prefix}-{number}")).ask(&Deposit { amount: 1 }, TIMEOUT);
+        join_all((0..count).map(ask)).await
+    }
+
+    pub async fn deposit(&self, accounts: usize) -> Result<Vec<Receipt>> {
+        self.ask_all("account", accounts).await.into_iter().map(|receipt| Ok(receipt?)).collect()
+    }
+
+    /// Returns the error of each failed start, which is the name of its host.
+    pub async fn ask_broken(&self, accounts: usize) -> Result<Vec<String>> {
+        let host = |result| match result {
+            Err(KeyedError::Never(NotHandled::Start(host))) => Ok(host),
+            Err(other) => Err(other.into()),
+            Ok(_) => Err("a broken account has started".into()),
+        };
+        self.ask_all("broken", accounts).await.into_iter().map(host).collect()
+    }
+
+    pub fn open_slots(&self) -> usize {
+        self.0.stats().map_or(0, |stats| stats.open_slots)
+    }
+}
