@@ -158,3 +158,28 @@ fn read(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Resul
     ring.store_in(file, Some(keys))?;
     Ok(ring)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn replaced_file_of_release_0_1_2_keeps_a_replaced_key_out() {
+        let path = std::env::temp_dir().join(format!("memberlist-released-keyring-{}", std::process::id()));
+        let replaced = path.with_extension("replaced");
+        fs::write(&path, r#"["AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI="]"#).unwrap();
+        let configured = Key::from_bytes(&[1; 32]).unwrap();
+        let fallback_keys = || {
+            let ring = Keyring::new(configured.clone());
+            read(KeyringFile::new(path.clone()), Some(ring), "a").unwrap().others()
+        };
+        assert_eq!(fallback_keys(), std::slice::from_ref(&configured));
+        // The id of the configured key.
+        fs::write(&replaced, "88def481\n").unwrap();
+        assert_eq!(fallback_keys(), []);
+        fs::remove_file(&path).unwrap();
+        fs::remove_file(&replaced).unwrap();
+    }
+}

@@ -148,6 +148,17 @@ mod tests {
     }
 
     #[test]
+    fn tags_file_of_release_0_1_2_is_read() {
+        let rejoin = std::env::temp_dir().join(format!("memberlist-released-tags-{}", std::process::id()));
+        let path = rejoin.with_extension("tags");
+        let text = "node = \"a\"\n\n[tags]\ndrain = \"true\"\nrole = \"db\"\n\n[settings]\nrole = \"web\"\n";
+        std::fs::write(&path, text).unwrap();
+        let kept = KeptTags::open("a", &tags("role=web"), Some(&rejoin));
+        assert_eq!(kept.record.tags, tags("role=db drain=true"));
+        std::fs::remove_file(&path).unwrap();
+    }
+
+    #[test]
     fn tags_file_that_is_unusable_costs_only_what_it_had() {
         let rejoin = std::env::temp_dir().join(format!("memberlist-tags-{}", std::process::id()));
         let path = rejoin.with_extension("tags");
