@@ -1,0 +1,77 @@
+# Each job runs stages of .ci/run, so a failure can be reproduced with the same command.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+defaults:
+  run:
+    shell: bash
+
+env:
+  CARGO_TERM_COLOR: always
+
+jobs:
+  test:
+    name: test (${{ matrix.os }})
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [ubuntu-latest, macos-latest, windows-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 40
+    steps:
+      - uses: actions/checkout@v5
+      - uses: dtolnay/rust-toolchain@stable
+      - uses: Swatinem/rust-cache@v2
+      - run: .ci/run test
+      # On Linux, the stage `full` includes these tests.
+      - run: .ci/run sockets
+        if: runner.os != 'Linux'
+
+  linux:
+    name: ${{ matrix.stages }}
+    strategy:
+      fail-fast: false
+      matrix:
+        stages:
+          - lint
+          - full simulate load hosts postgres released
+          - api fuzz packages
+          - msrv
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    # .ci/require installs Debian's packages, and the network namespaces need root. The compiler has a fixed version,
+    # because each new one brings new lints, and cargo-semver-checks must understand its rustdoc output.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          # The stages `released` and `api` read the released commits.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: rustup component add clippy rustfmt
+      - uses: actions/setup-go@v6
+        if: contains(matrix.stages, 'hosts')
+        with:
+          go-version-file: tests/slow/interop/go/go.mod
+          cache: false
+      - uses: mamba-org/setup-micromamba@v2
+        if: matrix.stages == 'lint'
+        with:
+          init-shell: none
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.stages }}
+      - run: .ci/run ${{ matrix.stages }}
