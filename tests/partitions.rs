@@ -240,7 +240,7 @@ fn ten_nodes_are_one_cluster_half_a_minute_after_25_hours_apart() {
 }
 
 #[test]
-#[ignore = "takes minutes: .ci/run asks for it"]
+#[ignore = "takes minutes: `.ci/run nightly` runs it"]
 fn hundred_nodes_are_one_cluster_half_a_minute_after_25_hours_apart() {
     paused(async {
         let world = cluster(1, Config::lan(), 100).await;

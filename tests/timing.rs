@@ -1,4 +1,4 @@
-//! How fast a cluster forms, and how fast it notices who is gone: the figures that the README promises.
+//! How quickly a cluster detects a crash.
 
 use std::time::Duration;
 

@@ -75,3 +75,6 @@ jobs:
         with:
           key: ${{ matrix.stages }}
       - run: .ci/run ${{ matrix.stages }}
+        env:
+          # Fail, rather than skip their tests, if network namespaces cannot be created.
+          NETNS: require

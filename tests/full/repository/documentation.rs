@@ -207,7 +207,10 @@ fn locked_packages() -> Vec<(String, Vec<u32>)> {
 #[test]
 fn the_stated_rust_is_one_that_all_locked_packages_take() {
     let stated = env!("CARGO_PKG_RUST_VERSION");
-    assert!(README.contains(&format!("Requires Rust {stated} or later.")), "README.md states no Rust {stated}");
+    assert!(
+        README.contains(&format!("Requires Rust {stated} or later.")),
+        "README.md states no Rust {stated}"
+    );
     let packages = locked_packages();
     assert!(packages.len() > 100, "{} packages state one", packages.len());
     // 1.89 is older than 1.89.1, and the same as 1.89.0.

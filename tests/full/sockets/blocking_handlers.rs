@@ -14,6 +14,8 @@ use memberlist_tests::{events, secs};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
+use tracing_subscriber::Layer;
+use tracing_subscriber::filter::filter_fn;
 
 /// Blocks its thread at the first message, and reports when that is over.
 struct Blocker {
@@ -128,7 +130,11 @@ impl<const BLOCKS: bool> Handler<Work<BLOCKS>> for Worker {
 fn handler_that_blocks_its_thread_is_a_warning_and_a_slow_one_is_none() {
     // The log lines come from other threads than that of the test.
     let log = Log::default();
-    tracing::subscriber::set_global_default(log.clone()).expect("no other test sets it");
+    // Other tests in this process measure their allocations, so their log lines must not be stored.
+    let about_handlers =
+        filter_fn(|line| line.target().starts_with("actix_memberlist::messaging::handlers::blocked"));
+    tracing::subscriber::set_global_default(about_handlers.with_subscriber(log.clone()))
+        .expect("no other test sets it");
     System::new().block_on(async {
         let node = started(local("blocked")).await;
         let apart = || Worker::start_in_arbiter(&Arbiter::new().handle(), |_| Worker);

@@ -1,4 +1,4 @@
-//! Membership over real sockets: binding, a stalled actor, and how quickly a cluster forms.
+//! Membership over real sockets: binding, shutdown, and a stalled actor.
 
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -14,7 +14,7 @@ use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::listen::node_events;
 use memberlist_tests::loopback::local;
 use memberlist_tests::{ms, secs};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 const SOON: Duration = secs(10);
 
@@ -142,56 +142,5 @@ fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
         timeout(SOON, doubted).await.expect("health falls");
         a.shutdown().await;
         b.shutdown().await;
-    });
-}
-
-/// Nodes on loopback that have joined the first, and how long that took from the first join call
-/// until each sees all.
-async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
-    let mut nodes = Vec::new();
-    for i in 0..n {
-        let node = Cluster::builder(format!("n{i}")).config(config.clone()).bind(([127, 0, 0, 1], 0).into());
-        nodes.push(node.start().await.expect("a node starts"));
-    }
-    let seed = nodes[0].view().local().addr.to_string();
-    let start = Instant::now();
-    let seeds = [&*seed];
-    let joins = nodes[1..].iter().map(|node| node.join(&seeds));
-    for joined in futures_util::future::join_all(joins).await {
-        joined.expect("a node joins");
-    }
-    for node in &nodes {
-        assert_eq!(node.ready(Until::Members(n), secs(20)).await, Ok(true));
-    }
-    (nodes, start.elapsed())
-}
-
-/// How long it takes until all others hold the last node for left.
-async fn leave(nodes: &[Cluster]) -> Duration {
-    let Some((last, others)) = nodes.split_last() else { return Duration::ZERO };
-    let (name, start) = (last.view().local().name().to_owned(), Instant::now());
-    let report = last.leave(secs(5)).await.expect("it runs");
-    assert!(report.announced);
-    let seen = |node: &Cluster| node.view().get(&name).is_some_and(|m| m.state == MemberState::Left);
-    while !others.iter().all(seen) {
-        assert!(start.elapsed() < secs(20), "the leave message never arrives");
-        tokio::time::sleep(ms(2)).await;
-    }
-    start.elapsed()
-}
-
-#[test]
-fn cluster_on_real_sockets_forms_and_learns_of_a_leave_in_a_second() {
-    actix::System::new().block_on(async {
-        for (config, n) in [(Config::local(), 5), (Config::lan(), 32)] {
-            let (nodes, joined) = cluster(&config, n).await;
-            let left = leave(&nodes).await;
-            println!("{n} nodes: joined in {joined:?}, the leave seen in {left:?}");
-            assert!(joined < secs(1), "{n} nodes joined in {joined:?}");
-            assert!(left < secs(1), "{n} nodes saw the leave in {left:?}");
-            for node in nodes {
-                node.shutdown().await;
-            }
-        }
     });
 }

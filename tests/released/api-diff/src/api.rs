@@ -146,9 +146,14 @@ impl<'a> Crate<'a> {
         }
     }
 
+    /// Returns the full path of a foreign type, and the name of one of ours, which may move between modules.
     fn type_name(&self, id: &Value) -> String {
         let path = list(&self.json["paths"][id.to_string()]["path"]);
-        path.last().and_then(Value::as_str).unwrap_or_else(|| name(self.item(id))).to_owned()
+        match &path.iter().filter_map(Value::as_str).collect::<Vec<_>>()[..] {
+            [] => name(self.item(id)).to_owned(),
+            [crate_name, .., last] if crate_name.contains("memberlist") => (*last).to_owned(),
+            foreign => foreign.join("::"),
+        }
     }
 
     /// Renders JSON compactly, with names in place of ids, and without empty values or the names of parameters.

@@ -1,7 +1,7 @@
 //! `unplug`: measures how soon the other hosts know that one is gone. Linux and root are needed:
 //!
 //! ```text
-//! cargo run --release -p memberlist-tests --bin unplug -- --hosts 60 --unplug 10
+//! cargo run --release -p memberlist-slow-tests --bin unplug -- --hosts 60 --unplug 10
 //! ```
 //!
 //! Each host is a network namespace with an agent (see `tests/netns`). When all have met, the hosts are
