@@ -404,8 +404,9 @@ fn each_file_of_tests_is_described() {
     let described: BTreeSet<_> = described.map(str::to_owned).collect();
     let here = &root().join("tests");
     let mut files = rust_files(here);
-    let is_fixture =
-        |file: &PathBuf| ["src", "full/src", "slow/src"].iter().any(|src| file.starts_with(here.join(src)));
+    let is_fixture = |file: &PathBuf| {
+        ["src", "full/src", "slow/src", "released"].iter().any(|src| file.starts_with(here.join(src)))
+    };
     files.retain(|file| !is_fixture(file) && !tests(&read(file)).is_empty());
     let name = |file: &PathBuf| file.strip_prefix(here).expect("it is below").display().to_string();
     assert_eq!(described, files.iter().map(name).collect());

@@ -92,10 +92,7 @@ async fn a_join_of_a_node_with_a_later_wire_version_fails_with_that_reason() {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let at = listener.local_addr().expect("its address").to_string();
         let later = later_wire(listener, read_first);
-        let Err(JoinError::NoneReached(failures)) = node.join(&[&at]).await else {
-            panic!("the seed must fail")
-        };
-        assert!(matches!(&failures[..], [(_, JoinError::Refused(Refusal::Wire))]), "{failures:?}");
+        assert_eq!(node.join(&[&at]).await.map(drop), Err(JoinError::Refused(Refusal::Wire)));
         later.join().expect("it ends well");
     }
     assert_eq!(dropped(&node, "wire_version"), 2);
