@@ -1,14 +1,12 @@
 //! Sources of seeds that a node asks for as long as it runs: lists, files, commands.
 
 use std::future::{pending, ready};
-use std::io;
-use std::path::PathBuf;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use actix_memberlist::discover::{FromCommand, FromFile, Seeds};
+use actix_memberlist::discover::{FromFile, Seeds};
 use actix_memberlist::{Cluster, Config, Discover, MemberState, Until};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
@@ -290,6 +288,10 @@ fn a_file_is_read_anew_each_time_and_need_not_be_there_at_first() {
 
 #[cfg(unix)]
 mod commands {
+    use std::io;
+    use std::path::PathBuf;
+
+    use actix_memberlist::discover::FromCommand;
     use nix::sys::signal::kill;
     use nix::unistd::Pid;
 

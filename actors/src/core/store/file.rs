@@ -22,6 +22,7 @@ impl FileStore {
         Self(path.into())
     }
 
+    #[cfg(unix)]
     fn directory(&self) -> &Path {
         self.0.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
     }

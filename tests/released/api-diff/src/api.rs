@@ -169,7 +169,11 @@ impl<'a> Crate<'a> {
                 inner => format!("[{inner}]"),
             },
             Value::Object(object) if object.contains_key("id") => {
-                format!("{}{}", self.type_name(&value["id"]), self.render(&value["args"]))
+                let name = self.type_name(&value["id"]);
+                match self.render(&value["args"]) {
+                    arguments if arguments.is_empty() => name,
+                    arguments => format!("{name}<{arguments}>"),
+                }
             }
             Value::Object(object) => {
                 let entries = object.iter().filter(|(key, _)| !IGNORED_KEYS.contains(&key.as_str()));

@@ -138,11 +138,14 @@ impl HostsFile {
 mod tests {
     use hickory_resolver::proto::op::Query;
     use hickory_resolver::proto::rr::RecordType;
-    use hickory_resolver::system_conf::parse_resolv_conf;
 
     use super::*;
 
+    // On macOS and Windows, hickory has no parser for resolv.conf.
+    #[cfg(target_os = "linux")]
     fn names(conf: &str, name: &str) -> Vec<String> {
+        use hickory_resolver::system_conf::parse_resolv_conf;
+
         let (mut config, options) = parse_resolv_conf(format!("nameserver 127.0.0.1\n{conf}\n")).unwrap();
         // That of the host that runs the test.
         if !conf.contains("domain") {
@@ -153,6 +156,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn short_names_try_search_domains_first_and_long_names_last() {
         let two = "search one.example two.example";
         assert_eq!(names(two, "db"), ["db.one.example.", "db.two.example.", "db."]);
@@ -164,6 +168,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn domain_of_the_host_is_searched_only_without_search_domains() {
         assert_eq!(names("", "my_db"), ["my_db.own.example.", "my_db."]);
         assert_eq!(names("search one.example", "db"), ["db.one.example.", "db."]);
