@@ -94,6 +94,26 @@ impl MessageType {
         message.map(|why| why.to_string()).or_else(|| Some(format!("in the result {}", result?)))
     }
 
+    /// Returns the encoded description of the type's fields. Store or send it beside encoded values, so that a later
+    /// release can [check](Self::check_written_as) it before it decodes them.
+    pub fn description(&self) -> &[u8] {
+        &self.0.bytes
+    }
+
+    /// Checks that values of the type with this [`description`](Self::description) cannot be misread as this type.
+    /// Results of requests are not compared. An empty or unreadable description matches any type, because its writer
+    /// may be an earlier or a later release.
+    ///
+    /// # Errors
+    /// The first difference that would give a wrong value, with the name of the field.
+    pub fn check_written_as(&self, description: &[u8]) -> Result<(), String> {
+        if description == self.description() {
+            return Ok(());
+        }
+        let Ok(written) = Schema::read(description) else { return Ok(()) };
+        written.against(&self.0.schema).message.map_or(Ok(()), |difference| Err(difference.to_string()))
+    }
+
     /// Whether both have the same fields, whatever the types are called.
     pub fn is_like(&self, other: &Self) -> bool {
         self.0.id == other.0.id || self.0.schema.against(&other.0.schema) == Mismatch::default()
@@ -101,11 +121,6 @@ impl MessageType {
 
     pub(crate) fn id(&self) -> TypeId {
         self.0.id
-    }
-
-    /// The schema as it is sent.
-    pub(crate) fn bytes(&self) -> &[u8] {
-        &self.0.bytes
     }
 
     pub(crate) fn schema(&self) -> &Schema {
@@ -148,6 +163,7 @@ mod tests {
     messages! {
         Add { a: u64, b: u64 } -> "u64";
         Copied { a: u64, b: u64 } -> "u64";
+        Swapped { b: u64, a: u64 } -> "u64";
         Other { x: u64, y: u64 } -> "u64";
         Answers { a: u64, b: u64 } -> "String";
         Panics { a: u64, b: Fragile } -> "()";
@@ -172,6 +188,17 @@ mod tests {
         assert_eq!(
             add.differs_from(&MessageType::of::<Answers>()).as_deref(),
             Some("in the result `it` is written as text and read as u64")
+        );
+    }
+
+    #[test]
+    fn description_of_swapped_fields_is_refused_and_a_missing_one_is_accepted() {
+        let add = MessageType::of::<Add>();
+        assert_eq!(add.check_written_as(MessageType::of::<Answers>().description()), Ok(()));
+        assert_eq!(add.check_written_as(&[]), Ok(()));
+        assert_eq!(
+            add.check_written_as(MessageType::of::<Swapped>().description()).unwrap_err(),
+            "`b` is written as number 1 and read as number 2"
         );
     }
 

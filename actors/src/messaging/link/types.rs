@@ -77,17 +77,17 @@ impl SentTypes {
         }
         self.current[at] = sent;
         self.places.insert(sent, at);
-        describe(TypeFrame::Sent(name.write(&mut [0; MAX_KIND]), of.bytes()));
+        describe(TypeFrame::Sent(name.write(&mut [0; MAX_KIND]), of.description()));
     }
 
     /// Whether there is room to describe a type on this connection. If so, it counts as described
     /// from then on.
     fn has_room(&mut self, sent: Sent, of: &MessageType) -> bool {
         if self.types.iter().all(|known| known.id() != of.id()) {
-            if self.bytes + of.bytes().len() > MAX_BYTES {
+            if self.bytes + of.description().len() > MAX_BYTES {
                 return false;
             }
-            self.bytes += of.bytes().len();
+            self.bytes += of.description().len();
             self.types.push(of.clone());
         }
         self.places.len() < MAX_DESCRIBED || self.places.contains_key(&sent)
@@ -250,7 +250,7 @@ impl ReceivedTypes {
         schema: &[u8],
         served: &MessageType,
     ) -> Takes {
-        if schema == served.bytes() {
+        if schema == served.description() {
             return Takes::All;
         }
         // It may be from a later version. A schema that cannot be read is unknown, and fits.
@@ -307,7 +307,7 @@ impl ReceivedTypes {
     pub(crate) fn send_differing(&self, mut send: impl FnMut(TypeFrame<'_>)) {
         if !self.differing.borrow().is_empty() {
             for (name, served) in self.differing.take() {
-                send(TypeFrame::Served(&name, served.bytes()));
+                send(TypeFrame::Served(&name, served.description()));
             }
         }
     }
