@@ -5,6 +5,9 @@
 //! takes to see all. If the type refuses a value, such as 0 for a number that is never 0, the next
 //! pass tries another one. Parts that no pass has seen are [unknown](Shape::Unknown): the inside of
 //! a recursive type, and everything behind a value that is always refused.
+//!
+//! No value can be made of an [`OPAQUE`] struct, so a pass stops there. Later passes resume the structs
+//! around it at the next field, by presenting them as maps. A tuple cannot be resumed.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -15,6 +18,10 @@ use self::question::{Pass, Within};
 use super::{Label, Scalar, Shape};
 
 mod question;
+
+/// The serde name of a struct that wraps a value in another encoding. The tracer records the struct's own fields,
+/// and does not expect the struct to accept them.
+pub const OPAQUE: &str = "$memberlist::Opaque";
 
 /// Most questions of one type that are answered.
 const QUESTIONS: u32 = 100_000;
@@ -48,6 +55,10 @@ struct Place {
     asked: u32,
     /// Whether another question was asked there in another pass.
     varies: bool,
+    /// Whether the last pass that read this field stopped inside it, at an opaque value.
+    stopped: bool,
+    /// For a struct, the first field that passes still read. Earlier fields are traced, and would stop the pass.
+    resume_at: usize,
     what: What,
 }
 
@@ -118,13 +129,14 @@ impl Tracer {
     pub fn pass<T: DeserializeOwned>(&mut self) -> bool {
         self.pass += 1;
         let types = RefCell::new(Vec::new());
-        let pass = Pass { number: self.pass, questions: &self.questions, types: &types };
+        let pass =
+            Pass { number: self.pass, questions: &self.questions, types: &types, stopped: Cell::new(false) };
         let within = Within { pass: &pass, depth: 0, is_recursion: false };
         let read = T::deserialize(within.question(&mut self.root));
         if self.questions.get() == 0 {
             return false;
         }
-        if read.is_ok() {
+        if read.is_ok() || pass.stopped.get() {
             self.refusals = 0;
             self.root.accept(self.pass);
             self.root.explore()
@@ -171,7 +183,19 @@ impl Place {
     fn explore(&mut self) -> bool {
         match &mut self.what {
             What::Unasked | What::Scalar(..) | What::Recursion(_) => false,
-            What::Fields(_, parts) => parts.iter_mut().any(Self::explore),
+            What::Fields(names, parts) => {
+                for (at, part) in parts.iter_mut().enumerate().skip(self.resume_at) {
+                    if part.explore() {
+                        return true;
+                    }
+                    if part.stopped {
+                        let has_more = at + 1 < names.len();
+                        self.resume_at = if has_more { at + 1 } else { usize::MAX };
+                        return has_more;
+                    }
+                }
+                false
+            }
             What::Choice(_, ways, at) => {
                 if ways[*at].state == WayState::Good && ways[*at].then.explore() {
                     return true;

@@ -9,7 +9,7 @@ use serde::de::{
     Visitor,
 };
 
-use super::{Choice, LENGTHS, NUMBERS, Place, TEXTS, Way, WayState, What};
+use super::{Choice, LENGTHS, NUMBERS, OPAQUE, Place, TEXTS, Way, WayState, What};
 use crate::wire::schema::Scalar;
 
 /// Most levels of nested values.
@@ -22,6 +22,8 @@ pub(super) struct Pass<'a> {
     pub(super) questions: &'a Cell<u32>,
     /// The names of the types that are being read, the outermost first.
     pub(super) types: &'a RefCell<Vec<&'static str>>,
+    /// Whether the pass has ended at an opaque value. Its error is then not a refusal.
+    pub(super) stopped: Cell<bool>,
 }
 
 /// A question of the type: the deserializer of the value at one place.
@@ -70,6 +72,7 @@ impl<'a> Question<'a> {
         if !is(&place.what) {
             place.varies |= !matches!(place.what, What::Unasked);
             place.what = new();
+            place.resume_at = 0;
         }
         Ok((&mut place.what, Within { pass, depth: depth + 1, is_recursion }))
     }
@@ -91,6 +94,26 @@ impl<'a> Question<'a> {
             What::Fields(_, parts) => Ok(Parts { parts, at: 0, most, within }),
             _ => Err(Refused),
         }
+    }
+
+    /// Reads a struct, or its remaining fields if an earlier field stops the pass.
+    fn fields<'de, V: Visitor<'de>>(
+        self,
+        names: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Refused> {
+        let (resume_at, pass) = (self.place.resume_at, self.pass);
+        let parts = self.parts(names, names.len())?;
+        if resume_at == 0 {
+            return visitor.visit_seq(parts);
+        }
+        let mut remaining = RemainingFields { parts: Parts { at: resume_at, ..parts }, refused: false };
+        // The visitor fails in any case, at the latest because the earlier fields are missing.
+        let _ = visitor.visit_map(&mut remaining);
+        if !remaining.refused {
+            pass.stopped.set(true);
+        }
+        Err(Refused)
     }
 
     /// The number of the chosen answer, with its place.
@@ -263,11 +286,17 @@ impl<'de> Deserializer<'de> for Question<'_> {
 
     fn deserialize_struct<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Refused> {
-        self.of_type(|question| visitor.visit_seq(question.parts(fields, fields.len())?))
+        if name == OPAQUE {
+            let pass = self.pass;
+            let _ = visitor.visit_seq(self.parts(fields, fields.len())?);
+            pass.stopped.set(true);
+            return Err(Refused);
+        }
+        self.of_type(|question| question.fields(fields, visitor))
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -299,18 +328,45 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
     type Error = Refused;
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Refused> {
-        if self.at == self.most {
+        if self.at >= self.most {
             return Ok(None);
         }
-        if self.at == self.parts.len() {
-            self.parts.push(Place::default());
+        if self.at >= self.parts.len() {
+            self.parts.resize_with(self.at + 1, Place::default);
         }
+        let place = &mut self.parts[self.at];
         self.at += 1;
-        seed.deserialize(self.within.question(&mut self.parts[self.at - 1])).map(Some)
+        let value = seed.deserialize(self.within.question(place));
+        place.stopped = value.is_err() && self.within.pass.stopped.get();
+        value.map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
         Some(self.most - self.at)
+    }
+}
+
+/// The last fields of a struct, as a map. The keys are indexes, because the list of names includes aliases.
+struct RemainingFields<'a> {
+    parts: Parts<'a>,
+    /// Whether reading the value of a field has failed.
+    refused: bool,
+}
+
+impl<'de> MapAccess<'de> for RemainingFields<'_> {
+    type Error = Refused;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Refused> {
+        let Parts { at, most, .. } = self.parts;
+        (at < most).then(|| seed.deserialize((at as u64).into_deserializer())).transpose()
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Refused> {
+        let value = self.parts.next_element_seed(seed);
+        // A struct with aliases has fewer fields than names, and ignores an index beyond its fields.
+        let is_ignored = self.parts.parts.pop_if(|last| matches!(last.what, What::Unasked)).is_some();
+        self.refused = value.is_err() && !is_ignored;
+        value?.ok_or(Refused)
     }
 }
 
@@ -400,6 +456,6 @@ impl<'de> VariantAccess<'de> for Variant<'_> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Refused> {
-        visitor.visit_seq(self.then().parts(fields, fields.len())?)
+        self.then().fields(fields, visitor)
     }
 }
