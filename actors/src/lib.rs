@@ -18,6 +18,7 @@
 //! | several actors for one type of messages | [`Cluster::serve_at`], [`Peer::at`] |
 //! | messages to many | [`Cluster::send_all`], [`Cluster::ask_all`]; by gossip: [`Cluster::broadcast`] |
 //! | message handlers | [`Cluster::serve`], [`Cluster::serve_from`], [`Cluster::serve_requests`]: [`PeerMessage`]s; [`Cluster::serve_bytes`]: [`UserBytes`] |
+//! | types that change between releases | [`Json`]; [`MessageType`] to compare two types in a test |
 //! | handlers without an actor | [`handler_fn`], [`concurrent_handler_fn`], [`channel()`] |
 //! | replicated values | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`]; with a merge of your own: [`Shared`], [`SharedValue`]; the state of an actor: [`Cluster::share`], [`SharedState`] |
 //! | leader for simple tasks | [`Cluster::is_oldest`], [`View::oldest`] |
@@ -109,6 +110,7 @@ pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use crate::core::store;
 pub use crate::core::store::{FileStore, Store};
+pub use crate::types::json::Json;
 pub use crate::types::message_type::MessageType;
 pub use crate::types::peer_message::{
     FromPeer, Lane, NoResult, PeerMessage, Request, decode as from_bytes, encode as to_bytes,

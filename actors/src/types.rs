@@ -4,6 +4,7 @@ pub(crate) mod display;
 pub(crate) mod errors;
 pub(crate) mod events;
 pub(crate) mod join_state;
+pub(crate) mod json;
 pub(crate) mod message_type;
 pub(crate) mod peer_message;
 pub(crate) mod questions;

@@ -19,7 +19,7 @@ mod payload;
 mod relay;
 mod streams;
 
-pub use self::payload::{Unreadable, decode_payload, encode_payload, unreadable};
+pub use self::payload::{Unreadable, decode_payload, diagnose, encode_payload, unreadable};
 pub use self::relay::{RELAY_OVERHEAD, decode_relay, encode_graft, encode_i_have, encode_relay};
 pub(super) use self::streams::{Step, decode_reply_and_step, encode_reply_in};
 pub use self::streams::{

@@ -33,7 +33,8 @@ pub(super) mod replicas;
 use self::replicas::Replica;
 
 /// A key or a value of a [`SharedMap`]: any type that serde writes and reads, as in a
-/// [`PeerMessage`](trait@crate::PeerMessage).
+/// [`PeerMessage`](trait@crate::PeerMessage). Wrap values in [`Json`](crate::Json) if their type may change between
+/// releases.
 pub trait Shareable: Serialize + DeserializeOwned + 'static {}
 
 impl<T: Serialize + DeserializeOwned + 'static> Shareable for T {}
@@ -181,6 +182,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
                 warn,
                 name,
                 read,
+                why = readable::why_not::<T>(bytes),
                 "an entry of a shared value cannot be read"
             );
         }

@@ -43,8 +43,8 @@ use crate::types::{SendError, readable};
 ///
 /// bincode cannot read everything back that it writes: not `serde_json::Value`, nor types with serde's `tag`, `untagged` or
 /// `flatten`, or a field that `skip_serializing_if` leaves out. Sending one is a
-/// [`SendError::Encode`](crate::SendError::Encode) that says so. Send a `String` of JSON instead, or an enum and an `Option`
-/// as they are.
+/// [`SendError::Encode`](crate::SendError::Encode) that names the cause. Wrap such a field, or the whole message, in
+/// [`Json`](crate::Json), which also lets you add fields without a new `KIND`.
 ///
 /// Messages are decoded, and the results of handlers encoded, on the node's own thread: their `Deserialize` and
 /// `Serialize` must do nothing but convert the value. If they panic, only that message is lost.

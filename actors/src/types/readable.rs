@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 
 use crate::supervisor::catch;
 use crate::types::AskError;
+use crate::types::json::errors::is_decoding_error;
 
 /// The number of different looks of one type's messages that are distinguished: a bit for each.
 const LOOKS: usize = u64::BITS as usize;
@@ -63,9 +64,12 @@ pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool,
         return Ok(false);
     }
     // The type's `Deserialize` is the program's, and may panic here.
-    if let Ok(Some(why)) = catch(|| codec::unreadable::<T>(bytes)) {
-        let name = std::any::type_name::<T>();
-        return Err(format!("bincode, the wire's format, cannot read it back: {why} ({name})"));
+    match catch(|| codec::diagnose::<T>(bytes)) {
+        Ok(Ok(Some(why))) => return Err(format!("{} ({})", unsupported(why), std::any::type_name::<T>())),
+        Ok(Err(why)) if is_decoding_error(&why) => {
+            return Err(format!("the value cannot be read back: {why}"));
+        }
+        _ => {}
     }
     let _ = READ_BACK.try_with(|types| *types.borrow_mut().entry(id).or_default() |= look);
     Ok(known == Ok(0))
@@ -88,9 +92,18 @@ pub(crate) fn decode_response<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, As
     })
 }
 
-/// The reason why bytes could not be read, if it lies in the type and not in the bytes.
+/// The reason why bytes could not be read, if it lies in the type or in a [`Json`](crate::Json) value.
 pub(crate) fn why_not<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
-    // Other failures may also mean that the bytes are of another type.
-    let why = catch(|| codec::unreadable::<T>(bytes)).ok()?.filter(|why| *why == Unreadable::Undescribed)?;
-    Some(format!("bincode, the wire's format, cannot read it back: {why}"))
+    match catch(|| codec::diagnose::<T>(bytes)).ok()? {
+        // Other failures may also mean that the bytes are of another type.
+        Ok(why) => why.filter(|why| *why == Unreadable::Undescribed).map(unsupported),
+        // Errors of the application's own `Deserialize` may quote values.
+        Err(why) => is_decoding_error(&why).then_some(why),
+    }
+}
+
+fn unsupported(why: Unreadable) -> String {
+    // The remedy for `Uneven` is to fix the type's attributes.
+    let remedy = if why == Unreadable::Undescribed { "; wrap it in `Json`" } else { "" };
+    format!("bincode, the wire's format, cannot read it back: {why}{remedy}")
 }

@@ -25,7 +25,7 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
             EncodeError::OtherString(text) => text,
             EncodeError::Other(text) => text.to_owned(),
             EncodeError::Serde(_) => {
-                "bincode, the wire's format, has to know first how long a list or map is: serde's `flatten` does not say it"
+                "bincode, the wire's format, has to know first how long a list or map is: serde's `flatten` does not say it; wrap the value in `Json`"
                     .to_owned()
             }
             error => error.to_string(),
@@ -77,11 +77,20 @@ pub enum Unreadable {
 /// Finds out why a value cannot be read from the bytes that it was encoded to. Returns `None` if it
 /// can, or if the format is not the reason.
 pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
+    diagnose::<T>(bytes).ok().flatten()
+}
+
+/// Like [`unreadable`], but also reports why the type itself rejected the value.
+///
+/// # Errors
+/// The message of the type's `Deserialize`, which may quote the value.
+pub fn diagnose<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<Unreadable>, String> {
     match read_payload::<T>(bytes) {
         // A type that reads nothing is only ever sent.
-        Ok((_, used)) => (used != 0 && used != bytes.len()).then_some(Unreadable::Uneven),
-        Err(DecodeError::Serde(_)) => Some(Unreadable::Undescribed),
-        Err(DecodeError::UnexpectedEnd { .. }) => Some(Unreadable::Uneven),
-        Err(_) => None,
+        Ok((_, used)) => Ok((used != 0 && used != bytes.len()).then_some(Unreadable::Uneven)),
+        Err(DecodeError::Serde(_)) => Ok(Some(Unreadable::Undescribed)),
+        Err(DecodeError::UnexpectedEnd { .. }) => Ok(Some(Unreadable::Uneven)),
+        Err(DecodeError::OtherString(message)) => Err(message),
+        Err(_) => Ok(None),
     }
 }
