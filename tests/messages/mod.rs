@@ -10,6 +10,7 @@ mod delivery_results;
 mod fairness;
 mod flow_control;
 mod functions_and_channels;
+mod json;
 mod listener;
 #[cfg(feature = "full")]
 mod message_types;
