@@ -47,8 +47,9 @@ impl HandlerResult {
         let mut out = Vec::new();
         // serde and `Drop` call the user's code.
         let encoded = catch(|| {
-            let encoded =
-                codec::encode_payload(&result, &mut out).and_then(|()| readable::check::<R>(&out).map(drop));
+            // As a tuple, because `R` may also be a message, which is described to peers only after its first check.
+            let encoded = codec::encode_payload(&result, &mut out)
+                .and_then(|()| readable::check::<(R,)>(&out).map(drop));
             drop(result);
             encoded
         });
