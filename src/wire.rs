@@ -40,6 +40,7 @@ pub mod schema;
 pub mod shared_state;
 pub mod state;
 pub mod stream;
+pub mod tagged_kind;
 
 #[cfg(test)]
 mod golden;
@@ -162,6 +163,12 @@ impl Wire {
     /// to links: requests with a deadline by the receiver's clock, and descriptions of types.
     pub fn has_version_3(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 3
+    }
+
+    /// Whether a member with those versions understands what version 4 of the native wire has added:
+    /// [fingerprints](tagged_kind) in datagrams and broadcasts, and schemas in uploads and shared states.
+    pub fn has_version_4(self, versions: Versions) -> bool {
+        self == Self::Native && versions.protocol.max >= 4
     }
 
     /// The id of a node that starts, with a random [instance](Self::has_instances) if the wire has

@@ -32,9 +32,9 @@ pub struct Versions {
 
 impl Versions {
     /// The versions of this library. It speaks version 1 of the protocol with all nodes, and also
-    /// sends the messages of versions 2 and 3 to nodes that understand them.
+    /// sends the messages of versions 2 to 4 to nodes that understand them.
     pub const CURRENT: Self = Self {
-        protocol: VersionRange { min: 1, max: 3, current: 1 },
+        protocol: VersionRange { min: 1, max: 4, current: 1 },
         delegate: VersionRange { min: 0, max: 0, current: 0 },
     };
 

@@ -178,7 +178,7 @@ fn a_node_that_starts_is_its_only_member_and_says_which_versions_it_speaks() {
         let versions = view.local().versions;
         assert_eq!(versions, Versions::CURRENT);
         let spoken = [versions.protocol, versions.delegate].map(|v| (v.min, v.max, v.current));
-        assert_eq!(spoken, [(1, 3, 1), (0, 0, 0)]);
+        assert_eq!(spoken, [(1, 4, 1), (0, 0, 0)]);
     });
 }
 

@@ -88,8 +88,8 @@ fn nodes_of_another_version_are_each_named_with_their_versions() {
         one_for_each(&refused, 1, "addr=", ":7946");
         for (i, line) in refused.iter().enumerate() {
             assert!(line.fields.contains("peer=n0"), "{i}: {line:?}");
-            let versions = "it speaks protocol 1 (understands 1 to 3), delegate 3 (understands 2 to 4); this node protocol 1 \
-                            (understands 1 to 3), delegate 0";
+            let versions = "it speaks protocol 1 (understands 1 to 4), delegate 3 (understands 2 to 4); this node protocol 1 \
+                            (understands 1 to 4), delegate 0";
             assert!(line.fields.contains(versions), "{line:?}");
         }
     });
