@@ -16,11 +16,11 @@ use memberlist_protocol::membership::{NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
 use crate::core::subscribers::unsubscribe;
-use crate::core::{LogLine, Pump, SubscriberQueue, Subscribing, Timer, Wakeup, Wakeups, log};
+use crate::core::{LogLine, Pump, Reply, SubscriberQueue, Subscribing, Timer, Wakeup, Wakeups, log};
 use crate::messages::{Sharing, ToDelegates, ToQueue};
 use crate::messaging::broadcasts::SeenBroadcasts;
 use crate::messaging::broadcasts::is_gossiped;
-use crate::messaging::handlers::{Handlers, IncomingMessage, Payload};
+use crate::messaging::handlers::{Handlers, UnlinkedMessage};
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::DELEGATES;
 use crate::node::{NodeLocal, deref_to};
@@ -117,7 +117,7 @@ impl Delegates {
             ToDelegates::User { message, handover } => {
                 let is_new = self.is_new(&message);
                 if is_new {
-                    self.broadcast(&message, false);
+                    self.broadcast(&message, None);
                 }
                 match handover {
                     // Its sender waits for an acknowledgment in any case.
@@ -128,7 +128,7 @@ impl Delegates {
                     None => {}
                 }
             }
-            ToDelegates::Deliver { broadcast, reply } => drop(reply.send(self.deliver(broadcast))),
+            ToDelegates::Deliver { broadcast, reply } => self.deliver(broadcast, reply),
             ToDelegates::Admit { question, asker } => self.admit(question, asker),
             ToDelegates::Export { joining, reply } => self.export(joining, reply),
             ToDelegates::MergeShared { from, joining, shared } => self.merge(&from, joining, shared),
@@ -215,28 +215,27 @@ impl Delegates {
     }
 
     /// Delivers a broadcast to its handlers. Its sender is its origin, although other nodes may
-    /// have forwarded it.
-    fn broadcast(&self, message: &UserBroadcast, reliable: bool) -> Receipt {
+    /// have forwarded it. Only a broadcast that came over a link has a `reply`.
+    fn broadcast(&self, message: &UserBroadcast, reply: Option<Reply<Receipt>>) {
         let origin = message.origin.clone();
         let member = self.node.view.borrow().get(origin.name()).is_some_and(|member| member.id == origin);
         let from = if member { Sender::Member(origin) } else { Sender::Stranger(origin) };
-        let bytes = Payload::Own(message.bytes.clone());
-        let arrived = IncomingMessage { reliable, ..IncomingMessage::new(&from, &message.kind, bytes) };
-        self.node.handlers.deliver(&self.node, arrived)
+        let arrived = UnlinkedMessage { bytes: message.bytes.clone(), reliable: reply.is_some(), reply };
+        self.node.handlers.deliver_unlinked(&self.node, &from, &message.kind, arrived);
     }
 
     /// Handles a broadcast that came over a link.
-    fn deliver(&self, message: UserBroadcast) -> Receipt {
+    fn deliver(&self, message: UserBroadcast, reply: Reply<Receipt>) {
         if !self.is_new(&message) {
-            return Receipt::Taken;
+            let _ = reply.send(Receipt::Taken);
+            return;
         }
-        let receipt = self.broadcast(&message, true);
+        self.broadcast(&message, Some(reply));
         // A large broadcast is sent to each member by its origin. A short one comes over a stream
         // if no datagram gets through: all others may then get it from this node alone.
         if is_gossiped(&self.node, &message) {
             self.node.news(ToQueue::Adopt(Box::new(message)));
         }
-        receipt
     }
 }
 

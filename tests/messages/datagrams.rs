@@ -152,9 +152,9 @@ fn message_too_large_for_a_datagram_goes_over_the_link() {
         let Err(SendError::TooLarge { max, .. }) = to.cast_bytes(vec![1; 5000].into()) else {
             panic!("no datagram has room")
         };
-        // The kind, the number and the lengths of both and of the text take some of the room that
-        // untyped bytes have.
-        let around = Note::KIND.len() + 6;
+        // The kind with its fingerprint, the number and the lengths of both and of the text take some
+        // of the room that untyped bytes have.
+        let around = Note::KIND.len() + 6 + 6;
         to.cast(&of(max - around)).expect("it fits");
         ear.until("the largest in a datagram", |heard| heard.notes.borrow().len() == 1).await;
         assert_eq!(to.status().active_since, None, "without a link");

@@ -1,5 +1,6 @@
 //! Broadcasts of the program, on their way from the handle to BroadcastQueue.
 
+use std::borrow::Cow;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,7 +13,7 @@ use crate::api::handle::HandleNode;
 use crate::api::peer::Outcome;
 use crate::messages::{Broadcasting, ToQueue};
 use crate::messaging::broadcasts::{address, is_gossiped};
-
+use crate::types::message_type::MessageType;
 use crate::types::{NotSent, SendError};
 
 /// The most bytes that the name of a broadcast and the names that it replaces may take, each with one
@@ -67,8 +68,20 @@ impl HandleNode {
     /// Queues a broadcast to all other members; see [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
     pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<Spread, SendError> {
         self.check_kind(kind)?;
+        self.queue_broadcast(kind.into(), b)
+    }
+
+    /// Queues a broadcast with the fingerprint of its type, unless a member of an earlier release would drop it.
+    pub(crate) fn broadcast_checked(&self, of: &MessageType, bytes: Bytes) -> Result<Spread, SendError> {
+        match of.tagged_kind().filter(|_| self.all_have_version_4()) {
+            Some(tagged) => self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes)),
+            None => self.broadcast(of.kind(), Broadcast::new(bytes)),
+        }
+    }
+
+    fn queue_broadcast(&self, kind: Cow<'static, str>, b: Broadcast) -> Result<Spread, SendError> {
         let origin = self.view().local().id.clone();
-        let message = UserBroadcast { origin, id: self.number(), kind: kind.into(), bytes: b.bytes };
+        let message = UserBroadcast { origin, id: self.number(), kind, bytes: b.bytes };
         let names = b.name.iter().chain(&b.replaces).map(|name| name.len() + 1).sum();
         if names > MAX_NAMES {
             return Err(SendError::TooLarge { len: names, max: MAX_NAMES });

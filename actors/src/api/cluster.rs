@@ -29,6 +29,7 @@ use crate::metrics::Metrics;
 use crate::security::Keyring;
 use crate::supervisor::lock;
 use crate::types::errors::ConfigError;
+use crate::types::message_type::MessageType;
 use crate::types::peer_message;
 use crate::types::peer_message::{NoResult, PeerMessage};
 use crate::types::{
@@ -489,7 +490,12 @@ impl Cluster {
     /// # Errors
     /// Those of [`Cluster::broadcast_bytes`], and [`SendError::Encode`].
     pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<Spread, SendError> {
-        self.node().broadcast(M::KIND, Broadcast::new(peer_message::encode(msg)?))
+        let (node, bytes) = (self.node(), peer_message::encode(msg)?);
+        if node.view.borrow().alive_count() <= 1 {
+            // The broadcast waits for members that are still unknown, and may not understand a fingerprint.
+            return node.broadcast(M::KIND, Broadcast::new(bytes));
+        }
+        node.broadcast_checked(&MessageType::of::<M>(), bytes)
     }
 }
 

@@ -80,10 +80,10 @@ impl Peer {
     /// [`SendError::TooLarge`] for more than a packet of [`Config::udp_buffer_size`](crate::Config::udp_buffer_size)
     /// holds, [`SendError::Gone`] when the member is not present any more, [`SendError::Full`], [`SendError::Stopped`].
     pub fn cast_bytes(&self, bytes: Bytes) -> Result<(), SendError> {
-        match self.send_datagram("", &bytes) {
+        match self.send_datagram(None, &bytes) {
             Err(SendError::TooLarge { .. }) => {
                 let node = &self.node;
-                node.datagrams.check(&self.target()?, "", bytes.len(), node.longest_datagram())?;
+                node.datagrams.check(&self.target()?.0, "", bytes.len(), node.longest_datagram())?;
                 self.send_bytes(bytes).map(drop)
             }
             sent => sent,
@@ -100,28 +100,34 @@ impl Peer {
     /// [`SendError::Full`] when messages come faster than they leave, [`SendError::Stopped`]. It has not been sent
     /// then.
     pub fn cast<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
-        peer_message::encode_in(msg, |bytes| match self.send_datagram(M::KIND, bytes) {
-            Err(SendError::TooLarge { .. }) => self.queue::<M>(Bytes::copy_from_slice(bytes)).map(drop),
-            sent => sent,
+        peer_message::encode_in(msg, |bytes| {
+            match self.send_datagram(Some(&MessageType::of::<M>()), bytes) {
+                Err(SendError::TooLarge { .. }) => self.queue::<M>(Bytes::copy_from_slice(bytes)).map(drop),
+                sent => sent,
+            }
         })?
     }
 
-    fn send_datagram(&self, kind: &'static str, bytes: &[u8]) -> Result<(), SendError> {
+    fn send_datagram(&self, of: Option<&MessageType>, bytes: &[u8]) -> Result<(), SendError> {
         let node = &self.node;
         if !self.datagrams {
             return Err(SendError::TooLarge { len: bytes.len(), max: 0 });
         }
+        let kind = of.map_or("", MessageType::kind);
         node.check_kind(kind)?;
-        node.datagrams.push(&self.target()?, kind, bytes, node.max_broadcast.load(Relaxed))
+        let (target, member) = self.target()?;
+        let tagged = of.and_then(MessageType::tagged_kind).filter(|_| node.both_have_version_4(&member));
+        node.datagrams.push(&target, tagged.unwrap_or(kind), bytes, node.max_broadcast.load(Relaxed))
     }
 
-    fn target(&self) -> Result<Target, SendError> {
+    fn target(&self) -> Result<(Target, Arc<Member>), SendError> {
         let node = &self.node;
-        let addr = self.member().ok_or_else(|| gone(node))?.addr;
+        let member = self.member().ok_or_else(|| gone(node))?;
+        let addr = member.addr;
         if !node.config.allows(addr.ip()) {
             return Err(SendError::NotAllowed(addr));
         }
-        Ok(Target { addr, id: Some(self.id.clone()), run: self.id.run() })
+        Ok((Target { addr, id: Some(self.id.clone()), run: self.id.run() }, member))
     }
 
     /// Sends a message over the link, to its handler there ([`Cluster::serve`](crate::Cluster::serve)); the future is
@@ -137,9 +143,10 @@ impl Peer {
     }
 
     /// [`send`](Self::send) for a message that [`to_bytes`](crate::to_bytes) has encoded: several peers share the bytes.
+    /// The bytes must be those of an `M`, because the peer compares `M` with the type that it serves.
     ///
     /// # Errors
-    /// As [`send`](Self::send). Bytes of another type are refused by the peer.
+    /// As [`send`](Self::send).
     pub fn send_encoded<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
         // The bytes may stem from another type that is written like this one.
         if readable::is_new::<M>() {
@@ -270,7 +277,8 @@ impl Peer {
         let (sender, pieces) = mpsc::channel(WAITING);
         let (reply, answer) = oneshot::channel();
         let handler = HandlerName { kind: M::KIND, number };
-        let upload = OutboundUpload { to: self.id.clone(), handler, head, pieces, reply };
+        let upload =
+            OutboundUpload { to: self.id.clone(), handler, of: MessageType::of::<M>(), head, pieces, reply };
         let command = self.node.mailboxes.transport.command(ToTransport::Upload(upload));
         command.map_err(|refused| AskError::Send(refused.into()))?;
         let mut answer = std::pin::pin!(answer);

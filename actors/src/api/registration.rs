@@ -156,6 +156,11 @@ impl Registration {
     }
 
     pub(crate) fn share<S: SharedState>(to: Addr<S>) -> Self {
+        Self::share_as(to, None)
+    }
+
+    /// A shared state whose type, if given, is compared with that of other nodes before each merge.
+    pub(crate) fn share_as<S: SharedState>(to: Addr<S>, of: Option<MessageType>) -> Self {
         const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "a key has 1 to 255 bytes") };
         let (export, merge) = (to.clone().recipient(), to.recipient());
         Self::new(S::KEY, export.clone(), move |node, number| {
@@ -164,6 +169,7 @@ impl Registration {
             ToDelegates::Share(Sharing {
                 number,
                 key: S::KEY,
+                of,
                 export,
                 merges,
                 pump: Some(pump),

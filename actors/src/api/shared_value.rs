@@ -14,13 +14,13 @@ use memberlist_protocol::wire::native;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::api::broadcast::Broadcast;
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::core::{LogLine, log, thread};
 use crate::messages::ToDelegates;
 use crate::metrics::DropReason;
 use crate::supervisor::{catch, lock};
+use crate::types::message_type::MessageType;
 use crate::types::peer_message::PeerMessage;
 use crate::types::{Export, Merge, SendError, ShareError, SharedState, peer_message, readable};
 
@@ -52,7 +52,8 @@ use crate::types::{Export, Merge, SendError, ShareError, SharedState, peer_messa
 /// ```
 pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
     /// The name of the value on the wire: 1 to 64 bytes, the same on all nodes, and no other message's
-    /// [`KIND`](PeerMessage::KIND). If the shape of the type changes, it needs another name.
+    /// [`KIND`](PeerMessage::KIND). Nodes refuse the values of a peer whose type has incompatible fields, so a changed
+    /// type needs another name. To add fields under the same name, keep them in a [`Json`](crate::Json).
     const KEY: &'static str;
 
     /// Merges another copy, or a change, into this one.
@@ -226,7 +227,7 @@ impl<T: SharedValue> Shared<T> {
     /// Lets a node share the value, once it has registered the actors that this returns.
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
         let value = self.export()?;
-        readable::check::<T>(&value).map_err(SendError::Encode)?;
+        readable::check::<Change<T>>(&value).map_err(SendError::Encode)?;
         let (len, max) = (value.len(), node.max_share(T::KEY));
         if len > max {
             return Err(ShareError::TooLarge { len, max });
@@ -246,7 +247,7 @@ impl<T: SharedValue> Shared<T> {
         *lock(&self.0.unsent) = Unsent::default();
         *place = Some((node, actor.downgrade()));
         Ok([
-            Registration::share(actor.clone()),
+            Registration::share_as(actor.clone(), Some(MessageType::of::<Change<T>>())),
             Registration::messages::<Change<T>>(0, None, actor.recipient()),
         ])
     }
@@ -326,7 +327,7 @@ impl<T: SharedValue> Handler<SendChanges> for SharedValueActor<T> {
         // HashiCorp's wire has no typed messages: there values are sent by push/pull alone.
         if self.node.config.wire.has_typed_messages() {
             let bytes = catch(|| merge_changes::<T>(changes)).ok().flatten();
-            let send = |bytes| self.node.broadcast(T::KEY, Broadcast::new(bytes)).ok();
+            let send = |bytes| self.node.broadcast_checked(&MessageType::of::<Change<T>>(), bytes).ok();
             if bytes.and_then(send).is_none() {
                 // The others get it with the next push/pull.
                 self.node.counters.drop(DropReason::Undelivered);

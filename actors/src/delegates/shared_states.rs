@@ -8,11 +8,15 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Delegates;
 use super::questions;
-use crate::core::{LogLine, Reply, join_all, log};
+use crate::core::{LogLine, Reply, Subject, join_all, log, logs};
 use crate::joining::push_pull_now::push_pull_now;
 use crate::messages::Sharing;
 use crate::metrics::DropReason;
+use crate::node::NodeShared;
 use crate::types::{Export, Merge, NodeEvent};
+
+/// The key of an extra state, which has the schemas of the typed states under their keys.
+const SCHEMAS: &str = "memberlist.schemas/1";
 
 impl Delegates {
     /// Collects all shared states from the application, which is asked for them at the same time.
@@ -42,7 +46,9 @@ impl Delegates {
             let max = node.max_shares();
             let sizes: Vec<_> = states.iter().map(|(key, state)| (*key, state.len())).collect();
             let (bytes, left) = if wire.has_keyed_states() {
-                shared_state::encode(&states, max)
+                let (bytes, left) = shared_state::encode(&states, max);
+                let has_room = states.len() - left.len() < shared_state::MAX_KEYS;
+                (if has_room { with_schemas(&node, bytes, &state.borrow().shares) } else { bytes }, left)
             } else {
                 shared_state::bare(states, max)
             };
@@ -78,8 +84,12 @@ impl Delegates {
             }
             return;
         }
-        let states = match shared_state::decode(shared) {
-            Ok(states) => states,
+        let decoded = shared_state::decode(shared).and_then(|mut states| {
+            let schemas = states.pop_if(|(key, _)| key == SCHEMAS).map(|(_, schemas)| schemas);
+            Ok((states, shared_state::decode(schemas.unwrap_or_default())?))
+        });
+        let (states, schemas) = match decoded {
+            Ok(decoded) => decoded,
             Err(error) => return self.node.counters.drop(error),
         };
         let state = self.state.borrow();
@@ -88,8 +98,28 @@ impl Delegates {
                 self.node.counters.drop(DropReason::Unshared);
                 continue;
             };
-            self.give(share, from, joining, bytes);
+            // Released nodes send no schemas.
+            let schema = schemas.iter().find(|(described, _)| *described == key);
+            if schema.is_none_or(|(_, schema)| self.accepts_type(share, from, schema)) {
+                self.give(share, from, joining, bytes);
+            }
         }
+    }
+
+    /// Returns whether a state with this schema can be merged. A mismatch is counted and logged.
+    fn accepts_type(&self, share: &Sharing, from: &NodeId, schema: &[u8]) -> bool {
+        let Some(Err(why)) = share.of.as_ref().map(|of| of.check_written_as(schema)) else { return true };
+        self.node.counters.drop(DropReason::Undecodable);
+        log!(
+            self.node,
+            LogLine::TypesDiffer.of(Subject::Messages(share.key, from.shared_name().clone())),
+            warn,
+            key = share.key,
+            from = %logs::node(from),
+            why = %logs::text(why),
+            "shared value refused: its type has different fields"
+        );
+        false
     }
 
     /// Queues a state for the actor that merges it.
@@ -127,4 +157,21 @@ impl Delegates {
             self.node.spawn("states", async move { push_pull_now(&node).await });
         }
     }
+}
+
+/// Appends the schemas of the typed states. They do not count towards `max_shared_state`, so that they displace no state.
+fn with_schemas(node: &NodeShared, states: Bytes, shares: &[Sharing]) -> Bytes {
+    let schema =
+        |share: &Sharing| Some((share.key, Bytes::copy_from_slice(share.of.as_ref()?.description())));
+    let schemas: Vec<_> = shares.iter().filter_map(schema).collect();
+    // A released node would count the unknown key as a dropped state in every push/pull.
+    if schemas.is_empty() || !node.all_have_version_4() {
+        return states;
+    }
+    let (schemas, _) = shared_state::encode(&schemas, node.config.max_state_size / 8);
+    let (entry, _) = shared_state::encode(&[(SCHEMAS, schemas)], usize::MAX);
+    // This reuses the buffer of the states, which can be megabytes long.
+    let mut all = Vec::from(states);
+    all.extend_from_slice(&entry);
+    all.into()
 }

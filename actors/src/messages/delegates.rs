@@ -11,6 +11,7 @@ use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 use crate::core::inbox::{Item, Named};
 use crate::core::{Inbox, Pump, Reply, SubscriberQueue, Subscribing};
 use crate::messaging::handlers::HandlerRegistration;
+use crate::types::message_type::MessageType;
 use crate::types::{Admit, Export, MemberEvent, Merge};
 
 use super::{Addressed, Handover, Mailboxes};
@@ -27,6 +28,8 @@ pub(crate) enum Asker {
 pub(crate) struct Sharing {
     pub(crate) number: u64,
     pub(crate) key: &'static str,
+    /// The type of the state, unless the application encodes the state itself.
+    pub(crate) of: Option<MessageType>,
     pub(crate) export: Recipient<Export>,
     pub(crate) merges: Arc<SubscriberQueue<Merge>>,
     pub(crate) pump: Option<Pump>,

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use crate::core::inbox::{Item, Named};
 use crate::core::{Inbox, Reply};
+use crate::types::message_type::MessageType;
 use crate::types::upload::BodyPiece;
 use crate::types::{AskError, JoinError};
 use tokio::sync::mpsc;
@@ -73,6 +74,7 @@ impl MemberCommand {
 pub(crate) struct OutboundUpload {
     pub(crate) to: NodeId,
     pub(crate) handler: HandlerName<'static>,
+    pub(crate) of: MessageType,
     pub(crate) head: Bytes,
     pub(crate) pieces: mpsc::Receiver<BodyPiece>,
     pub(crate) reply: Reply<Result<Bytes, AskError>>,

@@ -20,7 +20,8 @@ use std::time::Instant;
 use bytes::Bytes;
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::message::Receipt;
+use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
+use memberlist_protocol::wire::tagged_kind::untag;
 
 use crate::core::Core;
 use crate::messaging::answers::Answer;
@@ -34,6 +35,7 @@ use crate::types::upload::Body;
 use crate::types::{Sender, UserBytes};
 
 mod blocked;
+mod fingerprints;
 mod handover;
 mod pump;
 mod queue;
@@ -41,10 +43,12 @@ mod registration;
 mod route;
 mod window;
 
+pub(crate) use self::fingerprints::UnlinkedMessage;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::route::read;
 pub(crate) use self::window::without_arbiter;
 
+use fingerprints::{DESCRIBE, RemoteTypes};
 use queue::{ExcessBytes, HandlerItem, HandlerQueue, MessageQueue};
 use route::{Route, busy, is_alike, pause_if, refused, unserved};
 
@@ -117,6 +121,7 @@ pub(crate) struct Handlers {
     registrations: Cell<u64>,
     /// The mismatches between peers' types and those of this node that were logged.
     mismatches: LoggedMismatches,
+    remote_types: RemoteTypes,
     /// The queued bytes of all handlers beyond the usual limit of each.
     excess: OnceCell<Rc<ExcessBytes>>,
 }
@@ -191,18 +196,27 @@ impl Handlers {
         self.table.borrow().queues(name).all(|queue| queue.is_half_free(waker))
     }
 
-    /// Hands a new upload to its handler. The answer comes later.
+    /// Hands a new upload to its handler. The answer comes later. Released nodes send no schema.
     pub(crate) fn upload(
         &self,
         node: &NodeLocal,
         name: HandlerName<'_>,
         from: NodeId,
-        head: &[u8],
+        (head, schema): (&[u8], Option<&[u8]>),
         body: Body,
     ) -> BegunUpload {
         let known = || self.table.borrow().uploads.get(&name).cloned();
         let route =
             known().or_else(|| HandlerRegistration::register_waiting(self, node).then(known).flatten());
+        if let (Some(route), Some(schema)) = (&route, schema) {
+            // An upload has a connection of its own, on which it is the only request.
+            let (types, sender) = (ReceivedTypes::default(), Sender::Member(from.clone()));
+            let described = types.describe(name.write(&mut [0; MAX_KIND]), schema);
+            if described.is_err() || !types.fit(node, &self.mismatches, 0, (&sender, name), &route.of, true) {
+                node.counters.drop(DropReason::Undecodable);
+                return Err(Receipt::Undecodable);
+            }
+        }
         let begun = route.map_or(Err(Receipt::NoHandler), |route| (route.begin)(node, from, head, body));
         if matches!(begun, Err(Receipt::NoHandler)) {
             node.counters.drop(DropReason::NoHandler);
@@ -225,13 +239,13 @@ impl Handlers {
             }
             return self.deliver_bytes(node, arrived);
         }
-        let open = || self.table.borrow().find(name).filter(|route| route.is_open()).cloned();
-        match open().or_else(|| HandlerRegistration::register_waiting(self, node).then(open).flatten()) {
+        match self.route(node, name) {
             Some(route) if !self.fits(node, &arrived, &route.of) => {
                 node.counters.drop(DropReason::Undecodable);
                 refused(arrived.answer, Receipt::Undecodable)
             }
             Some(route) => (route.deliver)(&route, node, arrived),
+            None if name.kind == DESCRIBE => fingerprints::describe(arrived),
             None => {
                 // It may have stopped.
                 let stopped = self.table.borrow().find(name).map(|route| route.name);
@@ -239,6 +253,12 @@ impl Handlers {
                 unserved(node, arrived)
             }
         }
+    }
+
+    /// Returns the route to a running handler, including one whose registration still waits for Delegates.
+    fn route(&self, node: &NodeLocal, name: HandlerName<'_>) -> Option<Rc<Route>> {
+        let open = || self.table.borrow().find(name).filter(|route| route.is_open()).cloned();
+        open().or_else(|| HandlerRegistration::register_waiting(self, node).then(open).flatten())
     }
 
     /// Whether the type of a message, as its sender has described it, is the one that is served.
@@ -259,14 +279,15 @@ impl Handlers {
     /// Whether the handlers of that KIND have room for `more` messages, or are too slow to wait
     /// for. If not, the waker is called once they may have room.
     pub(crate) fn takes(&self, kind: &str, more: usize, waker: &Waker) -> bool {
-        self.table.borrow().queues(HandlerName::of(kind)).all(|queue| queue.takes(more, waker))
+        self.table.borrow().queues(HandlerName::of(untag(kind))).all(|queue| queue.takes(more, waker))
     }
 
     /// Stops waiting for the handlers of that KIND that have no room for `more` messages, until
     /// they have taken half a queue.
     pub(crate) fn stop_waiting(&self, kind: &str, more: usize) {
         let table = self.table.borrow();
-        let full = table.queues(HandlerName::of(kind)).filter(|queue| !queue.takes(more, Waker::noop()));
+        let full =
+            table.queues(HandlerName::of(untag(kind))).filter(|queue| !queue.takes(more, Waker::noop()));
         full.for_each(MessageQueue::stop_waiting);
     }
 

@@ -36,6 +36,8 @@ pub(crate) struct NodeShared {
     /// The payload of this node's acks.
     ping_payload: Mutex<Bytes>,
     pub(crate) max_broadcast: AtomicUsize,
+    /// The last result of [`all_have_version_4`](Self::all_have_version_4), and the revision of its view.
+    all_have_version_4: Mutex<Option<(u64, bool)>>,
     /// Whether the application decides on the admission of newcomers.
     pub(crate) gated: bool,
 }
@@ -53,6 +55,7 @@ impl NodeShared {
             history: Mutex::default(),
             ping_payload: Mutex::default(),
             max_broadcast: 0.into(),
+            all_have_version_4: Mutex::default(),
             gated,
             core: Arc::new(core),
         }
@@ -120,6 +123,21 @@ impl NodeShared {
     pub(crate) fn check_kind(&self, kind: &'static str) -> Result<(), SendError> {
         let known = kind.is_empty() || self.config.wire.has_typed_messages();
         if known { Ok(()) } else { Err(SendError::Untyped(kind)) }
+    }
+
+    /// Returns whether this node and the member both have version 4 of the wire.
+    pub(crate) fn both_have_version_4(&self, member: &Member) -> bool {
+        [member, self.view.borrow().local()].iter().all(|node| self.config.wire.has_version_4(node.versions))
+    }
+
+    /// Returns whether all present members have version 4 of the wire. The result is cached, because each broadcast
+    /// needs it.
+    pub(crate) fn all_have_version_4(&self) -> bool {
+        let view = self.view();
+        let mut cached = self.all_have_version_4.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.take_if(|(rev, _)| *rev != view.rev());
+        let has_it = |member: &Arc<Member>| self.config.wire.has_version_4(member.versions);
+        cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1
     }
 
     /// The longest message of a user, in bytes. HashiCorp's memberlist drops longer ones without

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::{Transport, TransportState};
 use crate::core::{LogLine, log, now};
-use crate::messaging::handlers::{IncomingMessage, Payload};
+use crate::messaging::handlers::UnlinkedMessage;
 use crate::metrics::DropReason;
 use crate::transport::TransportNode;
 use crate::types::Sender;
@@ -205,9 +205,12 @@ impl Transport {
         let node = &self.node;
         for (kind, bytes) in message.parts.parts() {
             let from = if kind.is_empty() { untyped } else { typed };
-            let arrived =
-                IncomingMessage { reliable: false, ..IncomingMessage::new(from, kind, Payload::Own(bytes)) };
-            node.handlers.deliver(node, arrived);
+            node.handlers.deliver_unlinked(
+                node,
+                from,
+                kind,
+                UnlinkedMessage { bytes, reliable: false, reply: None },
+            );
         }
     }
 }

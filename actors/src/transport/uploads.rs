@@ -3,9 +3,11 @@
 //! else waits.
 //!
 //! ```text
-//!   there:  address, KIND, head | piece | piece | .. | nothing: the end
-//!   back:   receipt              |                              answer, at any time
+//!   there:  address, KIND, head | schema | piece | piece | .. | nothing: the end
+//!   back:                           receipt |                      answer, at any time
 //! ```
+//!
+//! The schema is sent only between nodes with version 4 of the wire.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -16,6 +18,7 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::link::AnswerKind;
 use memberlist_protocol::wire::message::{MAX_KIND, PayloadAddress, Receipt};
+use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::{WireError, native as codec};
 use tokio::io::AsyncReadExt;
@@ -28,6 +31,7 @@ use crate::messaging::answers::HandlerResult;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, count, dial};
 use crate::transport::TransportNode;
+use crate::types::message_type::MessageType;
 use crate::types::upload::{Body, BodyPiece, WAITING};
 use crate::types::{AskError, Cause, NotSent};
 
@@ -40,6 +44,9 @@ const PIECE: usize = 64 * 1024;
 
 /// The bytes in front of a head: two names with their instances, and a KIND.
 const MAX_AROUND: usize = 1024;
+
+/// A flag in the length of the KIND: the next frame is the schema of the head and the result.
+const HAS_SCHEMA: u8 = 0x80;
 
 /// The longest time in which either side may do nothing.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -58,7 +65,7 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
         // The caller does not wait any more.
         () = upload.reply.closed() => return,
         () = gone => Err(Cause::PeerDead),
-        sent = transfer(&node, &upload.to, upload.handler, &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
+        sent = transfer(&node, &upload.to, (upload.handler, &upload.of), &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
             sent.inspect_err(|failure| count(&node, failure)).map_err(|_| Cause::LinkLost)
         }
     };
@@ -72,7 +79,7 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
 async fn transfer(
     node: &Rc<TransportNode>,
     to: &NodeId,
-    handler: HandlerName<'_>,
+    (handler, of): (HandlerName<'_>, &MessageType),
     head: &Bytes,
     pieces: &mut mpsc::Receiver<BodyPiece>,
     may_have_arrived: &mut bool,
@@ -86,7 +93,11 @@ async fn transfer(
     let mut room = [0; MAX_KIND];
     let kind = handler.write(&mut room);
     *may_have_arrived = true;
-    stream.write(&[&address, &[kind.len() as u8], kind.as_bytes(), head]).await?;
+    let flag = if node.both_have_version_4(&member) { HAS_SCHEMA } else { 0 };
+    stream.write(&[&address, &[kind.len() as u8 | flag], kind.as_bytes(), head]).await?;
+    if flag == HAS_SCHEMA {
+        stream.write(&[of.description()]).await?;
+    }
     let receipt = stream.answer(1).await?;
     match codec::decode_receipt(*receipt.first().ok_or(WireError::Truncated)?)? {
         Receipt::Taken => {}
@@ -181,9 +192,11 @@ async fn begin(
     let PayloadAddress::Direct { from: claimed, to } = address else { return Err(WireError::Kind.into()) };
     stream.met_member(from, &claimed).await?;
     let rest = &first[used..];
-    let len = usize::from(*rest.first().ok_or(WireError::Truncated)?);
+    let len = *rest.first().ok_or(WireError::Truncated)?;
+    let (len, has_schema) = (usize::from(len & !HAS_SCHEMA), len & HAS_SCHEMA != 0);
     let kind = rest.get(1..1 + len).filter(|_| len <= MAX_KIND).ok_or(WireError::Truncated)?;
     let handler = HandlerName::read(std::str::from_utf8(kind).map_err(|_| WireError::Name)?);
+    let schema = if has_schema { Some(stream.frame(MAX_SCHEMA).await?) } else { None };
     let proven = match node.present(&claimed) {
         Some(member) => stream.key().is_some() || node.senders.proves(node, &member, from.ip()).await,
         None => false,
@@ -194,10 +207,12 @@ async fn begin(
     if !proven {
         return Ok(Err(Receipt::NoHandler));
     }
-    Ok(node.handlers.upload(node, handler, claimed, &rest[1 + len..], body).map(|(answered, task)| {
-        node.spawn("upload", task);
-        answered
-    }))
+    Ok(node.handlers.upload(node, handler, claimed, (&rest[1 + len..], schema.as_deref()), body).map(
+        |(answered, task)| {
+            node.spawn("upload", task);
+            answered
+        },
+    ))
 }
 
 /// Passes the pieces of a body to its handler. Returns the answer, if that comes before the end.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use memberlist_protocol::wire::schema::compare::Mismatch;
 use memberlist_protocol::wire::schema::trace::Tracer;
 use memberlist_protocol::wire::schema::{Schema, Shape};
+use memberlist_protocol::wire::tagged_kind;
 use serde::de::DeserializeOwned;
 
 use crate::supervisor::{catch, lock};
@@ -44,6 +45,7 @@ struct Described {
     name: &'static str,
     schema: Schema,
     bytes: Vec<u8>,
+    tagged_kind: Option<String>,
 }
 
 /// The types that this program has described.
@@ -68,13 +70,24 @@ impl MessageType {
         let bytes = schema.to_bytes();
         // As the other side reads it.
         let schema = Schema::read(&bytes).unwrap_or(schema);
-        let new = Self(Arc::new(Described { id: TypeId::of::<M>(), kind: M::KIND, name, schema, bytes }));
+        let (id, tagged_kind) = (TypeId::of::<M>(), tagged_kind::tag(M::KIND, &schema.message));
+        let new = Self(Arc::new(Described { id, kind: M::KIND, name, schema, bytes, tagged_kind }));
         known().get_or_insert_default().entry(new.0.id).or_insert(new).clone()
     }
 
     /// The type `M`, if it is known.
     pub(crate) fn find<M: PeerMessage>() -> Option<Self> {
         known().as_ref()?.get(&TypeId::of::<M>()).cloned()
+    }
+
+    /// Returns a known type with this [tagged KIND](Self::tagged_kind).
+    pub(crate) fn with_tagged_kind(tagged: &[u8]) -> Option<Self> {
+        known().as_ref()?.values().find(|of| of.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
+    }
+
+    /// Returns the KIND with the fingerprint of the fields, or `None` if the KIND is too long for one.
+    pub(crate) fn tagged_kind(&self) -> Option<&str> {
+        self.0.tagged_kind.as_deref()
     }
 
     /// The name of the type, with its path.

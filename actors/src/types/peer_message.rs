@@ -134,6 +134,9 @@ pub(crate) const fn check_numbered<M: PeerMessage>() {
 
 /// The bytes of a message as they travel between nodes. [`from_bytes`](crate::from_bytes) reads them.
 ///
+/// The bytes do not describe the type. If another release will read them, encode a [`Json`](crate::Json), or store the
+/// [description](MessageType::description) beside them.
+///
 /// # Errors
 /// [`SendError::Encode`].
 // A short one gets memory of exactly its length.

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use memberlist_protocol::membership::Name;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::native as codec;
@@ -100,10 +101,7 @@ pub(crate) fn read<M: PeerMessage, R>(
         return Some(done);
     }
     core.counters.drop(DropReason::Undecodable);
-    let (name, from) = match from {
-        Sender::Member(id) | Sender::Stranger(id) => (id.shared_name().clone(), logs::node(id).to_string()),
-        Sender::Address(addr) => (addr.to_string().as_str().into(), addr.to_string()),
-    };
+    let (name, from) = name_of(from);
     let about = Subject::Messages(of.kind(), name);
     log!(
         core,
@@ -116,6 +114,14 @@ pub(crate) fn read<M: PeerMessage, R>(
         "a message is none of the type that is served here"
     );
     None
+}
+
+/// Returns a sender as the subject of a log line, and as its field.
+pub(super) fn name_of(from: &Sender) -> (Name, String) {
+    match from {
+        Sender::Member(id) | Sender::Stranger(id) => (id.shared_name().clone(), logs::node(id).to_string()),
+        Sender::Address(addr) => (addr.to_string().as_str().into(), addr.to_string()),
+    }
 }
 
 /// Whether there is no type before this one, or one with the same fields. If not, both are logged.
