@@ -47,6 +47,9 @@ const MAX_HELD_BYTES: usize = 4 << 20;
 /// The bytes that count for a held message besides its payload.
 const HELD_OVERHEAD: usize = 128;
 
+/// The sender and the tagged KIND.
+type LookupKey = (NodeId, Box<str>);
+
 /// A datagram or a broadcast.
 pub(crate) struct UnlinkedMessage {
     pub(crate) bytes: Bytes,
@@ -67,8 +70,8 @@ impl UnlinkedMessage {
 pub(super) struct RemoteTypes {
     /// By tagged KIND. All senders with one fingerprint share an entry.
     schemas: RefCell<BTreeMap<Box<str>, RemoteType>>,
-    /// The messages that wait for a schema, by sender and tagged KIND. Each entry has one lookup in flight.
-    held: RefCell<BTreeMap<(NodeId, Box<str>), Vec<UnlinkedMessage>>>,
+    /// The messages that wait for a schema. Each entry has one lookup in flight.
+    held: RefCell<BTreeMap<LookupKey, Vec<UnlinkedMessage>>>,
     held_bytes: Cell<usize>,
 }
 
@@ -102,7 +105,7 @@ impl RemoteTypes {
     }
 
     /// Holds a message. Returns whether it is the first one for its key, or the message if there is no capacity.
-    fn hold(&self, key: &(NodeId, Box<str>), mut message: UnlinkedMessage) -> Result<bool, UnlinkedMessage> {
+    fn hold(&self, key: &LookupKey, mut message: UnlinkedMessage) -> Result<bool, UnlinkedMessage> {
         let mut held = self.held.borrow_mut();
         let is_first = !held.contains_key(key);
         if self.held_bytes.get() >= MAX_HELD_BYTES || is_first && held.len() >= MAX_LOOKUPS {
@@ -117,7 +120,7 @@ impl RemoteTypes {
         Ok(is_first)
     }
 
-    fn release(&self, key: &(NodeId, Box<str>)) -> Vec<UnlinkedMessage> {
+    fn release(&self, key: &LookupKey) -> Vec<UnlinkedMessage> {
         let messages = self.held.borrow_mut().remove(key).unwrap_or_default();
         self.held_bytes.update(|bytes| bytes - messages.iter().map(UnlinkedMessage::size).sum::<usize>());
         messages
