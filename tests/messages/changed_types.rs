@@ -223,7 +223,7 @@ fn topics_and_named_recipients_refuse_it() {
             TopicEvent::Missed(count) => *count,
             TopicEvent::Message(message) => panic!("misread as {:?}", message.msg),
         };
-        assert!(events.borrow().iter().map(missed).sum::<u64>() >= 1);
+        assert_eq!(events.borrow().iter().map(missed).sum::<u64>(), 4);
         assert!(dropped(&world.nodes[1], "undecodable") >= 6);
         assert_eq!(*received.borrow(), []);
     });
