@@ -32,7 +32,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 
 use crate::core::clock::NodeClock;
 use crate::core::inbox::{BATCH, Item};
-use crate::core::last_contact::ContactClock;
+use crate::core::last_contact::{ContactClock, TimeOfDay};
 use crate::core::logs::Logs;
 use crate::core::refused_peers::RefusedPeers;
 use crate::core::subscribers::Publisher;
@@ -75,6 +75,7 @@ impl Core {
         shared_rng: Xoshiro256PlusPlus,
         hooks: Hooks,
         timers: Timers,
+        time_of_day: TimeOfDay,
     ) -> Self {
         let view = Latest::new(view);
         Self {
@@ -87,7 +88,7 @@ impl Core {
             hooks,
             clock: NodeClock::start(),
             timers,
-            contact: ContactClock::default(),
+            contact: ContactClock::new(time_of_day),
             node_events: Publisher::default(),
             link_events: Publisher::default(),
             pings: Publisher::default(),

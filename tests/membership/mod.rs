@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 
+mod clock_steps;
 mod events_and_views;
 mod intervals;
 mod leave;

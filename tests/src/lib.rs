@@ -10,6 +10,7 @@ pub mod loopback;
 pub mod members;
 pub mod moving_host;
 pub mod task_set;
+pub mod wall_clock;
 mod world;
 
 pub use world::*;

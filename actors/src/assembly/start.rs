@@ -116,7 +116,9 @@ pub(crate) async fn start(
     let snapshot_rng = remembered.is_some().then(|| Xoshiro256PlusPlus::from_rng(&mut shared_rng));
     let (codec, credentials) = encryption(&mut plan, remembered.as_ref(), &mut rng)?;
     let timers = Timers::new().map_err(StartError::Thread)?;
-    let core = Core::new(plan.config.clone(), view.clone(), shared_rng, plan.hooks, timers);
+    let network = plan.network.clone();
+    let time_of_day = Box::new(move || network.time_of_day());
+    let core = Core::new(plan.config.clone(), view.clone(), shared_rng, plan.hooks, timers, time_of_day);
     let shared = Arc::new(NodeShared::new(core, credentials, plan.admit.is_some()));
     // A port that the system has chosen is that of no other node.
     let chosen = bind.port() == 0 && advertised.addr.port() == 0;

@@ -48,7 +48,8 @@ pub trait Network: Send + Sync + 'static {
         Host::default()
     }
 
-    /// The time of day, from which nodes take the time of their start. A network in virtual time has one of its own.
+    /// The node's wall clock. It dates the node's start and its writes to shared maps, and reveals that its host was
+    /// suspended. A network in virtual time has its own clock.
     fn time_of_day(&self) -> SystemTime {
         SystemTime::now()
     }

@@ -63,7 +63,8 @@ pub(crate) async fn node() -> TestNode {
     let codec = PacketCodec::new(&config, labels.clone(), None, EncryptionMode::Off).unwrap();
     let credentials = Credentials::new(None, labels, EncryptionMode::Off, 0);
     let (shared_rng, timers) = (rng.clone(), Timers::new().unwrap());
-    let core = Core::new(config, view, shared_rng, Hooks::default(), timers);
+    let core =
+        Core::new(config, view, shared_rng, Hooks::default(), timers, Box::new(std::time::SystemTime::now));
     let shared = NodeShared::new(core, credentials, false);
     let endpoint = SystemNetwork.bind(([127, 0, 0, 1], 0).into()).await.unwrap();
     let node = Rc::new(NodeLocal::new(Arc::new(shared), codec, endpoint, rng));
