@@ -7,6 +7,7 @@ mod broadcasts;
 mod changed_types;
 mod datagrams;
 mod deadlines;
+mod deadlines_after_pause;
 mod delivery_results;
 mod fairness;
 mod flow_control;

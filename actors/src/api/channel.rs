@@ -13,7 +13,7 @@ use futures_core::Stream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use crate::messaging::handlers::without_arbiter;
+use crate::messaging::handlers::{Deadline, without_arbiter};
 
 /// The capacity of a channel: that of an actor's mailbox.
 const CAPACITY: usize = 16;
@@ -80,7 +80,7 @@ where
                 if letter.is_abandoned() {
                     return;
                 }
-                let Letter { msg, answer } = letter;
+                let Letter { msg, answer, .. } = letter;
                 let result = call(handler, msg).await;
                 answer.map(|answer| answer.send(result));
             });
@@ -156,7 +156,7 @@ impl<M: Message<Result: Send> + Send + 'static> Stream for Receiver<M> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
             match ready!(without_arbiter(|| self.poll_letter(cx))) {
-                Some(letter) if letter.is_abandoned() => {}
+                Some(letter) if letter.is_abandoned() => without_arbiter(|| drop(letter)),
                 letter => return Poll::Ready(letter.map(|letter| (letter.msg, Responder(letter.answer)))),
             }
         }
@@ -205,12 +205,14 @@ impl<R> fmt::Debug for Responder<R> {
 struct Letter<M: Message> {
     msg: M,
     answer: Option<oneshot::Sender<M::Result>>,
+    deadline: Option<Deadline>,
 }
 
 impl<M: Message> Letter<M> {
-    /// Whether its sender has given up. Actors skip such messages too, and deadlines rely on that.
+    /// Whether its sender has given up, or its deadline has passed. Actors skip only the former.
     fn is_abandoned(&self) -> bool {
         self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
+            || self.deadline.is_some_and(Deadline::has_passed)
     }
 }
 
@@ -243,7 +245,7 @@ struct NoContext;
 
 impl<M: Message<Result: Send> + Send + 'static> ToEnvelope<Tray<M>, M> for NoContext {
     fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<Tray<M>> {
-        Envelope::with_proxy(Box::new(Tray(Some(Letter { msg, answer }))))
+        Envelope::with_proxy(Box::new(Tray(Some(Letter { msg, answer, deadline: Deadline::take() }))))
     }
 }
 

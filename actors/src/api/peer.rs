@@ -188,6 +188,13 @@ impl Peer {
     /// Sends a request to the message's handler there, and waits for the response. The handler gets it once or not at
     /// all; there is no retry. Without a response it is unknown whether the handler got it.
     ///
+    /// A handler does not start after the deadline. [`handler_fn`](crate::handler_fn),
+    /// [`concurrent_handler_fn`](crate::concurrent_handler_fn) and [`channel`](crate::channel) check it immediately
+    /// before each call. An actor is called by actix, so a timer cancels its expired requests instead. If the actor's
+    /// whole process was paused, the actor can wake up before that timer and start requests late. Where that matters,
+    /// register the actor with [`serve_requests`](crate::Cluster::serve_requests), and check
+    /// [`Request::deadline`](crate::Request::deadline) first in the handler.
+    ///
     /// # Errors
     /// [`AskError::Send`] if it was not queued, [`AskError::NotSent`] if it was not delivered, [`AskError::Timeout`]
     /// if no response came `within` that time, [`AskError::HandlerGone`], [`AskError::Reply`].

@@ -35,6 +35,7 @@ use crate::types::upload::Body;
 use crate::types::{Sender, UserBytes};
 
 mod blocked;
+mod deadline;
 mod fingerprints;
 mod handover;
 mod pump;
@@ -43,6 +44,7 @@ mod registration;
 mod route;
 mod window;
 
+pub(crate) use self::deadline::Deadline;
 pub(crate) use self::fingerprints::UnlinkedMessage;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::route::read;

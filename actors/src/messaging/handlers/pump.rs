@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use actix::{MailboxError, Recipient};
 use actix_rt::ArbiterHandle;
@@ -48,6 +49,7 @@ impl HandlerLabel {
 struct Request {
     len: usize,
     answer: Option<Answer>,
+    until: Option<Instant>,
 }
 
 /// The pump of one handler.
@@ -168,7 +170,9 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
             let HandlerItem { msg, len, answer, until } = item;
             let Self { to, core, window, bytes, .. } = self;
             let places = slots.get_or_insert_with(|| shared.lock());
-            if let Some((request, result)) = window.push(places, to, msg, until, Request { len, answer }) {
+            if let Some((request, result)) =
+                window.push(places, to, msg, until, Request { len, answer, until })
+            {
                 slots = None;
                 *bytes -= request.len;
                 failed |= result.is_err();
@@ -210,6 +214,13 @@ fn end<R: Serialize + DeserializeOwned + 'static>(
         }
         // It was given up before.
         (Err(MailboxError::Timeout), _) => {}
+        // The handler has skipped it, before the task that gives up requests had its turn.
+        (Err(MailboxError::Closed), answer) if request.until.is_some_and(|until| is_late(until, now())) => {
+            core.counters.drop(DropReason::Expired);
+            if let Some(answer) = answer {
+                answer.discard();
+            }
+        }
         (Err(MailboxError::Closed), answer) => {
             core.counters.drop(DropReason::HandlerGone);
             if let Some(answer) = answer {

@@ -20,6 +20,7 @@ use actix_rt::ArbiterHandle;
 use tokio::sync::Notify;
 use tokio::time::timeout_at;
 
+use super::deadline;
 use super::queue::Handled;
 use crate::core::inbox::keep_waker;
 use crate::core::now;
@@ -338,12 +339,14 @@ impl<T: Handled, C> RequestWindow<T, C> {
             });
         }
         let slot = slots.all.get_mut(at)?;
+        let sending = deadline::announce(until);
         let request = slot.to.send(message);
         slot.request.as_mut().set(Some(request));
         (slot.place, slot.number, slot.until, slot.about) = (Place::Awaited, slots.next, until, Some(about));
         slots.next += 1;
         self.has_deadlines |= until.is_some();
         let ended = slot.poll();
+        drop(sending);
         if ended.is_none() {
             self.busy |= 1 << at;
             if let Some(until) = until
