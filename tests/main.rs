@@ -20,5 +20,6 @@ mod overload;
 #[cfg(feature = "full")]
 mod partitions;
 mod service_registry;
+mod supervision;
 #[cfg(feature = "full")]
 mod timing;

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::wire::message::Message;
 
-use crate::metrics::actor_names::{DELEGATES, DETECTOR, LINK, NODE, QUEUE, STATE, TRANSPORT};
+use crate::metrics::actor_names::{BACKGROUND, DELEGATES, DETECTOR, LINK, NODE, QUEUE, STATE, TRANSPORT};
 
 mod accusers;
 pub(crate) mod actor_names;
@@ -32,7 +32,7 @@ pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
 
 /// The actors whose restarts are counted.
-const ACTORS: [&str; 7] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, LINK, NODE];
+const ACTORS: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, LINK, NODE, BACKGROUND];
 
 /// The counters of one metric with a label: one for each value of the label.
 #[derive(Debug)]

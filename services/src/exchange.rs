@@ -86,7 +86,9 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
     let end = End(inner.clone());
     node.spawn(async move {
         let _end = end;
-        let supervisor = Supervisor::start(RestartPolicy::default(), |event| match event {
+        // It never gives up: peers would keep the entries and claims of a registry that has ended on a running node.
+        let policy = RestartPolicy { delayed_before_all: u32::MAX, ..RestartPolicy::default() };
+        let supervisor = Supervisor::start(policy, |event| match event {
             Event::Restarted { panic, .. } | Event::TaskPanicked { panic, .. } => {
                 tracing::error!(%panic, "the registry of actors panicked, and runs again");
             }
@@ -95,7 +97,8 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
         let exchange = supervise(&supervisor, &inner);
         let subscribed = weak.upgrade().ok_or(Stopped).and_then(|node| subscribe(&node, &exchange));
         if subscribed.is_ok() {
-            broadcast_changes(&inner).await;
+            let reason = supervisor.ended().await;
+            tracing::error!(?reason, "service registry stopped because its supervisor ended");
         }
     })
 }
@@ -140,7 +143,11 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
 
 /// Broadcasts the changes of this node: the first one at once, and those that follow soon after
 /// together.
-async fn broadcast_changes(inner: &Arc<Inner>) {
+async fn broadcast_changes(inner: Arc<Inner>) {
+    // A panic may have interrupted the previous run of this task.
+    if inner.read().is_unsent() {
+        inner.changed.notify_one();
+    }
     loop {
         inner.changed.notified().await;
         loop {
@@ -155,6 +162,7 @@ async fn broadcast_changes(inner: &Arc<Inner>) {
             (state.unsent, state.announces) = (known, false);
             drop(state);
             let Some(node) = inner.node.upgrade() else { return };
+            tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
             // A node that misses the broadcast finds out by the next one, or by a push/pull.
             let _ = node.broadcast(&Changes { first, changes });
         }
@@ -188,6 +196,9 @@ impl Supervised for Exchange {}
 impl Child for Exchange {
     fn boot(&mut self, ctx: &mut Context<Self>) {
         ctx.run_later(TICK, Self::tick);
+        if let Some(inner) = self.inner.upgrade() {
+            ctx.spawn(broadcast_changes(inner).into_actor(self));
+        }
     }
 }
 

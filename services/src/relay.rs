@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context as Task, Poll, Waker};
 use std::time::Duration;
 
-use actix::dev::channel::channel;
+use actix::dev::channel::{AddressReceiver, channel};
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::fut::wrap_future;
 use actix::prelude::*;
@@ -39,8 +41,24 @@ where
         last: Mutex::default(),
     };
     let relay = Relay { services: services.clone(), within, losses: Arc::new(losses) };
-    node.spawn(async move { drop(Context::with_receiver(receiver).run(relay)) })?;
+    node.spawn(async move { spawn_relay(relay, receiver) })?;
     Ok(Addr::new(sender).recipient())
+}
+
+/// Runs a relay until its last address is dropped. A supervisor would hold an address, and so keep the relay alive.
+#[expect(clippy::disallowed_methods, reason = "the task catches and logs its panics")]
+fn spawn_relay(relay: Relay, mailbox: AddressReceiver<Relay>) {
+    let losses = relay.losses.clone();
+    let mut context = Context::with_receiver(mailbox).into_future(relay);
+    actix::spawn(poll_fn(move |task| {
+        catch_unwind(AssertUnwindSafe(|| Pin::new(&mut context).poll(task))).unwrap_or_else(|_| {
+            losses.log("may be lost", &"the forwarding actor panicked, and was restarted");
+            // This drops the message that waited for room, whose `Drop` may panic again.
+            let _ = catch_unwind(AssertUnwindSafe(|| context.restart()));
+            task.waker().wake_by_ref();
+            Poll::Pending
+        })
+    }));
 }
 
 struct Relay {
@@ -52,6 +70,8 @@ struct Relay {
 impl Actor for Relay {
     type Context = Context<Self>;
 }
+
+impl Supervised for Relay {}
 
 impl<M: PeerMessage + Unpin> Handler<M> for Relay
 where

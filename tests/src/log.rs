@@ -21,7 +21,14 @@ pub struct Line {
 
 /// The lines that are logged on this thread.
 #[derive(Clone, Default)]
-pub struct Log(Arc<Mutex<Vec<Line>>>);
+pub struct Log(Arc<Mutex<Vec<Line>>>, Arc<Mutex<FailPoint>>);
+
+/// The words of the lines at which the log panics, and how many more times it does.
+#[derive(Default)]
+struct FailPoint {
+    words: &'static str,
+    panics: usize,
+}
 
 /// Two more subscribers, because tracing caches the interest of a single one: a line that is first
 /// logged outside of its scope would never reach it. With several subscribers, tracing asks them
@@ -51,6 +58,16 @@ impl Log {
         self.0.lock().expect("no panic").clear();
     }
 
+    /// Makes the next `panics` lines with these words in their text panic, in the task that logs them.
+    pub fn panic_at(&self, words: &'static str, panics: usize) {
+        *self.1.lock().expect("no panic") = FailPoint { words, panics };
+    }
+
+    /// The number of panics that have not happened yet.
+    pub fn pending_panics(&self) -> usize {
+        self.1.lock().expect("no panic").panics
+    }
+
     /// Lines with these words in their text or their fields.
     pub fn with(&self, words: &str) -> Vec<Line> {
         self.lines().into_iter().filter(|l| l.text.contains(words) || l.fields.contains(words)).collect()
@@ -75,6 +92,12 @@ impl Subscriber for Log {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line { level: *event.metadata().level(), text: String::new(), fields: String::new() };
         event.record(&mut line);
+        let mut fail_point = self.1.lock().expect("no panic");
+        if fail_point.panics > 0 && line.text.contains(fail_point.words) {
+            fail_point.panics -= 1;
+            drop(fail_point);
+            panic!("injected panic in the log");
+        }
         self.0.lock().expect("no panic").push(line);
     }
 

@@ -423,7 +423,7 @@ impl Cluster {
     }
 
     /// Runs a task on the thread of the node, where it must not block. The task ends with the node. If
-    /// it panics, nothing else is affected.
+    /// it panics, the panic is logged and counted, and the task is not restarted.
     ///
     /// # Errors
     /// [`Stopped`].

@@ -1,8 +1,9 @@
 //! A remote member as an actix `Recipient`: a small local actor that forwards the messages.
 
-use actix::{Actor, Context, Handler, Recipient};
+use actix::{Actor, Context, Handler, Recipient, Supervised};
 
 use crate::api::peer::Peer;
+use crate::core::Restarts;
 use crate::messages::ToDelegates;
 use crate::messaging::link::losses;
 use crate::metrics::DropReason;
@@ -20,12 +21,14 @@ impl Actor for Relay {
     type Context = Context<Self>;
 }
 
+impl Supervised for Relay {}
+
 impl<M: PeerMessage<Result = ()>> Handler<M> for Relay {
     type Result = ();
 
     fn handle(&mut self, msg: M, _: &mut Context<Self>) {
         let Self(peer) = self;
-        // It runs under no supervisor, and `Serialize` is the user's: a panic there costs this message alone.
+        // A panic in the user's `Serialize` is reported as the loss of this message.
         let why = match catch(|| peer.forward(&msg)) {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error,
@@ -47,7 +50,8 @@ impl Peer {
     pub fn recipient<M: PeerMessage<Result = ()> + Unpin>(&self) -> Result<Recipient<M>, Stopped> {
         let (sender, receiver) = actix::dev::channel::channel(MAILBOX);
         let relay = Relay(self.clone());
-        let relay = async move { drop(Context::with_receiver(receiver).run(relay)) };
+        let restarts = Restarts::new(&self.node.core, "recipient");
+        let relay = async move { restarts.spawn_actor(relay, receiver) };
         let work = ToDelegates::Work(Box::pin(relay));
         self.node.mailboxes.delegates.insist(work).map_err(|_| Stopped)?;
         Ok(actix::Addr::new(sender).recipient())

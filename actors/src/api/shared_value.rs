@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use actix::dev::channel;
 use actix::dev::channel::AddressReceiver;
-use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, WeakAddr};
+use actix::{Actor, Addr, AsyncContext, Context, Handler, Message, MessageResult, Supervised, WeakAddr};
 use bytes::Bytes;
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::native;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
-use crate::core::{LogLine, log, thread};
+use crate::core::{LogLine, Restarts, log, thread};
 use crate::messages::ToDelegates;
 use crate::metrics::DropReason;
 use crate::supervisor::{catch, lock};
@@ -260,11 +260,12 @@ fn run<T: SharedValue>(
     receiver: AddressReceiver<SharedValueActor<T>>,
     node: &Arc<HandleNode>,
 ) -> Result<(), ShareError> {
+    let restarts = Restarts::new(&node.core, "shared value");
     if node.own_thread {
-        let main = move || Context::with_receiver(receiver).into_future(actor);
+        let main = move || restarts.run_actor(actor, receiver);
         thread::start("shared value", main).map(drop).map_err(|error| ShareError::Thread(error.to_string()))
     } else {
-        let run = async move { drop(Context::with_receiver(receiver).run(actor)) };
+        let run = async move { restarts.spawn_actor(actor, receiver) };
         node.mailboxes
             .delegates
             .insist(ToDelegates::Work(Box::pin(run)))
@@ -353,6 +354,13 @@ fn merge_changes<T: SharedValue>(changes: Vec<Bytes>) -> Option<Bytes> {
 
 impl<T: SharedValue> Actor for SharedValueActor<T> {
     type Context = Context<Self>;
+}
+
+impl<T: SharedValue> Supervised for SharedValueActor<T> {
+    fn restarting(&mut self, ctx: &mut Context<Self>) {
+        // The restart has cancelled the timer of the next broadcast, which writers rely on.
+        ctx.address().do_send(SendChanges);
+    }
 }
 
 impl<T: SharedValue> SharedState for SharedValueActor<T> {

@@ -150,17 +150,20 @@ pub(crate) async fn start(
     let (supervisor, actor) = start_actors(&node, states, registrations, plan.watchdog, start);
 
     let snapshots = remembered.and_then(|remembered| remembered.resume(&joining, &node, snapshot_rng));
-    if let Some(choice) = advertised.choice {
-        node.spawn("address", advertise::watch(joining.clone(), plan.network, bind, choice));
+    if let Some(mut choice) = advertised.choice {
+        let (joining, network) = (joining.clone(), plan.network);
+        node.spawn_restarting("address", async move || {
+            advertise::watch(&joining, &network, bind, &mut choice).await;
+        });
     }
     #[cfg(feature = "tls")]
     if let Some(tls) = handle.tls.clone() {
-        node.spawn("certificate", tls.watch());
+        node.spawn_restarting("certificate", async move || tls.clone().watch().await);
     }
     for (i, (source, rng)) in searches.into_iter().enumerate() {
         let requester = source.requester(i);
         joining.attempts.add_source(requester);
-        node.spawn("seeds", discover::search(joining.clone(), source, requester, rng));
+        discover::spawn_search(&node, joining.clone(), source, requester, rng);
     }
     joining.attempts.publish(&shared, &shared.view());
     let closing = Closing::new(handle.clone(), delegates, handlers);

@@ -62,7 +62,8 @@ pub(super) fn start_actors(
     let transport = Rc::new(RefCell::new(TransportState::new(node)));
     let supervisor = supervise(node, &membership, watchdog);
     let _ = node.supervisor.set(supervisor.clone());
-    node.spawn("logs", logs::summarize(node.logs.clone()));
+    let logs = node.logs.clone();
+    node.spawn_restarting("logs", async move || logs::summarize(logs.clone()).await);
 
     let joining = handle.joining.clone();
     let n = Rc::new(StateNode { node: node.clone(), joining: joining.clone() });

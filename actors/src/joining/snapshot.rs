@@ -212,7 +212,7 @@ impl RestoredSnapshot {
             let source = discover::RunningSource::from_snapshot(self.peers, node.config.join_timeout);
             let requester = JoinRequester::Source(discover::MAX_SOURCES);
             joining.attempts.add_source(requester);
-            node.spawn("seeds", discover::search(joining.clone(), source, requester, rng));
+            discover::spawn_search(node, joining.clone(), source, requester, rng);
         }
         *joining.remembered() = self.last.iter().flat_map(|(last, _)| names(&last.peers)).collect();
         let (last, rng) = (RefCell::new(self.last), RefCell::new(shared_rng));
@@ -225,7 +225,8 @@ impl RestoredSnapshot {
         let is_ours = Cell::new(self.file == FileOwner::This);
         let snapshots = Rc::new(SnapshotWriter { store: self.store, is_ours, last, rng });
         if !node.config.rejoin_interval.is_zero() {
-            node.spawn("rejoin file", write(joining.clone(), snapshots.clone()));
+            let (joining, snapshots) = (joining.clone(), snapshots.clone());
+            node.spawn_restarting("rejoin file", async move || write(&joining, &snapshots).await);
         }
         Some(snapshots)
     }
@@ -343,13 +344,13 @@ impl SnapshotWriter {
 }
 
 /// Writes a snapshot now, and then whenever it is outdated, one write at a time, for as long as the node runs.
-async fn write(node: Arc<JoiningNode>, snapshots: Rc<SnapshotWriter>) {
+async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
     let mut view = node.view.follow();
     let (interval, retention) = (node.config.rejoin_interval, node.config.dead_retention);
     let mut pause = interval;
     loop {
         let now = view.see().clone();
-        if snapshots.save(&node, &now).await {
+        if snapshots.save(node, &now).await {
             pause = interval;
             let outdated = async {
                 sleep(pause).await;

@@ -7,3 +7,5 @@ pub(crate) const TRANSPORT: &str = "Transport";
 pub(crate) const DELEGATES: &str = "Delegates";
 pub(crate) const LINK: &str = "PeerLink";
 pub(crate) const NODE: &str = "Node";
+/// All background tasks and helper actors together, in the metric of restarts.
+pub(crate) const BACKGROUND: &str = "Background";

@@ -14,7 +14,7 @@ use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 use tokio::sync::Semaphore;
 
-use crate::core::{Latest, now};
+use crate::core::{Latest, Restarts, now};
 use crate::messaging::delivery::QueuedBroadcast;
 use crate::network::Endpoint;
 use crate::node::held_packets::HeldPackets;
@@ -116,6 +116,11 @@ impl NodeLocal {
                 }
             });
         }
+    }
+
+    /// Starts a task as [`spawn`](Self::spawn) does, and starts it again after each panic.
+    pub(crate) fn spawn_restarting(&self, name: &'static str, task: impl AsyncFnMut() + 'static) {
+        self.spawn(name, Restarts::new(&self.core, name).run_task(task));
     }
 
     /// Starts a task that forwards events to a subscriber. It may outlive the node for a moment,

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::panic::lock;
+use super::panic::{catch, lock};
 
 type Report = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 
@@ -93,7 +93,12 @@ fn look(now: Instant) {
     // Without the lock, since a report may take long.
     for (pulse, since) in stalled {
         let actor = *lock(&pulse.actor);
-        (pulse.report)(actor, since);
+        // A report runs the application's log subscriber, whose panic must not end the watchdog of all nodes.
+        if let Err(panic) = catch(|| (pulse.report)(actor, since)) {
+            let _ = catch(
+                || tracing::error!(actor, %panic, "watchdog panicked while reporting a stalled handler"),
+            );
+        }
     }
 }
 
@@ -118,5 +123,20 @@ mod tests {
         assert!(since >= Duration::from_millis(150));
         assert!(reports.recv_timeout(Duration::from_millis(500)).is_err(), "once is enough");
         pulse.leave();
+    }
+
+    #[test]
+    fn watchdog_continues_after_a_report_has_panicked() {
+        let (sender, reports) = mpsc::channel();
+        let report = move |actor, _| {
+            sender.send(actor).unwrap();
+            panic!("the log subscriber fails");
+        };
+        let pulse = Pulse::watched(Duration::ZERO, Box::new(report));
+        for actor in ["first", "second"] {
+            pulse.enter(actor);
+            assert_eq!(reports.recv_timeout(Duration::from_secs(60)), Ok(actor));
+            pulse.leave();
+        }
     }
 }

@@ -174,9 +174,9 @@ impl MemberEvent {
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub enum NodeEvent {
-    /// An actor of the node panicked, and was restarted.
+    /// An actor or a background task of the node panicked, and was restarted.
     Restarted {
-        /// The name of the actor.
+        /// The name of the actor or task.
         actor: &'static str,
         /// The panic's message and place.
         panic: String,

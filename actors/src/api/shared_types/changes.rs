@@ -48,7 +48,6 @@ pub(super) struct Outgoing(Mutex<Vec<Spread>>);
 /// Broadcasts this node's writes: the first at once, and those that follow in rounds. It never ends.
 pub(super) async fn broadcast_writes(node: Arc<HandleNode>) {
     loop {
-        node.replicas.written.notified().await;
         while let (spreads, bytes @ 1..) = broadcast(&node) {
             *lock(&node.replicas.outgoing.0) = spreads;
             let pause = if bytes > node.config.gossiped_broadcast_size {
@@ -60,6 +59,8 @@ pub(super) async fn broadcast_writes(node: Arc<HandleNode>) {
             };
             sleep(pause.max(PAUSE)).await;
         }
+        // Waiting comes last, because writes may be unsent when this task is restarted.
+        node.replicas.written.notified().await;
     }
 }
 

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use actix::dev::channel;
 use actix::{
-    Actor, ActorFutureExt, Addr, AtomicResponse, Context, Handler, MessageResult, ResponseFuture, WrapFuture,
+    Actor, ActorFutureExt, Addr, AtomicResponse, Context, Handler, MessageResult, ResponseFuture, Supervised,
+    WrapFuture,
 };
 use memberlist_protocol::wire::native;
 use memberlist_protocol::wire::schema::Schema;
@@ -17,7 +18,7 @@ use super::pull::{self, Pull, Pulled};
 use super::replicas::Replica;
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
-use crate::core::{Pump, after};
+use crate::core::{Pump, Restarts, after};
 use crate::messages::ToDelegates;
 use crate::metrics::DropReason;
 use crate::supervisor::lock;
@@ -43,7 +44,8 @@ pub(super) async fn open(
             Exchange::start(node)?;
         }
         if is_new {
-            spawn(node, Box::pin(pull::fill(node.clone(), replica.clone())))?;
+            let replica = replica.clone();
+            spawn_restarting(node, "shared map fill", move |node| pull::fill(node, replica.clone()))?;
         }
         let mut is_filled = replica.is_filled.follow();
         let filled = async move {
@@ -59,6 +61,15 @@ fn spawn(node: &HandleNode, task: Pump) -> Result<(), Stopped> {
     node.mailboxes.delegates.insist(ToDelegates::Work(task)).map_err(|_| Stopped)
 }
 
+fn spawn_restarting<F: Future<Output = ()> + Send + 'static>(
+    node: &Arc<HandleNode>,
+    name: &'static str,
+    task: impl Fn(Arc<HandleNode>) -> F + Send + 'static,
+) -> Result<(), Stopped> {
+    let (restarts, handle) = (Restarts::new(&node.core, name), node.clone());
+    spawn(node, Box::pin(restarts.run_task(move || task(handle.clone()))))
+}
+
 /// The actor that merges broadcasts, answers pulls, and notices when one is due. Its state in a push/pull is
 /// the name and the checksum of each map.
 struct Exchange {
@@ -70,9 +81,10 @@ impl Exchange {
     fn start(node: &Arc<HandleNode>) -> Result<(), Stopped> {
         let (sender, receiver) = channel::channel(0);
         let (actor, exchange) = (Addr::<Self>::new(sender), Self { node: node.clone() });
-        spawn(node, Box::pin(async move { drop(Context::with_receiver(receiver).run(exchange)) }))?;
-        spawn(node, Box::pin(pull::run_pulls(node.clone())))?;
-        spawn(node, Box::pin(changes::broadcast_writes(node.clone())))?;
+        let restarts = Restarts::new(&node.core, "shared maps");
+        spawn(node, Box::pin(async move { restarts.spawn_actor(exchange, receiver) }))?;
+        spawn_restarting(node, "shared map pulls", pull::run_pulls)?;
+        spawn_restarting(node, "shared map broadcasts", changes::broadcast_writes)?;
         for registration in [
             Registration::messages_from::<Changes>(0, actor.clone().recipient()),
             Registration::messages::<Pull>(0, None, actor.clone().recipient()),
@@ -89,6 +101,8 @@ impl Exchange {
 impl Actor for Exchange {
     type Context = Context<Self>;
 }
+
+impl Supervised for Exchange {}
 
 impl Handler<FromPeer<Changes>> for Exchange {
     type Result = ();

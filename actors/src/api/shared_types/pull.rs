@@ -165,7 +165,6 @@ impl Pulls {
 pub(super) async fn run_pulls(node: Arc<HandleNode>) {
     let pulls = &node.replicas.pulls;
     loop {
-        pulls.added.notified().await;
         while let Some((replica, from)) = pulls.take() {
             if let Err(error) = pull(&node, &replica, &from).await {
                 let (name, peer) = (&*replica.name, logs::node(&from));
@@ -174,5 +173,7 @@ pub(super) async fn run_pulls(node: Arc<HandleNode>) {
                 lock(&pulls.due).retain(|(_, source)| *source != from);
             }
         }
+        // Waiting comes last, because pulls may be due when this task is restarted.
+        pulls.added.notified().await;
     }
 }

@@ -1,12 +1,13 @@
 //! The watch on a host's addresses, which change under a running node: by DHCP, an unplugged cable, an expired lease.
 
 use std::net::{IpAddr, SocketAddr};
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::time::Duration;
 
 use memberlist_protocol::membership::canonical;
 use tokio::sync::oneshot;
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::sleep;
 
 use super::AddressChoice;
@@ -20,10 +21,10 @@ const INTERVAL: Duration = Duration::from_secs(5);
 
 /// Looks for a better address than the chosen one, and advertises it.
 pub(crate) async fn watch(
-    node: Arc<JoiningNode>,
-    network: Arc<dyn Network>,
+    node: &JoiningNode,
+    network: &Arc<dyn Network>,
     bind: SocketAddr,
-    mut choice: AddressChoice,
+    choice: &mut AddressChoice,
 ) {
     let (bind, mut seen): (_, Option<IpAddr>) = (canonical(bind).ip(), None);
     loop {
@@ -34,7 +35,12 @@ pub(crate) async fn watch(
             move || network.host()
         });
         sleep(INTERVAL).await;
-        let Ok(host) = host.await else { continue };
+        let host = match host.await.map_err(JoinError::try_into_panic) {
+            Ok(host) => host,
+            // The caller reports the panic and restarts this task.
+            Err(Ok(panic)) => resume_unwind(panic),
+            Err(Err(_cancelled)) => continue,
+        };
         let better = choice.better(bind, &host).filter(|better| node.config.allows(better.ip));
         let before = std::mem::replace(&mut seen, better.as_ref().map(|better| better.ip));
         let Some(better) = better.filter(|better| before == Some(better.ip)) else { continue };
@@ -48,6 +54,6 @@ pub(crate) async fn watch(
         }
         let (before, addr) = (choice.ip, better.ip);
         log!(node, LogLine::Address, info, %addr, %before, "the others are told another address of this host: {better}");
-        choice = better;
+        *choice = better;
     }
 }

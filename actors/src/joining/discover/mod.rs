@@ -54,7 +54,7 @@ use memberlist_protocol::config::address::Seed;
 
 pub use command::FromCommand;
 pub use file::FromFile;
-pub(crate) use search::{RunningSource, SeedSource, search};
+pub(crate) use search::{RunningSource, SeedSource, spawn_search};
 
 /// The most sources of one node.
 pub(crate) const MAX_SOURCES: usize = 16;

@@ -17,6 +17,7 @@ use crate::joining::attempts::JoinRequester;
 use crate::joining::join;
 use crate::joining::seed::each;
 use crate::metrics::{DropReason, up};
+use crate::node::NodeLocal;
 use crate::types::errors::Refusal;
 use crate::types::{JoinError, Joined};
 
@@ -100,10 +101,21 @@ fn is_name_taken(failed: &[(String, JoinError)]) -> bool {
     failed.iter().any(|(_, error)| *error == JoinError::Refused(Refusal::NameTaken))
 }
 
-/// Asks one source again and again for as long as the node runs.
-pub(crate) async fn search(
-    node: Arc<JoiningNode>,
+/// Starts the task that searches one source.
+pub(crate) fn spawn_search(
+    node: &NodeLocal,
+    joining: Arc<JoiningNode>,
     mut source: RunningSource,
+    requester: JoinRequester,
+    rng: Xoshiro256PlusPlus,
+) {
+    node.spawn_restarting("seeds", async move || search(&joining, &mut source, requester, rng.clone()).await);
+}
+
+/// Asks one source again and again for as long as the node runs.
+async fn search(
+    node: &Arc<JoiningNode>,
+    source: &mut RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
@@ -113,7 +125,7 @@ pub(crate) async fn search(
     loop {
         // A node that has left meanwhile does not search.
         if due && Progress::of(&view.see()) != Progress::Left {
-            name_taken = search_once(&node, &mut source, requester).await;
+            name_taken = search_once(node, source, requester).await;
         }
         let progress = Progress::of(&view.see());
         let pause = pace.pause(match progress {

@@ -22,6 +22,7 @@ use super::blocked;
 use super::handover::{Feeder, Handover};
 use super::queue::{Handled, HandlerItem, HandlerQueue, PumpSource, drop_all};
 use super::window::{RequestWindow, is_late};
+use crate::core::restarts::report_panic;
 use crate::core::tasks::SendTask;
 use crate::core::{Core, LogLine, Subject, log, now};
 use crate::messaging::answers::{Answer, HandlerResult};
@@ -85,14 +86,15 @@ pub(super) async fn run<T: Handled>(about: HandlerLabel, queue: Rc<HandlerQueue<
     let handover = Handover::new();
     let mut elsewhere = HandlerPump::new(about.clone(), &queue.to, handover.clone(), core.clone());
     // On a thread of its own: the handler may block the one that it shares with its pump.
-    let give_up_late = core.timers.spawn(Box::pin(elsewhere.give_up_late()));
+    let give_up_late = report_panic(core.clone(), "deadlines", elsewhere.give_up_late());
+    let give_up_late = core.timers.spawn(Box::pin(give_up_late));
     let is_busy = Box::new(elsewhere.window.is_busy());
-    let warn_if_blocked =
-        core.timers.spawn(Box::pin(blocked::warn(about, core.clone(), arbiter.clone(), is_busy)));
-    let task: SendTask = Box::pin(async move {
+    let warn_if_blocked = blocked::warn(about, core.clone(), arbiter.clone(), is_busy);
+    let warn_if_blocked = core.timers.spawn(Box::pin(report_panic(core.clone(), "blocked", warn_if_blocked)));
+    let task: SendTask = Box::pin(report_panic(core, "pump", async move {
         let _until_then = (give_up_late, warn_if_blocked);
         unconstrained(poll_fn(|cx| elsewhere.poll(cx))).await;
-    });
+    }));
     // If the arbiter has ended, so has the pump.
     arbiter.spawn(task);
     let feeder = Feeder { queue, handover };

@@ -1,0 +1,34 @@
+//! Background tasks and helper actors are restarted after a panic. `actor_panics.rs` covers the node's main actors.
+
+mod node_tasks;
+mod recipients;
+mod registry;
+mod shared_state;
+
+use actix_memberlist::{Cluster, NodeEvent, Receiver, channel};
+use futures_util::FutureExt;
+
+/// The restarts that a node reports to the application.
+struct Restarted(Receiver<NodeEvent>);
+
+impl Restarted {
+    fn subscribe(node: &Cluster) -> Self {
+        let (recipient, events) = channel();
+        node.subscribe_node(recipient).unwrap().detach();
+        Self(events)
+    }
+
+    /// The names of the tasks that were restarted since the last call.
+    async fn names(&mut self) -> Vec<&'static str> {
+        let mut names = Vec::new();
+        loop {
+            // The next event arrives only when the previous one has been answered.
+            tokio::time::sleep(memberlist_tests::AT_ONCE).await;
+            match self.0.recv().now_or_never().flatten() {
+                Some((NodeEvent::Restarted { actor, .. }, _)) => names.push(actor),
+                Some(_) => {}
+                None => return names,
+            }
+        }
+    }
+}

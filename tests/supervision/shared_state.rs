@@ -1,0 +1,86 @@
+//! The replication of shared maps and shared values.
+
+use std::collections::BTreeSet;
+
+use actix_memberlist::{Config, Shared, SharedValue};
+use memberlist_tests::log::Log;
+use memberlist_tests::wall_clock::WallClock;
+use memberlist_tests::{World, addr, paused, secs, seed};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::Restarted;
+
+/// Lets the clock panic at one reading while a node fills, merges and pulls a map. Returns what was restarted.
+async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
+    // The failure detector would read the clock too.
+    let world = World::cluster(1, Config { probe_interval: secs(0), ..Config::lan() }, 1).await;
+    let source = world.nodes[0].shared_map::<u32, u32>("map").await.unwrap();
+    source.insert(1, 1).unwrap();
+    let clock = WallClock::new(&world.network);
+    let node = world.builder(1).network(clock.clone()).seeds(seed(0)).start().await.unwrap();
+    sleep(secs(5)).await;
+    let mut restarted = Restarted::subscribe(&node);
+    clock.panic_after(reading);
+    let copy = node.shared_map::<u32, u32>("map").await.unwrap();
+    for key in [2, 3] {
+        // The broadcast is lost, so the write has to be pulled.
+        world.network.unplug(addr(1));
+        source.insert(key, key).unwrap();
+        sleep(secs(60)).await;
+        world.network.plug_in(addr(1));
+        sleep(secs(120)).await;
+    }
+    source.insert(4, 4).unwrap();
+    sleep(secs(120)).await;
+    let names = restarted.names().await;
+    assert_eq!(names.len(), 1, "reading {reading}");
+    assert_eq!(copy.len(), 4, "reading {reading}, {names:?}");
+    names
+}
+
+#[test]
+fn shared_map_is_replicated_after_a_panic_in_its_actor_or_tasks() {
+    let restarted: BTreeSet<_> =
+        (0..16).flat_map(|reading| paused(replicate_with_a_panic(reading))).collect();
+    assert_eq!(Vec::from_iter(restarted), ["shared map fill", "shared map pulls", "shared maps"]);
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Numbers {
+    all: BTreeSet<u32>,
+    #[serde(skip)]
+    rejects_13: bool,
+}
+
+impl SharedValue for Numbers {
+    const KEY: &'static str = "numbers/1";
+
+    fn merge(&mut self, other: Self) {
+        assert!(!(self.rejects_13 && other.all.contains(&13)), "injected panic in merge");
+        self.all.extend(other.all);
+    }
+}
+
+#[test]
+fn shared_value_is_replicated_after_a_panic_in_its_actor() {
+    Log::of(async |log| {
+        let mut world = World::new(2, Config { push_pull_interval: secs(0), ..Config::lan() });
+        let (source, copy) = (
+            Shared::new(Numbers::default()),
+            Shared::new(Numbers { rejects_13: true, ..Numbers::default() }),
+        );
+        world.add(world.builder(0).share_value(&source)).await;
+        world.add(world.builder(1).share_value(&copy).seeds(seed(0))).await;
+        let mut restarted = Restarted::subscribe(&world.nodes[1]);
+        sleep(secs(5)).await;
+        // The actor catches the panic of `merge`, but not that of the log line about it.
+        log.panic_at("merging a shared value panicked", 1);
+        for number in [13, 1] {
+            source.merge(Numbers { all: [number].into(), rejects_13: false }).unwrap();
+            sleep(secs(5)).await;
+        }
+        assert!(copy.read(|numbers| numbers.all.contains(&1)));
+        assert_eq!(restarted.names().await, ["shared value"]);
+    });
+}
