@@ -67,7 +67,7 @@ pub(crate) async fn inquire(peer: &Peer, within: Duration) -> Result<State, Stri
     peer.ask(&Inquiry, within).await.map_err(why_no_state)
 }
 
-fn why_no_state(error: AskError) -> String {
+pub(crate) fn why_no_state(error: AskError) -> String {
     match error {
         AskError::NotSent(NotSent::Never(Cause::NoHandler)) => "it runs no voter".to_owned(),
         AskError::Timeout => "it does not answer".to_owned(),

@@ -12,9 +12,11 @@ mod messages;
 mod raft;
 #[cfg(feature = "register")]
 mod register;
+mod schemas;
 mod search;
 mod state_machine;
 mod status;
+mod type_check;
 #[cfg(feature = "voter")]
 mod voter;
 mod voters;

@@ -40,6 +40,16 @@ pub(crate) enum Failure {
     Unknown(String),
 }
 
+/// A request for the descriptions of a voter's types, in the order of [`Part`](crate::schemas::Part).
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Vec<Bytes>")]
+pub(crate) struct Describe;
+
+impl PeerMessage for Describe {
+    const KIND: &'static str = "raft.describe/1";
+    const LANE: Lane = Lane::Urgent;
+}
+
 /// A request for a voter's [`State`].
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "State")]

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::time::Duration;
 
 use actix_memberlist::Cluster;
@@ -12,7 +13,9 @@ use crate::encoding::{decode, encode};
 use crate::error::RaftError;
 use crate::group::Group;
 use crate::messages::Call;
+use crate::schemas::Schemas;
 use crate::state_machine::StateMachine;
+use crate::type_check::TypeCheck;
 use crate::voters::Voters;
 
 /// The longest encoded command or query, in bytes.
@@ -22,12 +25,13 @@ pub const MAX_COMMAND: usize = 512 << 10;
 /// are linearizable. It does not keep the node running.
 pub struct Raft<S> {
     voters: Voters,
+    types: Arc<TypeCheck>,
     machine: PhantomData<fn() -> S>,
 }
 
 impl<S> Clone for Raft<S> {
     fn clone(&self) -> Self {
-        Self { voters: self.voters.clone(), machine: PhantomData }
+        Self { voters: self.voters.clone(), types: self.types.clone(), machine: PhantomData }
     }
 }
 
@@ -44,7 +48,8 @@ impl<S: StateMachine> Raft<S> {
     pub fn new(node: &Cluster, voters: impl IntoIterator<Item: AsRef<str>>) -> Self {
         let names = voters.into_iter().map(|name| name.as_ref().trim().to_owned());
         let names = names.filter(|name| !name.is_empty()).collect();
-        Self { voters: Voters::new(Group::new(node, S::NAME), names), machine: PhantomData }
+        let types = Arc::new(TypeCheck::new(Schemas::of::<S>()));
+        Self { voters: Voters::new(Group::new(node, S::NAME), names), types, machine: PhantomData }
     }
 
     /// Has a command applied, at most once. `Ok` means that a majority of the voters has it on disk.
@@ -52,9 +57,9 @@ impl<S: StateMachine> Raft<S> {
     /// # Errors
     /// [`RaftError::Unavailable`] if no leader took it `within` that time; [`RaftError::Unknown`] if one
     /// may have, and has not answered; [`RaftError::Refused`] if it is longer than [`MAX_COMMAND`], the
-    /// leader cannot read it, or this node has left or stopped.
+    /// leader cannot read it, the leader's command or outcome type is incompatible, or this node has left or stopped.
     pub async fn write(&self, command: &S::Command, within: Duration) -> Result<S::Outcome, RaftError> {
-        let outcome = self.voters.call(&Call::Write(bytes_of(command)?), within).await?;
+        let outcome = self.voters.call(&Call::Write(bytes_of(command)?), Some(&self.types), within).await?;
         let unreadable = |why| format!("it is applied, but its outcome cannot be read: {why}");
         decode(&outcome).map_err(|why| RaftError::Unknown(unreadable(why)))
     }
@@ -64,7 +69,7 @@ impl<S: StateMachine> Raft<S> {
     /// # Errors
     /// As [`write`](Self::write), except [`RaftError::Unknown`].
     pub async fn read(&self, query: &S::Query, within: Duration) -> Result<S::Answer, RaftError> {
-        let answer = self.voters.call(&Call::Read(bytes_of(query)?), within).await?;
+        let answer = self.voters.call(&Call::Read(bytes_of(query)?), Some(&self.types), within).await?;
         decode(&answer).map_err(|why| RaftError::Refused(format!("the answer cannot be read: {why}")))
     }
 
@@ -77,7 +82,12 @@ impl<S: StateMachine> Raft<S> {
     /// the voters runs it as a spare, until it is [added](Voters::add).
     #[cfg(feature = "voter")]
     pub fn voter(&self, file: impl Into<std::path::PathBuf>) -> crate::VoterBuilder {
-        crate::VoterBuilder::new(&self.voters, crate::voter::Codec::of::<S>(), file.into())
+        crate::VoterBuilder::new(
+            &self.voters,
+            self.types.clone(),
+            crate::voter::Codec::of::<S>(),
+            file.into(),
+        )
     }
 }
 

@@ -11,6 +11,9 @@ use serde::de::DeserializeOwned;
 /// change, except that an enum may get variants at its end. Use a new variant only once all voters know
 /// it: a voter that cannot read a command stops at it.
 ///
+/// The types are compared with those in a voter's file and on other nodes. After a change that could
+/// give wrong values, the voter does not start or the call is refused, and the error names the field.
+///
 /// Both methods run on the voter's thread, where they must not block.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
     /// The name of the group. Each state machine of a cluster needs its own.

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 
 use crate::group::Group;
 use crate::raft::MAX_COMMAND;
+use crate::type_check::TypeCheck;
 use crate::voters::Voters;
 
 mod changes;
@@ -27,12 +28,15 @@ mod founding;
 mod log;
 mod machine;
 mod network;
+mod panics;
+mod peer_types;
 mod records;
 mod recovery;
 mod rpc;
 mod runtime;
 mod server;
 mod session;
+mod stored_types;
 mod supervisor;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -54,7 +58,7 @@ pub enum VoterError {
     /// An invalid setting, of the voter or of its node.
     #[error("bad setting: {0}")]
     Setting(String),
-    /// The file cannot be used.
+    /// The file cannot be used, or was written with incompatible types.
     #[error("the voter's file {} {why}", .file.display())]
     File {
         /// The path of the file.
@@ -70,7 +74,7 @@ pub enum VoterError {
     Stopped,
 }
 
-/// A voter that runs. It ends with its node, or when this is dropped.
+/// A voter that runs. It is restarted after a failure or a panic. It ends with its node, or when this is dropped.
 #[derive(Debug)]
 #[must_use = "dropping a voter stops it"]
 pub struct Voter {
@@ -91,6 +95,7 @@ impl Voter {
 pub struct VoterBuilder {
     group: Group,
     founders: BTreeSet<String>,
+    types: Arc<TypeCheck>,
     codec: Codec,
     file: PathBuf,
     open: Opener,
@@ -99,11 +104,12 @@ pub struct VoterBuilder {
 }
 
 impl VoterBuilder {
-    pub(crate) fn new(voters: &Voters, codec: Codec, file: PathBuf) -> Self {
+    pub(crate) fn new(voters: &Voters, types: Arc<TypeCheck>, codec: Codec, file: PathBuf) -> Self {
         let path = file.clone();
         Self {
             group: voters.search.group.clone(),
             founders: voters.search.given.clone(),
+            types,
             codec,
             file,
             open: Arc::new(move || file::open(&path)),

@@ -11,8 +11,10 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use crate::error::RaftError;
 use crate::group::Group;
 use crate::messages::{Call, Failure};
+use crate::schemas::Part;
 use crate::search::{Leader, Search};
 use crate::status::Status;
+use crate::type_check::{TypeCheck, TypeError};
 
 /// The pause before a call is repeated.
 const PAUSE: Duration = Duration::from_millis(10);
@@ -90,11 +92,16 @@ impl Voters {
         within: Duration,
     ) -> Result<(), RaftError> {
         let call = Call::Change { remove: remove.map(str::to_owned), add: add.map(str::to_owned) };
-        self.call(&call, within).await.map(drop)
+        self.call(&call, None, within).await.map(drop)
     }
 
     /// Has the leader answer a call. It is repeated only where that cannot let it take effect twice.
-    pub(crate) async fn call(&self, call: &Call, within: Duration) -> Result<Bytes, RaftError> {
+    pub(crate) async fn call(
+        &self,
+        call: &Call,
+        types: Option<&TypeCheck>,
+        within: Duration,
+    ) -> Result<Bytes, RaftError> {
         let until = Instant::now() + within.min(LONGEST);
         loop {
             let leader = match timeout_at(until, self.search.leader()).await {
@@ -102,7 +109,7 @@ impl Voters {
                 Err(_) => return Err(RaftError::Unavailable(self.search.why_none())),
             };
             let of_leader = |why| format!("the leader {}: {why}", leader.peer.id().name());
-            let why = match self.attempt(&leader, call, until).await {
+            let why = match self.attempt(&leader, call, types, until).await {
                 Ok(result) => return Ok(result),
                 Err(Miss::Refused(why)) => return Err(RaftError::Refused(why)),
                 Err(Miss::Unknown(why)) if !matches!(call, Call::Read(_)) => {
@@ -117,7 +124,44 @@ impl Voters {
         }
     }
 
-    async fn attempt(&self, leader: &Leader, call: &Call, until: Instant) -> Result<Bytes, Miss> {
+    /// Compares the types of a call and of its result with the leader's, before the call can have any effect.
+    async fn check_types(
+        &self,
+        leader: &Leader,
+        call: &Call,
+        types: &TypeCheck,
+        until: Instant,
+    ) -> Result<(), Miss> {
+        let parts = match call {
+            Call::Write(_) => [Part::Command, Part::Outcome],
+            Call::Read(_) => [Part::Query, Part::Answer],
+            Call::Change { .. } => return Ok(()),
+        };
+        let checked = tokio::select! {
+            biased;
+            checked = types.require(&leader.peer, &parts, until.saturating_duration_since(Instant::now())) => checked,
+            () = self.search.successor(leader) => return Err(Failure::NotLeader.into()),
+        };
+        checked.map_err(|error| {
+            // Also after a refusal: an idle handle may still know a former leader, whose types do not matter.
+            self.search.doubt(leader);
+            match error {
+                TypeError::NoAnswer(why) => Miss::Never(why),
+                TypeError::Incompatible(why) => Miss::Refused(why),
+            }
+        })
+    }
+
+    async fn attempt(
+        &self,
+        leader: &Leader,
+        call: &Call,
+        types: Option<&TypeCheck>,
+        until: Instant,
+    ) -> Result<Bytes, Miss> {
+        if let Some(types) = types {
+            self.check_types(leader, call, types, until).await?;
+        }
         let asked = tokio::select! {
             biased;
             asked = leader.peer.ask(call, until.saturating_duration_since(Instant::now())) => asked,
@@ -139,6 +183,7 @@ impl Voters {
         };
         if !is_still_leader {
             self.search.doubt(leader);
+            types.inspect(|types| types.forget(&leader.peer));
         }
         Ok(asked?.result?)
     }

@@ -85,6 +85,7 @@ async fn newcomer(session: &Session, list: &Membership, name: &str) -> Result<(u
     } else if state.group.is_some_and(|own| own != group) {
         Err(not_ready("its file is that of another group with this name; start it with a new one".to_owned()))
     } else {
+        session.check_commands_of(name).await.map_err(not_ready)?;
         Ok((state.id, Node { name: name.to_owned(), group }))
     }
 }

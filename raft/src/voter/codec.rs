@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::types::Outcome;
 use crate::encoding::{decode, encode};
+use crate::schemas::Schemas;
 use crate::state_machine::StateMachine;
 
 /// A state. Errors and panics of the program's code are errors.
@@ -43,6 +44,7 @@ pub(crate) struct Codec {
     pub(super) load: fn(&[u8]) -> Loaded,
     /// Checks that bytes are a command.
     pub(super) check_command: fn(&[u8]) -> Result<(), String>,
+    pub(super) schemas: fn() -> Schemas,
 }
 
 impl Codec {
@@ -51,6 +53,7 @@ impl Codec {
             initial: || Box::new(S::default()),
             load: |bytes| guard(|| Ok(Box::new(decode::<S>(bytes)?) as Box<dyn State>)),
             check_command: |bytes| guard(|| decode::<S::Command>(bytes).map(drop)),
+            schemas: Schemas::of::<S>,
         }
     }
 

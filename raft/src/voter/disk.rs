@@ -2,9 +2,9 @@
 //! that wait share one transaction, and so one flush.
 //!
 //! ```text
-//! meta       "format", "identity", "vote", "purged", "snapshot"  ──►  record
-//! log        index                                               ──►  entry
-//! snapshots  (number of entries in it, offset)                   ──►  piece of the encoded state
+//! meta       "format", "identity", "vote", "purged", "snapshot", "types"  ──►  record
+//! log        index                                                        ──►  entry
+//! snapshots  (number of entries in it, offset)                            ──►  piece of the encoded state
 //! ```
 
 use std::error::Error;
@@ -21,10 +21,11 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::records;
+use super::stored_types::StoredTypes;
 use super::types::{self, Entry, LogId, Types, Vote};
 use crate::encoding::{decode, encode};
 
-/// The version of the layout.
+/// The version of the layout. A new key in `meta` needs no new version, because earlier releases ignore it.
 const FORMAT: u32 = 1;
 
 const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
@@ -54,12 +55,14 @@ pub(super) struct Contents {
     pub(super) purged: Option<LogId>,
     pub(super) entries: Vec<Entry>,
     pub(super) snapshot: Option<types::Snapshot>,
+    pub(super) types: Option<StoredTypes>,
 }
 
 /// A change of the file.
 pub(super) enum Write {
     /// The id of the voter, and whose it is.
     Identity(u64, Owner),
+    Types(StoredTypes),
     Vote(Vote),
     Append(Vec<Entry>),
     /// The removal of the entries from that index on.
@@ -192,6 +195,7 @@ impl Tables<'_> {
                 self.set("format", &FORMAT)?;
                 self.set("identity", &(id, owner))?;
             }
+            Write::Types(types) => self.set("types", types)?,
             Write::Vote(vote) => self.set("vote", &records::Vote::from(*vote))?,
             Write::Append(entries) => {
                 for entry in entries {
@@ -266,6 +270,7 @@ fn read(database: &Database) -> Result<(Owner, Contents), Failure> {
         purged: get::<records::LogId>(database, "purged")?.map(Into::into),
         entries,
         snapshot: get(database, "snapshot")?.map(|meta| read_snapshot(database, meta)).transpose()?,
+        types: get(database, "types")?,
     };
     Ok((owner, contents))
 }

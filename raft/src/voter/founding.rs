@@ -68,6 +68,7 @@ async fn founders(session: &Session) -> Result<BTreeMap<u64, Node>, String> {
         if state.founders != session.founders {
             return Err(format!("{name} to name the same voters: it names {}", state.founders.join(", ")));
         }
+        session.check_commands_of(&name).await.map_err(|why| format!("{name} to found the group: {why}"))?;
         founders.insert(state.id, Node { name, group });
     }
     Ok(founders)

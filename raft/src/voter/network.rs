@@ -6,7 +6,7 @@ use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use actix_memberlist::{Peer, PeerMessage};
+use actix_memberlist::{AskError, Cause, NotSent, Peer, PeerMessage};
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use openraft::base::{BoxFuture, BoxStream};
@@ -19,9 +19,11 @@ use openraft::raft::{
 use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 
 use super::log::Log;
+use super::peer_types::PeerTypes;
 use super::rpc::{Append, Canvass, Heartbeat, Install, Transfer};
 use super::types::{LogId, Node, Snapshot, Types, Vote};
 use crate::group::Group;
+use crate::schemas::Part;
 
 /// The most messages with entries that are under way to one follower. Together they fit into the queue
 /// of its handler.
@@ -31,15 +33,20 @@ const PIPELINE: usize = 6;
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// The source of the ways to other voters.
-pub(super) struct Network(pub(super) Group, pub(super) Log);
+pub(super) struct Network {
+    pub(super) group: Group,
+    pub(super) log: Log,
+    pub(super) peer_types: Arc<PeerTypes>,
+}
 
 impl RaftNetworkFactory<Types> for Network {
     type Network = Way;
 
     async fn new_client(&mut self, id: u64, node: &Node) -> Way {
         Way {
-            group: self.0.clone(),
-            log: self.1.clone(),
+            group: self.group.clone(),
+            log: self.log.clone(),
+            peer_types: self.peer_types.clone(),
             id,
             name: node.name.clone(),
             is_for_heartbeats: false,
@@ -55,6 +62,7 @@ impl RaftNetworkFactory<Types> for Network {
 pub(super) struct Way {
     group: Group,
     log: Log,
+    peer_types: Arc<PeerTypes>,
     id: u64,
     name: String,
     is_for_heartbeats: bool,
@@ -68,8 +76,12 @@ impl Way {
         Unreachable::from_string(format!("{}: {}", self.name, why.to_string()))
     }
 
-    fn peer(&self) -> Result<Peer, Unreachable<Types>> {
-        self.group.peer(&self.name).map_err(|why| self.unreachable(why))
+    /// The voter's node, if its command type is compatible. Votes require that too: an incompatible leader could never
+    /// commit anything.
+    async fn peer(&self, within: Duration) -> Result<Peer, Unreachable<Types>> {
+        let peer = self.group.peer(&self.name).map_err(|why| self.unreachable(why))?;
+        self.peer_types.require(&peer, Part::Command, within).await.map_err(|why| self.unreachable(why))?;
+        Ok(peer)
     }
 
     async fn ask<T, M: PeerMessage<Result = Result<T, String>>>(
@@ -77,8 +89,12 @@ impl Way {
         message: M,
         within: Duration,
     ) -> Rpc<T> {
-        let peer = self.peer()?;
-        let answer = peer.ask(&message, within).await.map_err(|error| self.unreachable(error))?;
+        let peer = self.peer(within).await?;
+        let answer = peer.ask(&message, within).await;
+        if matches!(answer, Ok(Err(_)) | Err(AskError::NotSent(NotSent::Never(Cause::NoHandler)))) {
+            self.peer_types.forget(&peer);
+        }
+        let answer = answer.map_err(|error| self.unreachable(error))?;
         Ok(answer.map_err(|why| self.unreachable(why))?)
     }
 
@@ -175,8 +191,9 @@ impl RaftNetworkV2<Types> for Way {
         cancelled: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let (peer, head) =
-            (self.peer()?, Install { to: self.id, vote: vote.into(), meta: (&snapshot).into() });
+        let peer = self.peer(PATIENCE).await?;
+        self.peer_types.require(&peer, Part::State, PATIENCE).await.map_err(|why| self.unreachable(why))?;
+        let head = Install { to: self.id, vote: vote.into(), meta: (&snapshot).into() };
         let upload = peer.upload_at(self.group.number, &head, stream::iter([Ok(snapshot.snapshot)]));
         let answer = tokio::select! {
             biased;

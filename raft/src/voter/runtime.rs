@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
+use super::panics;
+
 /// openraft's runtime for tokio, but for `spawn`.
 #[derive(Debug)]
 pub struct LocalRuntime(TokioRuntime);
@@ -22,11 +24,11 @@ impl AsyncRuntime for LocalRuntime {
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
-    #[expect(clippy::disallowed_methods, reason = "openraft reports the panics of its tasks as its own end")]
+    #[expect(clippy::disallowed_methods, reason = "the task reports its panic to its session")]
     fn spawn<T: Future<Output: OptionalSend> + OptionalSend + 'static>(
         task: T,
     ) -> Self::JoinHandle<T::Output> {
-        tokio::task::spawn_local(task)
+        tokio::task::spawn_local(panics::reporting(task))
     }
 
     fn sleep(time: Duration) -> Self::Sleep {

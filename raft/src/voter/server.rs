@@ -5,36 +5,65 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use actix::{Actor, Context, Handler, MessageResult, ResponseFuture};
+use actix::{Actor, Context, Handler, MessageResult, ResponseFuture, Supervised};
+use actix_memberlist::supervisor::{Child, RestartPolicy, Supervisor};
 use actix_memberlist::{BeforeLeave, Body, Cluster, Request, Stopped, Subscription, Upload};
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use openraft::raft::TransferLeaderRequest;
 use tokio::time::{Instant, timeout_at};
 
+use super::VoterBuilder;
 use super::changes::change;
 use super::machine::MAX_SNAPSHOT;
 use super::records;
 use super::rpc::{Append, Appended, Ballot, Canvass, Heartbeat, Install, Transfer};
 use super::session::Session;
 use super::types::{Snapshot, Vote};
-use crate::messages::{Call, Failure, Inquiry, Reply, State};
+use crate::messages::{Call, Describe, Failure, Inquiry, Reply, State};
+use crate::schemas::Part;
 use crate::status::Role;
 
 /// The time limit of a call that has none.
 const PATIENCE: Duration = Duration::from_secs(60);
 
+/// The default capacity of an actor's mailbox.
+const MAILBOX: usize = 16;
+
 /// The session of a voter, or else its last id and the reason why it has none.
 pub(super) type Current = Rc<RefCell<Result<Rc<Session>, (u64, String)>>>;
 
-pub(super) struct Server(Current);
+#[derive(Clone)]
+pub(super) struct Server {
+    current: Current,
+    descriptions: Vec<Bytes>,
+}
+
+/// Keeps the actor running and registered.
+pub(super) struct Serving {
+    _subscriptions: Vec<Subscription>,
+    _supervisor: Supervisor,
+}
 
 impl Server {
-    /// Starts the actor as the handler of a group's messages. It stops when the subscriptions end.
-    pub(super) fn serve(node: &Cluster, number: u64, current: Current) -> Result<Vec<Subscription>, Stopped> {
-        let server = Self(current).start();
+    /// Starts the actor as the handler of a group's messages. It stops when the result is dropped.
+    pub(super) fn serve(
+        node: &Cluster,
+        settings: &VoterBuilder,
+        current: Current,
+    ) -> Result<Serving, Stopped> {
+        let (group, number) = (settings.group.name.clone(), settings.group.number);
+        let policy = RestartPolicy { delayed_before_all: u32::MAX, ..RestartPolicy::default() };
+        let supervisor = Supervisor::start(policy, move |event| {
+            tracing::error!(group = &*group, ?event, "the voter's message handler panicked; restarting it");
+        });
+        let descriptions = Part::ALL.map(|part| settings.types.own.description(part)).into();
+        let server = Self { current, descriptions };
+        let server = supervisor.supervise("voter", MAILBOX, move || server.clone());
         node.before_leave(server.clone().recipient());
-        Ok(vec![
+        let subscriptions = vec![
+            // Before `Inquiry`: a voter that answers only that one is taken for release 0.1.2.
+            node.serve_at::<Describe>(number, server.clone().recipient())?,
             node.serve_at::<Append>(number, server.clone().recipient())?,
             node.serve_at::<Heartbeat>(number, server.clone().recipient())?,
             node.serve_at::<Canvass>(number, server.clone().recipient())?,
@@ -42,11 +71,12 @@ impl Server {
             node.serve_upload_at::<Install>(number, server.clone().recipient())?,
             node.serve_requests_at::<Call>(number, server.clone().recipient())?,
             node.serve_at::<Inquiry>(number, server.recipient())?,
-        ])
+        ];
+        Ok(Serving { _subscriptions: subscriptions, _supervisor: supervisor })
     }
 
     fn session(&self) -> Result<Rc<Session>, String> {
-        self.0.borrow().clone().map_err(|(_, why)| why)
+        self.current.borrow().clone().map_err(|(_, why)| why)
     }
 
     /// Answers a message for the voter with the id `to`.
@@ -68,6 +98,19 @@ impl Server {
 
 impl Actor for Server {
     type Context = Context<Self>;
+}
+
+impl Supervised for Server {}
+
+impl Child for Server {}
+
+impl Handler<Describe> for Server {
+    type Result = MessageResult<Describe>;
+
+    fn handle(&mut self, _: Describe, _: &mut Context<Self>) -> Self::Result {
+        tracing::debug!("describing the state machine's types to a peer");
+        MessageResult(self.descriptions.clone())
+    }
 }
 
 impl Handler<Append> for Server {
@@ -165,7 +208,8 @@ impl Handler<Request<Call>> for Server {
         let session = self.session();
         let until = request.deadline.map_or_else(|| Instant::now() + PATIENCE, Instant::from_std);
         Box::pin(async move {
-            let Ok(session) = session else {
+            // After a pause of the process, the actor may get a call before the timer that would have cancelled it.
+            let Some(session) = session.ok().filter(|_| Instant::now() < until) else {
                 return Reply { seats_index: 0, result: Err(Failure::NotLeader) };
             };
             let work = async {
@@ -190,7 +234,7 @@ impl Handler<Inquiry> for Server {
     type Result = MessageResult<Inquiry>;
 
     fn handle(&mut self, _: Inquiry, _: &mut Context<Self>) -> Self::Result {
-        MessageResult(match &*self.0.borrow() {
+        MessageResult(match &*self.current.borrow() {
             Ok(session) => session.state(),
             Err((id, why)) => State {
                 id: *id,

@@ -11,16 +11,22 @@ use openraft::{Instant, LogIdOptionExt, LogIndexOptionExt, RaftMetrics, ReadPoli
 use tokio::sync::{Mutex, Notify};
 
 use super::codec::Codec;
-use super::disk::{Disk, Opener, Owner};
+use super::disk::{Contents, Disk, Opener, Owner, Write};
 use super::log::Log;
 use super::machine::Machine;
 use super::network::Network;
+use super::panics::TaskPanics;
+use super::peer_types::PeerTypes;
 use super::types::{Command, Types};
-use super::{Timing, VoterBuilder};
+use super::{Timing, VoterBuilder, stored_types};
 use crate::group::Group;
 use crate::messages::{Failure, Seat, State};
 use crate::raft::check_length;
+use crate::schemas::Part;
 use crate::status::{self, Role};
+
+/// The minimum time for which the status shows an incompatible voter. It is longer than the backoff of any retry.
+const REFUSAL_RETENTION: Duration = Duration::from_secs(10);
 
 /// The file of a voter, opened.
 pub(super) struct Store {
@@ -34,14 +40,24 @@ impl Store {
     /// The error continues a sentence about the file.
     pub(super) async fn open(open: Opener, owner: Owner, codec: Codec) -> Result<Self, String> {
         let (disk, contents) = Disk::open(open, owner).await?;
-        let log = Log::new(disk.clone(), contents.vote, contents.purged, contents.entries);
-        match Machine::new(codec, disk.clone(), contents.snapshot) {
-            Ok(machine) => Ok(Self { id: contents.id, disk, log, machine }),
-            Err(why) => {
-                disk.close().await;
-                Err(format!("has a state that this program cannot read: {why}"))
-            }
+        let store = Self::load(disk.clone(), contents, codec).await;
+        if store.is_err() {
+            disk.close().await;
         }
+        store
+    }
+
+    async fn load(disk: Disk, contents: Contents, codec: Codec) -> Result<Self, String> {
+        let new_types = stored_types::check(&contents, &codec)?;
+        let machine = Machine::new(codec, disk.clone(), contents.snapshot)
+            .map_err(|why| format!("has a state that this program cannot read: {why}"))?;
+        // Only now, so that a failed start leaves the file as the previous release needs it.
+        if let Some(types) = new_types {
+            let written = disk.write(Write::Types(types)).await;
+            written.map_err(|error| error.to_string().trim_start_matches("its file ").to_owned())?;
+        }
+        let log = Log::new(disk.clone(), contents.vote, contents.purged, contents.entries);
+        Ok(Self { id: contents.id, disk, log, machine })
     }
 }
 
@@ -55,6 +71,8 @@ pub(super) struct Session {
     pub(super) founders: Vec<String>,
     pub(super) timing: Timing,
     codec: Codec,
+    pub(super) peer_types: Arc<PeerTypes>,
+    pub(super) panics: TaskPanics,
     /// Held during a change of the voters.
     pub(super) changing: Mutex<()>,
     /// Ends the transfer of a snapshot when the next one begins.
@@ -70,7 +88,11 @@ impl Session {
         let store = Store::open(settings.open.clone(), owner.clone(), *codec).await?;
         let config = Arc::new(openraft::Config { cluster_name: owner.group.clone(), ..timing.config() });
         let (log, machine) = (store.log.clone(), store.machine.clone());
-        match openraft::Raft::new(store.id, config, Network(group.clone(), log.clone()), log, machine).await {
+        let retention = REFUSAL_RETENTION.max(2 * timing.absence());
+        let peer_types = Arc::new(PeerTypes::new(group.name.clone(), settings.types.clone(), retention));
+        let network = Network { group: group.clone(), log: log.clone(), peer_types: peer_types.clone() };
+        let panics = TaskPanics::default();
+        match panics.scope(openraft::Raft::new(store.id, config, network, log, machine)).await {
             Ok(raft) => Ok(Self {
                 raft,
                 store,
@@ -79,6 +101,8 @@ impl Session {
                 founders: settings.founders.iter().cloned().collect(),
                 timing: *timing,
                 codec: *codec,
+                peer_types,
+                panics,
                 changing: Mutex::default(),
                 next_snapshot: Notify::new(),
                 waits_for: RefCell::default(),
@@ -93,6 +117,13 @@ impl Session {
     pub(super) async fn close(&self) {
         let _ = self.raft.shutdown().await;
         self.store.disk.close().await;
+    }
+
+    /// Checks that the voter on the member with that name has a compatible command type.
+    pub(super) async fn check_commands_of(&self, name: &str) -> Result<(), String> {
+        let peer = self.group.peer(name)?;
+        let checked = self.peer_types.require(&peer, Part::Command, self.timing.absence()).await;
+        checked.map_err(|error| error.to_string())
     }
 
     /// Reads openraft's latest figures.
@@ -217,7 +248,8 @@ impl Session {
                     .borrow()
                     .clone()
                     .filter(|_| group.is_none())
-                    .or(self.store.machine.problem()),
+                    .or(self.store.machine.problem())
+                    .or(self.peer_types.problem()),
             }
         })
     }

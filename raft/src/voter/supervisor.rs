@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::disk::Owner;
 use super::server::{Current, Server};
 use super::session::Session;
-use super::{Voter, VoterBuilder, VoterError, changes, compaction, founding};
+use super::{Voter, VoterBuilder, VoterError, changes, compaction, founding, panics};
 
 /// The first and the longest pause before a voter that has failed is started again.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -42,8 +42,8 @@ async fn run(settings: VoterBuilder, owner: Owner, report: oneshot::Sender<Resul
         Err(why) => return drop(report.send(Err(settings.error_of_file(why)))),
     };
     let current: Current = Rc::new(RefCell::new(Ok(session.clone())));
-    let serve = |node| Server::serve(&node, settings.group.number, current.clone()).ok();
-    let Some(subscriptions) = settings.group.node().ok().and_then(serve) else {
+    let serve = |node| Server::serve(&node, &settings, current.clone()).ok();
+    let Some(serving) = settings.group.node().ok().and_then(serve) else {
         session.close().await;
         return drop(report.send(Err(VoterError::Stopped)));
     };
@@ -60,8 +60,14 @@ async fn run(settings: VoterBuilder, owner: Owner, report: oneshot::Sender<Resul
             () = node_ends => {}
         }
     };
-    supervise(&settings, &owner, session, &current, end).await;
-    drop(subscriptions);
+    if let Err(why) = panics::catch(supervise(&settings, &owner, session, &current, end)).await {
+        tracing::error!(
+            group = &*settings.group.name,
+            why,
+            "the voter's supervisor panicked; the voter has stopped"
+        );
+    }
+    drop(serving);
 }
 
 async fn supervise(
@@ -75,7 +81,7 @@ async fn supervise(
     loop {
         let (since, id) = (Instant::now(), session.store.id);
         let failure = tokio::select! {
-            why = work(&session, settings.log_size) => Some(why),
+            ended = panics::catch(work(&session, settings.log_size)) => Some(ended.unwrap_or_else(|panic| panic)),
             () = &mut end => None,
         };
         if failure.is_none() && settings.group.node().is_ok() {
@@ -93,9 +99,10 @@ async fn supervise(
                 () = sleep(pause) => pause = LONGEST_PAUSE.min(2 * pause),
                 () = &mut end => return,
             }
-            match Session::start(settings, owner).await {
-                Ok(session) => break Rc::new(session),
-                Err(of_file) => why = format!("its file {of_file}"),
+            match panics::catch(Session::start(settings, owner)).await {
+                Ok(Ok(session)) => break Rc::new(session),
+                Ok(Err(of_file)) => why = format!("its file {of_file}"),
+                Err(panic) => why = panic,
             }
             *current.borrow_mut() = Err((id, why.clone()));
         };
@@ -103,7 +110,7 @@ async fn supervise(
     }
 }
 
-/// Does what a voter does besides answering, until openraft ends. Returns the reason of that.
+/// Does what a voter does besides answering, until openraft ends or one of its tasks panics. Returns the reason.
 async fn work(session: &Session, log_size: usize) -> String {
     let membership = async {
         founding::found(session).await;
@@ -112,6 +119,7 @@ async fn work(session: &Session, log_size: usize) -> String {
     tokio::select! {
         biased;
         why = session.end() => why,
+        panic = session.panics.first() => panic,
         never = membership => never,
         never = compaction::compact(&session.raft, &session.store.log, &session.store.machine, log_size) => never,
     }

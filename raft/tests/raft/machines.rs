@@ -113,7 +113,7 @@ fn unreadable_command_and_panic_of_a_query_are_refused_and_harm_nobody() {
         let stranger = Raft::<Stranger>::new(&group.processes[3].node, &group.founders);
         assert_says(
             stranger.write(&"a secret".to_owned(), WITHIN).await,
-            "refused: it is no raft::machines::Step",
+            "is incompatible with this node's: `it` is written as an enum and read as text",
         );
         assert_says(group.client().read(&0, WITHIN).await, "refused: the state machine has panicked");
         assert_eq!(group.status().await, before);

@@ -10,4 +10,6 @@ mod histories;
 mod keyed;
 mod links;
 mod machines;
+mod panics;
+mod types;
 mod voters;

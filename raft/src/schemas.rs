@@ -1,0 +1,89 @@
+//! Descriptions of the five types of a state machine. The encoding is positional, so without a comparison a changed
+//! type could be read as a wrong value.
+
+use std::fmt;
+use std::marker::PhantomData;
+
+use actix::Message;
+use actix_memberlist::{MessageType, PeerMessage};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::state_machine::StateMachine;
+
+/// One of the types of a state machine. The order is that of the descriptions on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    Command,
+    Outcome,
+    Query,
+    Answer,
+    State,
+}
+
+impl Part {
+    pub(crate) const ALL: [Self; 5] = [Self::Command, Self::Outcome, Self::Query, Self::Answer, Self::State];
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Command => "command",
+            Self::Outcome => "outcome",
+            Self::Query => "query",
+            Self::Answer => "answer",
+            Self::State => "state",
+        })
+    }
+}
+
+/// The types of this application's state machine.
+#[derive(Debug)]
+pub(crate) struct Schemas([MessageType; Part::ALL.len()]);
+
+impl Schemas {
+    pub(crate) fn of<S: StateMachine>() -> Self {
+        Self([
+            MessageType::of::<Traced<S::Command>>(),
+            MessageType::of::<Traced<S::Outcome>>(),
+            MessageType::of::<Traced<S::Query>>(),
+            MessageType::of::<Traced<S::Answer>>(),
+            MessageType::of::<Traced<S>>(),
+        ])
+    }
+
+    #[cfg(feature = "voter")]
+    pub(crate) fn description(&self, part: Part) -> Bytes {
+        Bytes::copy_from_slice(self.0[part as usize].description())
+    }
+
+    /// Checks that values of the described type cannot be misread here. The error names the field. Two types are either
+    /// compatible in both directions or in neither. A missing description matches any type.
+    pub(crate) fn check(&self, part: Part, written_as: Option<&Bytes>) -> Result<(), String> {
+        written_as.map_or(Ok(()), |description| self.0[part as usize].check_written_as(description))
+    }
+}
+
+/// A message type with the fields of `T`, which itself need not be a message or `Send`. It is described, but never sent.
+struct Traced<T>(PhantomData<fn() -> T>);
+
+impl<T> Message for Traced<T> {
+    type Result = ();
+}
+
+impl<T: DeserializeOwned + 'static> PeerMessage for Traced<T> {
+    const KIND: &'static str = "traced";
+}
+
+impl<T> Serialize for Traced<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_unit()
+    }
+}
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for Traced<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        T::deserialize(deserializer).map(|_| Self(PhantomData))
+    }
+}

@@ -1,0 +1,108 @@
+//! The comparison of this node's state machine types with those of a voter, before anything is sent to that voter.
+//!
+//! The types of a process never change, so each instance of a node is asked once, and messages carry no descriptions.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use actix_memberlist::{AskError, Cause, NodeId, NotSent, Peer};
+use bytes::Bytes;
+use memberlist_protocol::util::text;
+use tokio::time::timeout;
+
+use crate::group::{inquire, why_no_state};
+use crate::messages::Describe;
+use crate::schemas::{Part, Schemas};
+
+/// The reason why nothing may be sent to a voter.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TypeError {
+    /// The voter's types could not be obtained. A later attempt may succeed.
+    #[error("{0}")]
+    NoAnswer(String),
+    #[error("{0}")]
+    Incompatible(String),
+}
+
+/// The types that one instance of a node shares with this node.
+struct Compatible {
+    instance: NodeId,
+    parts: Vec<Part>,
+}
+
+/// The lock is held while the voter is asked. It is fair, so concurrent messages share one request and keep their order.
+type Entry = Arc<tokio::sync::Mutex<Option<Compatible>>>;
+
+/// This node's types, and the results of comparing them with voters, by name.
+pub(crate) struct TypeCheck {
+    pub(crate) own: Schemas,
+    voters: Mutex<HashMap<String, Entry>>,
+}
+
+impl TypeCheck {
+    pub(crate) fn new(own: Schemas) -> Self {
+        Self { own, voters: Mutex::default() }
+    }
+
+    /// Checks that the voter on `peer` has compatible types for these parts.
+    pub(crate) async fn require(
+        &self,
+        peer: &Peer,
+        parts: &[Part],
+        within: Duration,
+    ) -> Result<(), TypeError> {
+        let entry = self.entry(peer.id().name());
+        let check = async {
+            let mut known = entry.lock().await;
+            let covers = |known: &Compatible| parts.iter().all(|part| known.parts.contains(part));
+            if known.as_ref().is_some_and(|known| known.instance == *peer.id() && covers(known)) {
+                return Ok(());
+            }
+            // Boxed, because it is rare and would enlarge the future of every message.
+            let descriptions = Box::pin(describe(peer, within)).await.map_err(TypeError::NoAnswer)?;
+            let compare = |part: Part| self.own.check(part, descriptions.get(part as usize));
+            let compatible = Part::ALL.into_iter().filter(|part| compare(*part).is_ok()).collect();
+            *known = Some(Compatible { instance: peer.id().clone(), parts: compatible });
+            parts.iter().try_for_each(|part| compare(*part).map_err(|why| incompatible(peer, *part, &why)))
+        };
+        let late = |_| Err(TypeError::NoAnswer(why_no_state(AskError::Timeout)));
+        timeout(within, check).await.unwrap_or_else(late)
+    }
+
+    /// Discards what is known about a voter that may have stopped: its node can start it again with other types.
+    pub(crate) fn forget(&self, peer: &Peer) {
+        self.voters().remove(peer.id().name());
+    }
+
+    fn entry(&self, name: &str) -> Entry {
+        let mut voters = self.voters();
+        voters.get(name).cloned().unwrap_or_else(|| voters.entry(name.to_owned()).or_default().clone())
+    }
+
+    fn voters(&self) -> MutexGuard<'_, HashMap<String, Entry>> {
+        self.voters.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn incompatible(peer: &Peer, part: Part, difference: &str) -> TypeError {
+    let voter = text::name(peer.id().name());
+    TypeError::Incompatible(format!(
+        "the {part} type of voter {voter} is incompatible with this node's: {difference} (written there, read here); \
+         use the same type on both nodes"
+    ))
+}
+
+/// Asks a voter for its descriptions. A voter of release 0.1.2 has none.
+async fn describe(peer: &Peer, within: Duration) -> Result<Vec<Bytes>, String> {
+    let ask = async || match peer.ask(&Describe, within).await {
+        Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(None),
+        answer => answer.map(Some).map_err(why_no_state),
+    };
+    if let Some(descriptions) = ask().await? {
+        return Ok(descriptions);
+    }
+    // A current voter that is still starting has no handler either. It has one by the time it answers an inquiry.
+    inquire(peer, within).await?;
+    Ok(ask().await?.unwrap_or_default())
+}

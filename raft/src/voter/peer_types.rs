@@ -1,0 +1,57 @@
+//! The type check between voters, and the report of its failures in the log and in the status.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use actix_memberlist::Peer;
+use tokio::time::Instant;
+
+use crate::schemas::Part;
+use crate::type_check::{TypeCheck, TypeError};
+
+/// The types of the other voters, as one session sees them.
+pub(super) struct PeerTypes {
+    group: Arc<str>,
+    check: Arc<TypeCheck>,
+    /// The latest time of each refusal. Refused messages are retried, so a refusal that does not recur is over.
+    refusals: Mutex<BTreeMap<String, Instant>>,
+    retention: Duration,
+}
+
+impl PeerTypes {
+    pub(super) fn new(group: Arc<str>, check: Arc<TypeCheck>, retention: Duration) -> Self {
+        Self { group, check, refusals: Mutex::default(), retention }
+    }
+
+    /// Checks that the voter on `peer` has a compatible type.
+    pub(super) async fn require(&self, peer: &Peer, part: Part, within: Duration) -> Result<(), TypeError> {
+        let checked = self.check.require(peer, &[part], within).await;
+        if let Err(TypeError::Incompatible(why)) = &checked {
+            let is_new = self.refusals().insert(why.clone(), Instant::now()).is_none();
+            if is_new {
+                tracing::error!(
+                    group = &*self.group,
+                    why,
+                    "not sending to a voter with an incompatible type"
+                );
+            }
+        }
+        checked
+    }
+
+    pub(super) fn forget(&self, peer: &Peer) {
+        self.check.forget(peer);
+    }
+
+    /// Returns a current refusal.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.refusals().keys().next().cloned()
+    }
+
+    fn refusals(&self) -> MutexGuard<'_, BTreeMap<String, Instant>> {
+        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        refusals.retain(|_, last| last.elapsed() < self.retention);
+        refusals
+    }
+}
