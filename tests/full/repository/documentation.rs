@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 26] = [
+const DOCUMENTS: [&str; 27] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -40,6 +40,7 @@ const DOCUMENTS: [&str; 26] = [
     "docs/security.md",
     "docs/shared-values.md",
     "docs/stability.md",
+    "docs/supervision.md",
     "docs/testing.md",
     "docs/tour.md",
     "docs/troubleshooting.md",
@@ -50,11 +51,12 @@ const DOCUMENTS: [&str; 26] = [
 ];
 
 /// Those that are packaged, and read where no other file of the repository is.
-const PACKAGED: [&str; 9] = [
+const PACKAGED: [&str; 10] = [
     "actors/README.md",
     "actors/CHANGELOG.md",
     "admin/README.md",
     "derive/README.md",
+    "raft/CHANGELOG.md",
     "raft/README.md",
     "services/CHANGELOG.md",
     "services/README.md",
