@@ -31,6 +31,7 @@
 //! | leave, shutdown | [`Cluster::shutdown_on_signal`], or [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand work over; [`Cluster::force_leave`] for a dead member |
 //! | custom transport | [`ClusterBuilder::network`], [`network`] |
 //! | supervision of own actors | [`supervisor`] |
+//! | tests of deploys and faults | `testing::TestCluster`, with the feature `testing` |
 //!
 //! # How a node works
 //!
@@ -131,6 +132,8 @@ pub use crate::types::upload::{Body, Upload};
 /// assert_eq!(Lookup::KIND, "actix-memberlist.Lookup/2");
 /// ```
 pub use actix_memberlist_derive::PeerMessage;
+#[cfg(feature = "testing")]
+pub use actix_memberlist_derive::cluster_test;
 #[cfg(feature = "dns")]
 pub use joining::resolve::DnsResolver;
 pub use memberlist_protocol::config;

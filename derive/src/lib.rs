@@ -1,4 +1,4 @@
-//! `#[derive(PeerMessage)]`, which `actix_memberlist` exports together with the trait.
+//! `#[derive(PeerMessage)]` and `#[cluster_test]`, which `actix_memberlist` exports.
 //!
 //! Programs depend on [actix-memberlist](https://github.com/actix-memberlist/actix-memberlist), not on this crate.
 //! [`PeerMessage`] lists the attributes.
@@ -6,6 +6,8 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 use syn::{DeriveInput, Error, Ident, LitInt, LitStr, Result, parse_macro_input};
+
+mod cluster_test;
 
 /// The longest KIND of a handler with a number, in bytes, and the longest of all.
 const MAX_NUMBERED_KIND: usize = 46;
@@ -24,6 +26,20 @@ pub fn peer_message(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     // That of the crate which has the type.
     let package = std::env::var("CARGO_PKG_NAME").ok();
     expand(&input, package.as_deref()).unwrap_or_else(Error::into_compile_error).into()
+}
+
+/// Turns `async fn name(cluster: TestCluster)` into a test that runs in virtual time. The function returns nothing, or a
+/// `Result`.
+///
+/// `#[cluster_test(seeds = 50)]` runs the test with the seeds 0 to 49; the default is one seed. A failure prints its seed.
+/// To run only that seed, set the environment variable `MEMBERLIST_TEST_SEED`.
+// Not named `test`: `use actix_memberlist::*` would then make every plain `#[test]` ambiguous.
+#[proc_macro_attribute]
+pub fn cluster_test(
+    arguments: proc_macro::TokenStream,
+    function: proc_macro::TokenStream,
+) -> proc_macro::TokenStream {
+    cluster_test::expand(arguments.into(), function.into()).unwrap_or_else(Error::into_compile_error).into()
 }
 
 #[derive(Default)]

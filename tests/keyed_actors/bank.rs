@@ -4,6 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use actix_memberlist::testing::TaskSet;
 use actix_memberlist::{Cluster, Config};
 use actix_memberlist_services::{Keyed, KeyedError, MemoryRegister, Services};
 use memberlist_tests::campaign::put;
@@ -14,7 +15,6 @@ use super::account::{Account, Branch, Deposit};
 use super::ledger::Ledger;
 use super::register::FaultyRegister;
 use super::storage::{Mistake, Storage};
-use memberlist_tests::task_set::TaskSet;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Promise {
@@ -93,7 +93,8 @@ impl Bank {
                 })
             }
         };
-        let accounts = program.run(async { Account::describe(builder).start().expect("it hosts") }).await;
+        let accounts =
+            program.run(async { Account::describe(builder).start().expect("it hosts") }).await.unwrap();
         Process { node, services, program, accounts, branch, register }
     }
 
@@ -119,7 +120,7 @@ impl Bank {
     /// Ends a process without a word.
     pub async fn kill(&self, i: usize) {
         let process = &self.processes[i];
-        process.program.set_stopped(true);
+        process.program.set_paused(true);
         self.world.network.go_on(addr(i));
         process.node.shutdown().await;
         process.program.kill();
@@ -133,7 +134,7 @@ impl Bank {
 
     /// Stops a process, as by SIGSTOP, or lets it go on.
     pub fn set_stopped(&self, i: usize, is_stopped: bool) {
-        self.processes[i].program.set_stopped(is_stopped);
+        self.processes[i].program.set_paused(is_stopped);
         if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
     }
 

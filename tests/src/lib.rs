@@ -9,7 +9,6 @@ pub mod log;
 pub mod loopback;
 pub mod members;
 pub mod moving_host;
-pub mod task_set;
 pub mod wall_clock;
 mod world;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use actix::{Addr, Message};
 use bytes::Bytes;
@@ -255,6 +255,12 @@ impl Cluster {
     /// The local health score of Lifeguard: 0 is good; with each point this node waits longer before it suspects others.
     pub fn health(&self) -> u8 {
         u8::try_from(self.node().counters.health.load(Relaxed)).unwrap_or(u8::MAX)
+    }
+
+    /// Returns the wall-clock time. This is the system's time, except in tests on an in-memory network, where it is
+    /// virtual. Use it instead of `SystemTime::now` in code that such tests run.
+    pub fn now(&self) -> SystemTime {
+        self.node().network.time_of_day()
     }
 
     /// The current metrics.

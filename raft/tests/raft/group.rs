@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use actix_memberlist::testing::TaskSet;
 use actix_memberlist::{Cluster, ClusterBuilder, Config};
 use actix_memberlist_raft::RowChange::CompareAndSwap;
 use actix_memberlist_raft::{Raft, RaftError, Role, Rows, StateMachine, Status, Voter};
 use bytes::Bytes;
 use memberlist_tests::campaign::put;
-use memberlist_tests::task_set::TaskSet;
 use memberlist_tests::{World, addr, ms, secs, seed};
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
@@ -82,7 +82,7 @@ impl<S: StateMachine> Group<S> {
         let (process, disk) = (&mut self.processes[i], self.disks[i].clone());
         let start =
             process.raft.voter("simulated").log_size(self.log_size).start_here(move || disk.connect());
-        process.voter = Some(process.program.run(start).await.unwrap());
+        process.voter = Some(process.program.run(start).await.unwrap().unwrap());
     }
 
     /// Starts a node that was killed again, with what its disk holds.
@@ -94,7 +94,7 @@ impl<S: StateMachine> Group<S> {
     /// Cuts the power of a node.
     pub async fn kill(&mut self, i: usize) {
         let process = &self.processes[i];
-        process.program.set_stopped(true);
+        process.program.set_paused(true);
         self.disks[i].cut_power(&mut self.rng);
         self.world.network.go_on(addr(i));
         process.node.shutdown().await;
@@ -103,7 +103,7 @@ impl<S: StateMachine> Group<S> {
 
     /// Stops a process, as by SIGSTOP, or lets it go on.
     pub fn set_stopped(&self, i: usize, is_stopped: bool) {
-        self.processes[i].program.set_stopped(is_stopped);
+        self.processes[i].program.set_paused(is_stopped);
         if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
     }
 

@@ -80,7 +80,7 @@ fn two_groups_on_the_same_nodes_keep_their_messages_and_snapshots_apart() {
             let disk = Disk::default();
             let voter =
                 register(group, i).voter("simulated").log_size(1000).start_here(move || disk.connect());
-            group.processes[i].program.run(voter).await.unwrap()
+            group.processes[i].program.run(voter).await.unwrap().unwrap()
         };
         let _voters = [start(&group, 0).await, start(&group, 1).await, start(&group, 2).await];
         let rows: Raft<Rows> = register(&group, 3);

@@ -77,7 +77,7 @@ fn handle<S: StateMachine>(group: &Bank, i: usize) -> Raft<S> {
 async fn start<S: StateMachine>(group: &Bank, i: usize) -> Result<Voter, VoterError> {
     let disk = group.disks[i].clone();
     let voter = handle::<S>(group, i).voter("simulated").log_size(group.log_size);
-    group.processes[i].program.run(voter.start_here(move || disk.connect())).await
+    group.processes[i].program.run(voter.start_here(move || disk.connect())).await.unwrap()
 }
 
 /// Restarts a node with another release.

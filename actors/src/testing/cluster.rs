@@ -1,0 +1,334 @@
+//! A cluster of an application's replicas, for tests in virtual time.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use actix::{Arbiter, System};
+use rand::SeedableRng;
+use rand::rngs::Xoshiro256PlusPlus;
+use tokio::time::sleep;
+
+use self::environment::{Dns, Identity, WallClock};
+use self::replica::Application;
+use crate::core::tasks::join_all;
+use crate::network::Network;
+use crate::testing::memory::{Link, MemoryNetwork};
+use crate::{Cluster, ClusterBuilder, LeaveReport};
+
+mod deploy;
+mod environment;
+mod replica;
+mod tasks;
+
+pub use self::deploy::{Deploy, DeployOrder, StartupFault};
+pub use self::replica::Replica;
+pub use self::tasks::TaskSet;
+
+/// The environment variable that selects a single seed.
+const SEED_VARIABLE: &str = "MEMBERLIST_TEST_SEED";
+
+/// How long a network policy that is applied late refuses the connections of a new replica.
+const DIAL_FAULT_DURATION: Duration = Duration::from_millis(500);
+
+/// Replicas of an application on an in-memory network, in virtual time. Requires the feature `testing`.
+///
+/// An application is an async function that receives a started node. Its result, such as a handle of keyed actors, is
+/// available through [`app`](Self::app). The actors and tasks that it starts belong to its replica: they pause and end
+/// with the replica.
+///
+/// Time passes only while all tasks wait, so a test of minutes takes milliseconds, and equal seeds give equal runs. The
+/// application must wait with `actix::clock` or `tokio::time`, and read the wall clock with [`Cluster::now`].
+///
+/// Replicas are numbered from 0, oldest first. When a replica ends, the later ones move up. Methods that take the number
+/// of a replica panic if there is none. Clones of a `TestCluster` control the same cluster, so one task can send traffic
+/// while another one deploys.
+///
+/// ```
+/// use actix_memberlist::Cluster;
+/// use actix_memberlist::testing::TestCluster;
+///
+/// async fn app_v1(_node: Cluster) -> &'static str {
+///     "v1"
+/// }
+///
+/// async fn app_v2(_node: Cluster) -> &'static str {
+///     "v2"
+/// }
+///
+/// // In a test file, write `#[actix_memberlist::cluster_test]` above this function instead of calling `run`.
+/// async fn all_replicas_are_replaced(cluster: TestCluster) {
+///     cluster.start(3, app_v1).await;
+///     cluster.rolling_deploy(app_v2).await;
+///     assert_eq!(cluster.app::<&str>(0), "v2");
+/// }
+///
+/// TestCluster::run(1, all_replicas_are_replaced);
+/// ```
+#[derive(Clone)]
+pub struct TestCluster(Rc<Shared>);
+
+type Configure = Rc<dyn Fn(ClusterBuilder) -> ClusterBuilder>;
+
+struct Shared {
+    seed: u64,
+    network: MemoryNetwork,
+    dns: Dns,
+    rng: RefCell<Xoshiro256PlusPlus>,
+    configure: RefCell<Configure>,
+    /// Every replica that was started, oldest first.
+    replicas: RefCell<Vec<Replica>>,
+    bystanders: RefCell<Vec<Cluster>>,
+}
+
+impl fmt::Debug for TestCluster {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestCluster").field("seed", &self.0.seed).field("replicas", &self.replicas()).finish()
+    }
+}
+
+impl TestCluster {
+    /// Runs a test with an empty cluster, in a new actix system whose clock is virtual. The seed determines latencies,
+    /// the protocol's random choices and [`random_deploy`](Self::random_deploy).
+    ///
+    /// # Panics
+    /// Inside another async runtime.
+    pub fn run<T>(seed: u64, test: impl AsyncFnOnce(Self) -> T) -> T {
+        let runtime = || {
+            let built =
+                tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+            built.unwrap_or_else(|error| panic!("cannot create a runtime: {error}"))
+        };
+        System::with_tokio_rt(runtime).block_on(async {
+            let cluster = Self::new(seed);
+            let result = test(cluster.clone()).await;
+            cluster.shut_down().await;
+            result
+        })
+    }
+
+    /// The body of a [`cluster_test`](crate::cluster_test). Runs the seeds below `count` until one fails.
+    #[doc(hidden)]
+    #[allow(clippy::print_stderr, reason = "the test runner shows this beside the failure")]
+    pub fn run_seeds<T>(count: u64, test: impl AsyncFn(Self) -> T, is_failure: impl Fn(&T) -> bool) -> T {
+        let (mut seed, last) = match std::env::var(SEED_VARIABLE).ok().filter(|text| !text.trim().is_empty())
+        {
+            None => (0, count.saturating_sub(1)),
+            Some(text) => match text.trim().parse() {
+                Ok(seed) => (seed, seed),
+                Err(_) => panic!("{SEED_VARIABLE} must be a number, but is {text:?}"),
+            },
+        };
+        loop {
+            let outcome = catch_unwind(AssertUnwindSafe(|| Self::run(seed, &test)));
+            let has_failed = outcome.as_ref().map_or(true, &is_failure);
+            if has_failed {
+                eprintln!("To repeat the run that failed, set {SEED_VARIABLE}={seed}");
+            }
+            if has_failed || seed == last {
+                return outcome.unwrap_or_else(|panic| resume_unwind(panic));
+            }
+            seed += 1;
+        }
+    }
+
+    fn new(seed: u64) -> Self {
+        let network = MemoryNetwork::new(seed);
+        network.set_default(Link {
+            latency: Duration::from_micros(200)..Duration::from_millis(2),
+            ..Link::default()
+        });
+        Self(Rc::new(Shared {
+            seed,
+            network,
+            dns: Dns::default(),
+            rng: RefCell::new(Xoshiro256PlusPlus::seed_from_u64(seed)),
+            configure: RefCell::new(Rc::new(|builder| builder)),
+            replicas: RefCell::default(),
+            bystanders: RefCell::default(),
+        }))
+    }
+
+    async fn shut_down(&self) {
+        for replica in self.0.replicas.take() {
+            replica.kill().await;
+        }
+        for node in self.0.bystanders.take() {
+            node.shutdown().await;
+        }
+    }
+
+    /// Sets a function that adjusts the builder of each node that starts from now on, for example its `Config` or tags.
+    /// The function must not change the address, the network, the seeds or the arbiter.
+    pub fn configure(&self, configure: impl Fn(ClusterBuilder) -> ClusterBuilder + 'static) {
+        self.0.configure.replace(Rc::new(configure));
+    }
+
+    /// Starts `count` more replicas concurrently, and waits until they are ready: `app` has returned, and the node has
+    /// joined.
+    ///
+    /// # Panics
+    /// If a node cannot start, if `app` panics, or if a replica is not ready after ten minutes.
+    pub async fn start<T: 'static>(&self, count: usize, app: impl AsyncFn(Cluster) -> T + 'static) {
+        let app = replica::erase(app);
+        self.start_replicas(
+            (0..count).map(|_| (self.0.dns.new_identity("replica"), app.clone())).collect(),
+            None,
+        )
+        .await;
+    }
+
+    /// Starts `count` members that run no application. They are not replicas, so deploys leave them alone.
+    ///
+    /// # Panics
+    /// If a node cannot start, or has not joined after ten minutes.
+    pub async fn start_bystanders(&self, count: usize) {
+        for _ in 0..count {
+            let identity = self.0.dns.new_identity("bystander");
+            if self.0.bystanders.borrow().is_empty() {
+                self.0.dns.publish(identity.addr);
+            }
+            let (node, _) = self.start_node(&identity, None).await;
+            self.0.bystanders.borrow_mut().push(node.clone());
+            replica::wait_until_joined(&node).await;
+        }
+    }
+
+    async fn start_replicas(
+        &self,
+        new: Vec<(Identity, Application)>,
+        fault: Option<StartupFault>,
+    ) -> Vec<Replica> {
+        let mut replicas = Vec::new();
+        for (identity, application) in new {
+            self.0.dns.publish(identity.addr);
+            let (node, clock) = self.start_node(&identity, fault).await;
+            replicas.push(Replica::start(identity, node, clock, self.0.dns.clone(), application));
+        }
+        self.0.replicas.borrow_mut().extend(replicas.iter().cloned());
+        let end_dial_fault = async {
+            if fault == Some(StartupFault::Dial) {
+                sleep(DIAL_FAULT_DURATION).await;
+                replicas.iter().for_each(|replica| self.0.network.set_outward(replica.addr(), None));
+            }
+        };
+        tokio::join!(end_dial_fault, join_all(replicas.iter().map(Replica::wait_until_ready)));
+        replicas
+    }
+
+    async fn start_node(&self, identity: &Identity, fault: Option<StartupFault>) -> (Cluster, WallClock) {
+        let Shared { seed, network, dns, configure, .. } = &*self.0;
+        if fault == Some(StartupFault::Dial) {
+            network.set_outward(identity.addr, Some(Link { refuse: true, ..Link::default() }));
+        }
+        let clock = WallClock::new(network);
+        let builder = Cluster::builder(&identity.name)
+            .bind(identity.addr)
+            .plaintext()
+            .network(clock.clone())
+            .resolver(dns.resolver(fault == Some(StartupFault::Lookup)))
+            .seeds(environment::SERVICE_NAME)
+            .arbiter(Arbiter::current())
+            .rng_seed(seed.wrapping_mul(1 << 24).wrapping_add(identity.number.into()));
+        let builder = (configure.borrow())(builder);
+        match builder.start().await {
+            Ok(node) => (node, clock),
+            Err(error) => panic!("{} cannot start: {error}", identity.name),
+        }
+    }
+
+    /// Returns the replicas that run, oldest first. This includes those that are starting or leaving.
+    pub fn replicas(&self) -> Vec<Replica> {
+        self.0.replicas.borrow().iter().filter(|replica| replica.node().is_running()).cloned().collect()
+    }
+
+    /// Returns every replica that was started, including those that have ended. Their metrics remain readable.
+    pub fn all_replicas(&self) -> Vec<Replica> {
+        self.0.replicas.borrow().clone()
+    }
+
+    /// Returns the replica with this number. The handle refers to the same process when the numbers change.
+    #[track_caller]
+    pub fn replica(&self, number: usize) -> Replica {
+        let mut replicas = self.replicas();
+        assert!(number < replicas.len(), "there is no replica {number}: {} are running", replicas.len());
+        replicas.swap_remove(number)
+    }
+
+    /// Returns the node of a replica.
+    #[track_caller]
+    pub fn node(&self, number: usize) -> Cluster {
+        self.replica(number).node().clone()
+    }
+
+    /// Returns a clone of the value that a replica's application has returned. See [`Replica::app`].
+    #[track_caller]
+    pub fn app<T: Clone + 'static>(&self, number: usize) -> T {
+        self.replica(number).app()
+    }
+
+    /// Stops a replica gracefully, as SIGTERM does: its node leaves within `grace_period`, and then its process ends.
+    pub async fn terminate(&self, number: usize, grace_period: Duration) -> LeaveReport {
+        self.replica(number).terminate(grace_period).await
+    }
+
+    /// Ends a replica without a leave, as a crash does.
+    pub async fn kill(&self, number: usize) {
+        self.replica(number).kill().await;
+    }
+
+    /// Pauses the node and the application of a replica, as SIGSTOP does. Returns when they continue.
+    pub async fn pause(&self, number: usize, duration: Duration) {
+        let replica = self.replica(number);
+        self.0.network.stop(replica.addr());
+        replica.block(duration).await;
+        self.0.network.go_on(replica.addr());
+    }
+
+    /// Pauses only the application of a replica, as a handler does that blocks its thread. The node remains a healthy
+    /// member. Returns when the application continues.
+    pub async fn block(&self, number: usize, duration: Duration) {
+        self.replica(number).block(duration).await;
+    }
+
+    /// Drops all traffic between two groups of replicas, until [`heal`](Self::heal).
+    #[track_caller]
+    pub fn partition(&self, one: &[usize], other: &[usize]) {
+        let addrs =
+            |group: &[usize]| group.iter().map(|number| self.replica(*number).addr()).collect::<Vec<_>>();
+        self.0.network.partition(&addrs(one), &addrs(other));
+    }
+
+    /// Ends all partitions.
+    pub fn heal(&self) {
+        self.0.network.heal();
+    }
+
+    /// Sets the wall clock of one replica, which runs on from there. Timers are not affected.
+    #[track_caller]
+    pub fn set_clock(&self, number: usize, time: SystemTime) {
+        self.replica(number).set_clock(time);
+    }
+
+    /// Returns the correct virtual wall-clock time.
+    pub fn now(&self) -> SystemTime {
+        self.0.network.time_of_day()
+    }
+
+    /// Lets virtual time pass.
+    pub async fn run_for(&self, duration: Duration) {
+        sleep(duration).await;
+    }
+
+    /// Returns the network, for further faults such as loss and latency.
+    pub fn network(&self) -> &MemoryNetwork {
+        &self.0.network
+    }
+
+    /// Returns the seed of this run.
+    pub fn seed(&self) -> u64 {
+        self.0.seed
+    }
+}

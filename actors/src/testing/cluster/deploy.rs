@@ -1,0 +1,160 @@
+//! Deploys: the ways in which a platform replaces the replicas of a test cluster.
+
+use std::time::Duration;
+
+use rand::RngExt;
+use tokio::time::sleep;
+
+use super::TestCluster;
+use super::replica::{self, Application, Replica};
+use crate::core::tasks::join_all;
+use crate::{Cluster, LeaveReport};
+
+/// How [`TestCluster::deploy`] replaces the replicas. Start from `Deploy::default()`, and set fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Deploy {
+    /// Whether a replica starts before or after its predecessor stops. Default: before.
+    pub order: DeployOrder,
+    /// The number of replicas that are replaced concurrently. `usize::MAX` replaces all in one step. Default: 1.
+    pub batch_size: usize,
+    /// The time between the readiness of new replicas and the next SIGTERM. Default: none.
+    pub ready_delay: Duration,
+    /// The time that a replica has for its leave. Default: 30 s.
+    pub grace_period: Duration,
+    /// Whether new replicas get only the oldest member as a seed, instead of all replicas. Default: false.
+    pub single_seed: bool,
+    /// A fault that each new replica meets when it starts. Default: none.
+    pub startup_fault: Option<StartupFault>,
+    /// Whether the deploy is rolled back once half of the replicas, rounded up, are replaced. Default: false.
+    pub rollback_halfway: bool,
+}
+
+impl Default for Deploy {
+    fn default() -> Self {
+        Self {
+            order: DeployOrder::StartFirst,
+            batch_size: 1,
+            ready_delay: Duration::ZERO,
+            grace_period: Duration::from_secs(30),
+            single_seed: false,
+            startup_fault: None,
+            rollback_halfway: false,
+        }
+    }
+}
+
+/// The order in which a replica and its successor stop and start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DeployOrder {
+    /// The successor starts first, with a new name and address, as in a Kubernetes Deployment.
+    StartFirst,
+    /// The replica stops first. Its successor has a new name and address.
+    StopFirst,
+    /// The replica stops first. Its successor has the same name and address, as after a restart by systemd.
+    InPlace,
+}
+
+/// A fault during the startup of a replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StartupFault {
+    /// Its connections are refused for the first half second.
+    Dial,
+    /// Its first DNS lookup fails.
+    Lookup,
+}
+
+impl TestCluster {
+    /// Replaces the replicas one by one with those of `app`, as [`Deploy::default`] describes. Returns the report of each
+    /// leave.
+    ///
+    /// # Panics
+    /// As [`start`](Self::start).
+    pub async fn rolling_deploy<T: 'static>(
+        &self,
+        app: impl AsyncFn(Cluster) -> T + 'static,
+    ) -> Vec<LeaveReport> {
+        self.deploy(&Deploy::default(), app).await
+    }
+
+    /// Replaces the replicas with those of `app`, oldest first. Returns the report of each leave.
+    ///
+    /// # Panics
+    /// If the batch size is 0, and as [`start`](Self::start).
+    pub async fn deploy<T: 'static>(
+        &self,
+        deploy: &Deploy,
+        app: impl AsyncFn(Cluster) -> T + 'static,
+    ) -> Vec<LeaveReport> {
+        self.deploy_erased(deploy, replica::erase(app)).await
+    }
+
+    async fn deploy_erased(&self, deploy: &Deploy, app: Application) -> Vec<LeaveReport> {
+        assert!(deploy.batch_size > 0, "the batch size of a deploy must be at least 1");
+        let (mut old, mut reports) = (self.replicas(), Vec::new());
+        if deploy.rollback_halfway {
+            old.truncate(old.len().div_ceil(2));
+        }
+        self.0.dns.set_returns_one(deploy.single_seed);
+        let forward: Vec<_> = old.iter().map(|replica| (replica.clone(), app.clone())).collect();
+        let new = self.replace(deploy, &forward, &mut reports).await;
+        if deploy.rollback_halfway {
+            let back: Vec<_> = new.into_iter().zip(old.iter().map(Replica::application)).collect();
+            self.replace(deploy, &back, &mut reports).await;
+        }
+        self.0.dns.set_returns_one(false);
+        reports
+    }
+
+    /// Replaces each replica with one of the application beside it. Returns the new replicas.
+    async fn replace(
+        &self,
+        deploy: &Deploy,
+        plan: &[(Replica, Application)],
+        reports: &mut Vec<LeaveReport>,
+    ) -> Vec<Replica> {
+        let mut new = Vec::new();
+        for batch in plan.chunks(deploy.batch_size) {
+            let stop = || join_all(batch.iter().map(|(old, _)| old.terminate(deploy.grace_period)));
+            if deploy.order != DeployOrder::StartFirst {
+                reports.extend(stop().await);
+            }
+            let successors = batch.iter().map(|(old, app)| match deploy.order {
+                DeployOrder::InPlace => (old.identity(), app.clone()),
+                _ => (self.0.dns.new_identity("replica"), app.clone()),
+            });
+            new.extend(self.start_replicas(successors.collect(), deploy.startup_fault).await);
+            sleep(deploy.ready_delay).await;
+            if deploy.order == DeployOrder::StartFirst {
+                reports.extend(stop().await);
+            }
+        }
+        new
+    }
+
+    /// Draws a deploy from the seed of this run: any order and batch size, a delay of up to a minute, a grace period of 1
+    /// to 30 s, and sometimes a single seed, a startup fault or a rollback.
+    ///
+    /// The deploy never stops all replicas before it starts one, unless there is only one replica.
+    pub fn random_deploy(&self) -> Deploy {
+        use DeployOrder::{InPlace, StartFirst, StopFirst};
+        let replicas = self.replicas().len();
+        let mut rng = self.0.rng.borrow_mut();
+        let mut pick = |choices: usize| rng.random_range(0..choices);
+        let order = [StartFirst, StartFirst, StopFirst, InPlace][pick(4)];
+        let largest_batch = if order == StartFirst { replicas } else { replicas.saturating_sub(1) }.max(1);
+        // Short delays find the most faults.
+        let longest_delay = [0, 0, 100, 100, 1000, 1000, 5000, 60_000][pick(8)];
+        Deploy {
+            order,
+            batch_size: [1, 1, 1 + pick(largest_batch), largest_batch][pick(4)],
+            ready_delay: Duration::from_millis(pick(longest_delay + 1) as u64),
+            grace_period: Duration::from_secs([1, 2, 5, 5, 10, 30][pick(6)]),
+            single_seed: pick(3) == 0,
+            startup_fault: [None, None, Some(StartupFault::Dial), Some(StartupFault::Lookup)][pick(4)],
+            rollback_halfway: pick(5) == 0,
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! One process of a test cluster: a node and the application on it.
+
+use std::any::{Any, type_name};
+use std::cell::{Cell, OnceCell};
+use std::fmt;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use tokio::time::{sleep, timeout};
+
+use super::environment::{Dns, Identity, WallClock};
+use super::tasks::TaskSet;
+use crate::{Cluster, LeaveReport};
+
+/// Virtual time costs little, but a replica that never becomes ready must fail the test instead of hanging it.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(600);
+
+const READINESS_PROBE_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The application's result, and the name of its type.
+type Output = (Box<dyn Any>, &'static str);
+
+/// An application with any result type.
+pub(super) type Application = Rc<dyn Fn(Cluster) -> Pin<Box<dyn Future<Output = Output>>>>;
+
+pub(super) fn erase<T: 'static>(app: impl AsyncFn(Cluster) -> T + 'static) -> Application {
+    let app = Rc::new(app);
+    Rc::new(move |node| {
+        let app = app.clone();
+        Box::pin(async move { (Box::new(app(node).await) as Box<dyn Any>, type_name::<T>()) })
+    })
+}
+
+/// One process of a [`TestCluster`](super::TestCluster). Clones refer to the same process.
+#[derive(Clone)]
+pub struct Replica(Rc<Process>);
+
+struct Process {
+    identity: Identity,
+    node: Cluster,
+    clock: WallClock,
+    dns: Dns,
+    application: Application,
+    tasks: TaskSet,
+    output: OnceCell<Output>,
+    /// Whether the process has received a signal to end.
+    is_ending: Cell<bool>,
+    has_ended: Cell<bool>,
+}
+
+impl fmt::Debug for Replica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Replica").field(&self.0.identity.name).finish()
+    }
+}
+
+impl Replica {
+    pub(super) fn start(
+        identity: Identity,
+        node: Cluster,
+        clock: WallClock,
+        dns: Dns,
+        application: Application,
+    ) -> Self {
+        let (tasks, output, is_ending, has_ended) =
+            (TaskSet::start(), OnceCell::new(), Cell::new(false), Cell::new(false));
+        Self(Rc::new(Process {
+            identity,
+            node,
+            clock,
+            dns,
+            application,
+            tasks,
+            output,
+            is_ending,
+            has_ended,
+        }))
+    }
+
+    /// Runs the application's startup, and waits for the join.
+    pub(super) async fn wait_until_ready(&self) {
+        let Process { identity: Identity { name, .. }, node, application, tasks, output, .. } = &*self.0;
+        match timeout(STARTUP_TIMEOUT, tasks.run(application(node.clone()))).await {
+            Ok(Some(result)) => drop(output.set(result)),
+            // The test has killed the replica during its startup.
+            Ok(None) if self.0.is_ending.get() => return,
+            Ok(None) => panic!("the application panicked during the startup of {name}"),
+            Err(_) => panic!(
+                "the application of {name} has not returned after {STARTUP_TIMEOUT:?}: spawn endless loops as tasks"
+            ),
+        }
+        wait_until_joined(node).await;
+    }
+
+    /// Returns the node.
+    pub fn node(&self) -> &Cluster {
+        &self.0.node
+    }
+
+    /// Returns the node's address on the test network.
+    pub fn addr(&self) -> SocketAddr {
+        self.0.identity.addr
+    }
+
+    /// Returns whether a load balancer would send requests here: the application has returned, the node has joined, and
+    /// the replica is not being stopped.
+    pub fn is_ready(&self) -> bool {
+        self.0.output.get().is_some() && !self.0.is_ending.get() && self.0.node.join_state().is_ready()
+    }
+
+    /// Returns a clone of the value that the application has returned.
+    ///
+    /// # Panics
+    /// If the application has not returned yet, or has returned another type.
+    #[track_caller]
+    pub fn app<T: Clone + 'static>(&self) -> T {
+        let name = &self.0.identity.name;
+        let Some((output, actual)) = self.0.output.get() else {
+            panic!("the application of {name} is still starting")
+        };
+        match output.downcast_ref::<T>() {
+            Some(output) => output.clone(),
+            None => panic!("the application of {name} returned {actual}, not {}", type_name::<T>()),
+        }
+    }
+
+    /// Runs a task as part of the application. The task pauses and ends with the replica.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        self.0.tasks.spawn(task);
+    }
+
+    pub(super) fn identity(&self) -> Identity {
+        self.0.identity.clone()
+    }
+
+    pub(super) fn application(&self) -> Application {
+        self.0.application.clone()
+    }
+
+    pub(super) fn set_clock(&self, time: SystemTime) {
+        self.0.clock.set(time);
+    }
+
+    pub(super) async fn block(&self, duration: Duration) {
+        self.0.tasks.set_paused(true);
+        sleep(duration).await;
+        self.0.tasks.set_paused(self.0.has_ended.get());
+    }
+
+    pub(super) async fn terminate(&self, grace_period: Duration) -> LeaveReport {
+        self.0.is_ending.set(true);
+        // The platform kills a paused process, which cannot even notice that its time is over.
+        let report =
+            timeout(grace_period.saturating_add(Duration::from_millis(1)), self.0.node.leave(grace_period))
+                .await;
+        self.kill().await;
+        report.ok().and_then(Result::ok).unwrap_or(LeaveReport::new(false))
+    }
+
+    pub(super) async fn kill(&self) {
+        self.0.is_ending.set(true);
+        // A successor may have the same address by now.
+        if self.0.has_ended.replace(true) {
+            return;
+        }
+        self.0.dns.withdraw(self.addr());
+        self.0.tasks.set_paused(true);
+        self.0.clock.network().go_on(self.addr());
+        self.0.node.shutdown().await;
+        self.0.tasks.kill();
+        // The runtime drops the tasks in its next turn.
+        tokio::task::yield_now().await;
+    }
+}
+
+pub(super) async fn wait_until_joined(node: &Cluster) {
+    let probe = async {
+        while node.is_running() && !node.join_state().is_ready() {
+            sleep(READINESS_PROBE_INTERVAL).await;
+        }
+    };
+    if timeout(STARTUP_TIMEOUT, probe).await.is_err() {
+        panic!(
+            "{} has not joined after {STARTUP_TIMEOUT:?}: {:?}",
+            node.view().local().id,
+            node.join_state()
+        );
+    }
+}
