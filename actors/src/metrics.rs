@@ -19,6 +19,7 @@ mod reasons;
 #[cfg(feature = "metrics")]
 mod reporter;
 mod samples;
+mod services;
 mod table;
 
 pub use histogram::Histogram;
@@ -28,6 +29,7 @@ use reasons::Reason;
 #[cfg(feature = "metrics")]
 pub use reporter::Reporter;
 pub use samples::{Described, Kind, Sample, Value, histograms};
+pub use services::{JobMetrics, KeyedMetrics};
 pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
 
@@ -108,6 +110,8 @@ impl Counters {
             suspicions_own,
             suspicions_heard,
             accusers: self.accusers.names(),
+            keyed: self.keyed.read(),
+            jobs: self.jobs.read(),
             other_accusers: self.accusers.others(),
             suspicion_time: [
                 ("refuted", self.suspicion_refuted.read()),

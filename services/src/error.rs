@@ -83,6 +83,13 @@ pub enum RegisterError {
         /// The other node.
         node: NodeId,
     },
+    /// The conversions of [`KeyedBuilder::migrate_from`](crate::KeyedBuilder::migrate_from) do not lead from an older
+    /// state type to the type of `hand_over`.
+    #[error("the migration from {from} does not end in the state type of `hand_over`")]
+    Migration {
+        /// The name of the older type.
+        from: &'static str,
+    },
 }
 
 impl RegisterError {

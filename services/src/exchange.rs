@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use actix::prelude::*;
 use actix_memberlist::supervisor::{Child, Event, RestartPolicy, Supervisor};
 use actix_memberlist::{
-    AskError, Cause, Cluster, Export, FromPeer, LinkEvent, MemberEvent, Merge, NodeId, NotSent, PeerMessage,
-    Pinged, Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
+    AskError, BeforeLeave, Cause, Cluster, Export, FromPeer, LinkEvent, MemberEvent, Merge, NodeId, NotSent,
+    PeerMessage, Pinged, Replay, SendError, SharedState, Stopped, View, from_bytes, to_bytes,
 };
 use serde::{Deserialize, Serialize};
 
@@ -131,6 +131,7 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     node.serve::<PullClaims>(exchange.clone().recipient())?.detach();
     node.serve::<OpenFor>(exchange.clone().recipient())?.detach();
     node.subscribe(exchange.clone().recipient(), Replay::Snapshot)?.detach();
+    node.before_leave(exchange.clone().recipient());
     node.subscribe_links(exchange.clone().recipient())?.detach();
     node.subscribe_pings(exchange.clone().recipient())?.detach();
     // HashiCorp's wire has no typed messages, and only one shared state, which belongs to the
@@ -229,7 +230,10 @@ impl Exchange {
             }
         }
         match inner.node.upgrade().filter(Cluster::is_running) {
-            Some(node) => inner.read().publishers.settle(&node),
+            Some(node) => {
+                inner.read().publishers.settle(&node);
+                inner.jobs.stop_if_refused(&node);
+            }
             None => return ctx.stop(),
         }
         // A node that still looks for its cluster does not count as alone.
@@ -466,6 +470,19 @@ impl Handler<MemberEvent> for Exchange {
 
 fn is_there(view: &View, id: &NodeId) -> bool {
     view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
+}
+
+impl Handler<BeforeLeave> for Exchange {
+    type Result = ResponseActFuture<Self, ()>;
+    fn handle(&mut self, leave: BeforeLeave, _: &mut Context<Self>) -> Self::Result {
+        let inner = self.inner.upgrade();
+        let stopped = async move {
+            let Some(inner) = inner else { return };
+            let node = inner.read().id.clone();
+            inner.jobs.stop_for_leave(node, leave).await;
+        };
+        Box::pin(stopped.into_actor(self))
+    }
 }
 
 impl Handler<LinkEvent> for Exchange {

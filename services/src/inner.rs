@@ -13,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use crate::claims::{ClaimKey, EndedClaim, LEEWAY};
 use crate::entry::{Ended, Entry, Role};
 use crate::error::RegisterError;
+use crate::job::Jobs;
 use crate::keyed::Answers;
 use crate::registry::{Change, Event, Registry};
 use crate::state::{Own, State};
@@ -43,6 +44,7 @@ pub(crate) struct Inner {
     pub(crate) behind: AtomicBool,
     /// Jobs that are paused until this node is up to date again. Each tick wakes them to check.
     pub(crate) paused_jobs: Mutex<Vec<Waker>>,
+    pub(crate) jobs: Jobs,
     /// The requests to keyed actors that wait for their answers.
     pub(crate) answers: Answers,
 }

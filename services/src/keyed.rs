@@ -1,17 +1,29 @@
 //! Keyed actors: one actor for each key in the cluster, started by its first message.
 //!
-//! A key belongs to a slot, and a slot to one of the nodes that host the name. Which nodes these are
-//! follows from each node's view, or from a register.
+//! A key belongs to a slot, and a slot to one of the nodes that host the name. The placement of the slots follows from
+//! each node's view, or from a register. This is the hand-over of a slot when its owner leaves:
 //!
 //! ```text
-//!   address: ask ──► host of the slot ──► queue of the key ──► activation ──► the program's actor
-//!                     │         ▲
-//!                     │         └── placement: by the view (hosts), or by the register (lease)
-//!                     └── slots: who had it before? ◄── Release ──► other hosts
+//!  caller           actor         previous owner                 new owner          new actor
+//!    │                │                 │◄── BeforeLeave             │                  │
+//!    │                │                 │── withdraws its offer ────►│ slot: Waiting    │
+//!    │                │◄── stop(Moved) ─│◄── Release ────────────────│                  │
+//!    │◄── results ────│                 │── nothing yet: draining ──►│                  │
+//!    │── request ─────┼─────────────────┼───────────────────────────►│ queued           │
+//!    │                │── saved state ─►│ custody: Held              │                  │
+//!    │                │                 │── HostUpdate: ask again ──►│                  │
+//!    │                │                 │◄── Release ────────────────│                  │
+//!    │                │   custody: Sent │── HandoffState, types ────►│ checks the types │
+//!    │                │       Confirmed │◄── HostUpdate: received ───│ slot: Open       │
+//!    │                │                 │──► the leave continues     │── restore ──────►│
+//!    │◄── result ─────┼─────────────────┼────────────────────────────┼──────────────────│
 //! ```
 //!
-//! `placement`, `slot`, `slots` and `lease` are rules without I/O or a clock; `host` is the actor that follows
-//! them.
+//! A join moves slots in the same way, from the new host's offer onwards. At any time one host has custody of a slot's
+//! states, and that host counts their loss.
+//!
+//! `placement`, `slot`, `slots` and `lease` are rules without I/O or a clock. `host` is the actor that applies them,
+//! `activation` runs one actor of the application, and `address` is the caller's side.
 
 mod activation;
 mod actor;
@@ -19,21 +31,26 @@ mod address;
 mod answers;
 mod builder;
 mod clock;
+mod envelope;
 mod error;
 mod host;
 mod hosts;
 mod job;
 mod key;
 mod lease;
-mod letter;
 mod messages;
 mod numbered;
+mod permit;
 mod placement;
+mod reporter;
 mod row;
 mod slot;
 mod slots;
+mod state_types;
 mod stats;
+mod turns;
 
+pub(crate) use self::activation::panic_text;
 pub use self::address::{Keyed, KeyedActor};
 pub(crate) use self::answers::Answers;
 pub use self::builder::KeyedBuilder;

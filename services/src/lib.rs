@@ -1,11 +1,14 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc = include_str!("../README.md")]
 
+mod backoff;
 mod claims;
 mod entry;
 mod error;
 mod exchange;
 mod inner;
+mod job;
+mod join_gate;
 mod keyed;
 mod register;
 mod registration;

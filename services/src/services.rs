@@ -96,6 +96,7 @@ impl Services {
             stopped: StoppedActors::default(),
             behind: AtomicBool::new(false),
             paused_jobs: Mutex::default(),
+            jobs: Default::default(),
             answers: Default::default(),
         });
         exchange::start(&inner)?;

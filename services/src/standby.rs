@@ -7,27 +7,23 @@
 //! little later.
 
 use std::cmp::Reverse;
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use actix::Recipient;
-use actix_memberlist::{NodeId, PeerMessage, Stopped, View};
+use actix_memberlist::{Cluster, NodeId, PeerMessage, Stopped, View};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::claims::ClaimKey;
-use crate::entry::{Ended, Entry, Record, Role, WAITS};
+use crate::entry::{Entry, Record, Role, WAITS};
 use crate::error::RegisterError;
 use crate::inner::Inner;
+use crate::join_gate::JoinGate;
 use crate::registration::Registration;
 use crate::services::{Services, handler};
 use crate::state::{IsConnected, ServeClaim, State};
-
-/// The KIND of a claim for a job, which handles no messages.
-const JOB: &str = "services.job/1";
 
 /// How long a new waiter lets pass before it claims a free name: nodes that are started together
 /// learn of each other in that time.
@@ -36,10 +32,12 @@ const SETTLING: Duration = Duration::from_millis(500);
 /// How long each one in line has to claim a free name before it is the next one's turn.
 const PATIENCE: Duration = Duration::from_secs(2);
 
+const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 impl Services {
     /// Waits until the name is free and it is this actor's turn, and claims it then: see
     /// [`claim`](Services::claim). All nodes know who [stands by](Services::standing_by). Dropping
-    /// the future ends the wait.
+    /// the future ends the wait. Like a [job](Services::while_claimed), it also waits for the node's join.
     ///
     /// # Errors
     /// [`RegisterError`], except for those that pass by themselves.
@@ -49,63 +47,7 @@ impl Services {
         to: impl Into<Recipient<M>>,
     ) -> Result<Registration, RegisterError> {
         let (is_connected, serve) = handler(&self.inner, name, to.into())?;
-        self.wait_for((name.into(), M::KIND.into()), is_connected, serve).await
-    }
-
-    /// Runs a job on one node at a time: on the one that has the name, while the others stand by.
-    ///
-    /// Returns the result of the job, and gives the name back with that. When the node loses the
-    /// name, the job is dropped at its next `await`, and called again once the name is back. After
-    /// a pause of the whole process it does not go on before the others have answered. There can be
-    /// two at once for a moment, and on two sides of a partition: see [`claim`](Services::claim),
-    /// and [`by_majority`](Services::by_majority).
-    ///
-    /// ```
-    /// # use {actix_memberlist_services::{RegisterError, Services}, std::time::Duration};
-    /// # async fn sweep() {}
-    /// # async fn example(services: Services) -> Result<(), RegisterError> {
-    /// services.while_claimed("cron", async || loop {
-    ///     sweep().await;
-    ///     actix::clock::sleep(Duration::from_secs(60)).await;
-    /// }).await
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// [`RegisterError`], except for those that pass by themselves.
-    pub async fn while_claimed<T>(
-        &self,
-        name: &str,
-        mut job: impl AsyncFnMut() -> T,
-    ) -> Result<T, RegisterError> {
-        loop {
-            let key = (name.into(), JOB.into());
-            let claim = self.wait_for(key, Arc::new(|| true), Arc::new(|_, _| Ok(None))).await?;
-            let ended = tokio::select! {
-                biased;
-                ended = claim.ended() => ended,
-                done = self.while_up_to_date(job()) => return Ok(done),
-            };
-            if ended == Ended::Unknown {
-                return Err(Stopped.into());
-            }
-        }
-    }
-
-    /// Runs a job only while this node is up to date: after a pause of the process, another node
-    /// may have the name.
-    async fn while_up_to_date<T>(&self, job: impl Future<Output = T>) -> T {
-        let mut job = pin!(job);
-        poll_fn(|cx| {
-            if self.inner.is_up_to_date() {
-                return job.as_mut().poll(cx);
-            }
-            let mut paused = self.inner.paused_jobs();
-            paused.retain(|waker| !waker.will_wake(cx.waker()));
-            paused.push(cx.waker().clone());
-            Poll::Pending
-        })
-        .await
+        self.wait_for((name.into(), M::KIND.into()), is_connected, serve, Duration::ZERO).await
     }
 
     /// The nodes that stand by for a name. The first one is the next to get it.
@@ -117,20 +59,28 @@ impl Services {
         all.into_iter().map(|entry| entry.node.clone()).collect()
     }
 
-    /// Waits for a claim in a task of the node, so that any executor of the program will do.
-    async fn wait_for(
+    /// Waits for a claim in a task of the node, so that any executor of the application will do. The node
+    /// begins to stand by after `delay`.
+    pub(crate) async fn wait_for(
         &self,
         key: ClaimKey,
         is_connected: Arc<IsConnected>,
         serve: Arc<ServeClaim>,
+        delay: Duration,
     ) -> Result<Registration, RegisterError> {
         let (mut reply, claimed) = oneshot::channel();
         let services = self.clone();
         self.inner.node.upgrade().ok_or(Stopped)?.spawn(async move {
+            let claim = async {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                services.claim_in_turn(key, is_connected, serve).await
+            };
             let claim = tokio::select! {
                 biased;
                 () = reply.closed() => return,
-                claim = services.claim_in_turn(key, is_connected, serve) => claim,
+                claim = claim => claim,
             };
             // If the caller has given up, the claim is dropped here, which ends it.
             let _ = reply.send(claim);
@@ -147,7 +97,9 @@ impl Services {
         let Self { inner, needs_majority } = self;
         let record =
             Record { name: key.0.clone(), kind: WAITS.into(), label: Some(key.1.clone()), role: Role::Hub };
-        let place = Registration::enter(inner, record, is_connected.clone(), None, |_, _| Ok(None))?;
+        let enter =
+            || Registration::enter(inner, record.clone(), is_connected.clone(), None, |_, _| Ok(None));
+        let (mut place, mut gate) = (Some(enter()?), JoinGate::default());
         let news = inner.write().claim_news(&key);
         let alone = inner.read().registry.members() <= 1;
         let mut free_since = Some(Instant::now() + if alone { Duration::ZERO } else { SETTLING });
@@ -157,7 +109,17 @@ impl Services {
             if !is_connected() {
                 return Err(RegisterError::ActorStopped);
             }
-            let turn = own_turn(inner, &key, &place.entry())?;
+            let may_claim = |node: Cluster| !inner.jobs.is_leaving(&node) && gate.is_open(&node, &key.0);
+            if !inner.node.upgrade().filter(Cluster::is_running).map(may_claim).ok_or(Stopped)? {
+                // Otherwise the next node in line would wait for this one.
+                place = None;
+                sleep(JOIN_CHECK_INTERVAL).await;
+                // The registry learns of a join a moment after the node does.
+                free_since = Some(Instant::now() + SETTLING);
+                continue;
+            }
+            let own = place.take().map_or_else(enter, Ok)?;
+            let turn = own_turn(inner, &key, &place.insert(own).entry())?;
             free_since = turn.map(|_| free_since.unwrap_or_else(Instant::now));
             let due = free_since.zip(turn).map(|(since, turn)| since + PATIENCE * turn);
             if due.is_some_and(|due| due <= Instant::now()) {

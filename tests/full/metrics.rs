@@ -231,6 +231,11 @@ fn metrics_have_values_of_their_kind_with_their_labels() {
         // These nodes have no certificates.
         assert_eq!(metrics.certificate_expiry, None);
         metrics.certificate_expiry = Some(std::time::SystemTime::UNIX_EPOCH);
+        // They host no keyed actors or jobs either.
+        let keyed = metrics.keyed.entry("cart".into()).or_default();
+        (keyed.slots, keyed.events, keyed.lost_states) =
+            ([("open", 1)].into(), [("moved", 1)].into(), [("panic", 1)].into());
+        metrics.jobs.entry("sweep".into()).or_default().events.insert("started", 1);
         let samples = metrics.samples();
         for Sample { name, labels, value, .. } in &samples {
             let metric = TABLE.iter().find(|m| m.name == *name).unwrap_or_else(|| panic!("{name}?"));

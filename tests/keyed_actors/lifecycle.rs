@@ -317,7 +317,11 @@ fn mistakes_of_a_program_are_errors_that_name_the_cause() {
         let pair = pair(|builder| builder).await;
         let refused = |cause| never(NotHandled::Link(AskError::NotSent(NotSent::Never(cause))));
         let (actor, begin) = (pair.counters.at("a"), Instant::now());
-        assert_eq!(actor.ask(&Unhandled, secs(60)).await, refused(Cause::NoHandler));
+        let node = pair.world.nodes[0].view().local().id.clone();
+        assert_eq!(
+            actor.ask(&Unhandled, secs(60)).await,
+            never(NotHandled::NoHandler { kind: Unhandled::KIND, node })
+        );
         assert_eq!(actor.ask(&OtherOrder(0), secs(60)).await, refused(Cause::Undecodable));
         assert_eq!(actor.ask(&Order::Count, Duration::ZERO).await, refused(Cause::Expired));
         let ask = |len| pair.counters.at(&"k".repeat(len)).ask(&Order::Count, secs(60));

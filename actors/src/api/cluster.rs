@@ -25,7 +25,7 @@ use crate::api::requests::LeaveReport;
 use crate::core::refused_peers::RefusedPeer;
 use crate::messages::{AfterPing, ToDelegates, ToDetector};
 use crate::messaging::datagrams::{Target, UntypedDatagram};
-use crate::metrics::Metrics;
+use crate::metrics::{JobMetrics, KeyedMetrics, Metrics};
 use crate::security::Keyring;
 use crate::supervisor::lock;
 use crate::types::errors::ConfigError;
@@ -268,6 +268,18 @@ impl Cluster {
         self.node().metrics()
     }
 
+    /// Returns the metrics of the keyed actors of a name, for the services crate to update.
+    #[doc(hidden)]
+    pub fn keyed_metrics(&self, name: &str) -> Arc<Mutex<KeyedMetrics>> {
+        self.node().counters.keyed.entry(name)
+    }
+
+    /// Returns the metrics of the job of a name, for the services crate to update.
+    #[doc(hidden)]
+    pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {
+        self.node().counters.jobs.entry(name)
+    }
+
     /// Sets the metadata that the others see. The future is ready when this node has applied the change and begun to gossip it.
     ///
     /// # Errors
@@ -387,7 +399,8 @@ impl Cluster {
     /// Leaves the cluster, so that the others count this node as left, not as dead. The future is ready when the leave message
     /// is sent; the node goes on answering until [`Cluster::shutdown`]. A second leave sends the message again. The leave
     /// message replaces updates about this node that are still queued. A [`join`](Cluster::join) brings the node back.
-    /// Actors can hand their work over [first](Cluster::before_leave).
+    /// Actors can hand their work over [first](Cluster::before_leave). Keyed actors and jobs do so by themselves, and
+    /// [`LeaveReport::lost_states`] counts the states that did not reach a successor.
     ///
     /// # Errors
     /// [`Stopped`].

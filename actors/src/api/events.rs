@@ -56,8 +56,8 @@ impl Cluster {
 
     /// Sends an actor [`BeforeLeave`] at the start of each [`leave`](Cluster::leave), while the node is
     /// still a member and messages still travel, so that it can hand its work to others. The node
-    /// waits for the answers of all such actors, for at most half of the time that the leave may
-    /// take. This lasts until the actor stops.
+    /// waits for the answers of all such actors, for at most three quarters of the time that the
+    /// leave may take. This lasts until the actor stops.
     pub fn before_leave(&self, to: Recipient<BeforeLeave>) {
         let mut all = lock(&self.node().before_leave);
         all.retain(Recipient::connected);

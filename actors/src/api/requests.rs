@@ -38,11 +38,14 @@ pub struct LeaveReport {
     pub drained: u64,
     /// The number of queued messages that were abandoned.
     pub discarded: u64,
+    /// The number of keyed actors' states that were lost during the leave: no successor was found, the time was too
+    /// short, or the successor could not read them. The log names each reason.
+    pub lost_states: u64,
 }
 
 impl LeaveReport {
     pub(crate) fn new(announced: bool) -> Self {
-        Self { announced, drained: 0, discarded: 0 }
+        Self { announced, drained: 0, discarded: 0, lost_states: 0 }
     }
 }
 
@@ -161,7 +164,8 @@ impl HandleNode {
         let node = self.clone();
         let leave = async move {
             let end = after(within);
-            node.let_actors_hand_over(within / 2).await;
+            let (lost_before, _) = node.counters.keyed.lost_and_held_states();
+            node.let_actors_hand_over(within / 4 * 3).await;
             let _refused = hand_over(&node, end.saturating_duration_since(now()) / 4).await;
             let view = node.view.borrow().clone();
             let others = view.alive().any(|m| m.id != view.local().id);
@@ -200,18 +204,30 @@ impl HandleNode {
             if node.counters.udp_lost.load(Relaxed) > 0 {
                 let _ = tokio::time::timeout_at(end.into(), push_pull_before_leave(&node)).await;
             }
-            LeaveReport { drained, discarded, ..LeaveReport::new(sent.is_some_and(|m| m > 0 || !others)) }
+            let (lost, held) = node.counters.keyed.lost_and_held_states();
+            if held > 0 {
+                let (node, states) = (&view.local().id, held);
+                tracing::warn!(%node, states, "leaving with states of keyed actors, because their thread is blocked");
+            }
+            let lost_states = lost - lost_before + held;
+            LeaveReport {
+                drained,
+                discarded,
+                lost_states,
+                ..LeaveReport::new(sent.is_some_and(|m| m > 0 || !others))
+            }
         };
         Ok(self.work(leave).await?.unwrap_or(LeaveReport::new(false)))
     }
 
     /// Tells the actors that have asked for it that the node is about to leave, and waits for them.
     async fn let_actors_hand_over(&self, within: Duration) {
-        let deadline = after(within).into();
+        let deadline = after(within);
         let actors = lock(&self.before_leave).clone();
-        let answers: Vec<_> = actors.iter().map(|actor| actor.send(BeforeLeave { within })).collect();
+        let answers: Vec<_> =
+            actors.iter().map(|actor| actor.send(BeforeLeave { within, deadline })).collect();
         for answer in answers {
-            let _ = tokio::time::timeout_at(deadline, answer).await;
+            let _ = tokio::time::timeout_at(deadline.into(), answer).await;
         }
     }
 

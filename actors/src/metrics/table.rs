@@ -15,6 +15,7 @@ use super::histogram::{Buckets, ByteSizes, LongTimes, ShortTimes};
 use super::lanes::LaneCounters;
 use super::reasons::REASONS;
 use super::samples::{Described, Kind, Sample, ToSamples};
+use super::services::{ByName, JobMetrics, KeyedMetrics, part};
 use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, Reason};
 
 /// The type of a counter: a plain number unless its row says otherwise.
@@ -79,6 +80,11 @@ macro_rules! metrics_table {
         #[non_exhaustive]
         pub struct Metrics {
             $($( $(#[$doc])+ pub $field: $type, )?)*
+            /// The keyed actors that this node hosts or has hosted, by name. The lease of a numbered job appears under
+            /// `job/NAME`. Beyond 256 names, further ones share one entry.
+            pub keyed: BTreeMap<Name, KeyedMetrics>,
+            /// The jobs for which this node stands by or has stood by, by name.
+            pub jobs: BTreeMap<Name, JobMetrics>,
         }
 
         /// All metrics: first those that HashiCorp's memberlist has too, then the others.
@@ -106,6 +112,8 @@ macro_rules! metrics_table {
 metrics_table! {
     counters {
         pub(crate) accusers: Accusers,
+        pub(crate) keyed: ByName<KeyedMetrics>,
+        pub(crate) jobs: ByName<JobMetrics>,
         pub(crate) suspicion_refuted: Buckets<LongTimes>,
         pub(crate) suspicion_dead: Buckets<LongTimes>,
         pub(crate) suspicion_left: Buckets<LongTimes>,
@@ -374,4 +382,20 @@ metrics_table! {
     log_lines_left_out: u64 {
         Counter "memberlist_log_lines_left_out" "" [] "lines of the log that were only counted"
     }
+    { Gauge "memberlist_keyed_slots" "" ["name", "state"] "slots of keyed actors that this node owns" }
+    = part(&metrics.keyed, |keyed| &keyed.slots);
+    {
+        Gauge "memberlist_keyed_keys" "" ["name"] "keys with an actor or with waiting requests"
+        Gauge "memberlist_keyed_requests" "" ["name"] "requests to keyed actors that wait or are being handled"
+        Gauge "memberlist_keyed_states" "" ["name"] "states of keyed actors that a crash would lose"
+        Counter "memberlist_keyed_refused_states" "" ["name"] "states that a successor could not read"
+    } = part(&metrics.keyed, |keyed| [keyed.keys, keyed.requests, keyed.states, keyed.refused_states]);
+    { Counter "memberlist_keyed_events" "" ["name", "event"] "starts, moves and failures of keyed actors" }
+    = part(&metrics.keyed, |keyed| &keyed.events);
+    { Counter "memberlist_keyed_lost_states" "" ["name", "reason"] "states of keyed actors that were lost" }
+    = part(&metrics.keyed, |keyed| &keyed.lost_states);
+    { Gauge "memberlist_job_running" "" ["name"] "1 while the job runs on this node" }
+    = part(&metrics.jobs, |job| job.running);
+    { Counter "memberlist_job_events" "" ["name", "event"] "starts and ends of a job" }
+    = part(&metrics.jobs, |job| &job.events);
 }

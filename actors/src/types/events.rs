@@ -321,8 +321,10 @@ pub struct Pinged {
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub struct BeforeLeave {
-    /// The longest time that the node waits.
+    /// The longest time that the node waits, counted from the start of the leave.
     pub within: Duration,
+    /// The end of that time. Use this if the message may have waited in a mailbox.
+    pub deadline: std::time::Instant,
 }
 
 /// Untyped bytes from a user of another node.

@@ -44,6 +44,7 @@ struct Described {
     kind: &'static str,
     name: &'static str,
     schema: Schema,
+    is_envelope: bool,
     bytes: Vec<u8>,
     tagged_kind: Option<String>,
 }
@@ -71,7 +72,15 @@ impl MessageType {
         // As the other side reads it.
         let schema = Schema::read(&bytes).unwrap_or(schema);
         let (id, tagged_kind) = (TypeId::of::<M>(), tagged_kind::tag(M::KIND, &schema.message));
-        let new = Self(Arc::new(Described { id, kind: M::KIND, name, schema, bytes, tagged_kind }));
+        let new = Self(Arc::new(Described {
+            id,
+            kind: M::KIND,
+            is_envelope: M::IS_ENVELOPE,
+            name,
+            schema,
+            bytes,
+            tagged_kind,
+        }));
         known().get_or_insert_default().entry(new.0.id).or_insert(new).clone()
     }
 
@@ -132,6 +141,18 @@ impl MessageType {
         self.0.id == other.0.id || self.0.schema.against(&other.0.schema) == Mismatch::default()
     }
 
+    /// Compares two versions of this type. One of them is its own schema.
+    pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
+        let mut mismatch = sent.against(served);
+        // In an `Option` that is always `None`, a missing last field would never be noticed.
+        if self.0.is_envelope
+            && let Some((sent, served)) = payloads(sent).zip(payloads(served))
+        {
+            mismatch.result = mismatch.result.or(sent.against(&served).result);
+        }
+        mismatch
+    }
+
     pub(crate) fn id(&self) -> TypeId {
         self.0.id
     }
@@ -145,6 +166,22 @@ impl fmt::Debug for MessageType {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("MessageType").field("name", &self.0.name).field("kind", &self.0.kind).finish()
     }
+}
+
+/// Returns the schema of the payloads of an [envelope](PeerMessage::IS_ENVELOPE).
+fn payloads(envelope: &Schema) -> Option<Schema> {
+    let payload = |shape: &Shape| match shape {
+        Shape::Fields(fields) => match fields.last()? {
+            (_, Shape::Optional(payload)) => Some((**payload).clone()),
+            _ => None,
+        },
+        _ => None,
+    };
+    Some(Schema {
+        name: envelope.name.clone(),
+        message: payload(&envelope.message)?,
+        result: payload(&envelope.result)?,
+    })
 }
 
 /// The shape of a type, as far as it can be seen.

@@ -56,6 +56,11 @@ pub trait PeerMessage:
 
     /// The priority class of the message: see [`Lane`].
     const LANE: Lane = Lane::Ordered;
+
+    /// Whether the message and its result only carry encoded payloads. The last field of each is then an `Option` that
+    /// is always `None` and names the payload's type, and links compare those types as if they were sent directly.
+    #[doc(hidden)]
+    const IS_ENVELOPE: bool = false;
 }
 
 /// A message together with its sender, for handlers that were registered with

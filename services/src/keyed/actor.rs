@@ -4,12 +4,14 @@
 //! Requests do not go through the actor's mailbox. They wait in the queue of the key until the actor
 //! can begin one, so that it is always known which have not begun, and those can go to the next actor.
 
-use std::cell::RefCell;
+use std::any::Any;
+use std::cell::{Cell, RefCell};
 use std::error::Error;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context as Task, Poll};
+use std::time::Duration;
 
 use actix::dev::{ContextFut, MessageResponse};
 use actix::prelude::*;
@@ -19,16 +21,23 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
+use tokio::time::timeout_at;
 
 use super::activation::{Activation, catch};
 use super::clock;
+use super::envelope::Envelope;
 use super::key::{Key, StopReason, Term};
-use super::letter::Letter;
 use super::messages::{HandedState, Outcome, Refusal, encode};
+use super::slot::Loss;
+use super::state_types::StateTypes;
+use super::turns::TIME_SLICE;
 use crate::state::now;
 
 /// How many requests an actor begins before others have their turn.
-const TURN: usize = 64;
+const MAX_REQUESTS_PER_POLL: usize = 64;
+
+/// A deadline is inexact by the latency. After this margin, the caller has certainly timed out.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
 /// Makes the actor of a key.
 pub(super) type Start<A> =
@@ -37,11 +46,11 @@ pub(super) type Start<A> =
 /// Has an actor begin a message of one type. The future is its outcome.
 pub(super) type Begin<A> = fn(&mut A, &mut Context<A>, &LocalSet, &[u8]) -> LocalBoxFuture<'static, Outcome>;
 
-/// Takes the state out of an actor, for its successor. `None` if that cannot be written.
-type Save<A> = Box<dyn Fn(&mut A) -> Option<HandedState>>;
+/// Takes the state out of an actor, for its successor.
+type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
 
-/// Gives an actor the state of its predecessor. Returns whether that could be read.
-type Restore<A> = Box<dyn Fn(&mut A, HandedState) -> bool>;
+/// Gives an actor the state of its predecessor.
+type Restore<A> = Box<dyn Fn(&mut A, Box<dyn Any>)>;
 
 /// The hook that carries the state of an actor to its successor.
 pub(super) struct HandOver<A> {
@@ -50,10 +59,11 @@ pub(super) struct HandOver<A> {
 }
 
 /// What the program has said about its actors.
-pub(super) struct Behaviour<A: Actor<Context = Context<A>>> {
+pub(super) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(super) start: Start<A>,
     pub(super) handlers: Vec<Begin<A>>,
     pub(super) hand_over: Option<HandOver<A>>,
+    pub(super) state_types: Rc<StateTypes>,
 }
 
 /// [`Begin`] for the type `M`.
@@ -86,51 +96,91 @@ where
 /// The requests that an actor has begun and not answered.
 #[derive(Default)]
 struct Unanswered {
-    outcomes: RefCell<FuturesUnordered<LocalBoxFuture<'static, ()>>>,
+    /// Each sends the outcome of a request, and returns the request's size.
+    outcomes: RefCell<FuturesUnordered<LocalBoxFuture<'static, usize>>>,
     /// The tasks of their handlers.
     tasks: RefCell<LocalSet>,
+    /// Set when a handler ends without a result.
+    is_interrupted: Rc<Cell<bool>>,
 }
 
-impl<A: Actor<Context = Context<A>>> Behaviour<A> {
+impl Unanswered {
+    /// Polls the handlers' tasks, and sends the results that are ready. Returns whether a task has panicked.
+    fn poll(&self, activation: &Activation, cx: &mut Task<'_>) -> bool {
+        self.send_results(activation, cx);
+        // tokio catches the panic of a task. Its only trace is a result that goes missing while the tasks run.
+        self.is_interrupted.set(false);
+        let _ = self.tasks.borrow_mut().poll_unpin(cx);
+        self.send_results(activation, cx);
+        self.is_interrupted.get()
+    }
+
+    fn send_results(&self, activation: &Activation, cx: &mut Task<'_>) {
+        while let Poll::Ready(Some(bytes)) = self.outcomes.borrow_mut().poll_next_unpin(cx) {
+            activation.unanswered.update(|count| count - 1);
+            activation.unanswered_bytes.update(|all| all - bytes);
+            activation.last_active.set(clock::now());
+        }
+        if activation.unanswered.get() == 0 {
+            activation.latest_deadline.set(None);
+        }
+    }
+}
+
+impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
     /// Starts the actor, and runs it until it has stopped and all its requests have ended.
     pub(super) async fn body(self: Rc<Self>, activation: Rc<Activation>) -> Result<(), String> {
         let started = (self.start)(activation.key.clone(), activation.term);
         let mut actor = started.await.map_err(|error| error.to_string())?;
-        if let Some(state) = activation.state.take() {
-            let is_taken = self.hand_over.as_ref().is_some_and(|hook| (hook.restore)(&mut actor, state));
-            activation.has_dropped_state.set(!is_taken);
+        // The host checked the type when the state arrived.
+        let state = activation.state.take().and_then(|state| self.state_types.read(&state));
+        if let Some((hook, state)) = self.hand_over.as_ref().zip(state) {
+            (hook.restore)(&mut actor, state);
         }
+        activation.set_has_state(self.hand_over.is_some());
         activation.is_started.set(true);
         activation.last_active.set(clock::now());
         let unanswered = Rc::<Unanswered>::default();
         let mut ctx = Context::new();
-        ctx.spawn(Pump { behaviour: self, activation: activation.clone(), unanswered: unanswered.clone() });
-        let mut actor = Running(Some(ctx.into_future(actor)));
-        let mut result = None;
+        ctx.spawn(Pump { hooks: self, activation: activation.clone(), unanswered: unanswered.clone() });
+        let mut actor = Running::new(ctx, actor);
         poll_fn(|cx| {
-            let _ = unanswered.tasks.borrow_mut().poll_unpin(cx);
-            while let Poll::Ready(Some(())) = unanswered.outcomes.borrow_mut().poll_next_unpin(cx) {
-                activation.unanswered.update(|count| count - 1);
-                activation.last_active.set(clock::now());
+            let has_panicked = unanswered.poll(&activation, cx);
+            if actor.0.is_some() {
+                let polled = if has_panicked {
+                    let _ = catch(|| actor = Running(None));
+                    Poll::Ready(Err("it panicked in the `ResponseFuture` of a handler".into()))
+                } else {
+                    actor.poll(cx)
+                };
+                if let Poll::Ready(ended) = polled {
+                    // An actor that stops by itself gives its state up.
+                    if ended.is_ok() && !activation.has_lost_state() {
+                        activation.set_has_state(activation.state.borrow().is_some());
+                    }
+                    activation.panic.replace(ended.err());
+                    activation.limit_end();
+                }
             }
-            if result.is_none()
-                && let Poll::Ready(ended) = actor.poll(cx)
-            {
-                result = Some(ended);
-                activation.limit_end();
+            if actor.0.is_some() || activation.unanswered.get() > 0 {
+                return Poll::Pending;
             }
-            result.take_if(|_| activation.unanswered.get() == 0).map_or(Poll::Pending, Poll::Ready)
+            Poll::Ready(activation.panic.take().map_or(Ok(()), Err))
         })
         .await
     }
 }
 
 /// An actor with its context. If it is dropped before its end, none of its code runs but its `Drop`.
-struct Running<A: Actor<Context = Context<A>>>(Option<ContextFut<A, Context<A>>>);
+pub(super) struct Running<A: Actor<Context = Context<A>>>(Option<ContextFut<A, Context<A>>>);
 
 impl<A: Actor<Context = Context<A>>> Running<A> {
-    /// Polls the actor, and drops it at its end. An error tells of its panic.
-    fn poll(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
+    pub(super) fn new(ctx: Context<A>, actor: A) -> Self {
+        Self(Some(ctx.into_future(actor)))
+    }
+
+    /// Polls the actor, and drops it at its end. An error describes its panic.
+    pub(super) fn poll(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
         let Some(actor) = &mut self.0 else { return Poll::Ready(Ok(())) };
         let ended = match catch(|| actor.poll_unpin(cx)) {
             Ok(Poll::Pending) => return Poll::Pending,
@@ -149,7 +199,7 @@ impl<A: Actor<Context = Context<A>>> Drop for Running<A> {
 
 /// The future in an actor's context that gives it the requests of its key.
 struct Pump<A: Actor<Context = Context<A>>> {
-    behaviour: Rc<Behaviour<A>>,
+    hooks: Rc<ActorHooks<A>>,
     activation: Rc<Activation>,
     unanswered: Rc<Unanswered>,
 }
@@ -163,23 +213,27 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
             if activation.unanswered.get() > 0 {
                 return Poll::Pending;
             }
-            if let Some(hook) = self.behaviour.hand_over.as_ref().filter(|_| reason == StopReason::Moved) {
-                let state = (hook.save)(actor);
-                activation.has_dropped_state.update(|has| has || state.is_none());
-                activation.state.replace(state);
+            if let Some(hook) = self.hooks.hand_over.as_ref().filter(|_| reason == StopReason::Moved) {
+                match (hook.save)(actor) {
+                    Ok(state) => drop(activation.state.replace(Some(state))),
+                    Err(why) => activation.invalidate_state(Loss::Unencodable, why),
+                }
             }
             ctx.stop();
             return Poll::Ready(());
         }
-        for _ in 0..TURN {
+        for _ in 0..MAX_REQUESTS_PER_POLL {
             // The context polls this again once it no longer waits, and the host wakes it.
-            if ctx.waiting() || activation.queue.borrow().is_empty() || !activation.may_begin() {
+            if ctx.waiting() || activation.queue.is_empty() || !activation.may_begin() {
                 return Poll::Pending;
             }
-            let letter = activation.queue.borrow_mut().pop_front();
-            match letter {
-                Some(letter) if letter.expires <= now() => letter.asker.refuse(Refusal::Busy),
-                Some(letter) => self.begin(letter, actor, ctx, cx),
+            let now = now();
+            if now >= activation.poll_began.get() + TIME_SLICE {
+                break;
+            }
+            match activation.queue.pop() {
+                Some(envelope) if envelope.expires <= now => envelope.caller.refuse(Refusal::Busy),
+                Some(envelope) => self.begin(envelope, actor, ctx, cx),
                 None => {}
             }
         }
@@ -189,21 +243,34 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
 }
 
 impl<A: Actor<Context = Context<A>>> Pump<A> {
-    fn begin(&self, letter: Letter, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) {
-        let (Letter { handler, body, mut asker, .. }, activation) = (letter, &self.activation);
-        asker.has_begun = true;
+    fn begin(&self, envelope: Envelope, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) {
+        let (Envelope { handler, body, deadline, mut caller, .. }, activation) = (envelope, &self.activation);
+        caller.has_begun = true;
         activation.has_begun.set(true);
         activation.last_active.set(clock::now());
-        let mut outcome =
-            self.behaviour.handlers[handler](actor, ctx, &self.unanswered.tasks.borrow(), &body);
+        let mut outcome = self.hooks.handlers[handler](actor, ctx, &self.unanswered.tasks.borrow(), &body);
         match outcome.poll_unpin(cx) {
-            Poll::Ready(outcome) => asker.tell(outcome),
+            Poll::Ready(outcome) => caller.send(outcome),
             Poll::Pending => {
                 activation.unanswered.update(|count| count + 1);
-                self.unanswered
-                    .outcomes
-                    .borrow_mut()
-                    .push(Box::pin(outcome.map(|outcome| asker.tell(outcome))));
+                let (bytes, is_interrupted) = (body.len(), self.unanswered.is_interrupted.clone());
+                activation.unanswered_bytes.update(|all| all + bytes);
+                activation.latest_deadline.update(|latest| latest.max(Some(deadline)));
+                self.unanswered.outcomes.borrow_mut().push(Box::pin(async move {
+                    match timeout_at((deadline + DEADLINE_MARGIN).into(), &mut outcome).await {
+                        Ok(outcome) => {
+                            is_interrupted.update(|was| was || matches!(outcome, Outcome::Interrupted));
+                            caller.send(outcome);
+                        }
+                        // Cancelling the handler could leave the state half-updated, so it keeps its key's budget.
+                        Err(_) => {
+                            caller.abandon();
+                            let outcome = outcome.await;
+                            is_interrupted.update(|was| was || matches!(outcome, Outcome::Interrupted));
+                        }
+                    }
+                    bytes
+                }));
                 cx.waker().wake_by_ref();
             }
         }

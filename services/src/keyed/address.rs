@@ -1,37 +1,38 @@
 //! The handles by which a program asks keyed actors, and how a request finds the host of its key.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use actix::Addr;
 use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, to_bytes};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::clock::LONGEST;
+use super::clock::MAX_DURATION;
+use super::envelope::margin;
 use super::error::{KeyedError, NotHandled};
-use super::host::{Host, StopHosting};
+use super::host::HostHandle;
 use super::hosts::{Hosting, Hosts, peer_of};
 use super::key::MAX_KEY;
-use super::letter::margin;
 use super::messages::{Deliver, Outcome, Refusal, decode};
 use super::placement::{HostId, Rendezvous, Slot, slot_of};
-use super::stats::{KeyedStats, SharedStats};
+use super::stats::KeyedStats;
+use crate::entry::check_name;
 use crate::inner::Inner;
 use crate::services::Services;
 
 /// The shortest and the longest pause before a request is tried again. In between it is a quarter of
 /// the time that has passed.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 
 /// For how long a host without a handler may be one that has just ended. After that it is taken to
 /// lack the type.
-const NO_HANDLER: Duration = Duration::from_secs(1);
+const NO_HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval at which a request that waits for its answer checks that the host is still a member.
-const CHECK: Duration = Duration::from_millis(250);
+const HOST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The keyed actors of one name, wherever they run. Clones are the same handle, and any thread may
 /// use them.
@@ -40,7 +41,7 @@ const CHECK: Duration = Duration::from_millis(250);
 #[derive(Clone)]
 pub struct Keyed {
     route: Arc<Route>,
-    host: Option<(Addr<Host>, SharedStats)>,
+    host: Option<HostHandle>,
 }
 
 /// The actor of one key: [`Keyed::at`]. It need not run, and may move at any time.
@@ -56,6 +57,9 @@ struct Route {
     name: Arc<str>,
     /// The hosts, and the signal that they have changed since.
     hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
+    invalid_name: Option<&'static str>,
+    /// When a missing handler was last logged, by KIND.
+    warned: Mutex<BTreeMap<&'static str, Instant>>,
 }
 
 impl fmt::Debug for Keyed {
@@ -79,12 +83,21 @@ impl Services {
 }
 
 impl Keyed {
-    pub(super) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<(Addr<Host>, SharedStats)>) -> Self {
+    pub(super) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<HostHandle>) -> Self {
         inner.node.upgrade().iter().for_each(|node| inner.answers.serve(node));
         let mut changed = inner.write().host_news(&name);
         changed.mark_changed();
         let hosts = Mutex::new((Rendezvous::default(), changed));
-        Self { route: Arc::new(Route { inner: inner.clone(), name, hosts }), host }
+        Self {
+            route: Arc::new(Route {
+                inner: inner.clone(),
+                invalid_name: check_name(&name).err(),
+                name,
+                hosts,
+                warned: Mutex::default(),
+            }),
+            host,
+        }
     }
 
     /// The actor of a key: any text of at most [`MAX_KEY`] bytes.
@@ -94,14 +107,15 @@ impl Keyed {
 
     /// What this node does for these actors. `None` for a handle of [`Services::keys`].
     pub fn stats(&self) -> Option<KeyedStats> {
-        self.host.as_ref().map(|(_, stats)| *stats.lock())
+        self.host.as_ref().map(HostHandle::stats)
     }
 
     /// Hands this node's keys to the other hosts, and takes none any more; it can still ask. This is
     /// ready when all its actors have stopped. [`Cluster::leave`] hands keys over by itself.
     pub async fn stop_hosting(&self) {
-        if let Some((host, _)) = &self.host {
-            let _ = host.send(StopHosting).await;
+        if let Some(host) = &self.host {
+            host.request_stop();
+            host.ended().await;
         }
     }
 }
@@ -132,12 +146,15 @@ impl KeyedActor {
             if key.len() > MAX_KEY {
                 return Err(KeyedError::Never(NotHandled::LongKey(key.len())));
             }
+            if let Some(why) = route.invalid_name {
+                return Err(KeyedError::Never(NotHandled::InvalidName(why)));
+            }
             let body = body.map_err(|error| KeyedError::Never(NotHandled::Link(AskError::Send(error))))?;
             let deliver = |peer: Peer, ticket, within| {
                 let request = Deliver::<M> { key: key.clone(), ticket, body: body.clone(), of: None };
                 async move { peer.ask(&request, within).await.map(|reply| reply.outcome) }
             };
-            let result = route.ask(slot_of(&key), began, within.min(LONGEST), deliver).await?;
+            let result = route.ask(M::KIND, slot_of(&key), began, within.min(MAX_DURATION), deliver).await?;
             decode(&result).map_err(|why| KeyedError::Unknown(AskError::Reply(why)))
         }
     }
@@ -148,20 +165,20 @@ enum Failed {
     /// The request was not handled, and the host has named another one.
     Redirected(HostId),
     /// The request was not handled, for a reason that may pass.
-    ForNow(NotHandled),
-    ForGood(KeyedError),
+    Temporary(NotHandled),
+    Permanent(KeyedError),
 }
 
 impl From<AskError> for Failed {
     fn from(error: AskError) -> Self {
         match error {
-            AskError::Send(SendError::Full | SendError::Gone) => Self::ForNow(NotHandled::Link(error)),
+            AskError::Send(SendError::Full | SendError::Gone) => Self::Temporary(NotHandled::Link(error)),
             AskError::Send(_)
             | AskError::NotSent(NotSent::Never(Cause::Undecodable | Cause::TooLarge | Cause::Stopped)) => {
-                Self::ForGood(KeyedError::Never(NotHandled::Link(error)))
+                Self::Permanent(KeyedError::Never(NotHandled::Link(error)))
             }
-            AskError::NotSent(NotSent::Never(_)) => Self::ForNow(NotHandled::Link(error)),
-            _ => Self::ForGood(KeyedError::Unknown(error)),
+            AskError::NotSent(NotSent::Never(_)) => Self::Temporary(NotHandled::Link(error)),
+            _ => Self::Permanent(KeyedError::Unknown(error)),
         }
     }
 }
@@ -170,12 +187,12 @@ impl From<Refusal> for Failed {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Elsewhere(Some(owner)) => Self::Redirected(owner),
-            Refusal::Elsewhere(None) | Refusal::Moving => Self::ForNow(NotHandled::Moving),
-            Refusal::NoLease(why) => Self::ForNow(NotHandled::NoLease(why)),
-            Refusal::OutOfTouch => Self::ForNow(NotHandled::OutOfTouch),
-            Refusal::Busy => Self::ForNow(NotHandled::Busy),
-            Refusal::Starting => Self::ForNow(NotHandled::Starting),
-            Refusal::Start(why) => Self::ForGood(KeyedError::Never(NotHandled::Start(why))),
+            Refusal::Elsewhere(None) | Refusal::Moving => Self::Temporary(NotHandled::Moving),
+            Refusal::NoLease(why) => Self::Temporary(NotHandled::NoLease(why)),
+            Refusal::OutOfTouch => Self::Temporary(NotHandled::OutOfTouch),
+            Refusal::Busy => Self::Temporary(NotHandled::Busy),
+            Refusal::Starting => Self::Temporary(NotHandled::Starting),
+            Refusal::Start(why) => Self::Permanent(KeyedError::Never(NotHandled::Start(why))),
             Refusal::Undecodable => AskError::NotSent(NotSent::Never(Cause::Undecodable)).into(),
         }
     }
@@ -203,6 +220,7 @@ impl Route {
     /// Tries a request until it has a result, may have been handled, or has no time left.
     async fn ask<F: Future<Output = Result<Option<Outcome>, AskError>>>(
         &self,
+        kind: &'static str,
         slot: Slot,
         began: Instant,
         within: Duration,
@@ -213,32 +231,50 @@ impl Route {
         let (mut named, mut no_handler_since) = (None, None);
         loop {
             let was_named = named.is_some();
-            let why = match self.try_once(named.take().or_else(|| self.owner(slot)), deadline, &deliver).await
-            {
+            let host = named.take().or_else(|| self.owner(slot));
+            let why = match self.try_once(host.as_ref(), deadline, &deliver).await {
                 Ok(result) => return Ok(result),
-                Err(Failed::ForGood(error)) => return Err(error),
+                Err(Failed::Permanent(error)) => return Err(error),
                 // One host is followed, so that two with different views cause no circle.
                 Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try => {
                     named = Some(owner);
                     continue;
                 }
                 Err(Failed::Redirected(_)) => NotHandled::Moving,
-                Err(Failed::ForNow(why)) => why,
+                Err(Failed::Temporary(why)) => why,
             };
             let now = Instant::now();
             let has_no_handler = why == NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::NoHandler)));
             no_handler_since = has_no_handler.then(|| no_handler_since.unwrap_or(now));
-            let pause = ((now - began) / 4).clamp(PAUSES.0, PAUSES.1);
-            if now + pause >= last_try || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER) {
-                return Err(KeyedError::Never(why));
+            let pause = ((now - began) / 4).clamp(RETRY_BACKOFF.0, RETRY_BACKOFF.1);
+            if now + pause >= last_try
+                || no_handler_since.is_some_and(|since| now - since >= NO_HANDLER_TIMEOUT)
+            {
+                let without_handler = host.filter(|_| has_no_handler);
+                return Err(KeyedError::Never(
+                    without_handler.map_or(why, |host| self.no_handler(kind, &host)),
+                ));
             }
             sleep(pause).await;
         }
     }
 
+    /// Logs a missing handler, once a minute for each KIND, and returns the error.
+    fn no_handler(&self, kind: &'static str, host: &HostId) -> NotHandled {
+        let error = NotHandled::NoHandler { kind, node: host.node() };
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned.get(kind).is_none_or(|last| last.elapsed() >= Duration::from_secs(60)) {
+            warned.insert(kind, Instant::now());
+            drop(warned);
+            let node = self.inner.read().id.clone();
+            tracing::warn!(node = node.name(), name = %self.name, %error, "request to a keyed actor was refused");
+        }
+        error
+    }
+
     async fn try_once<F: Future<Output = Result<Option<Outcome>, AskError>>>(
         &self,
-        host: Option<HostId>,
+        host: Option<&HostId>,
         deadline: Instant,
         deliver: impl Fn(Peer, u64, Duration) -> F,
     ) -> Result<Bytes, Failed> {
@@ -253,7 +289,7 @@ impl Route {
             None => {
                 let answered = async {
                     loop {
-                        match timeout(CHECK, &mut ticket.answer).await {
+                        match timeout(HOST_CHECK_INTERVAL, &mut ticket.answer).await {
                             Ok(answer) => return answer.map_err(|_| AskError::HandlerGone),
                             Err(_) => self.check_present(&peer)?,
                         }
@@ -271,14 +307,14 @@ impl Route {
     }
 
     /// The way to a host, if it is worth a try.
-    fn peer(&self, host: Option<HostId>) -> Result<Peer, Failed> {
+    fn peer(&self, host: Option<&HostId>) -> Result<Peer, Failed> {
         let node = self
             .inner
             .node
             .upgrade()
             .filter(Cluster::is_running)
             .ok_or(AskError::Send(SendError::Stopped))?;
-        let peer = peer_of(&node, &host.ok_or(Failed::ForNow(NotHandled::NoHost))?);
+        let peer = peer_of(&node, host.ok_or(Failed::Temporary(NotHandled::NoHost))?);
         let peer = peer.ok_or(AskError::Send(SendError::Gone))?;
         // What is sent to a silent host ends as "perhaps handled". Here it can wait for the next one.
         if node.view().is_unreachable(peer.id().name()) {

@@ -39,8 +39,8 @@ impl Answers {
         self.served.call_once(|| {
             let waiting = self.waiting.clone();
             let deliver = move |FromPeer { msg: Answer { ticket, outcome }, .. }| {
-                if let Some(asker) = lock(&waiting).by_ticket.remove(&ticket) {
-                    let _ = asker.send(outcome);
+                if let Some(caller) = lock(&waiting).by_ticket.remove(&ticket) {
+                    let _ = caller.send(outcome);
                 }
             };
             // A node that has stopped sends no request either.

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The longest time limit: it is as good as none, and clocks can still add it.
-pub(super) const LONGEST: Duration = Duration::from_secs(30 * 365 * 86_400);
+pub(super) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 86_400);
 
 /// The time, with what the machine has spent suspended. Compare it only with other times of this
 /// clock.

@@ -1,6 +1,6 @@
 //! The errors of requests to keyed actors.
 
-use actix_memberlist::AskError;
+use actix_memberlist::{AskError, NodeId};
 
 use super::key::MAX_KEY;
 
@@ -47,4 +47,15 @@ pub enum NotHandled {
     /// The request did not reach the actor's node, or cannot be read there.
     #[error(transparent)]
     Link(AskError),
+    /// The host of the key does not handle this message type. In a rolling deploy, release the handler before its callers.
+    #[error("{node} has no handler for {kind:?}; deploy `handles` for a new message before its callers")]
+    NoHandler {
+        /// The KIND of the message.
+        kind: &'static str,
+        /// The host of the key.
+        node: NodeId,
+    },
+    /// No node can host actors of this name, with the reason.
+    #[error("the name of the keyed actors is invalid: {0}")]
+    InvalidName(&'static str),
 }

@@ -1,143 +1,168 @@
 //! The actor that hosts the keys of one name on one node.
 //!
-//! Whatever happens, it then [advances](Host::advance): it follows the view or the register, asks for
-//! and releases slots, and starts and stops actors. It runs on the thread of the program's actors.
+//! After each event it [advances](Host::advance): it follows the view or the register, asks for and releases slots, and
+//! starts and stops actors. It runs on the thread of the application's actors.
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::{Cell, RefCell};
 use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, Stopped, Subscription};
+use actix_memberlist::{Cluster, MemberState, Stopped, Subscription};
+use tokio::sync::watch;
 
 use self::by_register::ByRegister;
 use self::by_view::ByView;
-use self::hand_over::Asking;
+use self::handoff::Handoffs;
 use self::keys::Keys;
 use self::leaving::Leaving;
-pub(super) use self::leaving::StopHosting;
+pub(super) use self::presence::Presence;
+use self::presence::{Entries, HUNG_TIMEOUT_BY_VIEW, watchdog};
 pub(super) use self::requests::RequestType;
-use super::activation::{Activation, Body, Limits, Permit};
+use self::resume::Resuming;
+use self::supervisor::HostSetup;
+pub(super) use self::supervisor::{HostHandle, start};
+use super::activation::{Activation, Body, Limits};
 use super::clock;
 use super::hosts::{Hosting, Hosts, offer_record};
+use super::key::StopReason;
+use super::permit::{Basis, Permit};
 use super::placement::{HostId, Rule};
+use super::reporter::Reporter;
 use super::row::Numbering;
-use super::slot::{Phase, Promise};
+use super::slot::{Loss, Phase, PlacementMode};
 use super::slots::Slots;
-use super::stats::{KeyedStats, SharedStats};
+use super::state_types::StateTypes;
+use super::stats::KeyedStats;
+use crate::entry::check_name;
 use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::registration::Registration;
 
 mod by_register;
 mod by_view;
-mod hand_over;
+mod handoff;
 mod keys;
 mod leaving;
+mod presence;
 mod requests;
+mod resume;
+mod supervisor;
 
 /// The longest time between two advances.
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The least time between two log lines about the same trouble.
-const LOG_INTERVAL: Duration = Duration::from_secs(60);
-
-/// All that a host is started with.
 pub(super) struct Settings {
     pub(super) name: Arc<str>,
     pub(super) hosting: Hosting,
     pub(super) numbering: Option<Numbering>,
     pub(super) limits: Limits,
     pub(super) served: Vec<RequestType>,
-    /// Makes the work of each activation.
+    pub(super) state_types: Rc<StateTypes>,
+    pub(super) resumes_after_move: bool,
+    /// Creates the work of each activation.
     pub(super) body: Box<dyn Fn(Rc<Activation>) -> Body>,
 }
 
-/// What says which slots a host owns.
+impl Settings {
+    /// Checks that this node can host the name.
+    fn check(&self, inner: &Inner) -> Result<(), RegisterError> {
+        check_name(&self.name).map_err(|why| RegisterError::text(&self.name, why))?;
+        if let Some(other) = self.hosting.with_other_mode(&inner.read(), &self.name) {
+            return Err(RegisterError::OtherPromise {
+                name: self.name.to_string(),
+                node: other.node.clone(),
+            });
+        }
+        if let Some(own) = self.hosting.own(&inner.read(), &self.name) {
+            return Err(RegisterError::Taken(own));
+        }
+        self.served.iter().try_for_each(|served| (served.check)(inner))
+    }
+}
+
+/// What determines the slots that a host owns.
 enum Source {
     View(ByView),
-    Register(ByRegister),
+    Register(Box<ByRegister>),
 }
 
 pub(super) struct Host {
     inner: Arc<Inner>,
-    settings: Settings,
-    /// Its entry in the registry, its handlers, and its offer while it is ready to own slots.
-    entry: Registration,
-    _serving: Vec<Subscription>,
-    offer: Option<Registration>,
+    settings: Rc<Settings>,
+    reporter: Rc<RefCell<Reporter>>,
     hosts: Hosts,
+    /// Shows whether `hosts` is outdated.
+    hosts_changed: watch::Receiver<()>,
     source: Source,
     permit: Rc<Permit>,
     slots: Slots,
     keys: Keys,
-    asking: Asking,
+    handoffs: Handoffs,
+    resuming: Resuming,
     leaving: Option<Leaving>,
     /// The timer of the next advance.
     timer: Option<(Instant, SpawnHandle)>,
-    stats: KeyedStats,
-    published: SharedStats,
-    logged: BTreeMap<&'static str, Instant>,
 }
 
 impl Host {
-    /// Starts a host on the current arbiter.
-    pub(super) fn start(
-        inner: &Arc<Inner>,
-        mut settings: Settings,
-    ) -> Result<(Addr<Self>, SharedStats), RegisterError> {
-        if let Some(other) = settings.hosting.rival(&inner.read(), &settings.name) {
-            return Err(RegisterError::OtherPromise {
-                name: settings.name.to_string(),
-                node: other.node.clone(),
-            });
-        }
-        if let Some(own) = settings.hosting.own(&inner.read(), &settings.name) {
-            return Err(RegisterError::Taken(own));
-        }
-        settings.served.iter().try_for_each(|served| (served.check)(inner))?;
-        let ctx = Context::new();
-        let (addr, mut serving) = (ctx.address(), Vec::new());
-        let record = settings.hosting.record(&settings.name);
-        let entry = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
-            serving = Self::serve(node, number, &addr, &settings.served)?;
-            Ok(None)
-        })?;
+    /// Enters a new host into the registry. It works once its context is polled.
+    fn new(
+        HostSetup { inner, settings, reporter, stop }: &HostSetup,
+    ) -> Result<(Context<Self>, Self), RegisterError> {
+        let Settings { name, hosting, numbering, served, .. } = &**settings;
+        let mut ctx = Context::new();
+        let (addr, mut handlers) = (ctx.address(), Vec::new());
+        let entry =
+            Registration::enter(inner, hosting.record(name), Arc::new(|| true), None, |node, number| {
+                handlers = Self::serve(node, number, &addr, served)?;
+                Ok(None)
+            })?;
         let (me, now) = (HostId::new(&entry.entry.node, entry.number()), clock::now());
-        let rule = if settings.hosting == Hosting::Job { Rule::Seniority } else { Rule::Hashed };
-        let (source, promise, permit) = match settings.numbering.take() {
+        ctx.spawn(fut::wrap_future(entry.ended()).map(|_, _, ctx: &mut Context<Self>| ctx.stop()));
+        let mut stop = stop.subscribe();
+        let stop_requested = async move { _ = stop.wait_for(|is_requested| *is_requested).await };
+        ctx.spawn(
+            fut::wrap_future(stop_requested).map(|(), host: &mut Self, ctx| host.leave(None, None, ctx)),
+        );
+
+        let presence = Presence::new(Entries { _host: entry, _handlers: handlers, offer: None });
+        let hung_timeout = numbering.as_ref().map_or(HUNG_TIMEOUT_BY_VIEW, |numbering| numbering.lease);
+        let watchdog =
+            watchdog(Arc::downgrade(&presence), inner.clone(), name.clone(), *hosting, hung_timeout);
+        inner.node.upgrade().ok_or(Stopped)?.spawn(watchdog)?;
+
+        let (source, mode, basis) = match numbering.clone() {
             Some(numbering) => {
-                let source = ByRegister::new(numbering, settings.hosting, &settings.name, now);
-                (Source::Register(source), Promise::Numbered, Permit::Lease(Cell::new(None)))
+                let basis = Basis::Lease { end: Cell::new(None), length: numbering.lease };
+                let source = Box::new(ByRegister::new(numbering, *hosting, name, now));
+                (Source::Register(source), PlacementMode::Numbered, basis)
             }
             None => {
-                let permit = Permit::View { services: inner.clone(), was_out_of_touch: Cell::new(false) };
-                (Source::View(ByView::new(now)), Promise::ByView, permit)
+                let basis = Basis::View { services: inner.clone(), was_out_of_touch: Cell::new(false) };
+                (Source::View(ByView::new(now)), PlacementMode::ByView, basis)
             }
         };
-        let published = SharedStats::default();
+        let rule = if *hosting == Hosting::Job { Rule::Seniority } else { Rule::Hashed };
+        let hosts_changed = inner.write().host_news(name);
         let host = Self {
             inner: inner.clone(),
-            settings,
-            entry,
-            _serving: serving,
-            offer: None,
+            settings: settings.clone(),
+            reporter: reporter.clone(),
             hosts: Hosts::default(),
+            hosts_changed,
             source,
-            permit: Rc::new(permit),
-            slots: Slots::new(me, promise, rule),
+            permit: Rc::new(Permit { basis, presence, leave_deadline: Cell::new(None) }),
+            slots: Slots::new(me, mode, rule),
             keys: Keys::new(rule),
-            asking: Asking::default(),
+            handoffs: Handoffs::default(),
+            resuming: Resuming::default(),
             leaving: None,
             timer: None,
-            stats: KeyedStats::default(),
-            published: published.clone(),
-            logged: BTreeMap::new(),
         };
-        Ok((ctx.run(host), published))
+        Ok((ctx, host))
     }
 
     fn serve(
@@ -148,31 +173,84 @@ impl Host {
     ) -> Result<Vec<Subscription>, Stopped> {
         node.before_leave(host.clone().recipient());
         let requests = served.iter().map(|served| (served.serve)(node, number, host));
-        requests.chain(hand_over::serve(node, number, host)).collect()
+        requests.chain(handoff::serve(node, number, host)).collect()
     }
 
     /// Does all that is due.
     fn advance(&mut self, ctx: &mut Context<Self>) {
-        let Some(node) = self.inner.node.upgrade().filter(Cluster::is_running) else { return ctx.stop() };
+        let node =
+            self.inner.node.upgrade().filter(|node| node.is_running() && !self.permit.presence.is_revoked());
+        let Some(node) = node else { return ctx.stop() };
+        self.permit.presence.heartbeat();
         let now = clock::now();
-        let is_member = self.follow_instance(&node, now);
+        let is_member = self.follow_instance(&node, now, ctx);
         if is_member {
             self.follow_view(&node, now, ctx);
             self.follow_register(&node, now, ctx);
         }
         self.take_steps(ctx);
-        self.ask_rivals(&node, now, ctx);
-        self.tell_askers(&node, now);
+        self.ask_previous_owners(&node, now, ctx);
+        self.send_updates(&node, now);
         self.sweep(now, ctx);
+        self.expire_states(now);
+        self.retry_resuming(now, ctx);
         self.follow_leave(is_member, now, ctx);
-        *self.published.lock() = KeyedStats {
+        self.publish();
+        self.advance_at(now + TICK_INTERVAL, ctx);
+    }
+
+    /// The number of states that would be lost with this host.
+    fn held_states(&self) -> usize {
+        if self.settings.state_types.has_state() {
+            self.keys.with_state() + self.slots.held_states()
+        } else {
+            0
+        }
+    }
+
+    fn expire_states(&mut self, now: Instant) {
+        let has_deadline = self.leaving.as_ref().is_some_and(Leaving::has_deadline);
+        let mut idle = 0;
+        for slot in self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0 && !has_deadline) {
+            slot.expire_if_moved(now);
+            idle += slot.expire_if_idle(self.settings.limits.idle, now);
+        }
+        // Otherwise the state of an idle key is dropped by design.
+        if self.settings.resumes_after_move {
+            self.reporter.borrow_mut().count_lost(Loss::FailedStart, idle, String::new);
+        }
+    }
+
+    /// Counts the losses of the slots, and updates the statistics and metrics.
+    fn publish(&mut self) {
+        let states = self.held_states();
+        let mut reporter = self.reporter.borrow_mut();
+        for slot in self.slots.iter_mut().filter(|slot| !slot.losses.is_empty()) {
+            let details = || {
+                slot.owner
+                    .as_ref()
+                    .map(|owner| format!("their owner is {}", owner.node()))
+                    .unwrap_or_default()
+            };
+            slot.losses.drain(..).for_each(|(loss, states)| reporter.count_lost(loss, states, details));
+        }
+        let overdue = self.keys.load.overdue.take();
+        reporter.stats = KeyedStats {
             open_slots: self.slots.count(Phase::Open),
             waiting_slots: self.slots.count(Phase::Waiting),
             keys: self.keys.len(),
             requests: self.keys.load.requests.get(),
-            ..self.stats
+            states,
+            overdue_requests: reporter.stats.overdue_requests + overdue,
+            ..reporter.stats
         };
-        self.advance_at(now + TICK, ctx);
+        reporter.publish();
+        if overdue > 0 {
+            reporter.warn(
+                "a keyed actor is still handling a request after its deadline",
+                &"give its calls a timeout",
+            );
+        }
     }
 
     /// Has the host advance at that time, unless it does so earlier.
@@ -194,19 +272,20 @@ impl Host {
         self.advance_at(clock::now() + Duration::from_micros(1), ctx);
     }
 
-    /// Gives up all slots if the node has left, or is another instance. Returns whether it is a
-    /// member.
-    fn follow_instance(&mut self, node: &Cluster, now: Instant) -> bool {
+    /// Gives up all slots if the node has left, or is another instance. Returns whether it is a member.
+    fn follow_instance(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) -> bool {
         let local = node.view().local().clone();
-        let me = HostId::new(&local.id, self.entry.number());
+        let me = HostId::new(&local.id, self.slots.me.number);
         // The registry follows the view a moment later.
         let is_member = local.state.is_present() && self.inner.read().id == local.id;
         if !is_member || me != self.slots.me {
-            self.slots.lose_all(now);
+            self.slots.lose_all(Loss::HostStopped, now);
         }
         if is_member && me != self.slots.me {
             self.slots.me = me;
-            self.leaving.take_if(|leaving| !leaving.is_for_good());
+            if self.leaving.as_ref().is_some_and(|leaving| !leaving.is_permanent()) {
+                self.cancel_leave(ctx);
+            }
             match &mut self.source {
                 Source::View(by_view) => *by_view = ByView::new(now),
                 Source::Register(by_register) => by_register.read_at(now),
@@ -217,50 +296,76 @@ impl Host {
 
     /// Enters or withdraws the offer. A host that leaves has none.
     fn set_offer(&mut self, lease: Option<Duration>) {
-        let lease = lease.filter(|_| self.leaving.is_none());
-        if lease.is_some() == self.offer.is_some() {
+        let (lease, presence) = (lease.filter(|_| self.leaving.is_none()), self.permit.presence.clone());
+        let mut guard = presence.entries();
+        let Some(entries) = guard.as_mut().filter(|entries| entries.offer.is_some() != lease.is_some())
+        else {
             return;
-        }
+        };
         let offer = lease.map(|lease| offer_record(&self.settings.name, &self.slots.me, lease));
         let enter =
             |record| Registration::enter(&self.inner, record, Arc::new(|| true), None, |_, _| Ok(None));
-        match offer.map(enter).transpose() {
-            Ok(offer) => self.offer = offer,
-            Err(error) => self.warn("this node cannot offer to host keyed actors", &error),
+        let entered = offer.map(enter).transpose().map(|offer| entries.offer = offer);
+        drop(guard);
+        if let Err(error) = entered {
+            self.warn("this node cannot offer to host keyed actors", &error);
         }
         self.read_hosts();
     }
 
     fn read_hosts(&mut self) {
-        let Settings { name, hosting, .. } = &self.settings;
+        let Settings { name, hosting, .. } = &*self.settings;
+        self.hosts_changed.mark_unchanged();
         let state = self.inner.read();
-        let (hosts, rival) = (Hosts::read(&state, name, &[*hosting]), hosting.rival(&state, name));
+        let (hosts, other_mode) =
+            (Hosts::read(&state, name, &[*hosting]), hosting.with_other_mode(&state, name));
         drop(state);
-        if let Source::Register(by_register) = &mut self.source
-            && hosts.offers != self.hosts.offers
-        {
-            by_register.lease.offers_changed(clock::now());
+        match &mut self.source {
+            _ if hosts.offers == self.hosts.offers => {}
+            Source::Register(by_register) => by_register.lease.offers_changed(clock::now()),
+            Source::View(_) => {
+                // A host in the same cluster appears some time before its offer does.
+                let is_unknown =
+                    |host: &HostId| *host != self.slots.me && self.hosts.all.binary_search(host).is_err();
+                let unknown: Vec<_> =
+                    hosts.offers.iter().map(|offer| offer.host.clone()).filter(is_unknown).collect();
+                if !unknown.is_empty() {
+                    self.slots.reconsider_unused(&unknown, clock::now());
+                }
+            }
         }
-        self.hosts = hosts;
-        if let Some(rival) = rival {
-            let trouble = "keyed actors of one name are placed by view on some nodes and by a register on others, \
+        let before = std::mem::replace(&mut self.hosts, hosts);
+        self.report_lost_hosts(&before);
+        if let Some(other) = other_mode {
+            let problem = "keyed actors of one name are placed by view on some nodes and by a register on others, \
                            so keys have two actors";
-            self.warn(trouble, &rival.node);
+            self.warn(problem, &other.node);
         }
     }
 
-    /// Logs a trouble, at most once a minute. [`KeyedStats`] counts them all.
-    fn warn(&mut self, trouble: &'static str, why: &dyn Display) {
-        let now = clock::now();
-        if self.logged.get(trouble).is_none_or(|last| now >= *last + LOG_INTERVAL) {
-            self.logged.insert(trouble, now);
-            let (node, name) = (self.slots.me.node(), &self.settings.name);
-            tracing::warn!(node = node.name(), %name, "{trouble}: {why}");
+    /// Reports the hosts whose nodes have died or restarted, because they cannot count their states themselves.
+    fn report_lost_hosts(&self, before: &Hosts) {
+        let Some(node) = self.inner.node.upgrade().filter(|_| self.settings.state_types.has_state()) else {
+            return;
+        };
+        let gone = before.offers.iter().filter(|offer| self.hosts.all.binary_search(&offer.host).is_err());
+        for id in gone.map(|offer| offer.host.node()) {
+            let view = node.view();
+            let has_crashed =
+                view.get(id.name()).is_none_or(|member| member.id != id || member.state == MemberState::Dead);
+            if has_crashed && id.name() != view.local().name() {
+                self.reporter.borrow_mut().stats.lost_hosts += 1;
+                self.warn("a host of keyed actors failed, so its keys start without their states", &id);
+            }
         }
+    }
+
+    fn warn(&self, problem: &'static str, cause: &dyn Display) {
+        self.reporter.borrow_mut().warn(problem, cause);
     }
 
     /// Reads the hosts whenever they change.
-    fn watch_hosts(&mut self, mut changed: tokio::sync::watch::Receiver<()>, ctx: &mut Context<Self>) {
+    fn watch_hosts(&mut self, mut changed: watch::Receiver<()>, ctx: &mut Context<Self>) {
         self.read_hosts();
         self.advance(ctx);
         let next = async move { changed.changed().await.map(|()| changed) };
@@ -275,16 +380,21 @@ impl Actor for Host {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        ctx.spawn(self.entry.ended().into_actor(self).map(|_, _, ctx| ctx.stop()));
-        let changed = self.inner.write().host_news(&self.settings.name);
-        self.watch_hosts(changed, ctx);
+        self.watch_hosts(self.hosts_changed.clone(), ctx);
     }
 }
 
 impl Drop for Host {
-    /// Its actors must not outlive it: other hosts take the end of its handlers for a release.
     fn drop(&mut self) {
-        self.keys.lose_all();
-        *self.published.lock() = self.stats;
+        self.permit.presence.revoke();
+        self.keys.stop_all(StopReason::Lost);
+        self.slots.iter_mut().for_each(|slot| slot.drop_states(Loss::HostStopped));
+        self.keys.abandon_states(Loss::HostStopped, &mut self.reporter.borrow_mut());
+        self.publish();
+        let mut reporter = self.reporter.borrow_mut();
+        reporter.stats =
+            KeyedStats { open_slots: 0, waiting_slots: 0, keys: 0, requests: 0, states: 0, ..reporter.stats };
+        reporter.publish();
+        reporter.log_losses();
     }
 }

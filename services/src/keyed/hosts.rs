@@ -48,7 +48,7 @@ impl Hosting {
     }
 
     /// A host of keyed actors of that name that has the other promise, if there is one.
-    pub(super) fn rival(self, state: &State, name: &str) -> Option<Arc<Entry>> {
+    pub(super) fn with_other_mode(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         let other = match self {
             Self::ByView => Self::Numbered,
             Self::Numbered => Self::ByView,

@@ -6,17 +6,17 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use actix::Addr;
 use actix_memberlist::Stopped;
 use tokio::sync::{mpsc, oneshot};
 
 use super::activation::{Activation, Limits};
-use super::clock::LONGEST;
-use super::host::{Host, Settings, StopHosting};
+use super::clock::MAX_DURATION;
+use super::host::{self, HostHandle, Settings};
 use super::hosts::Hosting;
 use super::key::Term;
 use super::numbered::Numbered;
 use crate::error::RegisterError;
+use crate::job::JobRuns;
 
 /// A time for which this node has the job.
 struct Turn {
@@ -28,11 +28,11 @@ struct Turn {
 }
 
 /// The host of a job, which gives the name back when this is dropped.
-struct Candidate(Addr<Host>);
+struct Candidate(HostHandle);
 
 impl Drop for Candidate {
     fn drop(&mut self) {
-        self.0.do_send(StopHosting);
+        self.0.request_stop();
     }
 }
 
@@ -41,6 +41,8 @@ impl Numbered {
     /// one node at a time also in a partition, and gets a [`Term`] for its writes. It stays on its node
     /// until that leaves, dies or loses its lease; then it is dropped at its next `await`. Nodes
     /// that run a job of the same name without the register do not know of it.
+    ///
+    /// Panics, joins and leaves are handled as without a register. If the job's thread hangs for a lease, the job moves.
     ///
     /// ```
     /// # use {actix_memberlist_services::{MemoryRegister, RegisterError, Services, Term}, std::time::Duration};
@@ -63,29 +65,47 @@ impl Numbered {
         name: &str,
         mut job: impl AsyncFnMut(Term) -> T,
     ) -> Result<T, RegisterError> {
+        let mut runs = JobRuns::new(&self.inner, name)?;
+        loop {
+            match self.stand_by_until_done(name, &mut runs, &mut job).await? {
+                Ok(result) => return Ok(result),
+                Err(backoff) => tokio::time::sleep(backoff).await,
+            }
+        }
+    }
+
+    /// Runs the job in each of this node's turns, until it returns or panics. After a panic, returns the backoff.
+    async fn stand_by_until_done<T>(
+        &self,
+        name: &str,
+        runs: &mut JobRuns,
+        job: &mut impl AsyncFnMut(Term) -> T,
+    ) -> Result<Result<T, Duration>, RegisterError> {
         let (sender, mut turns) = mpsc::unbounded_channel();
         let settings = Settings {
             name: name.into(),
             hosting: Hosting::Job,
             numbering: Some(self.numbering.clone()),
             // The job ends as soon as its caller polls it. Until then it does not run either.
-            limits: Limits { idle: LONGEST, stop_within: Duration::from_secs(1) },
+            limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
             served: Vec::new(),
+            state_types: Rc::default(),
+            resumes_after_move: false,
             body: Box::new(move |activation| Box::pin(offer_turn(activation, sender.clone()))),
         };
-        let _candidate = Candidate(Host::start(&self.inner, settings)?.0);
+        let _candidate = Candidate(host::start(&self.inner, settings)?);
         while let Some(mut turn) = turns.recv().await {
             let activation = &turn.activation;
             let Some(term) = activation.term else { continue };
-            let mut job = pin!(async { job(term).await });
-            let done = poll_fn(|cx| {
+            let mut run = pin!(runs.run(async { job(term).await }));
+            let outcome = poll_fn(|cx| {
                 if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin() {
                     return Poll::Ready(None);
                 }
-                job.as_mut().poll(cx).map(Some)
+                run.as_mut().poll(cx).map(Some)
             });
-            if let Some(done) = done.await {
-                return Ok(done);
+            if let Some(outcome) = outcome.await {
+                return Ok(outcome);
             }
         }
         Err(Stopped.into())

@@ -25,7 +25,7 @@ pub(super) struct Asked {
 
 /// What an answer of the register means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Renewal {
     /// It has taken too long, or a later one was faster.
     Late,
     /// The register has lost writes, and may give a number twice.
@@ -35,11 +35,11 @@ pub(super) enum Verdict {
 }
 
 /// What a host sees of the others.
-pub(super) struct Outlook<'a> {
+pub(super) struct PeerView<'a> {
     /// The hosts that are ready to own slots, sorted.
     pub(super) offers: &'a [Offer],
     /// How many of the listed hosts are suspect, dead or unknown.
-    pub(super) out_of_sight: usize,
+    pub(super) unreachable: usize,
     /// Whether the nodes of all listed hosts have left or were restarted, so that none will propose.
     pub(super) is_abandoned: bool,
     /// Whether its node has heard from other members lately, if there are any.
@@ -95,14 +95,14 @@ impl Lease {
         number: u64,
         placement: Placement,
         now: Instant,
-    ) -> Verdict {
+    ) -> Renewal {
         if number < asked.known || number == self.number && placement != self.placement {
             self.end = None;
-            return Verdict::WentBack;
+            return Renewal::WentBack;
         }
         let end = asked.at + self.length;
         if number < self.number || end <= now {
-            return Verdict::Late;
+            return Renewal::Late;
         }
         if self.end.is_none() {
             (self.granted, self.renewed, self.differs_since) = (now, now, None);
@@ -117,7 +117,7 @@ impl Lease {
             (self.number, self.placement) = (number, placement);
         }
         self.end = self.end.max(Some(end));
-        Verdict::Granted
+        Renewal::Granted
     }
 
     /// The number before which all leases have ended.
@@ -139,9 +139,14 @@ impl Lease {
     /// Listed hosts that see at least half of the list take turns, the oldest first. They also write
     /// the same list again, which shows that they are there. Only if that stops may others propose:
     /// so two sides of a partition that both reach the register do not take the slots from each other.
-    pub(super) fn proposal(&mut self, me: &HostId, outlook: &Outlook<'_>, now: Instant) -> Option<Placement> {
+    pub(super) fn proposal(
+        &mut self,
+        me: &HostId,
+        peer_view: &PeerView<'_>,
+        now: Instant,
+    ) -> Option<Placement> {
         let oldest = self.oldest(now);
-        let offers = &self.placement.without_resigned(outlook.offers, oldest);
+        let offers = &self.placement.without_resigned(peer_view.offers, oldest);
         let among_offers = offers.iter().position(|offer| offer.host == *me)?;
         let step = STEP.min(self.length / 5);
         let change = if self.placement.lists_exactly(offers) {
@@ -155,16 +160,16 @@ impl Lease {
         let ready = self.placement.listed().filter(|offer| offers.binary_search(offer).is_ok());
         let among_listed = ready.map(|offer| &offer.host).position(|host| host == me);
         let (due, turn) = match among_listed {
-            _ if outlook.is_abandoned && outlook.is_alone => (now, 0),
-            _ if outlook.is_abandoned => (change?, among_offers),
-            Some(turn) if outlook.out_of_sight * 2 <= listed => {
+            _ if peer_view.is_abandoned && peer_view.is_alone => (now, 0),
+            _ if peer_view.is_abandoned => (change?, among_offers),
+            Some(turn) if peer_view.unreachable * 2 <= listed => {
                 // After an outage of the register the others need some time to offer again.
                 let all_are_back = self.granted + self.length / 5 + step;
                 (change.map_or(self.renewed + self.length * 2 / 3, |at| at.max(all_are_back)), turn)
             }
             _ => (change?.max(self.renewed + self.placement.longest_lease() * 2), among_offers),
         };
-        let is_due = due + step * turn as u32 <= now && outlook.is_in_touch;
+        let is_due = due + step * turn as u32 <= now && peer_view.is_in_touch;
         is_due.then(|| self.next(offers, now))
     }
 
@@ -183,11 +188,13 @@ impl Lease {
         }
         let others = |offer: &&Offer| offer.host != *me;
         let mut stay: Vec<_> = self.placement.listed().filter(others).cloned().collect();
-        if stay.is_empty() {
+        // The other listed hosts may all be leaving too.
+        if !stay.iter().any(|listed| offers.contains(listed)) {
             let oldest = self.oldest(now);
             stay.extend(self.placement.without_resigned(offers, oldest).iter().filter(others).cloned());
         }
         stay.sort();
+        stay.dedup();
         let mut next = self.next(&stay, now);
         next.resign(me, !is_listed);
         Some(next)
@@ -210,7 +217,7 @@ mod tests {
     fn granted(start: Instant) -> Lease {
         let mut lease = Lease::new(SECOND * 5, start);
         let placement = Placement::default().next(1, &offers(0..4), 0);
-        assert_eq!(lease.answered(lease.ask(start), 1, placement, start + SECOND), Verdict::Granted);
+        assert_eq!(lease.answered(lease.ask(start), 1, placement, start + SECOND), Renewal::Granted);
         lease
     }
 
@@ -227,25 +234,25 @@ mod tests {
         let start = Instant::now();
         let mut lease = granted(start);
         let early = Lease::new(SECOND * 5, start).ask(start);
-        assert_eq!(lease.answered(early, 0, Placement::default(), start + SECOND), Verdict::Late);
+        assert_eq!(lease.answered(early, 0, Placement::default(), start + SECOND), Renewal::Late);
         let later = lease.ask(start + SECOND);
-        assert_eq!(lease.answered(later, 0, Placement::default(), start + SECOND), Verdict::WentBack);
+        assert_eq!(lease.answered(later, 0, Placement::default(), start + SECOND), Renewal::WentBack);
         assert_eq!(lease.end, None);
     }
 
     #[test]
     fn hosts_propose_in_turn_and_those_without_half_of_the_list_only_after_two_leases() {
         let start = Instant::now();
-        let first_proposal = |me: usize, ready: &[usize], out_of_sight| {
+        let first_proposal = |me: usize, ready: &[usize], unreachable| {
             let (mut lease, offers) = (granted(start), offers(ready.iter().copied()));
-            let outlook = Outlook {
+            let peer_view = PeerView {
                 offers: &offers,
-                out_of_sight,
+                unreachable,
                 is_abandoned: false,
                 is_in_touch: true,
                 is_alone: false,
             };
-            (1..20).find(|at| lease.proposal(&host(me), &outlook, start + SECOND * *at).is_some())
+            (1..20).find(|at| lease.proposal(&host(me), &peer_view, start + SECOND * *at).is_some())
         };
         assert_eq!([2, 3].map(|me| first_proposal(me, &[2, 3], 2)), [Some(3), Some(4)]);
         assert_eq!(first_proposal(3, &[3], 3), Some(11));

@@ -1,4 +1,4 @@
-//! What askers and hosts of keyed actors send each other. All but [`Answer`] go to the number of a
+//! What callers and hosts of keyed actors send each other. All but [`Answer`] go to the number of a
 //! host.
 
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ use super::placement::{HostId, Slot};
 #[derive(Serialize, Deserialize)]
 pub(super) struct Deliver<M> {
     pub(super) key: Arc<str>,
-    /// The number under which the asker waits for an [`Answer`].
+    /// The number under which the caller waits for an [`Answer`].
     pub(super) ticket: u64,
     pub(super) body: Bytes,
     /// Always `None`. It has links compare the type of `body` with the one that is served.
@@ -30,6 +30,7 @@ impl<M: PeerMessage> Message for Deliver<M> {
 impl<M: PeerMessage> PeerMessage for Deliver<M> {
     const KIND: &'static str = M::KIND;
     const LANE: Lane = M::LANE;
+    const IS_ENVELOPE: bool = true;
 }
 
 /// The response to [`Deliver`].
@@ -79,7 +80,7 @@ pub(super) enum Refusal {
 }
 
 /// The request of the new owner of slots to a host that may have had them.
-#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Releases")]
 #[peer_message(kind = "services.release/1")]
 pub(super) struct Release {
@@ -91,23 +92,69 @@ pub(super) struct Release {
     pub(super) room: usize,
 }
 
-/// Those of the requested slots in which nothing runs any more. [`HostNews`] says when there are more.
+/// Those of the requested slots in which nothing runs any more. [`HostUpdate`] says when there are more.
 #[derive(Default, MessageResponse, Serialize, Deserialize)]
 pub(super) struct Releases(pub(super) Vec<Released>);
 
-/// The word of a host that it neither owns a slot nor runs an actor in it.
+/// A [`Release`] whose response describes the types of its states. Hosts of release 0.1.2 have no handler for it.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "TypedReleases")]
+#[peer_message(kind = "services.release/2")]
+pub(super) struct TypedRelease(pub(super) Release);
+
+#[derive(MessageResponse, Serialize, Deserialize)]
+pub(super) struct TypedReleases {
+    releases: Releases,
+    descriptions: Vec<Bytes>,
+    /// For each state, in order, its index in `descriptions`.
+    types: Vec<usize>,
+}
+
+impl From<Releases> for TypedReleases {
+    fn from(releases: Releases) -> Self {
+        let (mut descriptions, mut types) = (Vec::new(), Vec::new());
+        for state in releases.0.iter().flat_map(|released| released.handoff.states.values()) {
+            let known = descriptions.iter().position(|known| *known == state.description);
+            types.push(known.unwrap_or(descriptions.len()));
+            descriptions.extend(known.is_none().then(|| state.description.clone()));
+        }
+        Self { releases, descriptions, types }
+    }
+}
+
+impl From<TypedReleases> for Releases {
+    fn from(TypedReleases { mut releases, descriptions, types }: TypedReleases) -> Self {
+        let states = releases.0.iter_mut().flat_map(|released| released.handoff.states.values_mut());
+        for (state, index) in states.zip(types) {
+            state.description = descriptions.get(index).cloned().unwrap_or_default();
+        }
+        releases
+    }
+}
+
+/// Tells the sender of states how many of them the receiver cannot read. It precedes their acknowledgement.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.states-refused/1")]
+pub(super) struct StatesRefused {
+    pub(super) from: HostId,
+    pub(super) count: u32,
+}
+
+/// A host's confirmation that it neither owns a slot nor runs an actor in it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Released {
     pub(super) slot: Slot,
-    pub(super) baton: Baton,
-    /// The host to which it has just given the slot, and which the asker may not know.
+    #[serde(rename = "baton")]
+    pub(super) handoff: HandoffState,
+    /// The host to which it has just given the slot, and which the caller may not know.
     pub(super) given_to: Option<HostId>,
 }
 
 /// What the last owner of a slot passes on.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Baton {
-    /// Grows with each owner that opens the slot: of several batons the highest is the last.
+pub(super) struct HandoffState {
+    /// Grows with each owner that opens the slot: of several hand-offs the highest is the last.
     pub(super) generation: u64,
     /// Whether it has been given to nobody else yet.
     pub(super) is_fresh: bool,
@@ -122,6 +169,9 @@ pub(super) struct Baton {
 pub(super) struct HandedState {
     pub(super) kind: Arc<str>,
     pub(super) bytes: Bytes,
+    /// The fields of its type. Empty if it came from release 0.1.2. [`TypedReleases`] sends each description once.
+    #[serde(skip)]
+    pub(super) description: Bytes,
 }
 
 impl HandedState {
@@ -131,17 +181,17 @@ impl HandedState {
     }
 }
 
-/// The word that something has changed: the receiver reads the register if it lacks that number,
+/// A notification that something has changed: the receiver reads the register if it lacks that number,
 /// and asks the sender again for the slots that it waits for.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.news/1")]
-pub(super) struct HostNews {
+pub(super) struct HostUpdate {
     pub(super) from: HostId,
     pub(super) number: u64,
-    /// By view: slots of the receiver that the sender has had, and whose batons it still has.
+    /// By view: slots of the receiver that the sender has had, and whose hand-offs it still has.
     pub(super) unclaimed: Vec<Slot>,
-    /// The slots and generations of the batons that the sender has got from the receiver.
+    /// The slots and generations of the hand-offs that the sender has got from the receiver.
     pub(super) acknowledged: Vec<(Slot, u64)>,
 }
 

@@ -118,7 +118,7 @@ impl Listed {
 
 /// The time for which a host owned a slot: from one number to just before another.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Tenure {
+pub(super) struct OwnershipPeriod {
     pub(super) host: HostId,
     pub(super) from: u64,
     pub(super) until: u64,
@@ -159,9 +159,9 @@ impl Placement {
         self.hosts.iter().any(|listed| listed.offer.host == *host && !listed.has_released)
     }
 
-    /// Whether a tenure has ended by its host's own word.
-    pub(super) fn is_released(&self, tenure: &Tenure) -> bool {
-        let is_it = |listed: &&Listed| listed.offer.host == tenure.host && listed.is_at(tenure.from);
+    /// Whether an ownership period has ended by its host's own word.
+    pub(super) fn is_released(&self, period: &OwnershipPeriod) -> bool {
+        let is_it = |listed: &&Listed| listed.offer.host == period.host && listed.is_at(period.from);
         self.hosts.iter().find(is_it).is_some_and(|listed| listed.has_released)
     }
 
@@ -237,10 +237,10 @@ impl Owners {
         self.0.last()?.1.owner(slot)
     }
 
-    /// The tenures of a slot before the last change of hosts, oldest first.
-    pub(super) fn before(&self, slot: Slot) -> impl Iterator<Item = Tenure> {
+    /// The ownership periods of a slot before the last change of hosts, oldest first.
+    pub(super) fn before(&self, slot: Slot) -> impl Iterator<Item = OwnershipPeriod> {
         self.0.iter().zip(self.0.iter().skip(1)).filter_map(move |((from, hosts), (until, _))| {
-            Some(Tenure { host: hosts.owner(slot)?.clone(), from: *from, until: *until })
+            Some(OwnershipPeriod { host: hosts.owner(slot)?.clone(), from: *from, until: *until })
         })
     }
 }
@@ -310,7 +310,7 @@ pub(super) mod tests {
         let first = Placement::default().next(1, &offers([0]), 0);
         let third = first.next(2, &offers([1]), 0).next(3, &offers([2]), 1);
         let former = |placement: &Placement| -> Vec<_> {
-            placement.owners(Rule::Hashed).before(7).map(|tenure| (tenure.host, tenure.until)).collect()
+            placement.owners(Rule::Hashed).before(7).map(|period| (period.host, period.until)).collect()
         };
         assert_eq!(former(&third), [(host(0), 2), (host(1), 3)]);
         assert_eq!(former(&third.next(4, &offers([2]), 2)), [(host(1), 3)]);

@@ -1,17 +1,17 @@
 //! All slots of a name at one host: which it gains and gives up, and what it asks and tells others.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use super::key::StopReason;
-use super::messages::Released;
+use super::messages::{HandoffState, Released};
 use super::placement::{HostId, Placement, Rule, Slot};
-use super::slot::{HEARSAY, Phase, Promise, Rival, SlotState, Step};
+use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotState, Step};
 
 /// All slots of a name, as one host has them.
 pub(super) struct Slots {
     pub(super) me: HostId,
-    promise: Promise,
+    mode: PlacementMode,
     rule: Rule,
     /// The number of the placement that was applied last.
     number: u64,
@@ -22,9 +22,9 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    pub(super) fn new(me: HostId, promise: Promise, rule: Rule) -> Self {
+    pub(super) fn new(me: HostId, mode: PlacementMode, rule: Rule) -> Self {
         let all = (0..rule.slots()).map(|_| SlotState::default()).collect();
-        Self { me, promise, rule, number: 0, all, steps: Vec::new(), is_lost: true }
+        Self { me, mode, rule, number: 0, all, steps: Vec::new(), is_lost: true }
     }
 
     pub(super) fn phase(&self, slot: Slot) -> Phase {
@@ -55,18 +55,19 @@ impl Slots {
         self.is_lost = false;
         let owners = placement.owners(self.rule);
         let before = std::mem::replace(&mut self.number, number);
-        let missed = if self.promise == Promise::Numbered { placement.oldest.saturating_sub(1) } else { 0 };
+        let missed =
+            if self.mode == PlacementMode::Numbered { placement.oldest.saturating_sub(1) } else { 0 };
         for (slot, state) in (0..).zip(&mut self.all) {
             state.owner = owners.now(slot).cloned();
             let is_own = state.owner.as_ref() == Some(&self.me);
             let mut former = Vec::new();
             if is_own {
-                former.extend(owners.before(slot).filter(|tenure| tenure.host != self.me));
+                former.extend(owners.before(slot).filter(|period| period.host != self.me));
             }
             // Another host has owned it under a number that this one has missed.
-            let was_away = former.iter().any(|tenure| tenure.until > before);
+            let was_away = former.iter().any(|period| period.until > before);
             if state.phase != Phase::Elsewhere && (!is_own || was_away) {
-                state.give_up(self.promise, before, now);
+                state.give_up(self.mode, before, now);
                 self.steps.push((slot, Step::Stop(StopReason::Moved)));
             }
             if is_own && state.phase == Phase::Elsewhere {
@@ -81,13 +82,13 @@ impl Slots {
     }
 
     /// Gives up all slots at once, without a hand-over.
-    pub(super) fn lose_all(&mut self, now: Instant) {
+    pub(super) fn lose_all(&mut self, loss: Loss, now: Instant) {
         self.is_lost = true;
         for (slot, state) in (0..).zip(&mut self.all) {
             state.owner = None;
             if state.phase != Phase::Elsewhere {
-                state.give_up(self.promise, self.number, now);
-                state.drop_states();
+                state.give_up(self.mode, self.number, now);
+                state.drop_states(loss);
                 self.steps.push((slot, Step::Stop(StopReason::Lost)));
             }
         }
@@ -101,50 +102,69 @@ impl Slots {
         }
     }
 
-    /// By view: makes these hosts rivals for the slots that ask all.
+    /// By view: asks hosts that appear with an offer for the slots that were never used here. These hosts have been
+    /// running apart from this one, for example because its first dial failed.
+    pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], now: Instant) {
+        self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, now));
+    }
+
+    /// By view: waits for these hosts too, in the slots that ask all hosts.
     pub(super) fn ask_all(&mut self, hosts: &[HostId]) {
         for state in &mut self.all {
             state.ask_all(hosts.iter().filter(|host| **host != self.me));
         }
     }
 
-    /// By view: makes a host a rival for slots of this one that it says it has had.
+    /// By view: waits for a host that reports that it has had these slots.
     pub(super) fn ask_for(&mut self, host: &HostId, slots: &[Slot], now: Instant) {
         for slot in slots {
             let state = self.all.get_mut(usize::from(*slot)).filter(|state| state.phase != Phase::Elsewhere);
-            state.into_iter().for_each(|state| state.add_rival(host, Some(now + HEARSAY)));
+            state
+                .into_iter()
+                .for_each(|state| state.add_previous_owner(host, Some(now + GRACE_PERIOD), false));
         }
     }
 
-    /// The rivals, each with the slots to ask it for and the present wait of each slot.
+    /// The previous owners, each with the slots to ask it for and the present wait of each slot.
     pub(super) fn wanted(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
         let mut wanted = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (slot, state) in (0..).zip(&self.all) {
-            for rival in &state.rivals {
-                wanted.entry(rival.tenure.host.clone()).or_default().insert(slot, state.wait);
+            for owner in &state.previous_owners {
+                wanted.entry(owner.period.host.clone()).or_default().insert(slot, state.wait);
             }
         }
         wanted
     }
 
-    /// Waits no more for the rivals that cannot be at work, though they have not answered.
-    pub(super) fn forget_rivals(&mut self, is_over: impl Fn(&Rival) -> bool) {
-        for state in self.all.iter_mut().filter(|state| !state.rivals.is_empty()) {
-            state.forget_rivals(self.promise, &is_over);
+    /// Waits no more for the previous owners that cannot be at work, though they have not answered.
+    pub(super) fn forget_previous_owners(&mut self, is_over: impl Fn(&PreviousOwner) -> bool) {
+        for state in self.all.iter_mut().filter(|state| !state.previous_owners.is_empty()) {
+            state.forget_previous_owners(self.mode, &is_over);
         }
     }
 
-    /// Handles that a rival has released a slot, in answer to the wait `wait`. Returns whether that is
-    /// still of use, and so can be acknowledged.
-    pub(super) fn released(&mut self, by: &HostId, released: Released, wait: u64, now: Instant) -> bool {
-        let Released { slot, baton, given_to } = released;
-        let state = self.all.get_mut(usize::from(slot));
-        let Some(state) = state.filter(|state| state.wait == wait && state.phase != Phase::Elsewhere) else {
+    /// Handles the release of a slot, in answer to the wait `wait`. `filter` removes the states that this host cannot
+    /// read. Returns whether the answer was used, and so can be acknowledged.
+    pub(super) fn released(
+        &mut self,
+        by: &HostId,
+        Released { slot, mut handoff, given_to }: Released,
+        wait: u64,
+        filter: impl FnOnce(&mut HandoffState),
+        now: Instant,
+    ) -> bool {
+        let Some(state) = self.all.get_mut(usize::from(slot)) else { return false };
+        let is_awaited = state.wait == wait && state.phase != Phase::Elsewhere;
+        if !is_awaited && !state.forwards(self.mode, &handoff) {
             return false;
-        };
-        if self.promise == Promise::Numbered {
-            state.take_numbered(by, baton);
-        } else if state.take_by_view(by, baton, given_to.filter(|next| *next != self.me), now) {
+        }
+        state.deduplicate(by, &mut handoff);
+        filter(&mut handoff);
+        if !is_awaited {
+            state.adopt(handoff);
+        } else if self.mode == PlacementMode::Numbered {
+            state.receive_numbered(by, handoff);
+        } else if state.receive_by_view(by, handoff, given_to.filter(|next| *next != self.me), now) {
             self.steps.push((slot, Step::Stop(StopReason::Replaced)));
         }
         true
@@ -154,41 +174,36 @@ impl Slots {
     /// others yet, and opens only those that were handed to it.
     pub(super) fn open_ready(&mut self, is_settled: bool, now: Instant) {
         for (slot, state) in (0..).zip(&mut self.all) {
-            if state.try_open(self.promise, is_settled, now) {
+            if state.try_open(self.mode, is_settled, now) {
                 self.steps.push((slot, Step::Open));
             }
         }
     }
 
-    /// The slots of `slots` that this host can release to another one now, with at most `room` bytes of
-    /// states. Returns also how many states did not fit into any response.
+    /// Releases those of `slots` that can go to another host now, with at most `max_bytes` of states.
     pub(super) fn release(
         &mut self,
         to: &HostId,
         slots: &[Slot],
-        room: usize,
+        max_bytes: usize,
         now: Instant,
-    ) -> (Vec<Released>, usize) {
-        let (mut released, mut bytes, mut dropped) = (Vec::new(), 0, 0);
+    ) -> Vec<Released> {
+        let (mut released, mut bytes) = (Vec::new(), 0);
         for &slot in slots {
             let state = self.all.get_mut(usize::from(slot));
-            let Some(state) = state.filter(|state| state.may_release(self.promise, to)) else { continue };
-            match state.states() {
-                (count, size) if size > room => {
-                    dropped += count;
-                    state.drop_states();
-                }
-                (_, size) if bytes + size > room => continue,
-                (_, size) => bytes += size,
+            let Some(state) = state.filter(|state| state.may_release(self.mode, to)) else { continue };
+            state.shrink_to(max_bytes);
+            if bytes + state.state_bytes() <= max_bytes {
+                bytes += state.state_bytes();
+                released.push(state.release(slot, to, now));
             }
-            released.push(state.release(slot, to, now));
         }
-        (released, dropped)
+        released
     }
 
-    /// Handles that a host has got the batons of these slots and generations.
-    pub(super) fn acknowledged(&mut self, by: &HostId, batons: &[(Slot, u64)]) {
-        for (slot, generation) in batons {
+    /// Handles that a host has got the hand-offs of these slots and generations.
+    pub(super) fn acknowledged(&mut self, by: &HostId, handoffs: &[(Slot, u64)]) {
+        for (slot, generation) in handoffs {
             self.all
                 .get_mut(usize::from(*slot))
                 .into_iter()
@@ -196,7 +211,7 @@ impl Slots {
         }
     }
 
-    /// The slots whose batons nobody has acknowledged, by their owners.
+    /// The slots whose hand-offs nobody has acknowledged, by their owners.
     pub(super) fn unclaimed(&self) -> BTreeMap<HostId, Vec<Slot>> {
         let mut unclaimed = BTreeMap::<_, Vec<_>>::new();
         for (slot, state) in (0..).zip(&self.all).filter(|(_, state)| state.is_unclaimed()) {
@@ -210,9 +225,17 @@ impl Slots {
         self.all.iter().all(SlotState::is_drained)
     }
 
-    /// Drops the states of slots that have moved long ago, and those whose keys have been `idle` here.
-    pub(super) fn drop_old_states(&mut self, idle: Duration, now: Instant) {
-        self.all.iter_mut().for_each(|state| state.drop_old_states(idle, now));
+    pub(super) fn has_custody(&self, slot: Slot) -> bool {
+        self.all.get(usize::from(slot)).is_some_and(SlotState::has_custody)
+    }
+
+    /// The number of states without an actor that this host is responsible for.
+    pub(super) fn held_states(&self) -> usize {
+        self.all.iter().map(SlotState::held_states).sum()
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = &mut SlotState> {
+        self.all.iter_mut()
     }
 }
 

@@ -28,12 +28,21 @@ pub struct KeyedStats {
     pub stopped_late: u64,
     /// How often a request was sent back for lack of room.
     pub refused: u64,
-    /// How many states were not handed over: they were too large, or could not be read.
+    /// How many states were lost on this node, for any reason. The log and the metric `memberlist_keyed_lost_states`
+    /// name the reasons.
     pub dropped_states: u64,
     /// How many calls of the register have failed.
     pub register_errors: u64,
     /// How often this node has lost its lease.
     pub lost_leases: u64,
+    /// The states that a crash of this node would lose: those of running actors, and those that were handed over.
+    pub states: usize,
+    /// How many requests were still being handled after their deadline.
+    pub overdue_requests: u64,
+    /// How many other hosts disappeared without a hand-over. Their states are lost, and they cannot count them.
+    pub lost_hosts: u64,
+    /// How often this host was restarted, because it panicked or its thread hung.
+    pub restarts: u64,
 }
 
 /// The figures that a host has published last, for its handles on any thread.

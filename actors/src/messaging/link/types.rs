@@ -103,7 +103,7 @@ impl SentTypes {
     /// the one that differs.
     pub(super) fn differing(&self, kind: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
         let of_kind = self.types.iter().filter(|of| of.kind() == kind);
-        let compared = of_kind.map(|of| (of, of.schema().against(served)));
+        let compared = of_kind.map(|of| (of, of.compare(of.schema(), served)));
         compared.into_iter().find(|(_, found)| found.message.is_some() || found.result.is_some())
     }
 }
@@ -255,7 +255,7 @@ impl ReceivedTypes {
         }
         // It may be from a later version. A schema that cannot be read is unknown, and fits.
         let Ok(sent) = Schema::read(schema) else { return Takes::All };
-        let Mismatch { message, result, harmless } = sent.against(served.schema());
+        let Mismatch { message, result, harmless } = served.compare(&sent, served.schema());
         let takes = match (&message, &result) {
             (Some(_), _) => Takes::Nothing,
             (None, Some(_)) => Takes::Messages,

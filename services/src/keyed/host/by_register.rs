@@ -1,7 +1,7 @@
 //! A host that takes its slots from the register: it reads it, and proposes in its turn.
 
 use std::panic::AssertUnwindSafe;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use actix::prelude::*;
 use actix_memberlist::{Cluster, MemberState, View};
@@ -10,13 +10,17 @@ use futures_util::future::LocalBoxFuture;
 use tokio::time::timeout;
 
 use super::{Host, Source};
-use crate::keyed::activation::{Permit, panic_text};
+use crate::join_gate::{JoinGate, refusal};
+use crate::keyed::activation::panic_text;
 use crate::keyed::clock;
 use crate::keyed::hosts::Hosting;
 use crate::keyed::key::Term;
-use crate::keyed::lease::{Asked, Lease, Outlook, Verdict};
+use crate::keyed::lease::{Asked, Lease, PeerView, Renewal};
+use crate::keyed::permit::Basis;
 use crate::keyed::placement::{HostId, Offer, Placement};
 use crate::keyed::row::{Answered, Numbering, Row};
+use crate::keyed::slot::Loss;
+use crate::keyed::turns::RegisterCall;
 
 /// The state of a host that follows a register.
 pub(super) struct ByRegister {
@@ -24,14 +28,18 @@ pub(super) struct ByRegister {
     row: Row,
     next_read: Instant,
     /// The highest number that other hosts have spoken of.
-    heard: u64,
+    peers_number: u64,
     is_proposing: bool,
     /// Whether the last proposal has failed, and the register has not been read since.
     is_behind: bool,
     /// The actors that were started under the present number.
     starts: u64,
     /// Why there is no lease, if there is none.
-    pub(super) trouble: String,
+    pub(super) problem: String,
+    /// When the host last had a turn on its thread, and the longest time without one since the last renewal.
+    last_turn: Instant,
+    longest_block: Duration,
+    join_gate: JoinGate,
 }
 
 impl ByRegister {
@@ -40,11 +48,14 @@ impl ByRegister {
             lease: Lease::new(numbering.lease, now),
             row: Row::new(numbering.register, hosting, name),
             next_read: now,
-            heard: 0,
+            peers_number: 0,
             is_proposing: false,
             is_behind: false,
             starts: 0,
-            trouble: "the register has not answered yet".into(),
+            problem: "the register has not answered yet".into(),
+            last_turn: now,
+            longest_block: Duration::ZERO,
+            join_gate: JoinGate::default(),
         }
     }
 
@@ -53,9 +64,9 @@ impl ByRegister {
     }
 
     /// Has the register read at once if another host knows a later number.
-    pub(super) fn hear_of(&mut self, number: u64, now: Instant) {
-        if number > self.heard.max(self.lease.number) {
-            self.heard = number;
+    pub(super) fn learn_number(&mut self, number: u64, now: Instant) {
+        if number > self.peers_number.max(self.lease.number) {
+            self.peers_number = number;
             self.read_at(now);
         }
     }
@@ -74,16 +85,16 @@ impl ByRegister {
 
 /// What a node sees of the listed hosts. One whose node has left, or is there as another instance, is
 /// on no other side of a partition.
-fn outlook<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_touch: bool) -> Outlook<'a> {
-    let (mut out_of_sight, mut is_abandoned) = (0, true);
+fn peer_view<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_touch: bool) -> PeerView<'a> {
+    let (mut unreachable, mut is_abandoned) = (0, true);
     for node in placement.listed().map(|offer| offer.host.node()) {
         match view.get(node.name()).map(|member| (member.state, member.id == node)) {
             Some((MemberState::Left, _) | (MemberState::Alive, false)) => {}
             Some((MemberState::Alive, true)) => is_abandoned = false,
-            _ => (out_of_sight, is_abandoned) = (out_of_sight + 1, false),
+            _ => (unreachable, is_abandoned) = (unreachable + 1, false),
         }
     }
-    Outlook { offers, out_of_sight, is_abandoned, is_in_touch, is_alone: view.alive_count() == 1 }
+    PeerView { offers, unreachable, is_abandoned, is_in_touch, is_alone: view.alive_count() == 1 }
 }
 
 impl Host {
@@ -95,8 +106,18 @@ impl Host {
         let (lease, has_lease) = (by_register.lease.length, by_register.lease.end.is_some());
         let oldest = by_register.lease.oldest(now);
         let placement = &by_register.lease.placement;
-        self.slots
-            .forget_rivals(|rival| rival.tenure.until <= oldest || placement.is_released(&rival.tenure));
+        self.slots.forget_previous_owners(|owner| {
+            let has_expired =
+                owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now);
+            has_expired || placement.is_released(&owner.period)
+        });
+        // A refused node may have the name of a running one, whose slots it would take for abandoned.
+        let has_joined = match self.settings.hosting {
+            Hosting::Job => {
+                self.leaving.is_some() || by_register.join_gate.is_open(node, &self.settings.name)
+            }
+            _ => refusal(&node.join_state()).is_none(),
+        };
         self.slots.open_ready(true, now);
         let read = (by_register.next_read <= now).then(|| {
             // Until one is answered, reads follow each other closely.
@@ -108,7 +129,7 @@ impl Host {
         if let Some(read) = read {
             self.call(read, false, ctx);
         }
-        self.set_offer(has_lease.then_some(lease));
+        self.set_offer((has_lease && has_joined).then_some(lease));
         if has_lease {
             self.propose(node, now, ctx);
         }
@@ -116,30 +137,38 @@ impl Host {
 
     fn expire_lease(&mut self, now: Instant, ctx: &mut Context<Self>) {
         let Source::Register(by_register) = &mut self.source else { return };
+        let blocked = now.saturating_duration_since(std::mem::replace(&mut by_register.last_turn, now));
+        by_register.longest_block = by_register.longest_block.max(blocked);
         if by_register.lease.expire(now) {
+            let blocked = by_register.longest_block;
+            if blocked > by_register.lease.length / 3 {
+                by_register.problem =
+                    format!("the actors' thread was blocked, or the process was paused, for {blocked:.1?}");
+            }
             self.lose_lease(now, ctx);
         }
     }
 
     fn lose_lease(&mut self, now: Instant, ctx: &mut Context<Self>) {
         let Source::Register(by_register) = &self.source else { return };
-        let trouble = by_register.trouble.clone();
-        self.stats.lost_leases += 1;
-        self.warn("this node has lost its lease, and stops its numbered actors", &trouble);
-        self.slots.lose_all(now);
+        let problem = by_register.problem.clone();
+        self.reporter.borrow_mut().stats.lost_leases += 1;
+        self.warn("this node has lost its lease, and stops its numbered actors", &problem);
+        self.slots.lose_all(Loss::LostLease, now);
         self.take_steps(ctx);
         self.set_lease_end(None);
     }
 
     fn set_lease_end(&self, end: Option<Instant>) {
-        if let Permit::Lease(permit) = &*self.permit {
+        if let Basis::Lease { end: permit, .. } = &self.permit.basis {
             permit.set(end);
         }
     }
 
     fn propose(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let awaits_successor = self.awaits_successor(now);
         let Source::Register(by_register) = &mut self.source else { return };
-        if by_register.is_proposing || by_register.is_behind {
+        if by_register.is_proposing || by_register.is_behind || awaits_successor {
             return;
         }
         let (me, offers, lease) = (&self.slots.me, &self.hosts.offers, &mut by_register.lease);
@@ -147,8 +176,8 @@ impl Host {
             Some(leaving) => lease.resignation(me, offers, leaving.is_drained(now), now),
             None => {
                 let is_in_touch = node.is_in_touch() && *self.inner.complete.borrow();
-                let outlook = outlook(&node.view(), &lease.placement, offers, is_in_touch);
-                lease.proposal(me, &outlook, now)
+                let peer_view = peer_view(&node.view(), &lease.placement, offers, is_in_touch);
+                lease.proposal(me, &peer_view, now)
             }
         };
         if let Some(placement) = proposal {
@@ -159,9 +188,11 @@ impl Host {
     }
 
     fn call(&mut self, call: LocalBoxFuture<'static, Answered>, is_proposal: bool, ctx: &mut Context<Self>) {
-        let Source::Register(ByRegister { lease, .. }) = &self.source else { return };
-        let (asked, limit) = (lease.ask(clock::now()), lease.length);
+        let Source::Register(by_register) = &self.source else { return };
+        let (asked, limit) = (by_register.lease.ask(clock::now()), by_register.lease.length);
+        let in_flight = RegisterCall::begin();
         let answered = async move {
+            let _in_flight = in_flight;
             match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
                 Ok(answered) => answered.unwrap_or_else(|panic| Err(panic_text(panic))),
                 Err(_) => Err(format!("the register has not answered within {limit:?}")),
@@ -184,8 +215,8 @@ impl Host {
             Ok(Some(found)) => found,
             Ok(None) => return by_register.read_at(now),
             Err(why) => {
-                by_register.trouble.clone_from(&why);
-                self.stats.register_errors += 1;
+                by_register.problem.clone_from(&why);
+                self.reporter.borrow_mut().stats.register_errors += 1;
                 return self.warn("the register has failed", &why);
             }
         };
@@ -193,27 +224,27 @@ impl Host {
         let (known, had_lease) = (lease.number, lease.end.is_some());
         let has_changed = !placement.has_hosts_of(&lease.placement);
         match lease.answered(asked, number, placement, now) {
-            Verdict::Late => {}
-            Verdict::WentBack => {
-                by_register.trouble =
+            Renewal::Late => {}
+            Renewal::WentBack => {
+                by_register.problem =
                     format!("the register has lost writes: it has number {number}, and had {known}");
-                self.stats.register_errors += 1;
-                let trouble = by_register.trouble.clone();
-                self.warn("the register cannot be used until its number is raised", &trouble);
+                self.reporter.borrow_mut().stats.register_errors += 1;
+                let problem = by_register.problem.clone();
+                self.warn("the register cannot be used until its number is raised", &problem);
                 if had_lease {
                     self.lose_lease(now, ctx);
                 }
             }
-            Verdict::Granted => {
+            Renewal::Granted => {
                 let end = lease.end;
                 by_register.next_read = end.map_or(now, |end| end - lease.length * 2 / 3);
                 // A read that was under way when another host spoke may have missed its number.
-                if by_register.heard > number && std::mem::take(&mut by_register.heard) > 0 {
+                if by_register.peers_number > number && std::mem::take(&mut by_register.peers_number) > 0 {
                     by_register.next_read = now;
                 }
-                by_register.is_behind = false;
+                (by_register.is_behind, by_register.longest_block) = (false, Duration::ZERO);
                 by_register.starts *= u64::from(number == known);
-                by_register.trouble = "the register has not answered in time".into();
+                by_register.problem = "the register has not answered in time".into();
                 if has_changed {
                     self.slots.apply(number, &lease.placement, false, now);
                 } else {
@@ -223,12 +254,12 @@ impl Host {
                 self.take_steps(ctx);
                 self.set_lease_end(end);
                 if has_changed {
-                    self.asking.start_over();
+                    self.handoffs.start_over();
                     if is_proposal {
-                        self.asking.tell(self.hosts.all.iter().cloned());
+                        self.handoffs.notify(self.hosts.all.iter().cloned());
                     }
                 } else if number > known {
-                    self.asking.has_more();
+                    self.handoffs.has_more();
                 }
             }
         }

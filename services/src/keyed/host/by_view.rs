@@ -6,20 +6,20 @@ use actix::Context;
 use actix_memberlist::Cluster;
 
 use super::{Host, Source};
-use crate::keyed::activation::Permit;
+use crate::keyed::permit::Basis;
 use crate::keyed::placement::{Offer, Placement, Seen};
-use crate::keyed::slot::Rival;
+use crate::keyed::slot::PreviousOwner;
 
 /// For how long a former owner may still be at work, and so is asked for a slot.
-const MEMORY: Duration = Duration::from_secs(30);
+const PREVIOUS_OWNER_RETENTION: Duration = Duration::from_secs(30);
 
 /// How long a new host lets pass before it opens a slot that nobody has handed to it: hosts that are
 /// started together learn of each other in that time.
-const SETTLING: Duration = Duration::from_millis(500);
+const SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// How long a new host waits before it takes slots from others: until they all know its node, requests
 /// would not find it.
-const INTRODUCTION: Duration = Duration::from_secs(1);
+const OFFER_DELAY: Duration = Duration::from_secs(1);
 
 /// The placements that this host has made of its view. No other node knows their numbers.
 pub(super) struct ByView {
@@ -39,8 +39,8 @@ impl Host {
     /// Applies the offers if they have changed, and opens the slots that nobody else can have.
     pub(super) fn follow_view(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let permit = self.permit.clone();
-        let Permit::View { was_out_of_touch, .. } = &*permit else { return };
-        let is_known = matches!(&self.source, Source::View(by_view) if by_view.started + INTRODUCTION <= now);
+        let Basis::View { was_out_of_touch, .. } = &permit.basis else { return };
+        let is_known = matches!(&self.source, Source::View(by_view) if by_view.started + OFFER_DELAY <= now);
         if is_known || self.hosts.offers.is_empty() || self.leaving.is_some() {
             self.set_offer(Some(Duration::ZERO));
         }
@@ -50,25 +50,33 @@ impl Host {
         if !by_view.placement.lists_exactly(&offers) {
             by_view.number += 1;
             by_view.placement = by_view.placement.next(by_view.number, &offers, oldest);
-            by_view.seen.note(by_view.number, now + MEMORY);
-            self.slots.apply(by_view.number, &by_view.placement, now < by_view.started + MEMORY, now);
-            self.asking.start_over();
+            by_view.seen.note(by_view.number, now + PREVIOUS_OWNER_RETENTION);
+            self.slots.apply(
+                by_view.number,
+                &by_view.placement,
+                now < by_view.started + PREVIOUS_OWNER_RETENTION,
+                now,
+            );
+            self.handoffs.start_over();
         }
-        let settles = by_view.started + SETTLING;
+        let settles = by_view.started + SETTLING_TIME;
         if !self.inner.is_up_to_date() {
             return was_out_of_touch.set(true);
         }
         if was_out_of_touch.take() {
             self.slots.pause_all();
-            self.asking.start_over();
+            self.handoffs.start_over();
         }
         self.slots.ask_all(&self.hosts.all);
         let view = node.view();
-        self.slots.forget_rivals(|Rival { tenure, hearsay_until }| {
-            let id = tenure.host.node();
+        self.slots.forget_previous_owners(|PreviousOwner { period, grace_until, is_precaution }| {
+            if *is_precaution && grace_until.is_some_and(|until| until <= now) {
+                return true;
+            }
+            let id = period.host.node();
             match view.get(id.name()).filter(|member| member.id == id) {
                 Some(member) => member.state.is_gone(),
-                None => hearsay_until.is_none_or(|until| until <= now),
+                None => grace_until.is_none_or(|until| until <= now),
             }
         });
         let is_settled = *self.inner.complete.borrow() && (settles <= now || view.alive_count() == 1);
@@ -82,11 +90,11 @@ impl Host {
     /// take its slots before.
     fn offers_by_view(&mut self, now: Instant, ctx: &mut Context<Self>) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
-        let heard = self.leaving.as_ref().map(|leaving| leaving.heard);
-        if let Some(heard) = heard.filter(|heard| now < *heard && self.hosts.all.len() > 1) {
+        let announced = self.leaving.as_ref().map(|leaving| leaving.announced);
+        if let Some(announced) = announced.filter(|announced| now < *announced && self.hosts.all.len() > 1) {
             offers.push(Offer { host: self.slots.me.clone(), lease: Duration::ZERO });
             offers.sort();
-            self.advance_at(heard, ctx);
+            self.advance_at(announced, ctx);
         }
         offers
     }

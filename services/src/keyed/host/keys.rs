@@ -1,5 +1,6 @@
 //! The keys of a host: their queues, and the starts and ends of their actors.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -8,45 +9,45 @@ use std::time::{Duration, Instant};
 use actix::prelude::*;
 
 use super::{Host, Source};
-use crate::keyed::activation::{Activation, Ending, Queue};
+use crate::keyed::activation::{Activation, Ending};
 use crate::keyed::clock;
+use crate::keyed::envelope::{Envelope, Load, Queue};
 use crate::keyed::hosts::Hosting;
 use crate::keyed::key::{Key, StopReason};
-use crate::keyed::letter::{Letter, Load};
 use crate::keyed::messages::Refusal;
 use crate::keyed::placement::{Rule, Slot};
-use crate::keyed::slot::{Phase, Step};
+use crate::keyed::reporter::Reporter;
+use crate::keyed::slot::{Loss, Phase, Step};
 
 /// The most keys that have an actor or requests at one host.
 const MAX_KEYS: usize = 1_000_000;
 
 /// The most requests of one key, waiting or begun.
-const MAX_OF_KEY: usize = 4096;
+const MAX_REQUESTS_PER_KEY: usize = 4096;
+
+/// A key takes no further request once it has this many bytes: a quarter of its host's budget.
+const MAX_BYTES_PER_KEY: usize = 16 << 20;
 
 /// The least and the most time between two looks for requests that have expired, while any wait.
-const SWEEP: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
-/// The longest reason of a failed start that an asker is told, in characters.
+/// The longest reason of a failed start that an caller is told, in characters.
 const MAX_REASON: usize = 1000;
 
 /// What a host has of one key.
 #[derive(Default)]
 struct KeyState {
-    queue: Queue,
+    queue: Rc<Queue>,
     activation: Option<Rc<Activation>>,
     is_in_backlog: bool,
-}
-
-impl KeyState {
-    fn refuse_all(&self, why: &Refusal) {
-        self.queue.take().into_iter().for_each(|letter| letter.asker.refuse(why.clone()));
-    }
 }
 
 /// The keys that have an actor, or requests that wait for one.
 pub(super) struct Keys {
     by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
     len: usize,
+    /// The number of activations that have a state.
+    with_state: Rc<Cell<usize>>,
     /// The keys that may have requests in their queues. The others cost nothing in a sweep.
     backlog: Vec<(Slot, Arc<str>)>,
     /// The time of the next sweep.
@@ -57,7 +58,14 @@ pub(super) struct Keys {
 impl Keys {
     pub(super) fn new(rule: Rule) -> Self {
         let by_slot = (0..rule.slots()).map(|_| BTreeMap::new()).collect();
-        Self { by_slot, len: 0, backlog: Vec::new(), sweep_at: None, load: Rc::new(Load::new()) }
+        Self {
+            by_slot,
+            len: 0,
+            with_state: Rc::default(),
+            backlog: Vec::new(),
+            sweep_at: None,
+            load: Rc::new(Load::new()),
+        }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -65,10 +73,13 @@ impl Keys {
     }
 
     /// Whether there is room for one more request of a key.
-    pub(super) fn has_room(&self, slot: Slot, key: &str) -> bool {
+    pub(super) fn has_capacity(&self, slot: Slot, key: &str) -> bool {
         self.by_slot[usize::from(slot)].get(key).map_or(self.len < MAX_KEYS, |entry| {
-            let begun = entry.activation.as_ref().map_or(0, |activation| activation.unanswered.get());
-            entry.queue.borrow().len() + begun < MAX_OF_KEY
+            let begun =
+                entry.activation.as_ref().map(|actor| (actor.unanswered.get(), actor.unanswered_bytes.get()));
+            let (requests, bytes) = begun.unwrap_or_default();
+            entry.queue.len() + requests < MAX_REQUESTS_PER_KEY
+                && entry.queue.bytes() + bytes < MAX_BYTES_PER_KEY
         })
     }
 
@@ -85,25 +96,39 @@ impl Keys {
 
     /// Forgets a key that has neither an actor nor requests.
     fn remove_if_unused(&mut self, slot: Slot, key: &str) {
-        if self
-            .get(slot, key)
-            .is_some_and(|entry| entry.activation.is_none() && entry.queue.borrow().is_empty())
-        {
+        if self.get(slot, key).is_some_and(|entry| entry.activation.is_none() && entry.queue.is_empty()) {
             self.by_slot[usize::from(slot)].remove(key);
             self.len -= 1;
         }
     }
 
-    /// Has all actors dropped, and sends all requests back.
-    pub(super) fn lose_all(&mut self) {
+    pub(super) fn with_state(&self) -> usize {
+        self.with_state.get()
+    }
+
+    pub(super) fn activations(&self) -> impl Iterator<Item = &Rc<Activation>> {
+        self.by_slot.iter().flat_map(BTreeMap::values).flat_map(|entry| &entry.activation)
+    }
+
+    /// Stops all actors, and sends all waiting requests back.
+    pub(super) fn stop_all(&self, reason: StopReason) {
         for entry in self.by_slot.iter().flat_map(BTreeMap::values) {
-            entry.refuse_all(&Refusal::Elsewhere(None));
-            entry.activation.iter().for_each(|activation| activation.stop(StopReason::Lost));
+            entry.queue.refuse_all(&Refusal::Elsewhere(None));
+            entry.activation.iter().for_each(|activation| activation.stop(reason));
+        }
+    }
+
+    /// Drops the actors that still have a state, and counts those states without waiting for the actors' end.
+    pub(super) fn abandon_states(&self, loss: Loss, reporter: &mut Reporter) {
+        reporter.count_lost(loss, self.with_state(), String::new);
+        for activation in self.activations().filter(|activation| activation.has_state()) {
+            activation.set_has_state(false);
+            activation.stop(StopReason::Lost);
         }
     }
 }
 
-/// The word of an activation that it has ended.
+/// The notification that an activation has ended.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct ActivationEnded {
@@ -114,10 +139,10 @@ struct ActivationEnded {
 
 impl Host {
     /// Adds a request to the queue of its key.
-    pub(super) fn queue(&mut self, slot: Slot, key: Arc<str>, letter: Letter, ctx: &mut Context<Self>) {
-        let left = letter.expires.saturating_duration_since(crate::state::now());
+    pub(super) fn queue(&mut self, slot: Slot, key: Arc<str>, envelope: Envelope, ctx: &mut Context<Self>) {
+        let left = envelope.expires.saturating_duration_since(crate::state::now());
         let entry = self.keys.get_or_add(slot, &key);
-        entry.queue.borrow_mut().push_back(letter);
+        entry.queue.push(envelope);
         let is_new = !std::mem::replace(&mut entry.is_in_backlog, true);
         match &entry.activation {
             Some(activation) => activation.wake(),
@@ -126,7 +151,7 @@ impl Host {
         if is_new {
             self.keys.backlog.push((slot, key));
         }
-        self.sweep_by(clock::now() + left.clamp(SWEEP.0, SWEEP.1), ctx);
+        self.sweep_by(clock::now() + left.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
     }
 
     /// Has the next sweep take place at that time, or earlier.
@@ -139,30 +164,57 @@ impl Host {
     /// Starts the actor of a key that has none, if requests wait for it and its slot is open.
     fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
         let is_job = self.settings.hosting == Hosting::Job;
-        let may_start = self.slots.phase(slot) == Phase::Open && self.permit.may_begin();
-        let Some(entry) = self.keys.get(slot, key).filter(|entry| entry.activation.is_none()) else { return };
-        if !may_start || !is_job && entry.queue.borrow().is_empty() {
-            return self.keys.remove_if_unused(slot, key);
+        if self.keys.get(slot, key).is_some_and(|entry| is_job || !entry.queue.is_empty()) {
+            self.start_actor(slot, key, ctx);
         }
+        self.keys.remove_if_unused(slot, key);
+    }
+
+    /// Starts the actor of a key that has moved here.
+    pub(super) fn start_without_request(
+        &mut self,
+        slot: Slot,
+        key: &Arc<str>,
+        ctx: &mut Context<Self>,
+    ) -> Option<Rc<Activation>> {
+        if !self.keys.has_capacity(slot, key) {
+            return None;
+        }
+        self.keys.get_or_add(slot, key);
+        let activation = self.start_actor(slot, key, ctx);
+        self.keys.remove_if_unused(slot, key);
+        activation.inspect(|activation| activation.is_resumed.set(true))
+    }
+
+    fn start_actor(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) -> Option<Rc<Activation>> {
+        let may_start =
+            self.slots.phase(slot) == Phase::Open && !self.is_suspended() && self.permit.may_begin();
+        let (permit, with_state) = (self.permit.clone(), self.keys.with_state.clone());
+        let entry = self.keys.get(slot, key).filter(|entry| may_start && entry.activation.is_none())?;
         let term = match &mut self.source {
             Source::View(_) => None,
-            Source::Register(by_register) => match by_register.next_term() {
-                Some(term) => Some(term),
-                // The next number of the register has terms again.
-                None => return entry.refuse_all(&Refusal::Busy),
-            },
+            Source::Register(by_register) => {
+                let Some(term) = by_register.next_term() else {
+                    // The next number of the register has terms again.
+                    entry.queue.refuse_all(&Refusal::Busy);
+                    return None;
+                };
+                Some(term)
+            }
         };
-        let (queue, permit) = (entry.queue.clone(), self.permit.clone());
+        let (queue, limits) = (entry.queue.clone(), self.settings.limits);
         let activation =
-            Rc::new(Activation::new(Key::new(key.clone()), term, queue, permit, self.settings.limits));
-        activation.state.replace(self.slots.at(slot).started(key));
+            Rc::new(Activation::new(Key::new(key.clone()), term, queue, permit, limits, with_state));
+        let state = self.slots.at(slot).started(key);
+        activation.set_has_state(state.is_some());
+        activation.state.replace(state);
         entry.activation = Some(activation.clone());
-        self.stats.started += 1;
-        let (body, host, key) = ((self.settings.body)(activation.clone()), ctx.address(), key.clone());
+        self.reporter.borrow_mut().stats.started += 1;
+        let (run, host, key) =
+            (activation.clone().run((self.settings.body)(activation.clone())), ctx.address(), key.clone());
         #[expect(clippy::disallowed_methods, reason = "an activation catches the panics of its actor")]
-        actix::spawn(async move {
-            host.do_send(ActivationEnded { slot, key, ending: activation.run(body).await })
-        });
+        actix::spawn(async move { host.do_send(ActivationEnded { slot, key, ending: run.await }) });
+        Some(activation)
     }
 
     /// Carries out what the rules of the slots have decided.
@@ -175,10 +227,10 @@ impl Host {
             for (key, entry) in &self.keys.by_slot[usize::from(slot)] {
                 match (step, &self.source) {
                     (Step::Stop(StopReason::Lost), Source::Register(by_register)) => {
-                        entry.refuse_all(&Refusal::NoLease(by_register.trouble.clone()));
+                        entry.queue.refuse_all(&Refusal::NoLease(by_register.problem.clone()));
                     }
                     (Step::Stop(StopReason::Moved | StopReason::Lost), _) => {
-                        entry.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));
+                        entry.queue.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));
                     }
                     _ => {}
                 }
@@ -195,12 +247,14 @@ impl Host {
             for key in without_actor {
                 self.start_if_wanted(slot, &key, ctx);
             }
+            if step == Step::Open {
+                self.resume_slot(slot, ctx);
+            }
         }
     }
 
     /// Sends back the requests whose time is nearly over, each with what it has waited for.
     pub(super) fn sweep(&mut self, now: Instant, ctx: &mut Context<Self>) {
-        self.slots.drop_old_states(self.settings.limits.idle, now);
         if self.keys.sweep_at.take_if(|at| *at <= now).is_none() {
             return self.keys.sweep_at.into_iter().for_each(|at| self.advance_at(at, ctx));
         }
@@ -214,13 +268,7 @@ impl Host {
                 Some(activation) if activation.is_started.get() => Refusal::Busy,
                 _ => Refusal::Starting,
             };
-            let is_over = |letter: &Letter| letter.expires <= time;
-            if entry.queue.borrow().iter().any(is_over) {
-                let (over, left): (Vec<_>, Vec<_>) = entry.queue.take().into_iter().partition(is_over);
-                entry.queue.replace(left.into());
-                over.into_iter().for_each(|letter| letter.asker.refuse(why.clone()));
-            }
-            let first = entry.queue.borrow().iter().map(|letter| letter.expires).min();
+            let first = entry.queue.refuse_expired(time, &why);
             entry.is_in_backlog = first.is_some();
             match first {
                 Some(first) => {
@@ -231,7 +279,7 @@ impl Host {
             }
         }
         if let Some(next) = next {
-            self.sweep_by(now + (next - time).clamp(SWEEP.0, SWEEP.1), ctx);
+            self.sweep_by(now + (next - time).clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
         }
     }
 }
@@ -242,35 +290,36 @@ impl Handler<ActivationEnded> for Host {
     fn handle(&mut self, ActivationEnded { slot, key, ending }: ActivationEnded, ctx: &mut Context<Self>) {
         let Some(entry) = self.keys.get(slot, &key) else { return };
         let Some(activation) = entry.activation.take() else { return };
+        let state = activation.take_state(&ending);
         match ending {
             Ending::Stopped => {}
             Ending::Failed(why) => {
-                entry.refuse_all(&Refusal::Start(why.chars().take(MAX_REASON).collect()));
-                self.stats.failed_starts += 1;
+                entry.queue.refuse_all(&Refusal::Start(why.chars().take(MAX_REASON).collect()));
+                self.reporter.borrow_mut().stats.failed_starts += 1;
                 self.warn("a keyed actor could not be started", &why);
             }
             Ending::Panicked(why) => {
-                self.stats.panics += 1;
+                self.reporter.borrow_mut().stats.panics += 1;
                 self.warn("a keyed actor has ended, and its next message starts another one", &why);
             }
             Ending::Late => {
-                self.stats.stopped_late += 1;
+                self.reporter.borrow_mut().stats.stopped_late += 1;
                 self.warn("a keyed actor was dropped", &"it had not stopped in time");
             }
         }
         let reason = activation.key.stop_reason();
-        self.stats.moved += u64::from(reason == Some(StopReason::Moved));
-        self.stats.replaced += u64::from(reason == Some(StopReason::Replaced));
-        let state = activation.state.take().filter(|_| !activation.is_stale.get());
-        let has_no_room = state.is_some_and(|state| !self.slots.at(slot).keep_state(key.clone(), state));
-        if has_no_room || activation.has_dropped_state.get() {
-            self.stats.dropped_states += 1;
-            let why =
-                if has_no_room { "those of its slot take more than 4 MiB" } else { "its type does not fit" };
-            self.warn("the state of a keyed actor was not handed over", &why);
+        self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
+        self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
+        match state {
+            Ok(None) => {}
+            Ok(Some(state)) => {
+                self.slots.at(slot).keep_state(key.clone(), state);
+                self.resume_later();
+            }
+            Err((loss, details)) => self.reporter.borrow_mut().count_lost(loss, 1, || details),
         }
         if self.slots.at(slot).ended() {
-            self.asking.has_more();
+            self.handoffs.has_more();
             self.advance_soon(ctx);
         }
         self.start_if_wanted(slot, &key, ctx);

@@ -1,4 +1,6 @@
-//! A host that hands all its slots to others: before its node leaves, or for good.
+//! A host that hands all its slots to others: before its node leaves, or permanently.
+//!
+//! All limits of a leave derive from its deadline, so that the states of the actors that have stopped can still be sent.
 
 use std::time::{Duration, Instant};
 
@@ -7,98 +9,209 @@ use actix_memberlist::BeforeLeave;
 use tokio::sync::oneshot;
 
 use super::{Host, Source};
-use crate::keyed::clock::{self, LONGEST};
+use crate::keyed::clock::{self, MAX_DURATION};
+use crate::keyed::key::StopReason;
+use crate::keyed::slot::{Loss, Phase};
 
-/// By view: how long a host goes on with its slots if nobody asks for them.
-const UNHEARD: Duration = Duration::from_millis(300);
+/// By view: how long a host keeps its slots if no peer asks for them.
+const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
 
-/// How long a host stays after it has released all: its last answers have to leave, and the owner of
-/// a slot may change once more where several hosts leave together.
+/// How long a host stays after it has released everything. Its last answers must leave, and the owner of a slot may
+/// change again if several hosts leave together.
 const LINGER: Duration = Duration::from_millis(50);
 
-/// The request to hand all slots over and end. The answer comes when that is done.
-#[derive(Message)]
-#[rtype(result = "()")]
-pub(in crate::keyed) struct StopHosting;
+/// The most time that is reserved for sending states.
+const MAX_SENDING_TIME: Duration = Duration::from_secs(1);
+
+/// How long `stop_hosting`, which has no deadline, waits for a successor.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The limits of a leave, in the order in which they pass.
+#[derive(Clone, Copy)]
+struct Schedule {
+    /// Numbered: the actors are told to stop, even if the register has not accepted the resignation.
+    suspend: Instant,
+    stop_actors: Instant,
+    find_successor: Instant,
+    /// Later states could not be confirmed, so it would be unknown whether they are lost.
+    send_states: Instant,
+    finish: Instant,
+    /// The host takes slots again, unless its node has left.
+    cancel: Instant,
+}
+
+impl Schedule {
+    fn new(now: Instant, within: Duration) -> Self {
+        let (deadline, sending) = (now + within, (within / 5).min(MAX_SENDING_TIME));
+        Self {
+            suspend: now + within / 3,
+            stop_actors: deadline - sending,
+            find_successor: deadline - sending * 6 / 10,
+            send_states: deadline - sending * 3 / 10,
+            finish: deadline - sending / 10,
+            cancel: now + within.max(ANNOUNCEMENT_TIME) * 2,
+        }
+    }
+}
 
 pub(super) struct Leaving {
-    /// By view: the time at which the others know that it leaves.
-    pub(super) heard: Instant,
-    /// Since when it has nothing left to release.
-    drained: Option<Instant>,
-    /// Whether it ends afterwards.
-    is_for_good: bool,
-    /// If not, the time at which it hosts again if its node has not left after all.
-    called_off: Option<Instant>,
+    began: Instant,
+    /// By view: the time at which the peers know of the leave.
+    pub(super) announced: Instant,
+    /// `None` unless the node leaves.
+    schedule: Option<Schedule>,
+    /// Numbered: whether the actors were stopped while the register still lists this host.
+    is_suspended: bool,
+    drained_since: Option<Instant>,
+    /// Whether the host ends afterwards.
+    is_permanent: bool,
     waiting: Vec<oneshot::Sender<()>>,
 }
 
 impl Leaving {
-    pub(super) fn is_for_good(&self) -> bool {
-        self.is_for_good
+    pub(super) fn is_permanent(&self) -> bool {
+        self.is_permanent
+    }
+
+    pub(super) fn has_deadline(&self) -> bool {
+        self.schedule.is_some()
     }
 
     pub(super) fn is_drained(&self, now: Instant) -> bool {
-        self.drained.is_some_and(|since| since + LINGER <= now)
+        self.drained_since.is_some_and(|since| since + LINGER <= now)
+    }
+
+    pub(super) fn may_send_states(&self, now: Instant) -> bool {
+        self.schedule.is_none_or(|schedule| now < schedule.send_states)
+    }
+
+    fn successor_deadline(&self) -> Instant {
+        self.schedule.map_or(self.began + SUCCESSOR_TIMEOUT, |schedule| schedule.find_successor)
     }
 }
 
 impl Host {
-    /// Answers those who wait for the hand-over once it is done.
+    pub(super) fn is_suspended(&self) -> bool {
+        self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
+    }
+
+    /// Numbered: whether this host stays on the register's list for now. A successor asks only hosts that were listed
+    /// within the last lease.
+    pub(super) fn awaits_successor(&self, now: Instant) -> bool {
+        let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
+        self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
+            && self.hosts.offers.is_empty()
+            && self.settings.state_types.has_state()
+            && may_have_states()
+    }
+
+    /// Enforces the limits of a leave, and answers those who wait for it once the hand-over is done.
     pub(super) fn follow_leave(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) {
-        self.leaving.take_if(|leaving| {
-            is_member && !leaving.is_for_good && leaving.called_off.is_some_and(|at| at <= now)
-        });
-        let Some(leaving) = &mut self.leaving else { return };
-        leaving.drained = self.slots.is_drained().then(|| leaving.drained.unwrap_or(now));
-        if let Some(since) = leaving.drained.filter(|_| !leaving.is_drained(now)) {
-            return self.advance_at(since + LINGER, ctx);
+        let Some(leaving) = &self.leaving else { return };
+        let (schedule, successor_deadline) = (leaving.schedule, leaving.successor_deadline());
+        let has_passed =
+            |limit: fn(Schedule) -> Instant| schedule.is_some_and(|schedule| limit(schedule) <= now);
+        if is_member && !leaving.is_permanent && has_passed(|schedule| schedule.cancel) {
+            return self.cancel_leave(ctx);
         }
-        let is_awaited = match &self.source {
-            Source::Register(by_register) if is_member => by_register.may_be_awaited(&self.slots.me),
-            _ => false,
-        };
-        if leaving.is_drained(now) && !is_awaited {
-            leaving.waiting.drain(..).for_each(|waiting| _ = waiting.send(()));
-            if leaving.is_for_good {
-                ctx.stop();
-            }
+        if matches!(self.source, Source::Register(_))
+            && (self.awaits_successor(now) || has_passed(|s| s.suspend))
+        {
+            self.suspend();
+        }
+        let is_over = has_passed(|schedule| schedule.finish);
+        if is_over {
+            self.keys.abandon_states(Loss::SlowActor, &mut self.reporter.borrow_mut());
+        }
+        if is_over || successor_deadline <= now && self.hosts.offers.is_empty() {
+            self.slots.iter_mut().for_each(|slot| slot.drop_states(Loss::NoSuccessor));
+        }
+        let limits = schedule.into_iter().flat_map(|schedule| [schedule.suspend, schedule.finish]);
+        if let Some(next) = limits.chain([successor_deadline]).filter(|at| now < *at).min() {
+            self.advance_at(next, ctx);
+        }
+        if self.is_handed_over(is_member, now, ctx) || is_over {
+            self.finish_leave(ctx);
         }
     }
 
-    /// Begins the hand-over; the future is its end. `within` is the time that a node that leaves gives
-    /// it. Without one the host ends.
-    fn leave(&mut self, within: Option<Duration>, ctx: &mut Context<Self>) -> ResponseFuture<()> {
+    fn is_handed_over(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) -> bool {
+        // A response that is on its way may make this host responsible for further states.
+        let may_receive = self.settings.state_types.has_state() && self.handoffs.is_expecting_states();
+        let is_drained = self.slots.is_drained() && !may_receive;
+        let Some(leaving) = &mut self.leaving else { return false };
+        leaving.drained_since = is_drained.then(|| leaving.drained_since.unwrap_or(now));
+        match (leaving.drained_since, &self.source) {
+            (None, _) => false,
+            (Some(since), _) if now < since + LINGER => {
+                self.advance_at(since + LINGER, ctx);
+                false
+            }
+            (Some(_), Source::Register(by_register)) if is_member => {
+                !by_register.may_be_awaited(&self.slots.me)
+            }
+            (Some(_), _) => true,
+        }
+    }
+
+    fn finish_leave(&mut self, ctx: &mut Context<Self>) {
+        // The node builds its report from the metrics, possibly on another thread.
+        self.publish();
+        self.reporter.borrow_mut().log_losses();
+        let Some(leaving) = &mut self.leaving else { return };
+        leaving.waiting.drain(..).for_each(|waiting| _ = waiting.send(()));
+        if leaving.is_permanent {
+            ctx.stop();
+        }
+    }
+
+    /// Stops all actors, and keeps their states in the open slots.
+    fn suspend(&mut self) {
+        if self.leaving.as_mut().is_some_and(|leaving| !std::mem::replace(&mut leaving.is_suspended, true)) {
+            self.keys.stop_all(StopReason::Moved);
+        }
+    }
+
+    pub(super) fn cancel_leave(&mut self, ctx: &mut Context<Self>) {
+        self.leaving = None;
+        self.permit.leave_deadline.set(None);
+        self.resume_all(ctx);
+    }
+
+    /// Begins the hand-over. `within` is the time that a leaving node allows. Without it, the host ends afterwards.
+    pub(super) fn leave(
+        &mut self,
+        within: Option<Duration>,
+        done: Option<oneshot::Sender<()>>,
+        ctx: &mut Context<Self>,
+    ) {
         let now = clock::now();
         let leaving = self.leaving.get_or_insert_with(|| Leaving {
-            heard: now + UNHEARD,
-            drained: None,
-            is_for_good: false,
-            called_off: None,
+            began: now,
+            announced: now + within.map_or(ANNOUNCEMENT_TIME, |within| ANNOUNCEMENT_TIME.min(within / 3)),
+            schedule: None,
+            is_suspended: false,
+            drained_since: None,
+            is_permanent: false,
             waiting: Vec::new(),
         });
-        leaving.is_for_good |= within.is_none();
-        // The whole leave takes at most twice that time.
-        leaving.called_off = within.map(|within| now + within.clamp(UNHEARD, LONGEST) * 3);
-        let (done, is_done) = oneshot::channel();
-        leaving.waiting.push(done);
+        leaving.is_permanent |= within.is_none();
+        leaving.waiting.extend(done);
+        if let Some(within) = within {
+            let schedule = leaving.schedule.insert(Schedule::new(now, within.min(MAX_DURATION)));
+            self.permit.leave_deadline.set(Some(schedule.stop_actors));
+            self.keys.activations().filter(|actor| actor.is_stopping()).for_each(|actor| actor.limit_end());
+        }
         self.advance(ctx);
-        Box::pin(async { _ = is_done.await })
     }
 }
 
 impl Handler<BeforeLeave> for Host {
     type Result = ResponseFuture<()>;
 
-    fn handle(&mut self, BeforeLeave { within, .. }: BeforeLeave, ctx: &mut Context<Self>) -> Self::Result {
-        self.leave(Some(within), ctx)
-    }
-}
-
-impl Handler<StopHosting> for Host {
-    type Result = ResponseFuture<()>;
-
-    fn handle(&mut self, _: StopHosting, ctx: &mut Context<Self>) -> Self::Result {
-        self.leave(None, ctx)
+    fn handle(&mut self, leave: BeforeLeave, ctx: &mut Context<Self>) -> Self::Result {
+        let (done, is_done) = oneshot::channel();
+        self.leave(Some(leave.deadline.saturating_duration_since(crate::state::now())), Some(done), ctx);
+        Box::pin(async { _ = is_done.await })
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::timeout_at;
 use super::{Host, Source};
 use crate::error::RegisterError;
 use crate::inner::Inner;
-use crate::keyed::letter::{Asker, Letter, margin};
+use crate::keyed::envelope::{Caller, Envelope, margin};
 use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::slot::Phase;
@@ -78,27 +78,36 @@ impl Host {
         };
         let Incoming { from, deadline, key, ticket, body, .. } = request;
         let load = self.keys.load.clone();
-        let tell: Box<dyn FnOnce(Outcome)> = if load.held.get() < MAX_HELD {
+        let send: Box<dyn FnOnce(Outcome)> = if load.held.get() < MAX_HELD {
             load.held.update(|held| held + 1);
             Box::new(move |outcome| {
                 load.held.update(|held| held - 1);
                 let _ = respond.send(outcome);
             })
         } else {
-            let (node, room) = (self.inner.node.clone(), load.room_for_answers.clone());
+            let (node, room) = (self.inner.node.clone(), load.answer_budget.clone());
             Box::new(move |outcome| answer(&node, room, &from, Answer { ticket, outcome }, deadline))
         };
-        let asker = Asker::new(&self.keys.load, key.len() + body.len(), tell);
+        let caller = Caller::new(&self.keys.load, key.len() + body.len(), send);
         let expires = deadline - margin(deadline.saturating_duration_since(now()));
-        self.queue(slot, key, Letter { handler, body, expires, asker }, ctx);
+        self.queue(slot, key, Envelope { handler, body, expires, deadline, caller }, ctx);
+    }
+
+    /// By view: whether this node has just met peers, whose hosts may have the states of the slots that are open here.
+    fn may_miss_hosts(&self) -> bool {
+        matches!(self.source, Source::View(_))
+            && (!*self.inner.complete.borrow() || self.hosts_changed.has_changed().unwrap_or(false))
     }
 
     /// Checks that a request can wait here.
     fn admit(&mut self, slot: Slot, request: &Incoming) -> Result<(), Refusal> {
+        if self.permit.presence.is_revoked() {
+            return Err(Refusal::Elsewhere(None));
+        }
         if let Source::Register(by_register) = &self.source
             && !self.permit.may_run()
         {
-            return Err(Refusal::NoLease(by_register.trouble.clone()));
+            return Err(Refusal::NoLease(by_register.problem.clone()));
         }
         if self.slots.phase(slot) == Phase::Elsewhere {
             return Err(Refusal::Elsewhere(self.slots.owner(slot).cloned()));
@@ -106,15 +115,18 @@ impl Host {
         if !self.permit.may_begin() {
             return Err(Refusal::OutOfTouch);
         }
-        if !(self.keys.load.has_room(request.body.len()) && self.keys.has_room(slot, &request.key)) {
-            self.stats.refused += 1;
+        if self.is_suspended() || !self.slots.at(slot).is_used() && self.may_miss_hosts() {
+            return Err(Refusal::Moving);
+        }
+        if !(self.keys.load.has_capacity(request.body.len()) && self.keys.has_capacity(slot, &request.key)) {
+            self.reporter.borrow_mut().stats.refused += 1;
             return Err(Refusal::Busy);
         }
         Ok(())
     }
 }
 
-/// Sends an outcome as a message of its own. If that fails, the asker's time runs out.
+/// Sends an outcome as a message of its own. If that fails, the caller's time runs out.
 fn answer(node: &WeakCluster, room: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
     let Some(node) = node.upgrade() else { return };
     let is_own = *to == node.view().local().id;

@@ -1,0 +1,85 @@
+//! The metrics of keyed actors and jobs. The services crate writes them, and the node exports them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use memberlist_protocol::membership::Name;
+
+use super::accusers::OTHER;
+use crate::supervisor::lock;
+
+/// The number of names with metrics of their own. Further names share one entry.
+const MAX_NAMES: usize = 256;
+
+/// The metrics of the keyed actors of one name on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyedMetrics {
+    /// The slots that this node owns, by state: `open` or `waiting`.
+    pub slots: BTreeMap<&'static str, u64>,
+    /// The keys that have an actor, or requests that wait for one.
+    pub keys: u64,
+    /// The requests that wait or are being handled.
+    pub requests: u64,
+    /// The actor states that a crash of this node would lose.
+    pub states: u64,
+    /// Starts, moves, panics and other events, by kind.
+    pub events: BTreeMap<&'static str, u64>,
+    /// The actor states that were lost, by reason.
+    pub lost_states: BTreeMap<&'static str, u64>,
+    /// The states that this node handed over, and that the successor could not read. The successor counts them as lost.
+    pub refused_states: u64,
+}
+
+/// The metrics of the job of one name on one node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct JobMetrics {
+    /// 1 while the job runs on this node.
+    pub running: u64,
+    /// The runs, by event: `started`, `finished`, `interrupted` or `panicked`.
+    pub events: BTreeMap<&'static str, u64>,
+}
+
+/// Metrics by name.
+#[derive(Debug, Default)]
+pub(crate) struct ByName<T>(Mutex<BTreeMap<Name, Arc<Mutex<T>>>>);
+
+impl<T: Clone + Default> ByName<T> {
+    pub(crate) fn entry(&self, name: &str) -> Arc<Mutex<T>> {
+        let mut all = lock(&self.0);
+        let name = if all.len() < MAX_NAMES || all.contains_key(name) { name } else { OTHER };
+        all.entry(name.into()).or_default().clone()
+    }
+
+    pub(crate) fn read(&self) -> BTreeMap<Name, T> {
+        lock(&self.0).iter().map(|(name, metrics)| (name.clone(), lock(metrics).clone())).collect()
+    }
+}
+
+impl ByName<KeyedMetrics> {
+    /// Returns the number of states that were lost so far, and the number that this node still holds.
+    pub(crate) fn lost_and_held_states(&self) -> (u64, u64) {
+        self.read().values().fold((0, 0), |(lost, held), keyed| {
+            (lost + keyed.refused_states + keyed.lost_states.values().sum::<u64>(), held + keyed.states)
+        })
+    }
+}
+
+/// Selects one part of the metrics of each name, for its export.
+pub(super) fn part<'m, T, V>(all: &'m BTreeMap<Name, T>, select: impl Fn(&'m T) -> V) -> Vec<(Name, V)> {
+    all.iter().map(|(name, metrics)| (name.clone(), select(metrics))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_beyond_the_limit_share_one_entry() {
+        let jobs = ByName::<JobMetrics>::default();
+        (0..MAX_NAMES + 10).chain([0]).for_each(|name| lock(&jobs.entry(&name.to_string())).running += 1);
+        let read = jobs.read();
+        assert_eq!((read.len(), read[OTHER].running, read["0"].running), (MAX_NAMES + 1, 10, 2));
+    }
+}

@@ -1,0 +1,80 @@
+//! The wait for the join before a node claims a name. A node that has not joined cannot know the name's holder.
+
+use std::time::{Duration, Instant};
+
+use actix_memberlist::{Cluster, JoinError, JoinState, Refusal};
+
+use crate::state::now;
+
+/// How long a node waits for unreachable seeds. They may not exist yet, because this node is the first one.
+const UNREACHABLE_SEEDS_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Obstacle {
+    Joining,
+    Refused,
+    SeedsUnreachable,
+    /// The wait for unreachable seeds is over.
+    TimedOut,
+    NotAMember,
+}
+
+#[derive(Default)]
+pub(crate) struct JoinGate {
+    waiting_since: Option<Instant>,
+    logged: Option<Obstacle>,
+}
+
+impl JoinGate {
+    /// Returns whether the node may claim `name` now. Logs each change of the reason why not.
+    pub(crate) fn is_open(&mut self, node: &Cluster, name: &str) -> bool {
+        let state = node.join_state();
+        if state.is_ready() {
+            *self = Self::default();
+            return true;
+        }
+        let waited = now() - *self.waiting_since.get_or_insert_with(now);
+        let obstacle = match &state {
+            JoinState::Joining => Obstacle::Joining,
+            JoinState::Alone { .. } if refusal(&state).is_some() => Obstacle::Refused,
+            JoinState::Alone { .. } if waited < UNREACHABLE_SEEDS_TIMEOUT => Obstacle::SeedsUnreachable,
+            JoinState::Alone { .. } => Obstacle::TimedOut,
+            _ => Obstacle::NotAMember,
+        };
+        if self.logged.replace(obstacle) != Some(obstacle) {
+            log(obstacle, node.view().local().name(), name, &state);
+        }
+        obstacle == Obstacle::TimedOut
+    }
+}
+
+fn log(obstacle: Obstacle, node: &str, name: &str, state: &JoinState) {
+    match obstacle {
+        Obstacle::Joining | Obstacle::SeedsUnreachable => {
+            tracing::info!(node, name, "claim waits until this node has joined");
+        }
+        Obstacle::Refused => {
+            let error = refusal(state).map(ToString::to_string);
+            tracing::warn!(node, name, error, "claim waits, because the cluster refuses this node");
+        }
+        Obstacle::TimedOut => {
+            tracing::warn!(
+                node,
+                name,
+                "claiming although no seed is reachable; another node may hold the name too"
+            );
+        }
+        Obstacle::NotAMember => tracing::info!(node, name, "claim waits, because this node is not a member"),
+    }
+}
+
+/// Returns the error of a seed that is running and does not admit this node, unless the node is ready.
+pub(crate) fn refusal(state: &JoinState) -> Option<&JoinError> {
+    let JoinState::Alone { failed, was_joined: false } = state else { return None };
+    failed.iter().map(|(_, error)| error).find(|error| match error {
+        JoinError::Refused(refusal) => *refusal != Refusal::NotMe,
+        // This is how peers with another key, label or certificate refuse a node.
+        JoinError::NoAnswer(_) | JoinError::Garbled(..) | JoinError::Tls(..) => true,
+        _ => false,
+    })
+}

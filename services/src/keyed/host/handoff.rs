@@ -1,0 +1,300 @@
+//! The messages between hosts: a new owner asks the previous owners for slots, and they notify it when to ask again.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use actix::prelude::*;
+use actix_memberlist::{AskError, Cause, Cluster, NotSent, Peer, Stopped, Subscription};
+
+use super::{Host, Source, TICK_INTERVAL};
+use crate::keyed::clock;
+use crate::keyed::hosts::peer_of;
+use crate::keyed::messages::{
+    HandoffState, HostUpdate, Release, Releases, StatesRefused, TypedRelease, TypedReleases,
+};
+use crate::keyed::placement::{HostId, Slot};
+use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase};
+
+/// The time limit for the response of a previous owner, which may have megabytes of states.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Numbered: how long after its last release a previous owner is awaited although its lease has ended.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The number of hosts that are remembered as waiting. Further ones ask again by themselves.
+const MAX_WAITING_HOSTS: usize = 4096;
+
+const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
+
+/// The requests of this host to one previous owner.
+#[derive(Default)]
+struct Requests {
+    /// The slots of the request in flight, each with the number of its wait.
+    in_flight: Option<BTreeMap<Slot, u64>>,
+    /// When to ask again, unless an update arrives first.
+    retry_at: Option<Instant>,
+    unanswered_since: Option<Instant>,
+    last_release: Option<Instant>,
+    /// Whether it runs release 0.1.2, which does not describe its states.
+    is_untyped: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Handoffs {
+    requests: BTreeMap<HostId, Requests>,
+    /// The hosts that have asked for more than they received.
+    waiting: BTreeSet<HostId>,
+    /// The hosts that get an update with the next advance, each with the slots and generations to acknowledge.
+    updates: BTreeMap<HostId, Vec<(Slot, u64)>>,
+    /// How often a response has been too large. Nodes may have any `max_message_size`.
+    too_large: u32,
+    /// By view: when the owners of unclaimed slots were last reminded.
+    reminded: Option<Instant>,
+}
+
+impl Handoffs {
+    /// Handles a change of the owners: all previous owners are asked, and all waiting hosts are notified.
+    pub(super) fn start_over(&mut self) {
+        self.requests.values_mut().for_each(|requests| requests.retry_at = None);
+        self.has_more();
+    }
+
+    /// Notifies the waiting hosts that this host may be able to release more.
+    pub(super) fn has_more(&mut self) {
+        let waiting = std::mem::take(&mut self.waiting);
+        self.notify(waiting);
+    }
+
+    pub(super) fn notify(&mut self, hosts: impl IntoIterator<Item = HostId>) {
+        hosts.into_iter().for_each(|host| _ = self.updates.entry(host).or_default());
+    }
+
+    pub(super) fn is_expecting_states(&self) -> bool {
+        self.requests.values().any(|requests| requests.in_flight.is_some())
+    }
+
+    fn is_expecting(&self, slot: Slot) -> bool {
+        self.requests.values().flat_map(|requests| &requests.in_flight).any(|slots| slots.contains_key(&slot))
+    }
+
+    pub(super) fn is_transferring(&self, host: &HostId, now: Instant) -> bool {
+        let last_release = self.requests.get(host).and_then(|requests| requests.last_release);
+        last_release.is_some_and(|at| now < at + TRANSFER_TIMEOUT)
+    }
+}
+
+pub(super) fn serve(node: &Cluster, number: u64, host: &Addr<Host>) -> [Result<Subscription, Stopped>; 4] {
+    [
+        node.serve_at::<Release>(number, host.clone().recipient()),
+        node.serve_at::<TypedRelease>(number, host.clone().recipient()),
+        node.serve_at::<HostUpdate>(number, host.clone().recipient()),
+        node.serve_at::<StatesRefused>(number, host.clone().recipient()),
+    ]
+}
+
+/// Sends a request in the newest form that the host handles. Also returns whether that was the untyped form.
+async fn request_release(
+    peer: Peer,
+    request: Release,
+    is_untyped: bool,
+) -> (Result<Releases, AskError>, bool) {
+    if !is_untyped {
+        match peer.ask(&TypedRelease(request.clone()), RELEASE_TIMEOUT).await {
+            Err(NO_HANDLER) => {}
+            response => return (response.map(Releases::from), false),
+        }
+    }
+    (peer.ask(&request, RELEASE_TIMEOUT).await, true)
+}
+
+impl Host {
+    /// The register's number, as far as this host knows it; 0 by view.
+    fn number(&self) -> u64 {
+        if let Source::Register(by_register) = &self.source { by_register.lease.number } else { 0 }
+    }
+
+    fn learn_number(&mut self, number: u64) {
+        if let Source::Register(by_register) = &mut self.source {
+            by_register.learn_number(number, clock::now());
+        }
+    }
+
+    pub(super) fn ask_previous_owners(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
+        let (wanted, number) = (self.slots.wanted(), self.number());
+        self.handoffs
+            .requests
+            .retain(|host, requests| requests.in_flight.is_some() || wanted.contains_key(host));
+        for (host, waits) in wanted {
+            let requests = self.handoffs.requests.entry(host.clone()).or_default();
+            if requests.in_flight.is_some() || requests.retry_at.is_some_and(|at| now < at) {
+                continue;
+            }
+            let Some(peer) = peer_of(node, &host) else { continue };
+            let (slots, room) =
+                (waits.keys().copied().collect(), MAX_SLOT_STATES.unbounded_shr(self.handoffs.too_large));
+            (requests.in_flight, requests.retry_at) = (Some(waits), Some(now + TICK_INTERVAL));
+            requests.unanswered_since.get_or_insert(now);
+            let request = Release { from: self.slots.me.clone(), number, slots, room };
+            let response = request_release(peer, request, requests.is_untyped).into_actor(self);
+            ctx.spawn(response.map(move |(response, is_untyped), this, ctx| {
+                this.handle_response(&host, response, is_untyped);
+                this.publish();
+                this.advance_soon(ctx);
+            }));
+        }
+    }
+
+    fn handle_response(&mut self, host: &HostId, response: Result<Releases, AskError>, is_untyped: bool) {
+        let Some(requests) = self.handoffs.requests.get_mut(host) else { return };
+        let (waits, now) = (requests.in_flight.take().unwrap_or_default(), clock::now());
+        match response {
+            Ok(releases) => {
+                (requests.unanswered_since, requests.is_untyped) = (None, is_untyped);
+                // The response may have had no capacity for all slots.
+                if !releases.0.is_empty() {
+                    (requests.retry_at, requests.last_release) = (None, Some(now));
+                }
+                self.receive_slots(host, releases, &waits, is_untyped);
+            }
+            Err(AskError::Reply(_)) if self.handoffs.too_large < usize::BITS => {
+                self.handoffs.too_large += 1;
+                requests.retry_at = None;
+            }
+            // Its node runs, and the host has ended with all its actors.
+            Err(NO_HANDLER) => self.slots.forget_previous_owners(|owner| owner.period.host == *host),
+            Err(error) if requests.unanswered_since.is_some_and(|since| since + RELEASE_TIMEOUT <= now) => {
+                let (own, other, slots) = (self.slots.me.node(), host.node(), waits.len());
+                let cause = format_args!(
+                    "{own} gets no answer from {other} for {slots} slots ({error}); check the network between them"
+                );
+                self.warn("keyed actors wait for their previous host", &cause);
+            }
+            Err(error) => tracing::debug!(?host, %error, "previous owner did not release its slots"),
+        }
+        if waits.keys().any(|slot| self.slots.phase(*slot) == Phase::Elsewhere) {
+            self.handoffs.has_more();
+        }
+    }
+
+    fn receive_slots(
+        &mut self,
+        host: &HostId,
+        releases: Releases,
+        waits: &BTreeMap<Slot, u64>,
+        is_untyped: bool,
+    ) {
+        let mut refused = 0;
+        for released in releases.0 {
+            let (slot, generation) = (released.slot, released.handoff.generation);
+            let drop_unreadable = |handoff: &mut HandoffState| {
+                let is_fresh = handoff.is_fresh;
+                handoff.states.retain(|_, state| {
+                    let Err(why) = self.settings.state_types.check(state) else { return true };
+                    // The host with custody counts the loss of a copy.
+                    refused += u32::from(is_fresh);
+                    let details = || format!("a state from {}: {why}", host.node());
+                    self.reporter.borrow_mut().count_lost(Loss::Incompatible, is_fresh.into(), details);
+                    false
+                });
+            };
+            let Some(wait) = waits.get(&slot) else { continue };
+            if self.slots.released(host, released, *wait, drop_unreadable, clock::now()) {
+                self.handoffs.updates.entry(host.clone()).or_default().push((slot, generation));
+            }
+        }
+        if refused > 0
+            && !is_untyped
+            && let Some(peer) = self.inner.node.upgrade().and_then(|node| peer_of(&node, host))
+        {
+            // The loss is counted here in any case. This only completes the sender's `LeaveReport`.
+            let _ = peer.send(&StatesRefused { from: self.slots.me.clone(), count: refused });
+        }
+    }
+
+    /// Notifies the waiting hosts that they can ask again. By view, this includes owners that do not know that this host
+    /// has had slots of theirs.
+    pub(super) fn send_updates(&mut self, node: &Cluster, now: Instant) {
+        let mut unclaimed = BTreeMap::new();
+        if matches!(self.source, Source::View(_))
+            && self.handoffs.reminded.is_none_or(|last| now >= last + TICK_INTERVAL)
+        {
+            unclaimed = self.slots.unclaimed();
+            self.handoffs.reminded = (!unclaimed.is_empty()).then_some(now);
+            self.handoffs.notify(unclaimed.keys().cloned());
+        }
+        for (host, acknowledged) in std::mem::take(&mut self.handoffs.updates) {
+            let unclaimed = unclaimed.remove(&host).unwrap_or_default();
+            let update =
+                HostUpdate { from: self.slots.me.clone(), number: self.number(), unclaimed, acknowledged };
+            // A host that misses it asks, or reads the register, a little later.
+            let _ = peer_of(node, &host).filter(|_| host != self.slots.me).map(|peer| peer.send(&update));
+        }
+    }
+}
+
+impl Handler<Release> for Host {
+    type Result = Releases;
+
+    fn handle(
+        &mut self,
+        Release { from, number, mut slots, room }: Release,
+        ctx: &mut Context<Self>,
+    ) -> Releases {
+        let (now, wanted) = (clock::now(), slots.len());
+        self.learn_number(number);
+        if let Some(leaving) = &mut self.leaving {
+            leaving.announced = leaving.announced.min(now);
+        }
+        self.advance(ctx);
+        // Under an earlier number this host might still open the slots.
+        let may_release = number <= self.number()
+            && !self.permit.presence.is_revoked()
+            && (self.held_states() == 0
+                || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now)));
+        // "Nothing here" would be wrong for a slot whose states are on their way to this host.
+        slots.retain(|slot| {
+            may_release && (self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot))
+        });
+        let released = self.slots.release(&from, &slots, room, now);
+        if released.len() < wanted && self.handoffs.waiting.len() < MAX_WAITING_HOSTS {
+            self.handoffs.waiting.insert(from);
+        }
+        Releases(released)
+    }
+}
+
+impl Handler<TypedRelease> for Host {
+    type Result = TypedReleases;
+
+    fn handle(&mut self, TypedRelease(request): TypedRelease, ctx: &mut Context<Self>) -> TypedReleases {
+        Handler::<Release>::handle(self, request, ctx).into()
+    }
+}
+
+impl Handler<HostUpdate> for Host {
+    type Result = ();
+
+    fn handle(
+        &mut self,
+        HostUpdate { from, number, unclaimed, acknowledged }: HostUpdate,
+        ctx: &mut Context<Self>,
+    ) {
+        self.learn_number(number);
+        if matches!(self.source, Source::View(_)) {
+            self.slots.ask_for(&from, &unclaimed, clock::now());
+        }
+        self.slots.acknowledged(&from, &acknowledged);
+        if let Some(requests) = self.handoffs.requests.get_mut(&from) {
+            requests.retry_at = None;
+        }
+        self.advance_soon(ctx);
+    }
+}
+
+impl Handler<StatesRefused> for Host {
+    type Result = ();
+
+    fn handle(&mut self, StatesRefused { from, count }: StatesRefused, _: &mut Context<Self>) {
+        self.reporter.borrow_mut().count_refused_by(from.node().name(), count);
+    }
+}

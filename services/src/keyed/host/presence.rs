@@ -1,0 +1,107 @@
+//! What other nodes can see of a host, and the watchdog that withdraws it when the host's thread hangs.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use actix_memberlist::Subscription;
+use tokio::time::sleep;
+
+use crate::inner::Inner;
+use crate::keyed::hosts::{Hosting, Hosts};
+use crate::registration::Registration;
+
+/// By view there is no lease, and a failover loses all states, so the watchdog waits much longer.
+pub(super) const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
+
+/// The number of consecutive checks without a heartbeat after which a thread counts as hung. The watchdog counts checks
+/// instead of reading a clock, so that a pause of the whole process counts only once.
+const CHECKS: u32 = 5;
+
+pub(super) struct Entries {
+    pub(super) _host: Registration,
+    pub(super) _handlers: Vec<Subscription>,
+    /// Set while the host is ready to own slots.
+    pub(super) offer: Option<Registration>,
+}
+
+pub(in crate::keyed) struct Presence {
+    entries: Mutex<Option<Entries>>,
+    has_heartbeat: AtomicBool,
+    is_revoked: AtomicBool,
+    has_hung: AtomicBool,
+}
+
+impl Presence {
+    pub(super) fn new(entries: Entries) -> Arc<Self> {
+        let (has_heartbeat, is_revoked, has_hung) = Default::default();
+        Arc::new(Self { entries: Mutex::new(Some(entries)), has_heartbeat, is_revoked, has_hung })
+    }
+
+    /// Returns the entries, or `None` once they are revoked.
+    pub(super) fn entries(&self) -> MutexGuard<'_, Option<Entries>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn heartbeat(&self) {
+        self.has_heartbeat.store(true, Relaxed);
+    }
+
+    /// Removes the host from the cluster. Other hosts take the end of its handlers for a release of all slots, so no
+    /// actor of this host is polled afterwards.
+    pub(super) fn revoke(&self) {
+        self.is_revoked.store(true, Relaxed);
+        let entries = self.entries().take();
+        drop(entries);
+    }
+
+    pub(in crate::keyed) fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Relaxed)
+    }
+
+    pub(super) fn has_hung(&self) -> bool {
+        self.has_hung.load(Relaxed)
+    }
+}
+
+/// Runs on the node's thread until the host ends.
+pub(super) async fn watchdog(
+    presence: Weak<Presence>,
+    inner: Arc<Inner>,
+    name: Arc<str>,
+    hosting: Hosting,
+    limit: Duration,
+) {
+    let mut missed = 0;
+    loop {
+        sleep(limit / CHECKS).await;
+        let Some(presence) = presence.upgrade().filter(|presence| !presence.is_revoked()) else { return };
+        missed = if presence.has_heartbeat.swap(false, Relaxed) { 0 } else { missed + 1 };
+        if missed < CHECKS {
+            continue;
+        }
+        let (node, name) = (inner.read().id.clone(), &*name);
+        let has_successor = || {
+            Hosts::read(&inner.read(), name, &[hosting]).offers.iter().any(|offer| offer.host.node() != node)
+        };
+        if hosting != Hosting::ByView || has_successor() {
+            presence.has_hung.store(true, Relaxed);
+            presence.revoke();
+            let node = node.name();
+            tracing::error!(
+                node,
+                name,
+                ?limit,
+                "the thread of keyed actors or a job is blocked; they move without their states"
+            );
+        } else if missed == CHECKS {
+            tracing::error!(
+                node = node.name(),
+                name,
+                ?limit,
+                "the thread of keyed actors is blocked, and no other node hosts them"
+            );
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Starts the actors of moved keys without a request, at a limited pace.
+
+use std::collections::VecDeque;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use actix::prelude::*;
+
+use super::Host;
+use crate::keyed::activation::Activation;
+use crate::keyed::clock;
+use crate::keyed::placement::{SLOTS, Slot};
+use crate::keyed::slot::Phase;
+
+/// A start often reads from a database, which a whole host's keys at once could overload.
+const MAX_CONCURRENT_STARTS: usize = 64;
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(super) struct Resuming {
+    pending: VecDeque<(Slot, Arc<str>)>,
+    starting: Vec<Weak<Activation>>,
+    is_scheduled: bool,
+    /// When to look for states whose actors have failed to start.
+    next_retry: Option<Instant>,
+}
+
+impl Host {
+    /// Queues the keys of a slot that have a state and no actor.
+    pub(super) fn resume_slot(&mut self, slot: Slot, ctx: &mut Context<Self>) {
+        if self.settings.resumes_after_move && self.slots.phase(slot) == Phase::Open {
+            self.resuming.pending.extend(self.slots.at(slot).states().keys().map(|key| (slot, key.clone())));
+            self.schedule_batch(Duration::ZERO, ctx);
+        }
+    }
+
+    pub(super) fn resume_all(&mut self, ctx: &mut Context<Self>) {
+        if self.settings.resumes_after_move {
+            (0..SLOTS).for_each(|slot| self.resume_slot(slot, ctx));
+        }
+    }
+
+    pub(super) fn retry_resuming(&mut self, now: Instant, ctx: &mut Context<Self>) {
+        if self.resuming.pending.is_empty() && self.resuming.next_retry.is_some_and(|at| at <= now) {
+            self.resuming.next_retry = (self.slots.held_states() > 0).then(|| now + RETRY_INTERVAL);
+            self.resume_all(ctx);
+        }
+    }
+
+    /// Notes that a state may be left without an actor.
+    pub(super) fn resume_later(&mut self) {
+        if self.settings.resumes_after_move {
+            self.resuming.next_retry.get_or_insert_with(|| clock::now() + RETRY_INTERVAL);
+        }
+    }
+
+    fn schedule_batch(&mut self, delay: Duration, ctx: &mut Context<Self>) {
+        if !self.resuming.pending.is_empty() && !std::mem::replace(&mut self.resuming.is_scheduled, true) {
+            ctx.run_later(delay, Self::start_batch);
+        }
+    }
+
+    fn start_batch(&mut self, ctx: &mut Context<Self>) {
+        self.resuming.is_scheduled = false;
+        self.resuming.starting.retain(|actor| actor.upgrade().is_some_and(|actor| !actor.is_started.get()));
+        while self.resuming.starting.len() < MAX_CONCURRENT_STARTS
+            && let Some((slot, key)) = self.resuming.pending.pop_front()
+        {
+            if !self.slots.at(slot).states().contains_key(&key) {
+                continue;
+            }
+            match self.start_without_request(slot, &key, ctx) {
+                Some(activation) => self.resuming.starting.push(Rc::downgrade(&activation)),
+                None => self.resume_later(),
+            }
+        }
+        self.schedule_batch(BATCH_INTERVAL, ctx);
+    }
+}

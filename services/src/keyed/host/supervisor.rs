@@ -1,0 +1,122 @@
+//! The task that runs a host, and replaces it after a panic or a hung thread.
+//!
+//! The replacement is another host, with a new number and a new mailbox. Peers therefore treat the old one as ended, and
+//! none of its messages or actors can affect the new one.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::Context;
+use actix_memberlist::Stopped;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::{Host, Settings};
+use crate::backoff::Backoff;
+use crate::error::RegisterError;
+use crate::inner::Inner;
+use crate::keyed::activation::catch;
+use crate::keyed::actor::Running;
+use crate::keyed::hosts::Hosting;
+use crate::keyed::reporter::Reporter;
+use crate::keyed::stats::{KeyedStats, SharedStats};
+use crate::state::now;
+
+/// The first and the longest delay before a restart.
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
+
+/// The application's handle of a host. Dropping it does not stop the host.
+#[derive(Clone)]
+pub(in crate::keyed) struct HostHandle {
+    stop: watch::Sender<bool>,
+    /// Its sender is dropped when the supervisor ends.
+    running: watch::Receiver<()>,
+    stats: SharedStats,
+}
+
+impl HostHandle {
+    /// Makes the host hand all slots over, and end.
+    pub(in crate::keyed) fn request_stop(&self) {
+        self.stop.send_replace(true);
+    }
+
+    pub(in crate::keyed) async fn ended(&self) {
+        let _ = self.running.clone().changed().await;
+    }
+
+    pub(in crate::keyed) fn stats(&self) -> KeyedStats {
+        *self.stats.lock()
+    }
+}
+
+/// Everything that outlives a restart.
+#[derive(Clone)]
+pub(super) struct HostSetup {
+    pub(super) inner: Arc<Inner>,
+    pub(super) settings: Rc<Settings>,
+    pub(super) reporter: Rc<RefCell<Reporter>>,
+    pub(super) stop: watch::Sender<bool>,
+}
+
+/// Starts a supervised host on the current arbiter.
+pub(in crate::keyed) fn start(inner: &Arc<Inner>, settings: Settings) -> Result<HostHandle, RegisterError> {
+    settings.check(inner)?;
+    let node = inner.node.upgrade().ok_or(Stopped)?;
+    let prefix = if settings.hosting == Hosting::Job { "job/" } else { "" };
+    let reporter = Reporter::new(&node, &format!("{prefix}{}", settings.name));
+    let (is_running, running) = watch::channel(());
+    let handle = HostHandle { stop: watch::Sender::new(false), running, stats: reporter.published.clone() };
+    let setup = HostSetup {
+        inner: inner.clone(),
+        settings: Rc::new(settings),
+        reporter: Rc::new(RefCell::new(reporter)),
+        stop: handle.stop.clone(),
+    };
+    let first = Host::new(&setup)?;
+    #[expect(clippy::disallowed_methods, reason = "this task catches the panics of the host")]
+    actix::spawn(async move {
+        supervise(first, &setup).await;
+        drop(is_running);
+    });
+    Ok(handle)
+}
+
+async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
+    let (mut next, mut backoff) = (Ok(first), Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1));
+    loop {
+        let began = now();
+        let cause = match next {
+            Ok((ctx, host)) => {
+                let (presence, mut host) = (host.permit.presence.clone(), Running::new(ctx, host));
+                match poll_fn(|cx| host.poll(cx)).await {
+                    Err(panic) => panic,
+                    Ok(()) if presence.has_hung() => "its thread was blocked".into(),
+                    Ok(()) => return,
+                }
+            }
+            Err(RegisterError::Stopped(_)) => return,
+            Err(error) => error.to_string(),
+        };
+        let delay = backoff.after_failure(now() - began);
+        // The log subscriber may be what panics.
+        let _ = catch(|| {
+            let (node, name) = (setup.inner.read().id.clone(), &*setup.settings.name);
+            tracing::error!(
+                node = node.name(),
+                name,
+                cause,
+                ?delay,
+                "host of keyed actors failed, and is restarted"
+            );
+        });
+        sleep(delay).await;
+        if *setup.stop.borrow() {
+            return;
+        }
+        setup.reporter.borrow_mut().stats.restarts += 1;
+        next = setup.settings.check(&setup.inner).and_then(|()| Host::new(setup));
+    }
+}

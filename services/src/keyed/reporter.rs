@@ -1,0 +1,133 @@
+//! The statistics, metrics and warnings of one host.
+
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::Cluster;
+use actix_memberlist::metrics::KeyedMetrics;
+
+use super::clock;
+use super::slot::Loss;
+use super::stats::{KeyedStats, SharedStats};
+
+/// The minimum time between two warnings with the same message.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Lost states are collected for this long, so that a move logs a few lines and not one for each actor.
+const LOSS_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// It outlives the restarts of its host.
+pub(super) struct Reporter {
+    /// The current values. Handles and the node's metrics see them after [`publish`](Self::publish).
+    pub(super) stats: KeyedStats,
+    pub(super) published: SharedStats,
+    metrics: Arc<Mutex<KeyedMetrics>>,
+    node: Box<str>,
+    name: Box<str>,
+    warned: BTreeMap<&'static str, Instant>,
+    /// The number of lost states that are not logged yet, and the details of the first.
+    unlogged: BTreeMap<Loss, (usize, String)>,
+    next_loss_log: Instant,
+}
+
+impl Reporter {
+    pub(super) fn new(node: &Cluster, name: &str) -> Self {
+        let reporter = Self {
+            stats: KeyedStats::default(),
+            published: SharedStats::default(),
+            metrics: node.keyed_metrics(name),
+            node: node.view().local().name().into(),
+            name: name.into(),
+            warned: BTreeMap::new(),
+            unlogged: BTreeMap::new(),
+            next_loss_log: clock::now(),
+        };
+        // An alert on an increase would miss a counter that first appears with its first loss.
+        for loss in Loss::ALL {
+            reporter.metrics().lost_states.entry(loss.label()).or_default();
+        }
+        reporter
+    }
+
+    fn metrics(&self) -> MutexGuard<'_, KeyedMetrics> {
+        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Logs a warning, unless the same message was logged within the last minute.
+    pub(super) fn warn(&mut self, message: &'static str, cause: &dyn Display) {
+        let now = clock::now();
+        if self.warned.get(message).is_none_or(|last| now >= *last + WARNING_INTERVAL) {
+            self.warned.insert(message, now);
+            tracing::warn!(node = &*self.node, name = &*self.name, "{message}: {cause}");
+        }
+    }
+
+    pub(super) fn count_lost(&mut self, loss: Loss, states: usize, details: impl FnOnce() -> String) {
+        if states > 0 {
+            self.stats.dropped_states += states as u64;
+            *self.metrics().lost_states.entry(loss.label()).or_default() += states as u64;
+            self.unlogged.entry(loss).or_insert_with(|| (0, details())).0 += states;
+        }
+    }
+
+    pub(super) fn count_refused_by(&mut self, successor: &str, states: u32) {
+        self.metrics().refused_states += u64::from(states);
+        self.warn(
+            "a successor cannot read the states of keyed actors",
+            &format_args!("see the log of {successor}"),
+        );
+    }
+
+    pub(super) fn log_losses(&mut self) {
+        for (loss, (states, details)) in std::mem::take(&mut self.unlogged) {
+            self.next_loss_log = clock::now() + LOSS_LOG_INTERVAL;
+            let (node, name, reason) = (&*self.node, &*self.name, loss.label());
+            tracing::warn!(
+                node,
+                name,
+                states,
+                reason,
+                details,
+                "states of keyed actors were lost: {}",
+                loss.advice()
+            );
+        }
+    }
+
+    pub(super) fn publish(&mut self) {
+        let (new, old) = (self.stats, std::mem::replace(&mut *self.published.lock(), self.stats));
+        if new != old {
+            self.add_to_metrics(&new, &old);
+        }
+        if !self.unlogged.is_empty() && self.next_loss_log <= clock::now() {
+            self.log_losses();
+        }
+    }
+
+    /// Adds the differences, because several hosts may share the metrics of a name.
+    fn add_to_metrics(&self, new: &KeyedStats, old: &KeyedStats) {
+        let add =
+            |metric: &mut u64, field: fn(&KeyedStats) -> u64| *metric = *metric + field(new) - field(old);
+        let KeyedMetrics { slots, keys, requests, states, events, .. } = &mut *self.metrics();
+        add(slots.entry("open").or_default(), |stats| stats.open_slots as u64);
+        add(slots.entry("waiting").or_default(), |stats| stats.waiting_slots as u64);
+        add(keys, |stats| stats.keys as u64);
+        add(requests, |stats| stats.requests as u64);
+        add(states, |stats| stats.states as u64);
+        let mut event = |name, field| add(events.entry(name).or_default(), field);
+        event("started", |stats| stats.started);
+        event("failed_start", |stats| stats.failed_starts);
+        event("panicked", |stats| stats.panics);
+        event("moved", |stats| stats.moved);
+        event("replaced", |stats| stats.replaced);
+        event("stopped_late", |stats| stats.stopped_late);
+        event("refused_request", |stats| stats.refused);
+        event("overdue_request", |stats| stats.overdue_requests);
+        event("register_error", |stats| stats.register_errors);
+        event("lost_lease", |stats| stats.lost_leases);
+        event("lost_host", |stats| stats.lost_hosts);
+        event("restarted", |stats| stats.restarts);
+    }
+}

@@ -1,0 +1,111 @@
+//! The types of the states that a host can restore: that of `hand_over`, and older ones with their migrations.
+
+use std::any::{Any, TypeId};
+
+use actix::Message;
+use actix_memberlist::{MessageType, PeerMessage, from_bytes};
+use serde::{Deserialize, Serialize};
+
+use super::messages::HandedState;
+use crate::error::RegisterError;
+
+/// The state of an actor without `hand_over` that resumes after a move. Only its key matters.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "services.resume/1")]
+pub(super) struct KeyOnly;
+
+type AnyState = Box<dyn Any>;
+
+struct StateType {
+    id: TypeId,
+    described: MessageType,
+    decode: fn(&[u8]) -> Result<AnyState, String>,
+}
+
+impl StateType {
+    fn of<S: PeerMessage>() -> Self {
+        let decode = |bytes: &[u8]| from_bytes::<S>(bytes).map(|state| Box::new(state) as AnyState);
+        Self { id: TypeId::of::<S>(), described: MessageType::of::<S>(), decode }
+    }
+}
+
+struct Migration {
+    from: StateType,
+    to: TypeId,
+    convert: Box<dyn Fn(AnyState) -> Option<AnyState>>,
+}
+
+#[derive(Default)]
+pub(super) struct StateTypes {
+    current: Option<StateType>,
+    migrations: Vec<Migration>,
+}
+
+impl StateTypes {
+    pub(super) fn set_current<S: PeerMessage>(&mut self) {
+        self.current = Some(StateType::of::<S>());
+    }
+
+    pub(super) fn add_migration<Old: PeerMessage, New: 'static>(
+        &mut self,
+        convert: impl Fn(Old) -> New + 'static,
+    ) {
+        let convert =
+            Box::new(move |old: AnyState| Some(Box::new(convert(*old.downcast().ok()?)) as AnyState));
+        self.migrations.push(Migration { from: StateType::of::<Old>(), to: TypeId::of::<New>(), convert });
+    }
+
+    pub(super) fn has_state(&self) -> bool {
+        self.current.is_some()
+    }
+
+    fn is_current(&self, id: TypeId) -> bool {
+        self.current.as_ref().is_some_and(|current| current.id == id)
+    }
+
+    /// Returns the migrations that follow each other from the type `id`. A cycle is cut off.
+    fn chain(&self, id: TypeId) -> impl Iterator<Item = &Migration> {
+        let next = |id| self.migrations.iter().find(|step| step.from.id == id && !self.is_current(id));
+        std::iter::successors(next(id), move |step| next(step.to)).take(self.migrations.len())
+    }
+
+    /// Checks that each older type can be converted to the current one.
+    pub(super) fn validate(&self) -> Result<(), RegisterError> {
+        let leads_to_current = |from: &StateType| self.chain(from.id).any(|step| self.is_current(step.to));
+        let broken = self.migrations.iter().map(|step| &step.from).find(|from| !leads_to_current(from));
+        broken.map_or(Ok(()), |from| Err(RegisterError::Migration { from: from.described.name() }))
+    }
+
+    /// Checks that a state can be restored. The error names the difference.
+    pub(super) fn check(&self, state: &HandedState) -> Result<(), String> {
+        if *state.kind == *KeyOnly::KIND { Ok(()) } else { self.decode(state).map(drop) }
+    }
+
+    /// Decodes a state, and converts it to the current type.
+    pub(super) fn read(&self, state: &HandedState) -> Option<AnyState> {
+        let (id, value) = self.decode(state).ok()?;
+        self.chain(id).try_fold(value, |value, step| (step.convert)(value))
+    }
+
+    fn decode(&self, state: &HandedState) -> Result<(TypeId, AnyState), String> {
+        // Several types may share a KIND. Unless the description identifies one, the writer is probably an older release.
+        let all = self.migrations.iter().map(|step| &step.from).chain(&self.current);
+        let of_kind = all.filter(|known| known.described.kind() == &*state.kind);
+        let is_identical = |known: &&StateType| known.described.description() == state.description;
+        let mut error = None;
+        for known in of_kind.clone().filter(is_identical).chain(of_kind.filter(|known| !is_identical(known)))
+        {
+            match known
+                .described
+                .check_written_as(&state.description)
+                .and_then(|()| (known.decode)(&state.bytes))
+            {
+                Ok(value) => return Ok((known.id, value)),
+                Err(why) => error = Some(format!("it does not fit {}: {why}", known.described.name())),
+            }
+        }
+        Err(error
+            .unwrap_or_else(|| format!("no `hand_over` or `migrate_from` accepts the KIND {:?}", state.kind)))
+    }
+}

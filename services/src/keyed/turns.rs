@@ -1,0 +1,67 @@
+//! Gives the runtime a turn between handlers that block the thread.
+//!
+//! tokio polls dozens of ready tasks before it looks at timers and sockets. If each of them blocks, a host can neither
+//! renew its lease nor leave. All hosts on a thread share this state, because each is blocked by the actors of all.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use crate::state::now;
+
+/// How long actors may block the thread before they rest.
+pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
+
+/// The resolution of tokio's timers. Shorter polls do not count as blocking, so ordinary actors never rest.
+const MIN_REST: Duration = Duration::from_millis(1);
+
+thread_local! {
+    static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// The start of the current rest, and its latest end.
+    static REST: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
+    static REGISTER_CALLS: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Records a poll of an actor that has just returned.
+pub(super) fn record_poll(began: Instant) {
+    let now = now();
+    let took = now.saturating_duration_since(began);
+    if took >= MIN_REST {
+        let blocked_for = BLOCKED_FOR.take() + took;
+        if blocked_for < TIME_SLICE {
+            BLOCKED_FOR.set(blocked_for)
+        } else {
+            REST.set(Some((now, now + blocked_for)))
+        }
+    }
+}
+
+/// Returns how long an actor must wait before it asks again, or `None` if it may run.
+///
+/// A call of the register needs several turns, so the rest lasts until it ends. The rest is never longer than the
+/// blocking before it, so a register that is down takes at most half of the thread's time.
+pub(super) fn rest(now: Instant) -> Option<Duration> {
+    let (began, latest_end) = REST.get()?;
+    // A rest in the future belongs to an earlier test runtime on this thread.
+    let rested = now.checked_duration_since(began);
+    let rested = rested.filter(|rested| *rested < MIN_REST || REGISTER_CALLS.get() > 0 && now < latest_end);
+    if rested.is_none() {
+        REST.set(None);
+    }
+    rested.map(|rested| (rested / 2).max(MIN_REST))
+}
+
+/// Marks a call of the register as in flight, until it is dropped.
+pub(super) struct RegisterCall(());
+
+impl RegisterCall {
+    pub(super) fn begin() -> Self {
+        REGISTER_CALLS.set(REGISTER_CALLS.get() + 1);
+        Self(())
+    }
+}
+
+impl Drop for RegisterCall {
+    fn drop(&mut self) {
+        REGISTER_CALLS.set(REGISTER_CALLS.get() - 1);
+    }
+}
