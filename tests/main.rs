@@ -8,6 +8,7 @@ mod actor_panics;
 mod application;
 #[cfg(feature = "full")]
 mod broadcast_spread;
+mod deploys;
 mod joining;
 mod keyed_actors;
 #[cfg(feature = "full")]

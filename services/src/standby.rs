@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::claims::ClaimKey;
-use crate::entry::{Entry, Record, Role, WAITS};
+use crate::entry::{Entry, Record, Role, WAITS, check_name};
 use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::join_gate::JoinGate;
@@ -95,14 +95,17 @@ impl Services {
         serve: Arc<ServeClaim>,
     ) -> Result<Registration, RegisterError> {
         let Self { inner, needs_majority } = self;
+        check_name(&key.0).map_err(|why| RegisterError::text(&key.0, why))?;
         let record =
             Record { name: key.0.clone(), kind: WAITS.into(), label: Some(key.1.clone()), role: Role::Hub };
         let enter =
             || Registration::enter(inner, record.clone(), is_connected.clone(), None, |_, _| Ok(None));
-        let (mut place, mut gate) = (Some(enter()?), JoinGate::default());
+        let (mut place, mut gate) = (None, JoinGate::default());
         let news = inner.write().claim_news(&key);
         let alone = inner.read().registry.members() <= 1;
-        let mut free_since = Some(Instant::now() + if alone { Duration::ZERO } else { SETTLING });
+        // Until the peers know that this node waits, one of them may take itself for the first in line.
+        let mut settles = Instant::now() + if alone { Duration::ZERO } else { SETTLING };
+        let mut free_since = None;
         loop {
             let mut changed = pin!(news.notified());
             changed.as_mut().enable();
@@ -115,12 +118,12 @@ impl Services {
                 place = None;
                 sleep(JOIN_CHECK_INTERVAL).await;
                 // The registry learns of a join a moment after the node does.
-                free_since = Some(Instant::now() + SETTLING);
+                (settles, free_since) = (Instant::now() + SETTLING, None);
                 continue;
             }
             let own = place.take().map_or_else(enter, Ok)?;
             let turn = own_turn(inner, &key, &place.insert(own).entry())?;
-            free_since = turn.map(|_| free_since.unwrap_or_else(Instant::now));
+            free_since = turn.map(|_| free_since.unwrap_or_else(|| settles.max(Instant::now())));
             let due = free_since.zip(turn).map(|(since, turn)| since + PATIENCE * turn);
             if due.is_some_and(|due| due <= Instant::now()) {
                 match Registration::claim(

@@ -43,9 +43,14 @@ pub(crate) fn ready() {
 impl Log {
     /// Runs a test with the log of its thread.
     pub fn of<T, F: Future<Output = T>>(test: impl FnOnce(Log) -> F) -> T {
+        Self::during(|log| paused(test(log)))
+    }
+
+    /// Calls a function with the log of its thread.
+    pub fn during<T>(test: impl FnOnce(Log) -> T) -> T {
         ready();
         let log = Self::default();
-        tracing::subscriber::with_default(log.clone(), || paused(test(log)))
+        tracing::subscriber::with_default(log.clone(), || test(log))
     }
 
     /// All lines so far.

@@ -290,11 +290,18 @@ impl Handler<ActivationEnded> for Host {
     fn handle(&mut self, ActivationEnded { slot, key, ending }: ActivationEnded, ctx: &mut Context<Self>) {
         let Some(entry) = self.keys.get(slot, &key) else { return };
         let Some(activation) = entry.activation.take() else { return };
-        let state = activation.take_state(&ending);
+        match activation.take_state(&ending) {
+            Ok(None) => {}
+            Ok(Some(state)) => {
+                self.slots.at(slot).keep_state(key.clone(), state);
+                self.resume_later();
+            }
+            Err((loss, details)) => self.reporter.borrow_mut().count_lost(loss, 1, || details),
+        }
         match ending {
             Ending::Stopped => {}
             Ending::Failed(why) => {
-                entry.queue.refuse_all(&Refusal::Start(why.chars().take(MAX_REASON).collect()));
+                activation.queue.refuse_all(&Refusal::Start(why.chars().take(MAX_REASON).collect()));
                 self.reporter.borrow_mut().stats.failed_starts += 1;
                 self.warn("a keyed actor could not be started", &why);
             }
@@ -310,14 +317,6 @@ impl Handler<ActivationEnded> for Host {
         let reason = activation.key.stop_reason();
         self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
         self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
-        match state {
-            Ok(None) => {}
-            Ok(Some(state)) => {
-                self.slots.at(slot).keep_state(key.clone(), state);
-                self.resume_later();
-            }
-            Err((loss, details)) => self.reporter.borrow_mut().count_lost(loss, 1, || details),
-        }
         if self.slots.at(slot).ended() {
             self.handoffs.has_more();
             self.advance_soon(ctx);

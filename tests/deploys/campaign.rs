@@ -1,0 +1,218 @@
+//! The deploy campaign: each seed draws a cluster, a deploy, a load and a change of the release.
+//!
+//! A deploy that leaves a successor enough time must lose nothing. In every other deploy, the loss counters must equal
+//! the ledger. No cart ever gets a wrong or an outdated state, each timer fires once, and one job runs at a time.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::panic::catch_unwind;
+use std::rc::Rc;
+use std::sync::Mutex;
+use std::thread::available_parallelism;
+use std::time::Duration;
+
+use actix_memberlist::testing::{Deploy, DeployOrder, Replica, TestCluster};
+use actix_memberlist::{Config, LeaveReport};
+use memberlist_tests::campaign::{Story, seeds, spawn};
+use memberlist_tests::{ms, secs};
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
+use tokio::time::sleep;
+
+use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
+
+/// The number of seeds without `DEPLOY_SEEDS`.
+const SEEDS: u64 = match (cfg!(debug_assertions), cfg!(feature = "full")) {
+    (true, false) => 8,
+    (true, true) => 40,
+    (false, _) => 200,
+};
+
+/// Enough keys that some slow carts share their slot with idle ones.
+const KEYS: usize = 200;
+
+#[derive(Clone, Copy, Debug)]
+enum Load {
+    Idle,
+    Steady,
+    /// Every other request takes this long.
+    Slow(Duration),
+    /// Every tenth request blocks the thread for this long.
+    Blocking(Duration),
+}
+
+#[derive(Debug)]
+struct Scenario {
+    is_numbered: bool,
+    replicas: usize,
+    bystanders: usize,
+    releases: (Release, Release),
+    load: Load,
+    hosting_delay: Duration,
+    job_panics: u32,
+    /// Whether a replica crashes just before the deploy.
+    has_crash: bool,
+}
+
+impl Scenario {
+    fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
+        use Release::{Json, JsonWithNote, OtherLimits, Plain, Swapped};
+        let replicas = *[1, 1, 2, 2, 2, 3, 3, 3, 3, 10].choose(rng).unwrap();
+        let loads =
+            [Load::Idle, Load::Steady, Load::Slow(ms(rng.random_range(50..2800))), Load::Blocking(ms(40))];
+        let releases = [
+            (Plain, Plain),
+            (Json, JsonWithNote),
+            (Plain, JsonWithNote),
+            (Plain, OtherLimits),
+            (Plain, Swapped),
+        ];
+        Self {
+            is_numbered: rng.random(),
+            replicas,
+            bystanders: if rng.random_ratio(1, 100) { 100 } else { 0 },
+            releases: *releases.choose(rng).unwrap(),
+            load: *loads.choose(rng).unwrap(),
+            hosting_delay: if rng.random_ratio(1, 4) {
+                ms(rng.random_range(1..3000))
+            } else {
+                Duration::ZERO
+            },
+            job_panics: if rng.random_ratio(1, 4) { replicas as u32 + 1 } else { 0 },
+            has_crash: replicas > 1 && rng.random_ratio(1, 12),
+        }
+    }
+
+    fn are_types_compatible(&self, deploy: &Deploy) -> bool {
+        match self.releases {
+            (_, Release::Swapped) => false,
+            // The old release cannot read what the new one writes.
+            (Release::Plain, Release::JsonWithNote) => !deploy.rollback_halfway,
+            _ => true,
+        }
+    }
+
+    /// Returns why this deploy may lose states, or `None` if it must not.
+    fn excuse(&self, deploy: &Deploy) -> Option<&'static str> {
+        // Actors get 60 % of the grace period. Requests still begin until the peers know of the leave.
+        let time = deploy.grace_period * 6 / 10 - ms(300);
+        let slowest = if let Load::Slow(slowest) = self.load { slowest } else { Duration::ZERO };
+        let stops_all_first = deploy.order != DeployOrder::StartFirst && deploy.batch_size >= self.replicas;
+        [
+            (self.has_crash, "a crash"),
+            (!self.are_types_compatible(deploy), "incompatible types"),
+            (stops_all_first, "no successor"),
+            (slowest > time, "a request outlasts the grace period"),
+            (self.hosting_delay > time + deploy.ready_delay, "the successor hosts too late"),
+        ]
+        .into_iter()
+        .find_map(|(applies, why)| applies.then_some(why))
+    }
+}
+
+/// Sends requests through the replicas that are ready, as a load balancer does, while `is_on`.
+async fn send_traffic(cluster: TestCluster, shop: Rc<Shop>, load: Load, is_on: Rc<Cell<bool>>) {
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(cluster.seed());
+    while is_on.get() {
+        let work = match load {
+            Load::Idle => return,
+            Load::Slow(time) if rng.random() => Work::Slow(time),
+            Load::Blocking(time) if rng.random_ratio(1, 10) => Work::Blocking(time),
+            _ => Work::Quick,
+        };
+        let ready: Vec<_> = cluster.replicas().into_iter().filter(Replica::is_ready).collect();
+        if let Some(replica) = ready.choose(&mut rng) {
+            replica.spawn(shop.add(&replica.app(), rng.random_range(0..KEYS), work));
+        }
+        sleep(ms(rng.random_range(0..100))).await;
+    }
+}
+
+/// Runs a seed. Returns the excuse for losses, if there is one, and the number of lost states.
+async fn run(cluster: TestCluster, is_printed: bool) -> (Option<&'static str>, u64) {
+    let story = Story::new(is_printed);
+    let mut rng = Xoshiro256PlusPlus::seed_from_u64(!cluster.seed());
+    let scenario = Scenario::draw(&mut rng);
+    let shop = Shop::new(scenario.is_numbered);
+    cluster.start_bystanders(scenario.bystanders).await;
+    cluster.start(scenario.replicas, shop.app(scenario.releases.0)).await;
+    sleep(secs(3)).await;
+    shop.fill(&cluster, KEYS).await;
+
+    let mut deploy = cluster.random_deploy();
+    if rng.random_ratio(1, 25) {
+        deploy.batch_size = usize::MAX;
+    }
+    story.tell(|| format!("{scenario:?}\n{deploy:?}"));
+    let is_traffic_on = Rc::new(Cell::new(true));
+    spawn(send_traffic(cluster.clone(), shop.clone(), scenario.load, is_traffic_on.clone()));
+    sleep(ms(rng.random_range(0..1000))).await;
+    if scenario.has_crash {
+        cluster.kill(rng.random_range(0..scenario.replicas)).await;
+    }
+    if scenario.releases.1 == Release::OtherLimits {
+        cluster.configure(|builder| builder.config(Config { max_message_size: 1 << 20, ..Config::lan() }));
+    }
+    shop.hosting_delay.set(scenario.hosting_delay);
+    shop.job_panics.set(scenario.job_panics);
+    let reports = cluster.deploy(&deploy, shop.app(scenario.releases.1)).await;
+    story.tell(|| format!("deployed: {reports:?}"));
+    sleep(secs(4)).await;
+    is_traffic_on.set(false);
+    // After a crash, a lease and the wait for a dead successor must end.
+    sleep(if scenario.has_crash { secs(45) } else { LATEST_ALARM }).await;
+
+    let (excuse, lost) = (scenario.excuse(&deploy), shop.audit(&cluster, KEYS).await);
+    assert!(lost == 0 || excuse.is_some(), "{lost} states were lost in a planned deploy");
+    assert_eq!(counted_losses(&cluster), lost, "the loss counters differ from the ledger");
+    check_reports(&scenario, &deploy, &reports, lost);
+    let ledger = shop.ledger.borrow();
+    assert_eq!(ledger.running_jobs, 1, "the job does not run after the deploy");
+    assert!(
+        excuse.is_some() || ledger.failed_requests.is_empty(),
+        "requests failed: {:?}",
+        ledger.failed_requests
+    );
+    (excuse, lost)
+}
+
+fn check_reports(scenario: &Scenario, deploy: &Deploy, reports: &[LeaveReport], lost: u64) {
+    let reported: u64 = reports.iter().map(|report| report.lost_states).sum();
+    // States also move, and a type is refused, when a new replica takes its share. No leave reports that.
+    if scenario.are_types_compatible(deploy) && !scenario.has_crash {
+        assert_eq!(reported, lost, "the leave reports differ from the ledger");
+    } else {
+        assert!(reported <= lost, "{reported} losses were reported, and {lost} happened");
+    }
+}
+
+#[test]
+fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
+    let (seeds, is_printed) = seeds("DEPLOY", SEEDS);
+    let (seeds, results) = (Mutex::new(seeds), Mutex::new((Vec::new(), BTreeMap::<_, (u64, u64)>::new())));
+    let next_seed = || seeds.lock().unwrap().next();
+    let work = || {
+        while let Some(seed) = next_seed() {
+            let outcome =
+                catch_unwind(|| TestCluster::run(seed, async |cluster| run(cluster, is_printed).await));
+            let (failed, summary) = &mut *results.lock().unwrap();
+            match outcome {
+                Ok((excuse, lost)) => {
+                    let (runs, all_lost) = summary.entry(excuse.unwrap_or("planned")).or_default();
+                    (*runs, *all_lost) = (*runs + 1, *all_lost + lost);
+                }
+                Err(_) => {
+                    println!("seed {seed} failed");
+                    failed.push(seed);
+                }
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        (0..available_parallelism().map_or(1, usize::from)).for_each(|_| _ = scope.spawn(work))
+    });
+    let (failed, summary) = results.into_inner().unwrap();
+    println!("runs and lost states: {summary:?}");
+    assert!(failed.is_empty(), "DEPLOY_SEED: {failed:?}");
+}

@@ -1,0 +1,93 @@
+//! `while_claimed` through panics, failed joins and planned leaves.
+
+use actix_memberlist::testing::memory::Link;
+use actix_memberlist::testing::{Deploy, TestCluster};
+use actix_memberlist::{Cluster, Config};
+use memberlist_tests::log::Log;
+use memberlist_tests::{World, addr, secs, seed};
+use tokio::time::sleep;
+
+use super::shop::{Release, Shop};
+use super::worker::with_log;
+
+#[test]
+fn job_runs_again_after_its_panics_with_a_backoff() {
+    for is_numbered in [false, true] {
+        with_log(async |cluster, log| {
+            let shop = Shop::new(is_numbered);
+            shop.job_panics.set(u32::MAX);
+            cluster.start(2, shop.app(Release::Plain)).await;
+            sleep(secs(60)).await;
+            let panics = u32::MAX - shop.job_panics.replace(0);
+            assert!((8..=12).contains(&panics), "{panics}");
+            sleep(secs(65)).await;
+            assert_eq!(shop.ledger.borrow().running_jobs, 1);
+            let lines = log.with("job panicked");
+            assert!(
+                lines.len() == panics as usize && lines[0].fields.contains("the database is down"),
+                "{lines:?}"
+            );
+            let counted = |number| cluster.node(number).metrics().jobs["sweep"].events["panicked"];
+            assert_eq!(counted(0) + counted(1), u64::from(panics));
+        });
+    }
+}
+
+#[test]
+fn job_stops_before_its_successor_starts_in_a_planned_leave() {
+    for is_numbered in [false, true] {
+        TestCluster::run(2, async |cluster| {
+            let shop = Shop::new(is_numbered);
+            cluster.start(1, shop.app(Release::Plain)).await;
+            cluster.start(1, shop.app(Release::Plain)).await;
+            sleep(secs(3)).await;
+            // The process stays after its leave, as one does that still closes its connections.
+            cluster.node(0).leave(secs(5)).await.unwrap();
+            sleep(secs(20)).await;
+            let job = |number| cluster.node(number).metrics().jobs["sweep"].clone();
+            assert_eq!((job(0).running, job(0).events["interrupted"], job(1).running), (0, 1, 1));
+            cluster.kill(0).await;
+            cluster.deploy(&Deploy::default(), shop.app(Release::Plain)).await;
+            sleep(secs(3)).await;
+            let ledger = shop.ledger.borrow();
+            assert_eq!((&ledger.violations, ledger.running_jobs, ledger.job_starts), (&vec![], 1, 3));
+        });
+    }
+}
+
+/// Starts a node at address 1 that has the name of node 0, and node 0 as its seed.
+async fn twin(world: &World) -> Cluster {
+    world.renamed(1, "n000").seeds(seed(0)).start().await.unwrap()
+}
+
+#[test]
+fn job_waits_while_its_node_is_refused() {
+    for is_numbered in [false, true] {
+        Log::of(async |log| {
+            let (world, shop) = (World::cluster(1, Config::lan(), 1).await, Shop::new(is_numbered));
+            let _holder = shop.app(Release::Plain)(world.nodes[0].clone()).await;
+            let _twin = shop.app(Release::Plain)(twin(&world).await).await;
+            sleep(secs(60)).await;
+            assert_eq!(shop.ledger.borrow().job_starts, 1);
+            assert_eq!(log.with("because the cluster refuses this node").len(), 1);
+        });
+    }
+}
+
+#[test]
+fn job_starts_with_a_warning_if_the_seeds_stay_unreachable_and_stops_when_they_refuse() {
+    Log::of(async |log| {
+        let (world, shop) = (World::cluster(1, Config::lan(), 1).await, Shop::new(false));
+        world.network.set_outward(addr(1), Some(Link { refuse: true, ..Link::default() }));
+        let _twin = shop.app(Release::Plain)(twin(&world).await).await;
+        let running = || shop.ledger.borrow().running_jobs;
+        sleep(secs(14)).await;
+        assert_eq!(running(), 0);
+        sleep(secs(2)).await;
+        assert_eq!((running(), log.with("although no seed is reachable").len()), (1, 1));
+
+        world.network.set_outward(addr(1), None);
+        sleep(secs(20)).await;
+        assert_eq!(running(), 0);
+    });
+}

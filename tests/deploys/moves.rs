@@ -1,0 +1,182 @@
+//! Planned moves at bad moments: late joins, slow requests, quick rollouts, no successor, and a broken link.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+use actix_memberlist::testing::{Deploy, StartupFault, TestCluster};
+use actix_memberlist::{Cluster, cluster_test};
+use actix_memberlist_services::{Keyed, Services};
+use futures_util::future::join_all;
+use memberlist_tests::{ms, secs};
+use tokio::time::{Instant, sleep};
+
+use super::shop::{LATEST_ALARM, Release, Shop};
+use super::worker::{Task, Worker, app, ask_all, both_modes, losses, with_log};
+
+#[test]
+fn quick_rollouts_and_failed_first_dials_keep_all_states() {
+    let dial = Some(StartupFault::Dial);
+    for (replicas, startup_fault, delay) in [(1, None, 0), (3, None, 50), (2, dial, 0), (2, dial, 3000)] {
+        for register in both_modes() {
+            TestCluster::run(1, async |cluster| {
+                cluster.start(replicas, app(&register)).await;
+                sleep(secs(3)).await;
+                ask_all(&cluster.app(0), 50, &Task::Count).await;
+                let mut deploy = Deploy::default();
+                (deploy.startup_fault, deploy.ready_delay, deploy.grace_period) =
+                    (startup_fault, ms(delay), secs(5));
+                cluster.deploy(&deploy, app(&register)).await;
+                assert_eq!(ask_all(&cluster.app(0), 50, &Task::Count).await, vec![Ok(2); 50], "{deploy:?}");
+            });
+        }
+    }
+}
+
+#[test]
+fn slow_actors_lose_at_most_their_own_states_in_a_leave() {
+    const KEYS: usize = 1000;
+    const SLOW: usize = 100;
+    for (request_time, grace_period, is_finished) in [(2800, 5, true), (8000, 5, false), (8000, 30, true)] {
+        with_log(async |cluster, log| {
+            cluster.start(2, app(&None)).await;
+            sleep(secs(3)).await;
+            let (workers, leaving) = (cluster.app::<Keyed>(0), cluster.node(1));
+            ask_all(&workers, KEYS, &Task::Count).await;
+            let is_leaving =
+                |key: &usize| workers.at(&key.to_string()).node().unwrap() == leaving.view().local().id;
+            let lost: Vec<_> = (0..SLOW).filter(is_leaving).filter(|_| !is_finished).collect();
+            let leave = async {
+                sleep(ms(50)).await;
+                cluster.terminate(1, secs(grace_period)).await
+            };
+            let slow = Task::Wait(ms(request_time));
+            let (_, report) = tokio::join!(ask_all(&workers, SLOW, &slow), leave);
+
+            let counts = ask_all(&workers, KEYS, &Task::Count).await;
+            assert_eq!((0..KEYS).filter(|key| counts[*key] == Ok(1)).collect::<Vec<_>>(), lost);
+            assert_eq!(report.lost_states, lost.len() as u64);
+            assert_eq!(
+                losses(&leaving),
+                if is_finished { vec![] } else { vec![("slow_actor", report.lost_states)] }
+            );
+            assert_eq!(log.with("did not stop in time").is_empty(), is_finished);
+        });
+    }
+}
+
+#[test]
+fn last_replica_waits_for_a_successor_and_reports_its_states_if_none_comes() {
+    for has_successor in [true, false] {
+        for register in both_modes() {
+            with_log(async |cluster, log| {
+                cluster.start(1, app(&register)).await;
+                ask_all(&cluster.app(0), 20, &Task::Count).await;
+                let (node, begin) = (cluster.node(0), Instant::now());
+                let successor = async {
+                    sleep(secs(8)).await;
+                    cluster.start(has_successor.into(), app(&register)).await;
+                };
+                let (report, ()) = tokio::join!(cluster.terminate(0, secs(20)), successor);
+                assert!(report.announced && begin.elapsed() < secs(20));
+                if has_successor {
+                    assert_eq!(ask_all(&cluster.app(0), 20, &Task::Count).await, vec![Ok(2); 20]);
+                    assert_eq!((report.lost_states, losses(&node)), (0, vec![]));
+                } else {
+                    assert_eq!((report.lost_states, losses(&node)), (20, vec![("no_successor", 20)]));
+                    assert!(log.with("no successor")[0].fields.contains("states=20"));
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn leave_reports_the_states_of_a_blocked_thread_and_peers_report_a_crash() {
+    with_log(async |cluster, log| {
+        cluster.start(3, app(&None)).await;
+        sleep(secs(3)).await;
+        let workers = cluster.app::<Keyed>(0);
+        ask_all(&workers, 60, &Task::Count).await;
+        sleep(secs(1)).await;
+        let states = cluster.app::<Keyed>(2).stats().unwrap().states as u64;
+        let (_, report) = tokio::join!(biased; cluster.block(2, secs(6)), cluster.terminate(2, secs(5)));
+        assert!(states > 0 && report.lost_states == states, "{states}, {report:?}");
+        assert_eq!(log.with("their thread is blocked").len(), 1);
+
+        cluster.kill(1).await;
+        sleep(secs(20)).await;
+        assert_eq!(workers.stats().unwrap().lost_hosts, 1);
+        assert!(log.with("its keys start without their states")[0].text.contains("replica-2"));
+    });
+}
+
+#[cluster_test]
+async fn timers_of_resumed_actors_fire_once_after_a_rollout(cluster: TestCluster) {
+    let shop = Shop::new(false);
+    cluster.start(3, shop.app(Release::Plain)).await;
+    sleep(secs(3)).await;
+    shop.fill(&cluster, 100).await;
+    cluster.rolling_deploy(shop.app(Release::Plain)).await;
+    sleep(LATEST_ALARM).await;
+    assert!(shop.ledger.borrow().carts.iter().map(|cart| cart.alarms).eq([1; 100]));
+}
+
+#[cluster_test]
+async fn resumed_starts_are_paced_and_retried_and_need_no_hand_over(cluster: TestCluster) {
+    let (is_database_down, starts) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Vec::new())));
+    let app = || {
+        let shared = (is_database_down.clone(), starts.clone());
+        async move |node: Cluster| {
+            let (is_database_down, starts) = shared.clone();
+            let start = async move |_| {
+                starts.borrow_mut().push(Instant::now());
+                sleep(ms(100)).await;
+                if is_database_down.get() { Err("connection refused".into()) } else { Ok(Worker::default()) }
+            };
+            let services = Services::start(&node).await.unwrap();
+            services.keyed("worker", start).handles::<Task>().resume_after_move().start().unwrap()
+        }
+    };
+    cluster.start(1, app()).await;
+    ask_all(&cluster.app(0), 300, &Task::Count).await;
+    starts.take();
+    is_database_down.set(true);
+    cluster.rolling_deploy(app()).await;
+    sleep(secs(3)).await;
+    let stats = || cluster.app::<Keyed>(0).stats().unwrap();
+    assert_eq!((stats().failed_starts, stats().keys), (300, 0));
+    assert!(starts.take().windows(65).all(|starts| starts[64] - starts[0] >= ms(100)));
+
+    is_database_down.set(false);
+    sleep(secs(6)).await;
+    assert_eq!((stats().keys, stats().dropped_states), (300, 0));
+}
+
+#[test]
+fn hosts_that_cannot_reach_each_other_are_both_named() {
+    for register in both_modes() {
+        with_log(async |cluster, log| {
+            cluster.start(3, async |_| ()).await;
+            sleep(secs(3)).await;
+            cluster.partition(&[0], &[2]);
+            let mut hosts = Vec::new();
+            for number in 0..3 {
+                hosts.push(app(&register)(cluster.node(number)).await);
+                sleep(secs(10)).await;
+                join_all((0..50).map(|key| hosts[0].at(&key.to_string()).ask(&Task::Count, secs(1)))).await;
+            }
+            sleep(secs(40)).await;
+            let names_both = |line: &memberlist_tests::log::Line| {
+                let line = format!("{} {}", line.text, line.fields);
+                line.contains("replica-1") && line.contains("replica-3")
+            };
+            // Numbered slots open when the lease has ended, and their states stay behind.
+            let words = if register.is_some() {
+                "states of keyed actors were lost"
+            } else {
+                "wait for their previous host"
+            };
+            assert!(log.with(words).iter().any(names_both), "{:?}", log.with("keyed actors"));
+        });
+    }
+}

@@ -1,0 +1,151 @@
+//! Releases that change the types of states, results and messages.
+
+use actix::prelude::*;
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist::{AskError, Cause, Cluster, NotSent, PeerMessage, cluster_test};
+use actix_memberlist_services::{Keyed, KeyedBuilder, KeyedError, NotHandled, RegisterError, Services};
+use memberlist_tests::secs;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::worker::{Count, Task, Worker, app, ask_all, losses, with_log, workers};
+
+macro_rules! message {
+    ($name:ident $fields:tt as $kind:literal -> $result:literal) => {
+        #[derive(Message, PeerMessage, Serialize, Deserialize)]
+        #[rtype(result = $result)]
+        #[peer_message(kind = $kind)]
+        struct $name $fields
+    };
+}
+
+message!(Old { count: u32, limit: u32 } as "state/1" -> "()");
+message!(Swapped { limit: u32, count: u32 } as "state/1" -> "()");
+message!(Signed { count: i32, limit: u32 } as "state/1" -> "()");
+message!(Added { count: u32, limit: u32, note: Option<String> } as "state/1" -> "()");
+message!(Pay {} as "pay/1" -> "Receipt");
+message!(PayWithFee {} as "pay/1" -> "ReceiptWithFee");
+
+#[derive(Debug, MessageResponse, Serialize, Deserialize)]
+struct Receipt {
+    id: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct ReceiptWithFee {
+    id: u64,
+    fee: u64,
+}
+
+impl Handler<Pay> for Worker {
+    type Result = Receipt;
+
+    fn handle(&mut self, _: Pay, _: &mut Context<Self>) -> Receipt {
+        self.0.update(|count| count + 1);
+        Receipt { id: 1 }
+    }
+}
+
+type Describe = fn(KeyedBuilder<Worker>) -> KeyedBuilder<Worker>;
+
+fn release(describe: Describe) -> impl AsyncFn(Cluster) -> Keyed {
+    async move |node| describe(workers(&node, None).await).start().unwrap()
+}
+
+fn old(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
+    workers
+        .hand_over(|worker| Old { count: worker.0.get(), limit: 5000 }, |worker, old| worker.0.set(old.count))
+}
+
+fn swapped(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
+    workers.hand_over(
+        |worker| Swapped { limit: 0, count: worker.0.get() },
+        |worker, new| worker.0.set(new.count),
+    )
+}
+
+#[test]
+fn incompatible_states_are_dropped_counted_and_logged_when_they_arrive() {
+    let releases: [(Describe, &str); 5] = [
+        (swapped, "`count` is written as number 1 and read as number 2"),
+        (
+            |new| new.hand_over(|_| Signed { count: 0, limit: 0 }, |_, _| unreachable!()),
+            "written as u32 and read as i32",
+        ),
+        (|new| new.hand_over(|_| Added { count: 0, limit: 0, note: None }, |_, _| unreachable!()), "`note`"),
+        (|new| new.hand_over(|_| Count(0), |_, _| unreachable!()), "accepts the KIND"),
+        (|new| new, "accepts the KIND"),
+    ];
+    for (describe, cause) in releases {
+        with_log(async |cluster, log| {
+            cluster.start(1, release(old)).await;
+            ask_all(&cluster.app(0), 10, &Task::Count).await;
+            let reports = cluster.rolling_deploy(release(describe)).await;
+            assert_eq!((reports[0].lost_states, losses(&cluster.node(0))), (10, vec![("incompatible", 10)]));
+            let line = &log.with("this release cannot read them")[0];
+            assert!(line.fields.contains(cause) && line.fields.contains("replica-1"), "{line:?}");
+            assert_eq!(ask_all(&cluster.app(0), 10, &Task::Count).await, vec![Ok(1); 10]);
+        });
+    }
+}
+
+#[cluster_test]
+async fn states_migrate_through_a_chain_even_if_the_types_share_a_kind(cluster: TestCluster) {
+    let new: Describe = |workers| {
+        swapped(workers)
+            .migrate_from(|Count(count)| Swapped { limit: 0, count })
+            .migrate_from(|old: Old| Count(old.count + 10))
+    };
+    cluster.start(1, release(old)).await;
+    ask_all(&cluster.app(0), 10, &Task::Count).await;
+    // The second deploy must not migrate again.
+    for expected in [12, 13] {
+        cluster.rolling_deploy(release(new)).await;
+        assert_eq!(ask_all(&cluster.app(0), 10, &Task::Count).await, vec![Ok(expected); 10]);
+    }
+}
+
+#[cluster_test]
+async fn migration_that_does_not_reach_the_state_type_is_refused_at_the_start(cluster: TestCluster) {
+    cluster.start(1, async |_| ()).await;
+    let broken: [Describe; 3] = [
+        |workers| swapped(workers).migrate_from(|old: Old| old.count),
+        |workers| swapped(workers).migrate_from(|old: Old| old),
+        |workers| workers.migrate_from(|old: Old| Count(old.count)),
+    ];
+    for describe in broken {
+        let error = describe(workers(&cluster.node(0), None).await).start().unwrap_err();
+        assert!(matches!(error, RegisterError::Migration { from } if from.ends_with("::Old")), "{error}");
+    }
+}
+
+#[cluster_test]
+async fn request_with_another_result_type_is_refused_before_it_runs(cluster: TestCluster) {
+    cluster.start(1, release(|workers| workers.handles::<Pay>())).await;
+    cluster.start(1, async |node| Services::start(&node).await.unwrap().keys("worker")).await;
+    let refused = KeyedError::Never(NotHandled::Link(AskError::NotSent(NotSent::Never(Cause::Undecodable))));
+    for caller in [1, 0] {
+        let worker = cluster.app::<Keyed>(caller).at(&caller.to_string());
+        assert_eq!(worker.ask(&PayWithFee {}, secs(5)).await.unwrap_err(), refused);
+        assert_eq!(worker.ask(&Task::Count, secs(5)).await, Ok(1));
+    }
+}
+
+#[test]
+fn message_without_a_handler_is_named_with_its_host() {
+    with_log(async |cluster, log| {
+        cluster.start(1, app(&None)).await;
+        cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
+        let services = cluster.app::<Services>(1);
+        let error = services.keys("worker").at("a").ask(&Pay {}, secs(30)).await.unwrap_err().to_string();
+        for text in [&error, &log.with("was refused")[0].fields] {
+            assert!(text.contains("pay/1") && text.contains("replica-1"), "{text}");
+        }
+
+        let begin = Instant::now();
+        let error = services.keys("work*").at("a").ask(&Task::Count, secs(30)).await;
+        assert!(
+            matches!(error, Err(KeyedError::Never(NotHandled::InvalidName(_)))) && begin.elapsed().is_zero()
+        );
+    });
+}
