@@ -183,9 +183,6 @@ impl Lease {
         now: Instant,
     ) -> Option<Placement> {
         let is_listed = self.placement.lists(me);
-        if !(is_listed || is_drained && self.placement.waits_for(me)) {
-            return None;
-        }
         let others = |offer: &&Offer| offer.host != *me;
         let mut stay: Vec<_> = self.placement.listed().filter(others).cloned().collect();
         // The other listed hosts may all be leaving too.
@@ -195,8 +192,13 @@ impl Lease {
         }
         stay.sort();
         stay.dedup();
+        // A successor would list itself only after a delay, for which a leave may have no time.
+        let lists_successor = !is_drained && self.placement.listed().next().is_none() && !stay.is_empty();
+        if !(is_listed || lists_successor || is_drained && self.placement.waits_for(me)) {
+            return None;
+        }
         let mut next = self.next(&stay, now);
-        next.resign(me, !is_listed);
+        next.resign(me, !is_listed && is_drained);
         Some(next)
     }
 

@@ -29,6 +29,8 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limits of a leave, in the order in which they pass.
 #[derive(Clone, Copy)]
 struct Schedule {
+    /// Peers may still send requests here. If the node left meanwhile, their outcome would be unknown.
+    stay: Instant,
     /// Numbered: the actors are told to stop, even if the register has not accepted the resignation.
     suspend: Instant,
     stop_actors: Instant,
@@ -44,6 +46,7 @@ impl Schedule {
     fn new(now: Instant, within: Duration) -> Self {
         let (deadline, sending) = (now + within, (within / 5).min(MAX_SENDING_TIME));
         Self {
+            stay: now + ANNOUNCEMENT_TIME.min(within / 3),
             suspend: now + within / 3,
             stop_actors: deadline - sending,
             find_successor: deadline - sending * 6 / 10,
@@ -100,9 +103,18 @@ impl Host {
     pub(super) fn awaits_successor(&self, now: Instant) -> bool {
         let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
         self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
-            && self.hosts.offers.is_empty()
+            && !self.has_successor()
             && self.settings.state_types.has_state()
             && may_have_states()
+    }
+
+    fn has_successor(&self) -> bool {
+        match &self.source {
+            Source::View(_) => !self.hosts.offers.is_empty(),
+            Source::Register(by_register) => {
+                !by_register.lease.placement.without_resigned(&self.hosts.offers, 0).is_empty()
+            }
+        }
     }
 
     /// Enforces the limits of a leave, and answers those who wait for it once the hand-over is done.
@@ -123,14 +135,17 @@ impl Host {
         if is_over {
             self.keys.abandon_states(Loss::SlowActor, &mut self.reporter.borrow_mut());
         }
-        if is_over || successor_deadline <= now && self.hosts.offers.is_empty() {
+        if is_over || successor_deadline <= now && !self.has_successor() {
             self.slots.iter_mut().for_each(|slot| slot.drop_states(Loss::NoSuccessor));
         }
-        let limits = schedule.into_iter().flat_map(|schedule| [schedule.suspend, schedule.finish]);
+        let limits =
+            schedule.into_iter().flat_map(|schedule| [schedule.stay, schedule.suspend, schedule.finish]);
         if let Some(next) = limits.chain([successor_deadline]).filter(|at| now < *at).min() {
             self.advance_at(next, ctx);
         }
-        if self.is_handed_over(is_member, now, ctx) || is_over {
+        let may_get_requests = !self.settings.served.is_empty() && self.hosts.all.len() > 1;
+        let must_stay = may_get_requests && schedule.is_some_and(|schedule| now < schedule.stay);
+        if self.is_handed_over(is_member, now, ctx) && !must_stay || is_over {
             self.finish_leave(ctx);
         }
     }
