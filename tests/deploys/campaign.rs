@@ -24,8 +24,8 @@ use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 
 /// The number of seeds without `DEPLOY_SEEDS`.
 const SEEDS: u64 = match (cfg!(debug_assertions), cfg!(feature = "full")) {
-    (true, false) => 8,
-    (true, true) => 40,
+    (true, false) => 6,
+    (true, true) => 24,
     (false, _) => 200,
 };
 

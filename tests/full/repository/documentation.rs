@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 27] = [
+const DOCUMENTS: [&str; 28] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -28,6 +28,7 @@ const DOCUMENTS: [&str; 27] = [
     "docs/benchmarks.md",
     "docs/config.md",
     "docs/configuration.md",
+    "docs/deploys.md",
     "docs/from-memberlist.md",
     "docs/guide.md",
     "docs/hashicorp.md",

@@ -31,6 +31,10 @@ pub struct SharedValues;
 pub struct KeyedActors;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/deploys.md")]
+pub struct Deploys;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/metrics.md")]
 pub struct Scraping;
 
