@@ -23,7 +23,7 @@ use crate::services::Services;
 use crate::state::now;
 
 /// The KIND of a claim for a job, which handles no messages.
-const JOB: &str = "services.job/1";
+pub(crate) const JOB: &str = "services.job/1";
 
 /// The first and the longest delay before a node stands by again after its job has panicked.
 const PANIC_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));

@@ -20,6 +20,7 @@ use crate::claims::ClaimKey;
 use crate::entry::{Entry, Record, Role, WAITS, check_name};
 use crate::error::RegisterError;
 use crate::inner::Inner;
+use crate::job::JOB;
 use crate::join_gate::JoinGate;
 use crate::registration::Registration;
 use crate::services::{Services, handler};
@@ -37,7 +38,7 @@ const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 impl Services {
     /// Waits until the name is free and it is this actor's turn, and claims it then: see
     /// [`claim`](Services::claim). All nodes know who [stands by](Services::standing_by). Dropping
-    /// the future ends the wait. Like a [job](Services::while_claimed), it also waits for the node's join.
+    /// the future ends the wait.
     ///
     /// # Errors
     /// [`RegisterError`], except for those that pass by themselves.
@@ -112,7 +113,9 @@ impl Services {
             if !is_connected() {
                 return Err(RegisterError::ActorStopped);
             }
-            let may_claim = |node: Cluster| !inner.jobs.is_leaving(&node) && gate.is_open(&node, &key.0);
+            let may_claim = |node: Cluster| {
+                !inner.jobs.is_leaving(&node) && (*key.1 != *JOB || gate.is_open(&node, &key.0))
+            };
             if !inner.node.upgrade().filter(Cluster::is_running).map(may_claim).ok_or(Stopped)? {
                 // Otherwise the next node in line would wait for this one.
                 place = None;

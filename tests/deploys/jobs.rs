@@ -2,7 +2,8 @@
 
 use actix_memberlist::testing::memory::Link;
 use actix_memberlist::testing::{Deploy, TestCluster};
-use actix_memberlist::{Cluster, Config};
+use actix_memberlist::{Cluster, Config, cluster_test};
+use actix_memberlist_services::Services;
 use memberlist_tests::log::Log;
 use memberlist_tests::{World, addr, secs, seed};
 use tokio::time::sleep;
@@ -90,4 +91,13 @@ fn job_starts_with_a_warning_if_the_seeds_stay_unreachable_and_stops_when_they_r
         sleep(secs(20)).await;
         assert_eq!(running(), 0);
     });
+}
+
+#[cluster_test]
+async fn job_can_run_in_a_task_that_must_be_send(cluster: TestCluster) {
+    cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
+    let services = cluster.app::<Services>(0);
+    let mut tasks = tokio::task::JoinSet::new();
+    tasks.spawn(async move { services.while_claimed("once", async || 7).await });
+    assert_eq!(tasks.join_all().await, [Ok(7)]);
 }

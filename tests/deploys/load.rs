@@ -78,13 +78,16 @@ fn keys_of_a_hung_thread_move_and_its_old_states_never_return() {
             sleep(secs(3)).await;
             let (hung, healthy) = (cluster.app::<Keyed>(0), cluster.app::<Keyed>(1));
             ask_all(&healthy, 50, &Task::Count).await;
+            sleep(secs(1)).await;
             let during = async {
                 sleep(failover).await;
-                ask_all(&healthy, 50, &Task::Count).await
+                (losses(&cluster.node(0)), ask_all(&healthy, 50, &Task::Count).await)
             };
-            let ((), counts) = tokio::join!(cluster.block(0, failover + secs(5)), during);
+            let ((), (counted_while_hung, counts)) =
+                tokio::join!(cluster.block(0, failover + secs(5)), during);
             let counts: Vec<_> = counts.into_iter().map(Result::unwrap).collect();
             let restarted = counts.iter().filter(|count| **count == 1).count() as u64;
+            assert_eq!(counted_while_hung, [("host_stopped", restarted)]);
             assert_eq!(log.with("they move without their states").len(), 1);
 
             sleep(secs(15)).await;

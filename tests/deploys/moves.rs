@@ -5,13 +5,13 @@ use std::rc::Rc;
 
 use actix_memberlist::testing::{Deploy, StartupFault, TestCluster};
 use actix_memberlist::{Cluster, cluster_test};
-use actix_memberlist_services::{Keyed, Services};
+use actix_memberlist_services::{Keyed, MemoryRegister, Services};
 use futures_util::future::join_all;
 use memberlist_tests::{ms, secs};
 use tokio::time::{Instant, sleep};
 
 use super::shop::{LATEST_ALARM, Release, Shop};
-use super::worker::{Task, Worker, app, ask_all, both_modes, losses, with_log};
+use super::worker::{Task, Worker, app, ask_all, both_modes, keeping_counts, losses, with_log, workers};
 
 #[test]
 fn quick_rollouts_and_failed_first_dials_keep_all_states() {
@@ -179,4 +179,33 @@ fn hosts_that_cannot_reach_each_other_are_both_named() {
             assert!(log.with(words).iter().any(names_both), "{:?}", log.with("keyed actors"));
         });
     }
+}
+
+#[cluster_test]
+async fn idle_actors_keep_their_states_while_their_slot_drains_for_a_long_time(cluster: TestCluster) {
+    cluster.start(1, app(&None)).await;
+    let workers = cluster.app::<Keyed>(0);
+    ask_all(&workers, 1000, &Task::Count).await;
+    let slow =
+        join_all((0..100).map(|key| workers.at(&key.to_string()).ask(&Task::Wait(secs(90)), secs(60))));
+    let _ = tokio::join!(slow, cluster.start(1, app(&None)));
+    assert_eq!(ask_all(&workers, 1000, &Task::Count).await[100..], vec![Ok(2); 900]);
+}
+
+#[cluster_test]
+async fn old_host_that_stops_hosting_keeps_its_states_for_a_late_successor(cluster: TestCluster) {
+    let register = Some(MemoryRegister::default());
+    cluster.start(2, async |_| ()).await;
+    let host = async |number| {
+        keeping_counts(workers(&cluster.node(number), register.clone()).await).idle(secs(10)).start().unwrap()
+    };
+    let old = host(0).await;
+    sleep(secs(20)).await;
+    ask_all(&old, 20, &Task::Count).await;
+    let successor = async {
+        sleep(secs(1)).await;
+        host(1).await
+    };
+    let ((), new) = tokio::join!(old.stop_hosting(), successor);
+    assert_eq!(ask_all(&new, 20, &Task::Count).await, vec![Ok(2); 20]);
 }

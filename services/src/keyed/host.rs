@@ -130,8 +130,14 @@ impl Host {
 
         let presence = Presence::new(Entries { _host: entry, _handlers: handlers, offer: None });
         let hung_timeout = numbering.as_ref().map_or(HUNG_TIMEOUT_BY_VIEW, |numbering| numbering.lease);
-        let watchdog =
-            watchdog(Arc::downgrade(&presence), inner.clone(), name.clone(), *hosting, hung_timeout);
+        let watchdog = watchdog(
+            Arc::downgrade(&presence),
+            inner.clone(),
+            name.clone(),
+            *hosting,
+            hung_timeout,
+            reporter.borrow().write_off(),
+        );
         inner.node.upgrade().ok_or(Stopped)?.spawn(watchdog)?;
 
         let (source, mode, basis) = match numbering.clone() {
@@ -209,9 +215,12 @@ impl Host {
     }
 
     fn expire_states(&mut self, now: Instant) {
-        let has_deadline = self.leaving.as_ref().is_some_and(Leaving::has_deadline);
+        let (has_deadline, is_suspended) =
+            (self.leaving.as_ref().is_some_and(Leaving::has_deadline), self.is_suspended());
         let mut idle = 0;
-        for slot in self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0 && !has_deadline) {
+        for slot in
+            self.slots.iter_mut().filter(|slot| slot.state_bytes() > 0 && !has_deadline && !is_suspended)
+        {
             slot.expire_if_moved(now);
             idle += slot.expire_if_idle(self.settings.limits.idle, now);
         }

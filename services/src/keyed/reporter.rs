@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -24,6 +26,8 @@ pub(super) struct Reporter {
     pub(super) stats: KeyedStats,
     pub(super) published: SharedStats,
     metrics: Arc<Mutex<KeyedMetrics>>,
+    /// The states that the watchdog has added to the metrics, and that the host has not dropped yet.
+    written_off: Arc<AtomicU64>,
     node: Box<str>,
     name: Box<str>,
     warned: BTreeMap<&'static str, Instant>,
@@ -40,6 +44,7 @@ impl Reporter {
             metrics: node.keyed_metrics(name),
             node: node.view().local().name().into(),
             name: name.into(),
+            written_off: Arc::default(),
             warned: BTreeMap::new(),
             unlogged: BTreeMap::new(),
             next_loss_log: clock::now(),
@@ -67,8 +72,26 @@ impl Reporter {
     pub(super) fn count_lost(&mut self, loss: Loss, states: usize, details: impl FnOnce() -> String) {
         if states > 0 {
             self.stats.dropped_states += states as u64;
-            *self.metrics().lost_states.entry(loss.label()).or_default() += states as u64;
+            let counted = self.written_off.load(Relaxed).min(states as u64);
+            self.written_off.fetch_sub(counted, Relaxed);
+            *self.metrics().lost_states.entry(loss.label()).or_default() += states as u64 - counted;
             self.unlogged.entry(loss).or_insert_with(|| (0, details())).0 += states;
+        }
+    }
+
+    /// Returns a function for the watchdog of a new host. It counts all published states as lost, because a hung host
+    /// may never do so itself, and returns their number.
+    pub(super) fn write_off(&self) -> impl Fn() -> u64 + Send + use<> {
+        self.written_off.store(0, Relaxed);
+        let (published, metrics, written_off) =
+            (self.published.clone(), self.metrics.clone(), self.written_off.clone());
+        move || {
+            let states = std::mem::take(&mut published.lock().states) as u64;
+            written_off.store(states, Relaxed);
+            let mut metrics = metrics.lock().unwrap_or_else(PoisonError::into_inner);
+            metrics.states = metrics.states.saturating_sub(states);
+            *metrics.lost_states.entry(Loss::HostStopped.label()).or_default() += states;
+            states
         }
     }
 
@@ -108,8 +131,9 @@ impl Reporter {
 
     /// Adds the differences, because several hosts may share the metrics of a name.
     fn add_to_metrics(&self, new: &KeyedStats, old: &KeyedStats) {
-        let add =
-            |metric: &mut u64, field: fn(&KeyedStats) -> u64| *metric = *metric + field(new) - field(old);
+        let add = |metric: &mut u64, field: fn(&KeyedStats) -> u64| {
+            *metric = (*metric + field(new)).saturating_sub(field(old))
+        };
         let KeyedMetrics { slots, keys, requests, states, events, .. } = &mut *self.metrics();
         add(slots.entry("open").or_default(), |stats| stats.open_slots as u64);
         add(slots.entry("waiting").or_default(), |stats| stats.waiting_slots as u64);

@@ -101,7 +101,7 @@ enum Awaiting {
 pub(super) struct SlotState {
     pub(super) owner: Option<HostId>,
     pub(super) phase: Phase,
-    /// When the slot was opened, or moved away.
+    /// The time from which its states expire.
     since: Option<Instant>,
     running: usize,
     is_draining: bool,
@@ -415,6 +415,11 @@ impl SlotState {
     pub(super) fn ended(&mut self) -> bool {
         self.running -= 1;
         self.running == 0 && std::mem::take(&mut self.is_draining)
+    }
+
+    /// Counts the age of the states from now, because they have only just become available.
+    pub(super) fn reset_age(&mut self, now: Instant) {
+        self.since = Some(now);
     }
 
     /// Keeps the state of a key for its next actor.

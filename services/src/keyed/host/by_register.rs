@@ -4,7 +4,7 @@ use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
 
 use actix::prelude::*;
-use actix_memberlist::{Cluster, MemberState, View};
+use actix_memberlist::{Cluster, JoinError, MemberState, View};
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 use tokio::time::timeout;
@@ -116,7 +116,15 @@ impl Host {
             Hosting::Job => {
                 self.leaving.is_some() || by_register.join_gate.is_open(node, &self.settings.name)
             }
-            _ => refusal(&node.join_state()).is_none(),
+            _ => match refusal(&node.join_state()) {
+                Some(error @ JoinError::Refused(_)) => {
+                    self.reporter
+                        .borrow_mut()
+                        .warn("this node hosts no keyed actors while it is refused", error);
+                    false
+                }
+                _ => true,
+            },
         };
         self.slots.open_ready(true, now);
         let read = (by_register.next_read <= now).then(|| {

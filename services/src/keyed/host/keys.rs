@@ -294,6 +294,7 @@ impl Handler<ActivationEnded> for Host {
             Ok(None) => {}
             Ok(Some(state)) => {
                 self.slots.at(slot).keep_state(key.clone(), state);
+                self.slots.at(slot).reset_age(clock::now());
                 self.resume_later();
             }
             Err((loss, details)) => self.reporter.borrow_mut().count_lost(loss, 1, || details),
@@ -318,6 +319,7 @@ impl Handler<ActivationEnded> for Host {
         self.reporter.borrow_mut().stats.moved += u64::from(reason == Some(StopReason::Moved));
         self.reporter.borrow_mut().stats.replaced += u64::from(reason == Some(StopReason::Replaced));
         if self.slots.at(slot).ended() {
+            self.slots.at(slot).reset_age(clock::now());
             self.handoffs.has_more();
             self.advance_soon(ctx);
         }

@@ -72,6 +72,7 @@ pub(super) async fn watchdog(
     name: Arc<str>,
     hosting: Hosting,
     limit: Duration,
+    write_off_states: impl Fn() -> u64,
 ) {
     let mut missed = 0;
     loop {
@@ -86,6 +87,7 @@ pub(super) async fn watchdog(
             Hosts::read(&inner.read(), name, &[hosting]).offers.iter().any(|offer| offer.host.node() != node)
         };
         if hosting != Hosting::ByView || has_successor() {
+            let states = write_off_states();
             presence.has_hung.store(true, Relaxed);
             presence.revoke();
             let node = node.name();
@@ -93,6 +95,7 @@ pub(super) async fn watchdog(
                 node,
                 name,
                 ?limit,
+                states,
                 "the thread of keyed actors or a job is blocked; they move without their states"
             );
         } else if missed == CHECKS {
