@@ -14,6 +14,7 @@ use std::time::Duration;
 use actix_memberlist::testing::{Deploy, DeployOrder, Replica, TestCluster};
 use actix_memberlist::{Config, LeaveReport};
 use memberlist_tests::campaign::{Story, seeds, spawn};
+use memberlist_tests::log::Log;
 use memberlist_tests::{ms, secs};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::IndexedRandom;
@@ -187,6 +188,20 @@ fn check_reports(scenario: &Scenario, deploy: &Deploy, reports: &[LeaveReport], 
     }
 }
 
+fn run_seed(seed: u64, is_printed: bool) -> std::thread::Result<(Option<&'static str>, u64)> {
+    catch_unwind(|| TestCluster::run(seed, async |cluster| run(cluster, is_printed).await))
+}
+
+fn run_and_print_warnings(seed: u64) -> std::thread::Result<(Option<&'static str>, u64)> {
+    Log::during(|log| {
+        let outcome = run_seed(seed, true);
+        for line in log.lines().iter().filter(|line| line.level <= tracing::Level::WARN) {
+            println!("{} {}", line.text, line.fields);
+        }
+        outcome
+    })
+}
+
 #[test]
 fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
     let (seeds, is_printed) = seeds("DEPLOY", SEEDS);
@@ -194,8 +209,7 @@ fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
     let next_seed = || seeds.lock().unwrap().next();
     let work = || {
         while let Some(seed) = next_seed() {
-            let outcome =
-                catch_unwind(|| TestCluster::run(seed, async |cluster| run(cluster, is_printed).await));
+            let outcome = if is_printed { run_and_print_warnings(seed) } else { run_seed(seed, false) };
             let (failed, summary) = &mut *results.lock().unwrap();
             match outcome {
                 Ok((excuse, lost)) => {

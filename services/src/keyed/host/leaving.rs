@@ -13,7 +13,8 @@ use crate::keyed::clock::{self, MAX_DURATION};
 use crate::keyed::key::StopReason;
 use crate::keyed::slot::{Loss, Phase};
 
-/// By view: how long a host keeps its slots if no peer asks for them.
+/// How long peers may take to learn of a change of the offers. By view, a host keeps its slots this long unless a peer
+/// asks for them.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
 
 /// How long a host stays after it has released everything. Its last answers must leave, and the owner of a slot may
@@ -29,8 +30,6 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limits of a leave, in the order in which they pass.
 #[derive(Clone, Copy)]
 struct Schedule {
-    /// Peers may still send requests here. If the node left meanwhile, their outcome would be unknown.
-    stay: Instant,
     /// Numbered: the actors are told to stop, even if the register has not accepted the resignation.
     suspend: Instant,
     stop_actors: Instant,
@@ -46,7 +45,6 @@ impl Schedule {
     fn new(now: Instant, within: Duration) -> Self {
         let (deadline, sending) = (now + within, (within / 5).min(MAX_SENDING_TIME));
         Self {
-            stay: now + ANNOUNCEMENT_TIME.min(within / 3),
             suspend: now + within / 3,
             stop_actors: deadline - sending,
             find_successor: deadline - sending * 6 / 10,
@@ -138,14 +136,11 @@ impl Host {
         if is_over || successor_deadline <= now && !self.has_successor() {
             self.slots.iter_mut().for_each(|slot| slot.drop_states(Loss::NoSuccessor));
         }
-        let limits =
-            schedule.into_iter().flat_map(|schedule| [schedule.stay, schedule.suspend, schedule.finish]);
+        let limits = schedule.into_iter().flat_map(|schedule| [schedule.suspend, schedule.finish]);
         if let Some(next) = limits.chain([successor_deadline]).filter(|at| now < *at).min() {
             self.advance_at(next, ctx);
         }
-        let may_get_requests = !self.settings.served.is_empty() && self.hosts.all.len() > 1;
-        let must_stay = may_get_requests && schedule.is_some_and(|schedule| now < schedule.stay);
-        if self.is_handed_over(is_member, now, ctx) && !must_stay || is_over {
+        if self.is_handed_over(is_member, now, ctx) || is_over {
             self.finish_leave(ctx);
         }
     }
@@ -156,10 +151,13 @@ impl Host {
         let is_drained = self.slots.is_drained() && !may_receive;
         let Some(leaving) = &mut self.leaving else { return false };
         leaving.drained_since = is_drained.then(|| leaving.drained_since.unwrap_or(now));
+        // Peers may still send requests here. If the node left meanwhile, the outcome of those would be unknown.
+        let may_get_requests = !self.settings.served.is_empty() && self.hosts.all.len() > 1;
+        let linger = if may_get_requests && leaving.has_deadline() { ANNOUNCEMENT_TIME } else { LINGER };
         match (leaving.drained_since, &self.source) {
             (None, _) => false,
-            (Some(since), _) if now < since + LINGER => {
-                self.advance_at(since + LINGER, ctx);
+            (Some(since), _) if now < since + linger => {
+                self.advance_at(since + linger, ctx);
                 false
             }
             (Some(_), Source::Register(by_register)) if is_member => {
