@@ -31,7 +31,7 @@ pub use self::tasks::TaskSet;
 const SEED_VARIABLE: &str = "MEMBERLIST_TEST_SEED";
 
 /// How long a network policy that is applied late refuses the connections of a new replica.
-const DIAL_FAULT_DURATION: Duration = Duration::from_millis(500);
+const DIAL_FAULT_DURATION: Duration = Duration::from_secs(5);
 
 /// Replicas of an application on an in-memory network, in virtual time. Requires the feature `testing`.
 ///

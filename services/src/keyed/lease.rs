@@ -4,6 +4,7 @@
 //! for a little more than that after an answer that takes a slot from it has *arrived*. The first is
 //! before the register changed and the second after it, so no two clocks have to agree on the time.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::placement::{HostId, Offer, Placement, Seen};
@@ -62,6 +63,8 @@ pub(super) struct Lease {
     offers_changed: Instant,
     /// When this lease has begun.
     granted: Instant,
+    /// The listed hosts whose offers this host has seen.
+    offered: BTreeSet<HostId>,
 }
 
 impl Lease {
@@ -76,6 +79,7 @@ impl Lease {
             differs_since: None,
             offers_changed: now,
             granted: now,
+            offered: BTreeSet::new(),
         }
     }
 
@@ -146,7 +150,7 @@ impl Lease {
         now: Instant,
     ) -> Option<Placement> {
         let oldest = self.oldest(now);
-        let offers = &self.placement.without_resigned(peer_view.offers, oldest);
+        let offers = &self.expected_offers(me, peer_view.offers, oldest);
         let among_offers = offers.iter().position(|offer| offer.host == *me)?;
         let step = STEP.min(self.length / 5);
         let change = if self.placement.lists_exactly(offers) {
@@ -171,6 +175,19 @@ impl Lease {
         };
         let is_due = due + step * turn as u32 <= now && peer_view.is_in_touch;
         is_due.then(|| self.next(offers, now))
+    }
+
+    /// The offers, sorted, with those of newly listed hosts that have not arrived here yet. Removing such a host would move
+    /// its slots back, possibly to a release that cannot read their new states.
+    fn expected_offers(&mut self, me: &HostId, offers: &[Offer], oldest: u64) -> Vec<Offer> {
+        let mut offers = self.placement.without_resigned(offers, oldest);
+        self.offered.retain(|host| self.placement.lists(host));
+        self.offered.extend(offers.iter().map(|offer| offer.host.clone()));
+        offers.extend(
+            self.placement.newer_than(me, oldest).filter(|new| !self.offered.contains(&new.host)).cloned(),
+        );
+        offers.sort();
+        offers
     }
 
     /// The next placement for a host that leaves: the one without it, or once it `is_drained` the one

@@ -143,6 +143,14 @@ impl Placement {
         self.listed().any(|offer| offer.host == *host)
     }
 
+    /// The hosts that were listed after `host`, and after the number `oldest`.
+    pub(super) fn newer_than(&self, host: &HostId, oldest: u64) -> impl Iterator<Item = &Offer> {
+        let current = self.hosts.iter().filter(|listed| listed.until.is_none());
+        let own =
+            current.clone().find(|listed| listed.offer.host == *host).map_or(u64::MAX, |listed| listed.from);
+        current.filter(move |listed| listed.from > own.max(oldest)).map(|listed| &listed.offer)
+    }
+
     /// Whether exactly these hosts are listed. `offers` is sorted.
     pub(super) fn lists_exactly(&self, offers: &[Offer]) -> bool {
         self.listed().count() == offers.len()
