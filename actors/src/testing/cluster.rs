@@ -211,7 +211,10 @@ impl TestCluster {
         let end_dial_fault = async {
             if fault == Some(StartupFault::Dial) {
                 sleep(DIAL_FAULT_DURATION).await;
-                replicas.iter().for_each(|replica| self.0.network.set_outward(replica.addr(), None));
+                for replica in &replicas {
+                    self.0.network.set_outward(replica.addr(), None);
+                    self.0.network.set_inward(replica.addr(), None);
+                }
             }
         };
         tokio::join!(end_dial_fault, join_all(replicas.iter().map(Replica::wait_until_ready)));
@@ -221,7 +224,9 @@ impl TestCluster {
     async fn start_node(&self, identity: &Identity, fault: Option<StartupFault>) -> (Cluster, WallClock) {
         let Shared { seed, network, dns, configure, .. } = &*self.0;
         if fault == Some(StartupFault::Dial) {
-            network.set_outward(identity.addr, Some(Link { refuse: true, ..Link::default() }));
+            let blocked = Link { refuse: true, ..Link::default() };
+            network.set_outward(identity.addr, Some(blocked.clone()));
+            network.set_inward(identity.addr, Some(blocked));
         }
         let clock = WallClock::new(network);
         let builder = Cluster::builder(&identity.name)

@@ -330,14 +330,19 @@ impl Host {
             (Hosts::read(&state, name, &[*hosting]), hosting.with_other_mode(&state, name));
         drop(state);
         match &mut self.source {
-            _ if hosts.offers == self.hosts.offers => {}
+            Source::Register(_) if hosts.offers == self.hosts.offers => {}
             Source::Register(by_register) => by_register.lease.offers_changed(clock::now()),
-            Source::View(_) => {
-                // A host in the same cluster appears some time before its offer does.
-                let is_unknown =
-                    |host: &HostId| *host != self.slots.me && self.hosts.all.binary_search(host).is_err();
+            Source::View(by_view) => {
+                // A host that starts beside this one appears before its offer does. To a newcomer, though, a host
+                // without an offer may also be one that is leaving with its states.
+                let is_newcomer = by_view.is_new(clock::now()) || self.hosts.all.len() <= 1;
+                let has_offer = |host: &HostId| hosts.offers.iter().any(|offer| offer.host == *host);
+                let unknown = hosts
+                    .all
+                    .iter()
+                    .filter(|host| **host != self.slots.me && self.hosts.all.binary_search(host).is_err());
                 let unknown: Vec<_> =
-                    hosts.offers.iter().map(|offer| offer.host.clone()).filter(is_unknown).collect();
+                    unknown.filter(|host| is_newcomer || has_offer(host)).cloned().collect();
                 if !unknown.is_empty() {
                     self.slots.reconsider_unused(&unknown, clock::now());
                 }

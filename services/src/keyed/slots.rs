@@ -102,7 +102,7 @@ impl Slots {
         }
     }
 
-    /// By view: asks hosts that appear with an offer for the slots that were never used here. These hosts have been
+    /// By view: asks unknown hosts for the slots that were never used here. These hosts may have been
     /// running apart from this one, for example because its first dial failed.
     pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], now: Instant) {
         self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, now));

@@ -60,7 +60,7 @@ pub enum DeployOrder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StartupFault {
-    /// Its connections are refused for the first five seconds, so its application starts before it has joined.
+    /// Connections from and to it are refused for the first five seconds, so its application starts before it has joined.
     Dial,
     /// Its first DNS lookup fails.
     Lookup,

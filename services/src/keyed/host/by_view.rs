@@ -33,6 +33,11 @@ impl ByView {
     pub(super) fn new(now: Instant) -> Self {
         Self { number: 0, placement: Placement::default(), seen: Seen::default(), started: now }
     }
+
+    /// Whether slots may have had owners that this host has never seen.
+    pub(super) fn is_new(&self, now: Instant) -> bool {
+        now < self.started + PREVIOUS_OWNER_RETENTION
+    }
 }
 
 impl Host {
@@ -51,12 +56,7 @@ impl Host {
             by_view.number += 1;
             by_view.placement = by_view.placement.next(by_view.number, &offers, oldest);
             by_view.seen.note(by_view.number, now + PREVIOUS_OWNER_RETENTION);
-            self.slots.apply(
-                by_view.number,
-                &by_view.placement,
-                now < by_view.started + PREVIOUS_OWNER_RETENTION,
-                now,
-            );
+            self.slots.apply(by_view.number, &by_view.placement, by_view.is_new(now), now);
             self.handoffs.start_over();
         }
         let settles = by_view.started + SETTLING_TIME;

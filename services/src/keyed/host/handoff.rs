@@ -183,6 +183,9 @@ impl Host {
         waits: &BTreeMap<Slot, u64>,
         is_untyped: bool,
     ) {
+        // This host is reachable, so it is worth waiting for, however long its slots take to drain.
+        let owners = self.slots.iter_mut().flat_map(|slot| &mut slot.previous_owners);
+        owners.filter(|owner| owner.period.host == *host).for_each(|owner| owner.is_precaution = false);
         let mut refused = 0;
         for released in releases.0 {
             let (slot, generation) = (released.slot, released.handoff.generation);
