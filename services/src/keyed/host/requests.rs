@@ -14,6 +14,7 @@ use tokio::time::timeout_at;
 use super::{Host, Source};
 use crate::error::RegisterError;
 use crate::inner::Inner;
+use crate::keyed::clock;
 use crate::keyed::envelope::{Caller, Envelope, margin};
 use crate::keyed::messages::{Answer, Deliver, Outcome, Refusal, Reply};
 use crate::keyed::placement::{Slot, slot_of};
@@ -95,8 +96,11 @@ impl Host {
 
     /// By view: whether this node has just met peers, whose hosts may have the states of the slots that are open here.
     fn may_miss_hosts(&self) -> bool {
-        matches!(self.source, Source::View(_))
-            && (!*self.inner.complete.borrow() || self.hosts_changed.has_changed().unwrap_or(false))
+        let Source::View(by_view) = &self.source else { return false };
+        // Nodes that join together may complete each other's registries before they have those of the cluster.
+        let lacks_entries =
+            || by_view.is_new(clock::now()) && !self.inner.read().registry.unsure().is_empty();
+        !*self.inner.complete.borrow() || self.hosts_changed.has_changed().unwrap_or(false) || lacks_entries()
     }
 
     /// Checks that a request can wait here.
