@@ -17,6 +17,10 @@ const PREVIOUS_OWNER_RETENTION: Duration = Duration::from_secs(30);
 /// started together learn of each other in that time.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
+/// The same for a host that started before its node had joined. The first members that it meets may be other newcomers,
+/// which know no more of the cluster than it does.
+const LATE_JOIN_SETTLING_TIME: Duration = Duration::from_secs(3);
+
 /// How long a new host waits before it takes slots from others: until they all know its node, requests
 /// would not find it.
 const OFFER_DELAY: Duration = Duration::from_secs(1);
@@ -27,11 +31,22 @@ pub(super) struct ByView {
     placement: Placement,
     seen: Seen,
     started: Instant,
+    /// Until this time, only slots that were handed over are opened.
+    settles: Instant,
+    /// Whether the node had not joined at the last advance.
+    pub(super) is_detached: bool,
 }
 
 impl ByView {
     pub(super) fn new(now: Instant) -> Self {
-        Self { number: 0, placement: Placement::default(), seen: Seen::default(), started: now }
+        Self {
+            number: 0,
+            placement: Placement::default(),
+            seen: Seen::default(),
+            started: now,
+            settles: now + SETTLING_TIME,
+            is_detached: false,
+        }
     }
 
     /// Whether slots may have had owners that this host has never seen.
@@ -51,6 +66,11 @@ impl Host {
         }
         let offers = self.offers_by_view(now, ctx);
         let Source::View(by_view) = &mut self.source else { return };
+        let has_joined = node.join_state().is_ready();
+        if std::mem::replace(&mut by_view.is_detached, !has_joined) && has_joined {
+            by_view.settles = now + LATE_JOIN_SETTLING_TIME;
+            self.slots.reconsider_unused(&[], now);
+        }
         let oldest = by_view.seen.passed(now);
         if !by_view.placement.lists_exactly(&offers) {
             by_view.number += 1;
@@ -59,7 +79,7 @@ impl Host {
             self.slots.apply(by_view.number, &by_view.placement, by_view.is_new(now), now);
             self.handoffs.start_over();
         }
-        let settles = by_view.started + SETTLING_TIME;
+        let settles = by_view.settles;
         if !self.inner.is_up_to_date() {
             return was_out_of_touch.set(true);
         }

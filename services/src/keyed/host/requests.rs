@@ -100,7 +100,12 @@ impl Host {
         // Nodes that join together may complete each other's registries before they have those of the cluster.
         let lacks_entries =
             || by_view.is_new(clock::now()) && !self.inner.read().registry.unsure().is_empty();
-        !*self.inner.complete.borrow() || self.hosts_changed.has_changed().unwrap_or(false) || lacks_entries()
+        let has_just_joined =
+            by_view.is_detached && self.inner.node.upgrade().is_some_and(|node| node.join_state().is_ready());
+        has_just_joined
+            || !*self.inner.complete.borrow()
+            || self.hosts_changed.has_changed().unwrap_or(false)
+            || lacks_entries()
     }
 
     /// Checks that a request can wait here.
