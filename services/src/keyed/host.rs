@@ -344,7 +344,8 @@ impl Host {
                 let unknown: Vec<_> =
                     unknown.filter(|host| is_newcomer || has_offer(host)).cloned().collect();
                 if !unknown.is_empty() {
-                    self.slots.reconsider_unused(&unknown, clock::now());
+                    // An established host must not stall its slots for an unknown host that it cannot reach.
+                    self.slots.reconsider_unused(&unknown, !by_view.is_new(clock::now()), clock::now());
                 }
             }
         }

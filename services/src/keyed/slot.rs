@@ -167,7 +167,7 @@ impl SlotState {
     }
 
     /// By view: if the slot was never used, forgets that it was opened, and asks hosts that may have had it all along.
-    pub(super) fn reconsider_if_unused(&mut self, hosts: &[HostId], now: Instant) {
+    pub(super) fn reconsider_if_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         if self.is_used || self.phase == Phase::Elsewhere {
             return;
         }
@@ -175,7 +175,7 @@ impl SlotState {
             self.begin_wait(Awaiting::PreviousOwners);
         }
         self.custody = Custody::Unknown;
-        hosts.iter().for_each(|host| self.add_previous_owner(host, Some(now + GRACE_PERIOD), true));
+        hosts.iter().for_each(|host| self.add_previous_owner(host, Some(now + GRACE_PERIOD), is_precaution));
     }
 
     fn begin_wait(&mut self, awaiting: Awaiting) {

@@ -104,8 +104,8 @@ impl Slots {
 
     /// By view: asks unknown hosts for the slots that were never used here. These hosts may have been
     /// running apart from this one, for example because its first dial failed.
-    pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], now: Instant) {
-        self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, now));
+    pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
+        self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, is_precaution, now));
     }
 
     /// By view: waits for these hosts too, in the slots that ask all hosts.

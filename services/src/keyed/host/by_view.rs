@@ -51,7 +51,7 @@ impl ByView {
 
     /// Whether slots may have had owners that this host has never seen.
     pub(super) fn is_new(&self, now: Instant) -> bool {
-        now < self.started + PREVIOUS_OWNER_RETENTION
+        self.is_detached || now < self.settles + PREVIOUS_OWNER_RETENTION
     }
 }
 
@@ -69,7 +69,7 @@ impl Host {
         let has_joined = node.join_state().is_ready();
         if std::mem::replace(&mut by_view.is_detached, !has_joined) && has_joined {
             by_view.settles = now + LATE_JOIN_SETTLING_TIME;
-            self.slots.reconsider_unused(&[], now);
+            self.slots.reconsider_unused(&[], false, now);
         }
         let oldest = by_view.seen.passed(now);
         if !by_view.placement.lists_exactly(&offers) {
