@@ -174,11 +174,11 @@ impl Shop {
             let mut ledger = shop.ledger.borrow_mut();
             match result {
                 Ok(number) => ledger.carts[number as usize].items.push(item),
-                // The caller's own replica has ended. A real service finishes its requests before it leaves.
+                // The caller's own replica is ending. A real service finishes its requests before it leaves.
                 Err(
                     KeyedError::Unknown(AskError::NotSent(NotSent::Unknown(Cause::Stopped)))
                     | KeyedError::Never(NotHandled::Link(
-                        AskError::Send(SendError::Stopped)
+                        AskError::Send(SendError::Leaving | SendError::Stopped)
                         | AskError::NotSent(NotSent::Never(Cause::Stopped)),
                     )),
                 ) => {}
