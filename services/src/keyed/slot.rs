@@ -114,6 +114,9 @@ pub(super) struct SlotState {
     followed: Vec<(HostId, u64)>,
     /// States of a lower generation are outdated, because a later owner has not passed its own on.
     min_generation: u64,
+    /// Numbered: the same for copies only. A later owner has resigned with all slots released, so it never had states
+    /// whose custody is still to be passed on.
+    min_copy_generation: u64,
 
     custody: Custody,
     /// Grows with each owner that opens the slot.
@@ -186,7 +189,9 @@ impl SlotState {
 
     /// Drops the states if another host may have had newer ones.
     fn end_wait(&mut self, mode: PlacementMode) {
-        let min_generation = std::mem::take(&mut self.min_generation);
+        let for_copies = std::mem::take(&mut self.min_copy_generation);
+        let min_generation =
+            std::mem::take(&mut self.min_generation).max(if self.has_custody() { 0 } else { for_copies });
         if self.generation < min_generation && !(mode == PlacementMode::ByView && self.has_custody()) {
             self.drop_states(Loss::Conflict);
             if mode == PlacementMode::Numbered {
@@ -252,6 +257,13 @@ impl SlotState {
             if self.phase == Phase::Waiting {
                 self.min_generation = self.min_generation.max(generation);
             }
+        }
+    }
+
+    /// Numbered: stops waiting for previous owners that have recorded the release of all slots in the register.
+    pub(super) fn forget_released(&mut self, is_released: impl Fn(&OwnershipPeriod) -> bool) {
+        for owner in self.previous_owners.extract_if(.., |owner| is_released(&owner.period)) {
+            self.min_copy_generation = self.min_copy_generation.max(owner.period.from);
         }
     }
 

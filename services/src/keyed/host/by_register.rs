@@ -106,10 +106,9 @@ impl Host {
         let (lease, has_lease) = (by_register.lease.length, by_register.lease.end.is_some());
         let oldest = by_register.lease.oldest(now);
         let placement = &by_register.lease.placement;
+        self.slots.iter_mut().for_each(|slot| slot.forget_released(|period| placement.is_released(period)));
         self.slots.forget_previous_owners(|owner| {
-            let has_expired =
-                owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now);
-            has_expired || placement.is_released(&owner.period)
+            owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now)
         });
         // A refused node may have the name of a running one, whose slots it would take for abandoned.
         let has_joined = match self.settings.hosting {
