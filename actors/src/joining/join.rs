@@ -53,7 +53,8 @@ struct Joining {
 impl Joining {
     fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
         let mut known = BTreeSet::new();
-        if requester != JoinRequester::Program {
+        // A node that has not joined yet may know its seeds only through another newcomer, while they do not know it.
+        if requester != JoinRequester::Program && !node.attempts.is_searching() {
             let view = node.view.borrow();
             let others = view.alive().filter(|member| member.id != view.local().id);
             known.extend(others.map(|member| member.addr));
