@@ -168,15 +168,13 @@ async fn run(cluster: TestCluster, is_printed: bool) -> (Option<&'static str>, u
     assert!(lost == 0 || excuse.is_some(), "{lost} states were lost in a planned deploy");
     assert_eq!(counted_losses(&cluster), lost, "the loss counters differ from the ledger");
     check_reports(&scenario, &deploy, &reports, lost);
-    // While no replica offers to host, callers try the leaving ones, and a request can meet the moment of the leave.
-    let has_gap = deploy.batch_size >= scenario.replicas && !scenario.hosting_delay.is_zero();
+    // If several hosts leave together, or none offers yet, a caller may still try a host at the moment of its leave.
+    let may_meet_leave = deploy.batch_size > 1 || scenario.replicas == 1;
     let ledger = shop.ledger.borrow();
     assert_eq!(ledger.running_jobs, 1, "the job does not run after the deploy");
-    assert!(
-        excuse.is_some() || has_gap || ledger.failed_requests.is_empty(),
-        "requests failed: {:?}",
-        ledger.failed_requests
-    );
+    let is_expected = |error: &&String| may_meet_leave && error.ends_with("the peer has left");
+    let failed: Vec<_> = ledger.failed_requests.iter().filter(|error| !is_expected(error)).collect();
+    assert!(excuse.is_some() || failed.is_empty(), "requests failed: {failed:?}");
     (excuse, lost)
 }
 
