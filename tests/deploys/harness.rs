@@ -128,3 +128,10 @@ async fn wrong_result_type_is_named(cluster: TestCluster) {
     cluster.start(1, async |_| 1_u32).await;
     cluster.app::<bool>(0);
 }
+
+#[test]
+fn equal_seeds_draw_equal_deploys() {
+    let draw = |seed| TestCluster::run(seed, async |cluster| [(); 5].map(|()| cluster.random_deploy()));
+    assert_eq!(draw(1), draw(1));
+    assert_ne!(draw(1), draw(2));
+}

@@ -1,12 +1,11 @@
 //! The metrics of keyed actors and jobs. The services crate writes them, and the node exports them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
-use crate::supervisor::lock;
 
 /// The number of names with metrics of their own. Further names share one entry.
 const MAX_NAMES: usize = 256;
@@ -39,6 +38,10 @@ pub struct JobMetrics {
     pub running: u64,
     /// The runs, by event: `started`, `finished`, `interrupted` or `panicked`.
     pub events: BTreeMap<&'static str, u64>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Metrics by name.
