@@ -53,7 +53,7 @@ struct Joining {
 impl Joining {
     fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
         let mut known = BTreeSet::new();
-        // A node that has not joined yet may know its seeds only through another newcomer, while they do not know it.
+        // A node that has not joined yet may know its seeds only through another joining node, before they know it.
         if requester != JoinRequester::Program && !node.attempts.is_searching() {
             let view = node.view.borrow();
             let others = view.alive().filter(|member| member.id != view.local().id);

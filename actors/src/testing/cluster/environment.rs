@@ -1,4 +1,4 @@
-//! What a platform provides to the replicas of a test: names, addresses, DNS and a wall clock.
+//! The names, addresses, DNS and wall clocks of the replicas in a test.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
