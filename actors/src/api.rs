@@ -1,6 +1,5 @@
 //! The public API of a node: the builder, the handle, peers, subscriptions and shared values.
 
-pub(crate) mod broadcast;
 pub(crate) mod channel;
 pub(crate) mod cluster;
 mod events;

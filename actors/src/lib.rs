@@ -77,7 +77,6 @@ mod testing;
 mod transport;
 mod types;
 
-pub use self::api::broadcast::{Broadcast, Spread};
 pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
 pub use self::api::cluster::{Cluster, WeakCluster};
 pub use self::api::fanout::{Fanout, Select};
@@ -96,6 +95,7 @@ pub use self::joining::discover;
 pub use self::joining::discover::Discover;
 pub use self::joining::resolve::{Resolver, Resolving, SystemResolver};
 pub use self::messaging::link::LinkStatus;
+pub use self::messaging::own_broadcasts::{Broadcast, Spread};
 pub use self::metrics::{Histogram, InboxMetrics, LaneMetrics, Metrics};
 pub use self::security::keyring::Keyring;
 pub use self::types::errors::{

@@ -7,5 +7,7 @@ pub(crate) mod datagrams;
 pub(crate) mod delivery;
 pub(crate) mod handlers;
 pub(crate) mod link;
+pub(crate) mod own_broadcasts;
+pub(crate) mod requests;
 pub(crate) mod senders;
 pub(crate) mod upload_handler;

@@ -16,7 +16,6 @@ use memberlist_protocol::membership::{NodeId, View, canonical};
 use memberlist_protocol::wire::packet::Labels;
 use tokio::sync::oneshot;
 
-use crate::api::broadcast::{Broadcast, Spread};
 use crate::api::fanout::Select;
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
@@ -25,6 +24,7 @@ use crate::api::requests::LeaveReport;
 use crate::core::refused_peers::RefusedPeer;
 use crate::messages::{AfterPing, ToDelegates, ToDetector};
 use crate::messaging::datagrams::{Target, UntypedDatagram};
+use crate::messaging::own_broadcasts::{Broadcast, Spread};
 use crate::metrics::{JobMetrics, KeyedMetrics, Metrics};
 use crate::security::Keyring;
 use crate::supervisor::lock;

@@ -22,8 +22,6 @@ pub(crate) struct HandleNode {
     pub(crate) joining: Arc<JoiningNode>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
-    /// A reference count: each broadcast of this node that is still to be gossiped holds one more.
-    pub(crate) broadcasts: Arc<()>,
     /// The number of states that the application shares.
     pub(crate) shares: Arc<AtomicUsize>,
     /// The states of members that were in the last metrics.
@@ -58,7 +56,6 @@ impl HandleNode {
             joining,
             #[cfg(feature = "tls")]
             tls: None,
-            broadcasts: Arc::default(),
             shares: Arc::default(),
             member_states: Mutex::default(),
             shared_values: Mutex::default(),

@@ -3,7 +3,6 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,7 +11,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use memberlist_protocol::link::{Carrier, Lane, Limits};
 use memberlist_protocol::membership::{Member, NodeId};
-use memberlist_protocol::wire::handler_name::{HandlerName, MAX_NUMBERED_KIND};
+use memberlist_protocol::wire::handler_name::HandlerName;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
@@ -22,10 +21,11 @@ use crate::messages::{OutboundUpload, ToTransport};
 use crate::messaging::datagrams::Target;
 use crate::messaging::delivery::DeliveryReport;
 use crate::messaging::link::{LinkStatus, MessageKind, OutboundMessage};
+use crate::messaging::requests::{Outcome, Response, lost};
 use crate::types::message_type::{FindType, MessageType};
 use crate::types::peer_message::PeerMessage;
 use crate::types::upload::{BodyPiece, SENT, WAITING};
-use crate::types::{AskError, Cause, NotSent, SendError, peer_message, readable};
+use crate::types::{AskError, NotSent, SendError, peer_message, readable};
 
 /// The handle of another member. It does not keep the node running, and may outlive the member: then sending is an error.
 #[derive(Clone)]
@@ -214,7 +214,8 @@ impl Peer {
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
         let (bytes, until) = (peer_message::encode(msg)?, Instant::from_std(after(within)));
         let answer = self.once_there_is_room(|| self.queue_request::<M>(bytes.clone(), until)).await?;
-        Ok(response::<M>(self.node.clone(), answer, until))
+        let node = self.node.clone();
+        Ok(async move { node.response::<M>(answer, until).await })
     }
 
     /// Sends a request at once, with the encoded message in `bytes`; the future is the response.
@@ -226,15 +227,11 @@ impl Peer {
         let until = Instant::from_std(after(within));
         let asked = bytes.and_then(|bytes| self.queue_request::<M>(bytes, until));
         let node = self.node.clone();
-        async move { response::<M>(node, asked.map_err(AskError::Send)?, until).await }
+        async move { node.response::<M>(asked.map_err(AskError::Send)?, until).await }
     }
 
     fn queue_request<M: PeerMessage>(&self, bytes: Bytes, until: Instant) -> Result<Response, SendError> {
-        let (reply, answer) = oneshot::channel();
-        let what = MessageKind::Ask(self.handler(M::KIND), until.into_std());
-        let request = OutboundMessage::new(what, bytes, DeliveryReport::Ask(Some(reply)));
-        self.queue_outbound(M::LANE, request.of(Some(MessageType::find::<M>)))?;
-        Ok(answer)
+        self.node.queue_request::<M>(&self.id, self.handler(M::KIND), bytes, until)
     }
 
     /// Sends a message with a body of any length to its handler there
@@ -367,7 +364,7 @@ impl Peer {
         let (reply, report) = oneshot::channel();
         let what = MessageKind::Tell(self.handler(kind));
         let outbound = OutboundMessage::new(what, bytes, DeliveryReport::One(reply)).of(of);
-        self.queue_outbound(lane, outbound)?;
+        self.node.queue_outbound(&self.id, lane, outbound)?;
         Ok(Sent(Outcome::new(report, &self.node)))
     }
 
@@ -375,26 +372,7 @@ impl Peer {
     pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
         let what = MessageKind::Tell(self.handler(M::KIND));
         let message = OutboundMessage::new(what, peer_message::encode(msg)?, DeliveryReport::Log);
-        self.queue_outbound(M::LANE, message.of(Some(MessageType::find::<M>)))
-    }
-
-    fn queue_outbound(&self, lane: Lane, outbound: OutboundMessage) -> Result<(), SendError> {
-        if let MessageKind::Tell(name) | MessageKind::Ask(name, _) = outbound.what {
-            // To itself a node can say anything, whatever the wire.
-            self.node.check_kind(name.kind).or_else(|error| {
-                if self.node.view.borrow().local().id == self.id { Ok(()) } else { Err(error) }
-            })?;
-            if name.number > 0 && name.kind.len() > MAX_NUMBERED_KIND {
-                let why = format!("a KIND with a numbered handler has at most {MAX_NUMBERED_KIND} bytes");
-                return Err(SendError::Encode(why));
-            }
-        }
-        let (len, max) = (outbound.bytes.len(), self.node.max_message());
-        if len > max {
-            return Err(SendError::TooLarge { len, max });
-        }
-        let lane = if len > Limits::of(&self.node.config).over(Carrier::Main) { Lane::Bulk } else { lane };
-        self.node.link_to(&self.id)?.send(&self.node, lane, outbound).map_err(|(error, _)| error)
+        self.node.queue_outbound(&self.id, M::LANE, message.of(Some(MessageType::find::<M>)))
     }
 
     /// Pings the member, as [`Cluster::ping`](crate::Cluster::ping) does.
@@ -408,49 +386,8 @@ impl Peer {
     }
 }
 
-/// The response to a request, once it is there.
-type Response = oneshot::Receiver<Result<Bytes, AskError>>;
-
-/// Waits for the response to a request.
-async fn response<M: PeerMessage>(
-    node: Arc<HandleNode>,
-    answer: Response,
-    until: Instant,
-) -> Result<M::Result, AskError> {
-    let answer = node.timers.timeout_at(until, answer).await.map_err(|_| AskError::Timeout)?;
-    let bytes = answer.unwrap_or_else(|_| Err(AskError::NotSent(lost(&node.stopped))))?;
-    readable::decode_response(&bytes)
-}
-
-/// The error of a message whose result was lost in this node.
-fn lost(stopped: &AtomicBool) -> NotSent {
-    NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
-}
-
 fn gone(core: &Core) -> SendError {
     if *core.closing.borrow() { SendError::Stopped } else { SendError::Gone }
-}
-
-/// The delivery result of something that was queued, once it is known.
-#[derive(Debug)]
-pub(crate) struct Outcome {
-    result: oneshot::Receiver<Result<(), NotSent>>,
-    stopped: Arc<AtomicBool>,
-}
-
-impl Outcome {
-    pub(crate) fn new(result: oneshot::Receiver<Result<(), NotSent>>, core: &Core) -> Self {
-        Self { result, stopped: core.stopped.clone() }
-    }
-}
-
-impl Future for Outcome {
-    type Output = Result<(), NotSent>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let result = std::task::ready!(Pin::new(&mut self.result).poll(cx));
-        Poll::Ready(result.unwrap_or_else(|_| Err(lost(&self.stopped))))
-    }
 }
 
 /// The delivery result of a message to a peer: `Ok` when it is in the queue of a handler there, `Never` when it surely reaches

@@ -26,6 +26,8 @@ pub(crate) struct NodeShared {
     pub(crate) datagrams: UserDatagrams,
     /// The links to peers: users' messages that go over streams.
     pub(crate) links: Links,
+    /// A reference count: each broadcast of this node that is still to be gossiped holds one more.
+    pub(crate) broadcasts: Arc<()>,
     /// Keys, labels and encryption.
     pub(crate) credentials: Credentials,
     /// Dead members that other nodes list and this node's table does not, as of the last time that
@@ -50,6 +52,7 @@ impl NodeShared {
             mailboxes: Mailboxes::new(&core.config),
             datagrams: UserDatagrams::new(core.view().local().name()),
             links: Links::new(core.config.total_queue_bytes),
+            broadcasts: Arc::default(),
             credentials,
             unmet: Mutex::default(),
             history: Mutex::default(),

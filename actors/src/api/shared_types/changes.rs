@@ -8,8 +8,8 @@ use memberlist_protocol::sync::lww_map::Write;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::api::broadcast::{Broadcast, Spread};
 use crate::api::handle::HandleNode;
+use crate::messaging::own_broadcasts::{Broadcast, Spread};
 use crate::metrics::DropReason;
 use crate::supervisor::lock;
 use crate::types::peer_message::{self, PeerMessage};

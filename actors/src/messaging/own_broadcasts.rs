@@ -1,4 +1,4 @@
-//! Broadcasts of the program, on their way from the handle to BroadcastQueue.
+//! This node's own broadcasts, on their way to BroadcastQueue.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -9,10 +9,10 @@ use bytes::Bytes;
 use memberlist_protocol::wire::message::UserBroadcast;
 use tokio::sync::oneshot;
 
-use crate::api::handle::HandleNode;
-use crate::api::peer::Outcome;
 use crate::messages::{Broadcasting, ToQueue};
 use crate::messaging::broadcasts::{address, is_gossiped};
+use crate::messaging::requests::Outcome;
+use crate::node::NodeShared;
 use crate::types::message_type::MessageType;
 use crate::types::{NotSent, SendError};
 
@@ -64,7 +64,7 @@ impl Future for Spread {
     }
 }
 
-impl HandleNode {
+impl NodeShared {
     /// Queues a broadcast to all other members; see [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
     pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<Spread, SendError> {
         self.check_kind(kind)?;
