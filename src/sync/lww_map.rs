@@ -6,16 +6,23 @@
 //!
 //! Two copies find what differs without sending what is equal: each write falls into a bucket by
 //! its hash, and a [`Digest`] has the sum of the hashes in each bucket.
+//!
+//! A map with a TTL [drops old writes](LwwMap::expire_writes) without tombstones, and refuses them
+//! afterwards. Copies expire writes at different moments, so they compare only the writes since a
+//! common time. All times are in microseconds since 1970.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
-use std::ops::Bound;
+use std::ops::{Bound, Deref};
 
 use ecow::EcoBytes;
 use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
+use self::memory::Usage;
+
+mod memory;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +31,10 @@ pub const OVERHEAD: usize = 16;
 
 /// The most buckets of a digest. Among 100,000 entries some 50 travel for one that differs.
 const BUCKETS: usize = 2048;
+
+/// The size from which a map maintains its bucket sums, which take 16 KiB. A smaller map computes
+/// them on demand. A map frees them below half of this size.
+const CACHE_SUMS_FROM: usize = 64 << 10;
 
 /// The entries that are searched for one page, as a multiple of its size: no page takes long.
 const SEARCHED: usize = 8;
@@ -56,6 +67,18 @@ impl Version {
     }
 }
 
+/// The encoded key of a write. Clones share their bytes.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Key(EcoBytes);
+
+impl Deref for Key {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        &self.0
+    }
+}
+
 /// A write to one key, or its removal. Clones share their bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
@@ -64,6 +87,10 @@ pub struct Write {
 }
 
 impl Write {
+    pub(super) fn new(key: &[u8], value: Option<&[u8]>, time: u64) -> Self {
+        Self { key: key.into(), version: Version { time, value: value.map(Into::into) } }
+    }
+
     fn of((key, version): (&EcoBytes, &Version)) -> Self {
         Self { key: key.clone(), version: version.clone() }
     }
@@ -71,6 +98,16 @@ impl Write {
     /// The key.
     pub fn key(&self) -> &[u8] {
         &self.key
+    }
+
+    /// The key as an owned value that shares its bytes with this write.
+    pub fn shared_key(&self) -> Key {
+        Key(self.key.clone())
+    }
+
+    /// The time of the write, in microseconds since 1970.
+    pub fn time(&self) -> u64 {
+        self.version.time
     }
 
     /// The value, or `None` for a removal.
@@ -89,8 +126,34 @@ impl Write {
 #[error("no room for {0} more bytes")]
 pub struct NoRoom(pub usize);
 
-/// A summary of a map: the sum of the hashes in each of its buckets.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The number of bytes by which a write may grow a map.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Room {
+    /// Limits the growth of [`LwwMap::size`].
+    Size(usize),
+    /// Limits the growth of [`LwwMap::memory`].
+    Memory(usize),
+}
+
+/// The effect of [`LwwMap::apply`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// The write was ignored, because the copy has this write or a later one.
+    Outdated,
+    /// The write was refused, because it is older than [`LwwMap::expired_before`].
+    Expired,
+    /// The write was stored, but readers see no change: it repeats the current value, or it removes
+    /// a key that has no value.
+    Unchanged,
+    /// The key has a new value.
+    Written,
+    /// The key no longer has a value.
+    Removed,
+}
+
+/// A summary of a map: the sum of the hashes in each of its buckets. The default digest differs
+/// from every map in all buckets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(Vec<u64>);
 
 /// Some of the writes that another copy may lack, in the order of their keys.
@@ -102,36 +165,80 @@ pub struct Page {
     pub next: Option<Vec<u8>>,
 }
 
-/// One node's copy of a map.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// One node's copy of a map. Two copies are equal if they hold the same writes.
+#[derive(Clone, Debug, Default)]
 pub struct LwwMap {
     entries: BTreeMap<EcoBytes, Version>,
-    /// The time and the key of each tombstone.
-    tombstones: BTreeSet<(u64, EcoBytes)>,
-    sums: Vec<u64>,
-    size: usize,
+    /// The time and key of each tombstone, and of each value if `indexes_values` is set.
+    by_time: BTreeSet<(u64, EcoBytes)>,
+    indexes_values: bool,
+    /// No entry is older than this.
+    expired_before: u64,
+    totals: Totals,
 }
 
-impl Default for LwwMap {
-    fn default() -> Self {
-        Self { entries: BTreeMap::new(), tombstones: BTreeSet::new(), sums: vec![0; BUCKETS], size: 0 }
+impl PartialEq for LwwMap {
+    fn eq(&self, other: &Self) -> bool {
+        self.entries == other.entries
+    }
+}
+
+impl Eq for LwwMap {}
+
+/// Sums over all entries of a map.
+#[derive(Clone, Debug, Default)]
+struct Totals {
+    usage: Usage,
+    tombstones: usize,
+    checksum: u64,
+    /// The sum of the hashes in each of [`BUCKETS`] buckets. Empty in a small map.
+    sums: Vec<u64>,
+}
+
+impl Totals {
+    fn add(&mut self, key: &[u8], version: &Version) {
+        self.usage = self.usage.plus(Usage::of(key, version));
+        self.tombstones += usize::from(version.value.is_none());
+        let hash = version.hash(key);
+        self.checksum = self.checksum.wrapping_add(hash);
+        add(&mut self.sums, hash);
+    }
+
+    fn subtract(&mut self, key: &[u8], version: &Version) {
+        self.usage = self.usage.minus(Usage::of(key, version));
+        self.tombstones -= usize::from(version.value.is_none());
+        let hash = version.hash(key);
+        self.checksum = self.checksum.wrapping_sub(hash);
+        subtract(&mut self.sums, hash);
     }
 }
 
 impl LwwMap {
+    /// Creates an empty map that indexes all writes by time, so that [`expire_writes`](Self::expire_writes)
+    /// and the `_since` methods visit only old writes. Use it for maps with a TTL. The default map
+    /// indexes only tombstones, and scans all entries in those methods.
+    pub fn expiring() -> Self {
+        Self { indexes_values: true, ..Self::default() }
+    }
+
     /// The latest write to a key, which may be its removal.
     pub fn get(&self, key: &[u8]) -> Option<Write> {
         self.entries.get_key_value(key).map(Write::of)
     }
 
-    /// The latest writes to the keys that have a value.
+    /// The latest writes to the keys that have a value, in key order.
     pub fn entries(&self) -> impl Iterator<Item = Write> {
         self.entries.iter().filter(|(_, version)| version.value.is_some()).map(Write::of)
     }
 
+    /// All values and tombstones, in key order.
+    pub fn writes(&self) -> impl Iterator<Item = Write> {
+        self.entries.iter().map(Write::of)
+    }
+
     /// The number of keys that have a value.
     pub fn len(&self) -> usize {
-        self.entries.len() - self.tombstones.len()
+        self.entries.len() - self.totals.tombstones
     }
 
     /// Whether no key has a value.
@@ -141,91 +248,220 @@ impl LwwMap {
 
     /// The number of tombstones.
     pub fn tombstones(&self) -> usize {
-        self.tombstones.len()
+        self.totals.tombstones
     }
 
-    /// The bytes that count for all entries and tombstones.
+    /// The total [size](Write::size) of all values and tombstones, in bytes.
     pub fn size(&self) -> usize {
-        self.size
+        self.totals.usage.size
     }
 
-    /// A write at `now`, in microseconds since 1970, which is yet to be [merged](Self::merge). It
-    /// outranks what this copy has under the key, even if that comes from a clock that is ahead.
+    /// An upper bound of the map's heap memory in bytes, including tree nodes, the time index and
+    /// allocator overhead. Takes constant time. Removing a key never increases the result.
+    pub fn memory(&self) -> usize {
+        self.totals.usage.memory(self.indexes_values)
+    }
+
+    /// The time before which this copy has dropped all writes, and refuses new ones.
+    pub fn expired_before(&self) -> u64 {
+        self.expired_before
+    }
+
+    /// The time of the oldest write in an [expiring](Self::expiring) map, or of the oldest tombstone
+    /// in any other map.
+    pub fn oldest_indexed(&self) -> Option<u64> {
+        self.by_time.first().map(|(time, _)| *time)
+    }
+
+    /// Creates a write at `now`, without [applying](Self::apply) it. The write outranks what this
+    /// copy has under the key, even if that comes from a clock that is ahead. Its time is never
+    /// below [`expired_before`](Self::expired_before).
     pub fn write(&self, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
-        let time = self.entries.get(key).map_or(now, |known| now.max(known.time.saturating_add(1)));
-        Write { key: key.into(), version: Version { time, value: value.map(Into::into) } }
+        let earliest =
+            self.entries.get(key).map_or(self.expired_before, |known| known.time.saturating_add(1));
+        Write::new(key, value, now.max(earliest))
     }
 
-    /// Merges a write, and returns whether it was later than what this copy had.
+    /// [Applies](Self::apply) a write, and returns whether it was stored.
     ///
     /// # Errors
-    /// [`NoRoom`] if the map would grow by more than `room` bytes; nothing has changed then.
-    pub fn merge(&mut self, Write { key, version }: Write, room: usize) -> Result<bool, NoRoom> {
-        let entry = self.entries.entry(key.clone());
+    /// [`NoRoom`] if [`size`](Self::size) would grow by more than `room` bytes. The map is unchanged.
+    pub fn merge(&mut self, write: Write, room: usize) -> Result<bool, NoRoom> {
+        Ok(!matches!(self.apply(write, Room::Size(room))?, Applied::Outdated | Applied::Expired))
+    }
+
+    /// Stores a write unless it is outdated or expired, and reports its effect.
+    ///
+    /// # Errors
+    /// [`NoRoom`] if the map would grow by more than `room`. The map is unchanged. Removing a key
+    /// that has a value always fits.
+    pub fn apply(&mut self, Write { key, version }: Write, room: Room) -> Result<Applied, NoRoom> {
+        if version.time < self.expired_before {
+            return Ok(Applied::Expired);
+        }
+        let entry = self.entries.entry(key);
+        // For a known key this is the stored allocation, which the index must share.
+        let key = entry.key();
         let known = if let Entry::Occupied(known) = &entry { Some(known.get()) } else { None };
         if known.is_some_and(|known| *known >= version) {
-            return Ok(false);
+            return Ok(Applied::Outdated);
         }
-        let (before, after) = (known.map_or(0, |known| known.size(&key)), version.size(&key));
+
+        let before = self.totals.usage;
+        let replaced = known.map_or_else(Usage::default, |known| Usage::of(key, known));
+        let after = before.minus(replaced).plus(Usage::of(key, &version));
+        let (before, after, room) = match room {
+            Room::Size(room) => (before.size, after.size, room),
+            Room::Memory(room) => {
+                (before.memory(self.indexes_values), after.memory(self.indexes_values), room)
+            }
+        };
         if after.saturating_sub(before) > room {
             return Err(NoRoom(after - before));
         }
+
+        let applied = match &version.value {
+            value if value.as_ref() == known.and_then(|known| known.value.as_ref()) => Applied::Unchanged,
+            Some(_) => Applied::Written,
+            None => Applied::Removed,
+        };
         if let Some(known) = known {
-            subtract(&mut self.sums, known.hash(&key));
-            if known.value.is_none() {
-                self.tombstones.remove(&(known.time, key.clone()));
+            self.totals.subtract(key, known);
+            if self.indexes_values || known.value.is_none() {
+                self.by_time.remove(&(known.time, key.clone()));
             }
         }
-        add(&mut self.sums, version.hash(&key));
-        if version.value.is_none() {
-            self.tombstones.insert((version.time, key));
+        self.totals.add(key, &version);
+        if self.indexes_values || version.value.is_none() {
+            self.by_time.insert((version.time, key.clone()));
         }
-        self.size = self.size - before + after;
         match entry {
             Entry::Occupied(mut known) => drop(known.insert(version)),
             Entry::Vacant(place) => drop(place.insert(version)),
         }
-        Ok(true)
+        self.update_cached_sums();
+        Ok(applied)
     }
 
-    /// Forgets the tombstones that were written before a time. A copy that has missed such a removal
-    /// can bring the value back from then on.
+    /// Drops the write to a key without leaving a tombstone. Another copy can restore the write.
+    pub fn forget(&mut self, key: &[u8]) {
+        self.take(key);
+    }
+
+    fn take(&mut self, key: &[u8]) -> Option<Version> {
+        let (key, version) = self.entries.remove_entry(key)?;
+        self.totals.subtract(&key, &version);
+        if self.indexes_values || version.value.is_none() {
+            self.by_time.remove(&(version.time, key));
+        }
+        self.update_cached_sums();
+        Some(version)
+    }
+
+    fn update_cached_sums(&mut self) {
+        if self.size() < CACHE_SUMS_FROM / 2 {
+            self.totals.sums = Vec::new();
+        } else if self.size() >= CACHE_SUMS_FROM && self.totals.sums.is_empty() {
+            self.totals.sums = self.sums(BUCKETS);
+        }
+    }
+
+    /// Drops the tombstones that were written before a time. From then on, a copy that has missed
+    /// such a removal can restore the value.
     pub fn expire(&mut self, before: u64) {
-        while self.tombstones.first().is_some_and(|(time, _)| *time < before)
-            && let Some((_, key)) = self.tombstones.pop_first()
-            && let Some(tombstone) = self.entries.remove(&key)
+        let mut from = Bound::Unbounded;
+        while let Some((time, key)) = self.by_time.range((from, Bound::Unbounded)).next().cloned()
+            && time < before
         {
-            subtract(&mut self.sums, tombstone.hash(&key));
-            self.size -= tombstone.size(&key);
+            if !self.indexes_values || self.entries.get(&key).is_some_and(|known| known.value.is_none()) {
+                self.take(&key);
+            }
+            from = Bound::Excluded((time, key));
         }
     }
 
-    /// A number that is the same for equal copies, and almost surely not for others.
+    /// Drops all values and tombstones that were written before a time, and refuses such writes from
+    /// now on. Calls `on_expired` for each dropped value. Never lowers
+    /// [`expired_before`](Self::expired_before).
+    pub fn expire_writes(&mut self, before: u64, mut on_expired: impl FnMut(Key)) {
+        let keys: Vec<_> = self.older_than(before).map(|(key, _)| key.clone()).collect();
+        self.expired_before = self.expired_before.max(before);
+        for key in keys {
+            if self.take(&key).is_some_and(|version| version.value.is_some()) {
+                on_expired(Key(key));
+            }
+        }
+    }
+
+    /// Lowers [`expired_before`](Self::expired_before) to `to`, after a clock that was ahead has been
+    /// corrected. Never raises it. Other copies can then restore the dropped writes since `to`.
+    pub fn reset_expired_before(&mut self, to: u64) {
+        self.expired_before = self.expired_before.min(to);
+    }
+
+    fn older_than(&self, time: u64) -> Box<dyn Iterator<Item = (&EcoBytes, &Version)> + '_> {
+        if time <= self.expired_before {
+            Box::new(std::iter::empty())
+        } else if self.indexes_values {
+            let old = self.by_time.iter().take_while(move |(written, _)| *written < time);
+            Box::new(old.filter_map(|(_, key)| self.entries.get_key_value(key)))
+        } else {
+            Box::new(self.entries.iter().filter(move |(_, version)| version.time < time))
+        }
+    }
+
+    /// A number that is the same for equal copies, and almost surely differs for unequal copies.
     pub fn checksum(&self) -> u64 {
-        self.sums.iter().fold(0, |all, sum| all.wrapping_add(*sum))
+        self.totals.checksum
     }
 
-    /// The digest, in at most `max` buckets. A small map takes fewer: there a long digest costs more
-    /// than the entries that it saves.
+    /// The [checksum](Self::checksum) of the writes at or after `since`.
+    pub fn checksum_since(&self, since: u64) -> u64 {
+        self.older_than(since)
+            .fold(self.checksum(), |sum, (key, version)| sum.wrapping_sub(version.hash(key)))
+    }
+
+    /// The digest, in at most `max` buckets. A small map uses fewer buckets, because a long digest
+    /// would cost more than the entries that it saves.
     pub fn digest(&self, max: usize) -> Digest {
-        let wanted = (4 * self.entries.len().isqrt()).next_power_of_two();
-        Digest(self.folded(wanted.min(1 << max.clamp(1, BUCKETS).ilog2())))
+        self.digest_since(0, max)
     }
 
-    /// The sums in `count` buckets, which is a power of two.
-    fn folded(&self, count: usize) -> Vec<u64> {
-        let mut folded = vec![0_u64; count];
-        for (bucket, sum) in self.sums.iter().enumerate() {
-            folded[bucket % count] = folded[bucket % count].wrapping_add(*sum);
+    /// The [digest](Self::digest) of the writes at or after `since`.
+    pub fn digest_since(&self, since: u64, max: usize) -> Digest {
+        let count = self.entries.len() - self.older_than(since).count();
+        let wanted = (4 * count.isqrt()).next_power_of_two();
+        Digest(self.sums_since(since, wanted.min(1 << max.clamp(1, BUCKETS).ilog2())))
+    }
+
+    /// The sums in `count` buckets. `count` is a power of two, and at most [`BUCKETS`].
+    fn sums(&self, count: usize) -> Vec<u64> {
+        let mut sums = vec![0_u64; count];
+        if self.totals.sums.is_empty() {
+            self.entries.iter().for_each(|(key, version)| add(&mut sums, version.hash(key)));
         }
-        folded
+        for (bucket, sum) in self.totals.sums.iter().enumerate() {
+            sums[bucket % count] = sums[bucket % count].wrapping_add(*sum);
+        }
+        sums
     }
 
-    /// The next writes in the buckets that differ from those of another copy: at most `max` bytes of
-    /// them, or one. A digest that no copy can have differs in all buckets.
-    pub fn page(&self, Digest(other): &Digest, after: Option<&[u8]>, max: usize) -> Page {
+    fn sums_since(&self, since: u64, count: usize) -> Vec<u64> {
+        let mut sums = self.sums(count);
+        self.older_than(since).for_each(|(key, version)| subtract(&mut sums, version.hash(key)));
+        sums
+    }
+
+    /// The next writes in the buckets that differ from another copy's digest: at most `max` bytes, or
+    /// a single write. A digest with an invalid number of buckets differs in all buckets.
+    pub fn page(&self, other: &Digest, after: Option<&[u8]>, max: usize) -> Page {
+        self.page_since(0, other, after, max)
+    }
+
+    /// Like [`page`](Self::page), but compares and returns only the writes at or after `since`.
+    pub fn page_since(&self, since: u64, Digest(other): &Digest, after: Option<&[u8]>, max: usize) -> Page {
         let differs: Vec<bool> = if other.len().is_power_of_two() && other.len() <= BUCKETS {
-            self.folded(other.len()).iter().zip(other).map(|(own, other)| own != other).collect()
+            self.sums_since(since, other.len()).iter().zip(other).map(|(own, other)| own != other).collect()
         } else {
             vec![true]
         };
@@ -233,10 +469,12 @@ impl LwwMap {
         if !differs.contains(&true) {
             return page;
         }
+        let all_differ = !differs.contains(&false);
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut size, mut searched, mut last) = (0, 0, None::<&EcoBytes>);
         for (key, version) in self.entries.range::<[u8], _>((start, Bound::Unbounded)) {
-            let is_wanted = differs[bucket(version.hash(key), differs.len())];
+            let is_wanted =
+                version.time >= since && (all_differ || differs[bucket(version.hash(key), differs.len())]);
             searched += version.size(key);
             size += if is_wanted { version.size(key) } else { 0 };
             if (size > max || searched / SEARCHED > max) && last.is_some() {
@@ -252,16 +490,19 @@ impl LwwMap {
     }
 }
 
+/// The bucket of a hash among `count` buckets. `count` is a power of two, or zero for no buckets.
 fn bucket(hash: u64, count: usize) -> usize {
-    (hash % count as u64) as usize
+    hash as usize & count.wrapping_sub(1)
 }
 
 fn add(sums: &mut [u64], hash: u64) {
-    let sum = &mut sums[bucket(hash, BUCKETS)];
-    *sum = sum.wrapping_add(hash);
+    if let Some(sum) = sums.get_mut(bucket(hash, sums.len())) {
+        *sum = sum.wrapping_add(hash);
+    }
 }
 
 fn subtract(sums: &mut [u64], hash: u64) {
-    let sum = &mut sums[bucket(hash, BUCKETS)];
-    *sum = sum.wrapping_sub(hash);
+    if let Some(sum) = sums.get_mut(bucket(hash, sums.len())) {
+        *sum = sum.wrapping_sub(hash);
+    }
 }

@@ -1,0 +1,69 @@
+//! The estimate of a map's heap memory.
+//!
+//! The estimate depends only on the writes that a map holds, so equal copies report the same figure.
+//! It assumes a 64-bit target and an allocator like glibc's.
+
+use ecow::EcoBytes;
+
+use super::{BUCKETS, CACHE_SUMS_FROM, Version};
+
+/// The root nodes of both trees, which may be almost empty.
+const ROOTS: usize = 1024;
+
+/// An entry's share of the tree of entries, whose nodes hold at least 5 of 11 entries.
+const ENTRY: usize = 116;
+
+/// An entry's share of the time index, under the same assumption.
+const INDEX_ENTRY: usize = 61;
+
+/// What some writes add to a map, in bytes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) size: usize,
+    /// The memory in a map that indexes only tombstones.
+    plain: usize,
+    /// The memory in a map that indexes all writes.
+    indexed: usize,
+}
+
+impl Usage {
+    pub(super) fn of(key: &[u8], version: &Version) -> Self {
+        let entry = ENTRY + allocation(key);
+        let value = version.value.as_deref().map_or(0, allocation);
+        // A small value reserves the index entry of its tombstone, so that a removal always fits.
+        Self {
+            size: version.size(key),
+            plain: entry + value.max(INDEX_ENTRY),
+            indexed: entry + value + INDEX_ENTRY,
+        }
+    }
+
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            size: self.size + other.size,
+            plain: self.plain + other.plain,
+            indexed: self.indexed + other.indexed,
+        }
+    }
+
+    pub(super) fn minus(self, other: Self) -> Self {
+        Self {
+            size: self.size - other.size,
+            plain: self.plain - other.plain,
+            indexed: self.indexed - other.indexed,
+        }
+    }
+
+    /// The memory of a map that holds exactly these writes.
+    pub(super) fn memory(self, indexes_values: bool) -> usize {
+        // The bucket sums are charged gradually, so that no single write needs room for all of them.
+        const SUMS: usize = BUCKETS * size_of::<u64>();
+        let sums = (self.size / (CACHE_SUMS_FROM / 2 / SUMS)).min(SUMS);
+        ROOTS + sums + if indexes_values { self.indexed } else { self.plain }
+    }
+}
+
+/// The heap memory of a key or value: a 16-byte header and 8 bytes for the allocator, rounded up to 16.
+fn allocation(bytes: &[u8]) -> usize {
+    if bytes.len() <= EcoBytes::INLINE_LIMIT { 0 } else { (bytes.len() + 24).next_multiple_of(16) }
+}
