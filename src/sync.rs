@@ -4,5 +4,6 @@
 pub mod anti_entropy;
 pub mod differences;
 pub mod lww_map;
+pub mod map_file;
 pub mod push_pull;
 pub mod reconnect;

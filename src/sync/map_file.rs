@@ -1,0 +1,167 @@
+//! The file format of a persistent shared map.
+//!
+//! | part | encoding |
+//! |---|---|
+//! | magic | the 8 bytes `MLSHMAP\n` |
+//! | format version | `u32`, currently 1 |
+//! | contents | the fields of [`MapFile`], in order |
+//! | checksum | `u32`, the CRC-32 of all preceding bytes |
+//!
+//! Integers are little-endian. A string or list starts with its length as a `u64`, and an optional
+//! field starts with the byte 0 or 1. A write consists of its key, its time and its optional value.
+
+use bytes::BufMut;
+
+use super::lww_map::Write;
+
+const MAGIC: &[u8; 8] = b"MLSHMAP\n";
+
+const VERSION: u32 = 1;
+
+/// The saved state of one copy of a map. Times and durations are in microseconds, and times count
+/// from 1970.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MapFile {
+    /// The name of the map.
+    pub name: String,
+    /// The label of the cluster.
+    pub label: String,
+    /// The encoded schema of the map's types.
+    pub types: Vec<u8>,
+    /// The TTL with which the map was open.
+    pub ttl: Option<u64>,
+    /// The copy's [`expired_before`](super::lww_map::LwwMap::expired_before).
+    pub expired_before: u64,
+    /// When the copy was last known to be in sync.
+    pub last_sync: u64,
+    /// When the oldest ancestor of this copy was created.
+    pub origin: u64,
+    /// Set if the copy was restored from a file older than the tombstone retention: the last sync of
+    /// that file, and the time before which writes are provisional.
+    pub gap: Option<(u64, u64)>,
+    /// All values and tombstones.
+    pub writes: Vec<Write>,
+}
+
+/// The reason why bytes cannot be read as a [`MapFile`]. The message never quotes keys or values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MapFileError {
+    /// The file is empty, or does not start with the magic bytes.
+    #[error("not a shared map file; choose another path, or remove the file")]
+    NotAMapFile,
+    /// The file has this format version, which only a later release can read.
+    #[error("the file has format version {0} (max {VERSION}); use a later release, or remove the file")]
+    LaterVersion(u32),
+    /// The file is truncated, or its checksum or structure is wrong.
+    #[error("the file is damaged or truncated; restore it from a backup, or remove it")]
+    Damaged,
+}
+
+impl MapFile {
+    /// Encodes the file.
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut out = MAGIC.to_vec();
+        out.put_u32_le(VERSION);
+        put_bytes(&mut out, self.name.as_bytes());
+        put_bytes(&mut out, self.label.as_bytes());
+        put_bytes(&mut out, &self.types);
+        put_option(&mut out, self.ttl, Vec::put_u64_le);
+        out.put_u64_le(self.expired_before);
+        out.put_u64_le(self.last_sync);
+        out.put_u64_le(self.origin);
+        put_option(&mut out, self.gap, |out, (last_sync, provisional_before)| {
+            out.put_u64_le(last_sync);
+            out.put_u64_le(provisional_before);
+        });
+        out.put_u64_le(self.writes.len() as u64);
+        for write in &self.writes {
+            put_bytes(&mut out, write.key());
+            out.put_u64_le(write.time());
+            put_option(&mut out, write.value(), put_bytes);
+        }
+        out.put_u32_le(crc32fast::hash(&out));
+        out
+    }
+
+    /// Decodes a file. Memory use is proportional to the length of `bytes`, whatever they claim.
+    ///
+    /// # Errors
+    /// See [`MapFileError`].
+    pub fn read(bytes: &[u8]) -> Result<Self, MapFileError> {
+        let Some(rest) = bytes.strip_prefix(MAGIC) else {
+            let is_truncated = !bytes.is_empty() && MAGIC.starts_with(bytes);
+            return Err(if is_truncated { MapFileError::Damaged } else { MapFileError::NotAMapFile });
+        };
+        let (version, rest) = rest.split_first_chunk().ok_or(MapFileError::Damaged)?;
+        // The version comes first, because a later format may have another checksum.
+        let version = u32::from_le_bytes(*version);
+        if version > VERSION {
+            return Err(MapFileError::LaterVersion(version));
+        }
+        let (contents, checksum) = rest.split_last_chunk::<4>().ok_or(MapFileError::Damaged)?;
+        let checked = &bytes[..bytes.len() - checksum.len()];
+        if version != VERSION || crc32fast::hash(checked) != u32::from_le_bytes(*checksum) {
+            return Err(MapFileError::Damaged);
+        }
+        Reader(contents).file().ok_or(MapFileError::Damaged)
+    }
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.put_u64_le(bytes.len() as u64);
+    out.put_slice(bytes);
+}
+
+fn put_option<T>(out: &mut Vec<u8>, value: Option<T>, put: impl FnOnce(&mut Vec<u8>, T)) {
+    out.put_u8(value.is_some().into());
+    if let Some(value) = value {
+        put(out, value);
+    }
+}
+
+/// The unread part of the contents. Each method returns `None` for malformed input.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn file(mut self) -> Option<MapFile> {
+        let file = MapFile {
+            name: self.string()?,
+            label: self.string()?,
+            types: self.bytes()?.to_vec(),
+            ttl: self.option(Self::number)?,
+            expired_before: self.number()?,
+            last_sync: self.number()?,
+            origin: self.number()?,
+            gap: self.option(|reader| Some((reader.number()?, reader.number()?)))?,
+            writes: (0..self.number()?).map(|_| self.write()).collect::<Option<_>>()?,
+        };
+        self.0.is_empty().then_some(file)
+    }
+
+    fn write(&mut self) -> Option<Write> {
+        let (key, time) = (self.bytes()?, self.number()?);
+        Some(Write::new(key, self.option(Self::bytes)?, time))
+    }
+
+    fn number(&mut self) -> Option<u64> {
+        Some(u64::from_le_bytes(self.0.split_off(..8)?.try_into().ok()?))
+    }
+
+    fn bytes(&mut self) -> Option<&'a [u8]> {
+        let len = usize::try_from(self.number()?).ok()?;
+        self.0.split_off(..len)
+    }
+
+    fn string(&mut self) -> Option<String> {
+        str::from_utf8(self.bytes()?).ok().map(str::to_owned)
+    }
+
+    fn option<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+        match self.0.split_off_first()? {
+            0 => Some(None),
+            1 => read(self).map(Some),
+            _ => None,
+        }
+    }
+}
