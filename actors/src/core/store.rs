@@ -52,10 +52,13 @@
 //! of the program.
 
 use std::io;
+use std::path::PathBuf;
 
 mod file;
+mod locked;
 #[cfg(feature = "testing")]
 mod memory;
+mod replace;
 mod running;
 
 pub use file::FileStore;
@@ -82,13 +85,24 @@ pub trait Store: Send + 'static {
 }
 
 pub(crate) enum StorePlace {
-    Thread(String, Box<dyn Store>),
+    Thread {
+        thread_name: &'static str,
+        place: String,
+        store: Box<dyn Store>,
+    },
     #[cfg(feature = "testing")]
     Memory(MemoryStore),
 }
 
 impl StorePlace {
     pub(crate) fn new<S: Store>(store: S) -> Self {
-        Self::Thread(store.place(), Box::new(store))
+        Self::Thread { thread_name: "rejoin file", place: store.place(), store: Box::new(store) }
+    }
+
+    /// The file of a persistent map. Performs no I/O: the first `load` takes the lock, which can take
+    /// two seconds, and `save` fails until a `load` has succeeded.
+    pub(crate) fn locked_file(path: PathBuf) -> Self {
+        let store = locked::LockedFile::new(path);
+        Self::Thread { thread_name: "shared map file", place: store.place(), store: Box::new(store) }
     }
 }

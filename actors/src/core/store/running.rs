@@ -25,8 +25,8 @@ impl RunningStore {
     /// Starts the thread, if it needs one.
     pub(crate) fn start(place: StorePlace) -> io::Result<Self> {
         let (place, access) = match place {
-            StorePlace::Thread(place, store) => {
-                (place, Access::Thread(UserThread::start("rejoin file", store)?))
+            StorePlace::Thread { thread_name, place, store } => {
+                (place, Access::Thread(UserThread::start(thread_name, store)?))
             }
             #[cfg(feature = "testing")]
             StorePlace::Memory(store) => ("memory".to_owned(), Access::Memory(store)),
@@ -66,6 +66,18 @@ impl RunningStore {
             Access::Thread(thread) => thread.run(move |store, _| Ok(store.save(&record)?)).await,
             #[cfg(feature = "testing")]
             Access::Memory(store) => Ok(store.save(&record).await?),
+        }
+    }
+
+    /// Like [`save`](Self::save), but encodes the record on the store's thread.
+    pub(crate) async fn save_with(
+        &self,
+        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
+    ) -> Result<(), ThreadError> {
+        match &self.access {
+            Access::Thread(thread) => thread.run(move |store, _| Ok(store.save(&encode())?)).await,
+            #[cfg(feature = "testing")]
+            Access::Memory(store) => Ok(store.save(&encode()).await?),
         }
     }
 }

@@ -1,0 +1,103 @@
+//! Atomic, durable replacement of a file.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+
+/// The file system calls that [`replace`] makes. Tests implement them with a disk that loses power.
+pub(super) trait Disk {
+    type File: Write;
+
+    fn remove(&mut self, path: &Path) -> io::Result<()>;
+
+    /// Creates a file that only its owner can read. Fails if the path exists.
+    fn create_new(&mut self, path: &Path) -> io::Result<Self::File>;
+
+    fn sync_file(&mut self, file: &Self::File) -> io::Result<()>;
+
+    fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()>;
+
+    fn sync_directory(&mut self, path: &Path) -> io::Result<()>;
+}
+
+pub(super) struct RealDisk;
+
+impl Disk for RealDisk {
+    type File = File;
+
+    fn remove(&mut self, path: &Path) -> io::Result<()> {
+        fs::remove_file(path)
+    }
+
+    fn create_new(&mut self, path: &Path) -> io::Result<File> {
+        owner_only().create_new(true).open(path)
+    }
+
+    fn sync_file(&mut self, file: &File) -> io::Result<()> {
+        file.sync_all()
+    }
+
+    fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
+        fs::rename(from, to)
+    }
+
+    fn sync_directory(&mut self, path: &Path) -> io::Result<()> {
+        // Only Unix can open a directory.
+        if cfg!(unix) { File::open(path)?.sync_all() } else { Ok(()) }
+    }
+}
+
+/// Options that open a file for writing, and give a new file the mode 0600.
+pub(super) fn owner_only() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options
+}
+
+/// The path of a file in the same directory, whose name is longer by `suffix`.
+pub(super) fn sibling(path: &Path, suffix: &str) -> io::Result<PathBuf> {
+    path.file_name().ok_or(ErrorKind::InvalidInput)?;
+    let mut sibling = path.as_os_str().to_owned();
+    sibling.push(suffix);
+    Ok(sibling.into())
+}
+
+/// Rewords the error of creating a file, for which "not found" can only refer to the directory.
+pub(super) fn explain_missing_directory(error: io::Error) -> io::Error {
+    match error.kind() {
+        ErrorKind::NotFound => io::Error::new(error.kind(), "its directory does not exist"),
+        _ => error,
+    }
+}
+
+/// Replaces the contents of `path`. A power cut leaves the complete old or new contents, and the new
+/// contents once this function has returned `Ok`.
+pub(super) fn replace(disk: &mut impl Disk, path: &Path, record: &[u8]) -> io::Result<()> {
+    // The name is always the same, so that crashes leave at most one temporary file.
+    let temporary = sibling(path, ".new")?;
+    // An existing file is not reused, because it might be a link to another file.
+    match disk.remove(&temporary) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    if let Err(error) = write_and_rename(disk, &temporary, path, record) {
+        // This frees the space on a full disk.
+        let _ = disk.remove(&temporary);
+        return Err(error);
+    }
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    disk.sync_directory(directory).or_else(|error| match error.kind() {
+        // The directory is unreadable, or its file system cannot sync directories. The record is written.
+        ErrorKind::PermissionDenied | ErrorKind::InvalidInput | ErrorKind::Unsupported => Ok(()),
+        _ => Err(error),
+    })
+}
+
+fn write_and_rename(disk: &mut impl Disk, temporary: &Path, path: &Path, record: &[u8]) -> io::Result<()> {
+    let mut file = disk.create_new(temporary).map_err(explain_missing_directory)?;
+    file.write_all(record)?;
+    disk.sync_file(&file)?;
+    disk.rename(temporary, path)
+}
