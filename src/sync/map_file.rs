@@ -14,6 +14,9 @@ use bytes::BufMut;
 
 use super::lww_map::Write;
 
+#[cfg(test)]
+mod tests;
+
 const MAGIC: &[u8; 8] = b"MLSHMAP\n";
 
 const VERSION: u32 = 1;

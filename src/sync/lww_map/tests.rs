@@ -5,6 +5,9 @@ use rand::{RngExt, SeedableRng};
 use super::*;
 use crate::wire::native::{decode_payload, encode_payload};
 
+mod expiry;
+mod memory;
+
 const SEEDS: u64 = 300;
 
 fn put(map: &mut LwwMap, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
