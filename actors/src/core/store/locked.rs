@@ -9,6 +9,9 @@ use super::file::no_file;
 use super::replace::{explain_missing_directory, owner_only, sibling};
 use super::{FileStore, Store};
 
+#[cfg(test)]
+mod tests;
+
 const MAX_LEN: usize = 1 << 30;
 
 /// The previous owner may still be stopping, so a held lock is retried for two seconds.

@@ -4,6 +4,9 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+#[cfg(test)]
+mod tests;
+
 /// The file system calls that [`replace`] makes. Tests implement them with a disk that loses power.
 pub(super) trait Disk {
     type File: Write;
