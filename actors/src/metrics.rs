@@ -15,6 +15,7 @@ pub(crate) mod actor_names;
 mod facade;
 mod histogram;
 mod lanes;
+mod maps;
 mod reasons;
 #[cfg(feature = "metrics")]
 mod reporter;
@@ -24,6 +25,7 @@ mod table;
 
 pub use histogram::Histogram;
 pub use lanes::LaneMetrics;
+pub use maps::MapMetrics;
 pub(crate) use reasons::DropReason;
 use reasons::Reason;
 #[cfg(feature = "metrics")]

@@ -236,6 +236,7 @@ fn metrics_have_values_of_their_kind_with_their_labels() {
         (keyed.slots, keyed.events, keyed.lost_states) =
             ([("open", 1)].into(), [("moved", 1)].into(), [("panic", 1)].into());
         metrics.jobs.entry("sweep".into()).or_default().events.insert("started", 1);
+        metrics.maps.entry("sessions".into()).or_default();
         let samples = metrics.samples();
         for Sample { name, labels, value, .. } in &samples {
             let metric = TABLE.iter().find(|m| m.name == *name).unwrap_or_else(|| panic!("{name}?"));

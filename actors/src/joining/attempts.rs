@@ -52,6 +52,11 @@ impl Attempts {
         inner.untried.insert(requester);
     }
 
+    /// Returns true if any source of seeds is configured. The members in a membership snapshot count as a source.
+    pub(crate) fn has_seeds(&self) -> bool {
+        lock(&self.0).searches
+    }
+
     /// Notes that the node looks for members that it knew before a restart.
     pub(crate) fn look_for_last_run(&self) {
         lock(&self.0).looks_for_last_run = Some(now());

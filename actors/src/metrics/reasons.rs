@@ -94,6 +94,12 @@ drop_reasons! {
     QuestionFailed "questions" "question_failed"
     /// A shared state for which there was no room, or which this node does not share.
     Unshared "users" "unshared"
+    /// A peer's write to a shared map whose timestamp is more than an hour in the future.
+    DeferredWrite "users" "deferred_write"
+    /// A pushed write to a shared map that had already expired on this node.
+    ExpiredWrite "users" "expired_write"
+    /// An unpersisted shared map with entries for which a leave or a close found no other holder.
+    LostMap "users" "lost_map"
     /// A joining node that refused this one in the end.
     JoinRefused "exchanges" "join_refused"
     /// A socket that reported an error on reading.

@@ -16,7 +16,7 @@ use super::lanes::LaneCounters;
 use super::reasons::REASONS;
 use super::samples::{Described, Kind, Sample, ToSamples};
 use super::services::{ByName, JobMetrics, KeyedMetrics, part};
-use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, Reason};
+use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, MapMetrics, Reason};
 
 /// The type of a counter: a plain number unless its row says otherwise.
 macro_rules! store {
@@ -85,6 +85,8 @@ macro_rules! metrics_table {
             pub keyed: BTreeMap<Name, KeyedMetrics>,
             /// The jobs for which this node stands by or has stood by, by name.
             pub jobs: BTreeMap<Name, JobMetrics>,
+            /// The shared maps, sets, cells and counters that are open on this node, by name.
+            pub maps: BTreeMap<Name, MapMetrics>,
         }
 
         /// All metrics: first those that HashiCorp's memberlist has too, then the others.
@@ -398,4 +400,17 @@ metrics_table! {
     = part(&metrics.jobs, |job| job.running);
     { Counter "memberlist_job_events" "" ["name", "event"] "starts and ends of a job" }
     = part(&metrics.jobs, |job| &job.events);
+    {
+        Gauge "memberlist_map_entries" "" ["name"] "live entries of a shared map"
+        Gauge "memberlist_map_tombstones" "" ["name"] "removed keys that a shared map remembers"
+        Gauge "memberlist_map_bytes" "bytes" ["name"] "size of a shared map"
+        Gauge "memberlist_map_budget_bytes" "bytes" ["name"] "budget of a shared map"
+        Gauge "memberlist_map_budget_used_bytes" "bytes" ["name"] "bytes that count against the budget of a shared map"
+        Gauge "memberlist_map_holders" "" ["name"] "other members that have a shared map open"
+        Gauge "memberlist_map_synced" "" ["name"] "0 while a shared map may lack entries of other holders"
+        Gauge "memberlist_map_differing_holders" "" ["name"] "members whose copy has differed for over a minute"
+        Gauge "memberlist_map_holders_without_ttl" "" ["name"] "holders without a TTL while another holder has one"
+        Counter "memberlist_map_save_failures" "" ["name"] "failed attempts to save a shared map"
+        Gauge "memberlist_map_save_failing" "" ["name"] "1 while a shared map cannot be saved"
+    } = part(&metrics.maps, MapMetrics::values);
 }

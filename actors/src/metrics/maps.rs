@@ -1,0 +1,54 @@
+//! The metrics of shared maps, sets, cells and counters.
+
+use memberlist_protocol::membership::Name;
+
+/// The metrics of one shared map, set, cell or counter that is open on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MapMetrics {
+    /// The number of live entries in this node's copy.
+    pub entries: u64,
+    /// The number of removed keys that this node's copy still remembers.
+    pub tombstones: u64,
+    /// The size of the entries and tombstones, in bytes.
+    pub bytes: u64,
+    /// The limit for `budget_used`, in bytes. It is the map's own `max_bytes`, or
+    /// [`Config::max_shared_state`](crate::Config::max_shared_state) for maps that were opened without options.
+    pub budget: u64,
+    /// The bytes that count against `budget`. It equals `bytes` if the map has its own budget. Otherwise it is the
+    /// sum over all maps that share `max_shared_state`.
+    pub budget_used: u64,
+    /// The number of other members that are known to have the map open.
+    pub holders: u64,
+    /// False while this node's copy may lack entries that other holders have.
+    pub is_synced: bool,
+    /// The members whose copy has differed from this node's for more than a minute. Possible causes are refused or
+    /// deferred writes, failing pulls and incompatible types.
+    pub differing_holders: Vec<Name>,
+    /// The members that hold the map without a TTL while another holder has one. Their copies expire nothing.
+    /// The list may include this node. Nodes of version 0.1.2 never have a TTL.
+    pub holders_without_ttl: Vec<Name>,
+    /// The number of failed attempts to save the map to its file.
+    pub save_failures: u64,
+    /// True if the most recent attempt to save the map failed.
+    pub is_save_failing: bool,
+}
+
+impl MapMetrics {
+    /// The exported values, in the order of their rows in the table of metrics.
+    pub(super) fn values(&self) -> [u64; 11] {
+        [
+            self.entries,
+            self.tombstones,
+            self.bytes,
+            self.budget,
+            self.budget_used,
+            self.holders,
+            self.is_synced.into(),
+            self.differing_holders.len() as u64,
+            self.holders_without_ttl.len() as u64,
+            self.save_failures,
+            self.is_save_failing.into(),
+        ]
+    }
+}
