@@ -67,6 +67,7 @@ pub mod network;
 mod node;
 mod node_state;
 mod peer_link;
+mod replicator;
 mod security;
 mod streams;
 pub mod supervisor;
@@ -85,7 +86,9 @@ pub use self::api::node::{
 };
 pub use self::api::peer::{Peer, Sent};
 pub use self::api::requests::LeaveReport;
-pub use self::api::shared_types::{Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher};
+pub use self::api::shared_types::{
+    MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
+};
 pub use self::api::shared_value::{Shared, SharedValue};
 pub use self::api::subscription::Subscription;
 #[doc(hidden)]
@@ -97,6 +100,7 @@ pub use self::joining::resolve::{Resolver, Resolving, SystemResolver};
 pub use self::messaging::link::LinkStatus;
 pub use self::messaging::own_broadcasts::{Broadcast, Spread};
 pub use self::metrics::{Histogram, InboxMetrics, LaneMetrics, Metrics};
+pub use self::replicator::MapOptions;
 pub use self::security::keyring::Keyring;
 pub use self::types::errors::{
     AskError, Cause, ConfigError, JoinError, MemberError, NotSent, Refusal, SendError, ShareError,
@@ -107,6 +111,7 @@ pub use self::types::events::{
 };
 pub use self::types::join_state::{Condition, JoinState, Joined, Until};
 pub use self::types::questions::{Admit, Export, Merge, SharedState};
+pub use self::types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
 pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use crate::core::store;

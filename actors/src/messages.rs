@@ -10,7 +10,7 @@ use memberlist_protocol::config::Config;
 use crate::core::Inbox;
 use crate::core::inbox::Item;
 use crate::metrics::InboxMetrics;
-use crate::metrics::actor_names::{DELEGATES, DETECTOR, QUEUE, STATE, TRANSPORT};
+use crate::metrics::actor_names::{DELEGATES, DETECTOR, QUEUE, REPLICATOR, STATE, TRANSPORT};
 
 /// A message that waits in an inbox of [`Mailboxes`].
 pub(crate) trait Addressed: Item + Sized {
@@ -50,6 +50,7 @@ mod delegates;
 mod failure_detector;
 mod node_state;
 mod peer_link;
+mod replicator;
 mod transport;
 
 pub(crate) use self::broadcast_queue::{Broadcasting, Handover, ToQueue};
@@ -57,6 +58,7 @@ pub(crate) use self::delegates::{Asker, Sharing, ToDelegates};
 pub(crate) use self::failure_detector::{AfterPing, ToDetector};
 pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};
 pub(crate) use self::peer_link::ToLink;
+pub(crate) use self::replicator::ToReplicator;
 pub(crate) use self::transport::{Answer, MemberCommand, OutboundUpload, PushPull, ToTransport};
 
 /// The size limits of messages. While many nodes join, hundreds wait in each inbox, so large
@@ -73,6 +75,7 @@ pub(crate) struct Mailboxes {
     pub(crate) queue: Arc<Inbox<ToQueue>>,
     pub(crate) transport: Arc<Inbox<ToTransport>>,
     pub(crate) delegates: Arc<Inbox<ToDelegates>>,
+    pub(crate) replicator: Arc<Inbox<ToReplicator>>,
 }
 
 impl Mailboxes {
@@ -84,6 +87,7 @@ impl Mailboxes {
             queue: Inbox::new(control, news),
             transport: Inbox::new(control, news),
             delegates: Inbox::new(control, news),
+            replicator: Inbox::new(control, news),
         }
     }
 
@@ -94,6 +98,7 @@ impl Mailboxes {
         self.queue.close();
         self.transport.close();
         self.delegates.close();
+        self.replicator.close();
     }
 
     /// The counters of each inbox, by the name of its actor.
@@ -104,6 +109,7 @@ impl Mailboxes {
             (DETECTOR, self.detector.metrics()),
             (TRANSPORT, self.transport.metrics()),
             (DELEGATES, self.delegates.metrics()),
+            (REPLICATOR, self.replicator.metrics()),
         ]
         .into()
     }
@@ -129,6 +135,7 @@ impl crate::testing::fail_points::testing::Strikes {
                     .map(|kind| (TRANSPORT, *kind)),
             )
             .chain(ToDelegates::KINDS.iter().map(|kind| (DELEGATES, *kind)))
+            .chain(of(REPLICATOR, ToReplicator::KINDS))
             .chain(ToLink::KINDS.iter().map(|kind| (crate::metrics::actor_names::LINK, *kind)))
             .collect()
     }

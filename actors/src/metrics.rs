@@ -7,7 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use memberlist_protocol::wire::message::Message;
 
-use crate::metrics::actor_names::{BACKGROUND, DELEGATES, DETECTOR, LINK, NODE, QUEUE, STATE, TRANSPORT};
+use crate::metrics::actor_names::{
+    BACKGROUND, DELEGATES, DETECTOR, LINK, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT,
+};
 
 mod accusers;
 pub(crate) mod actor_names;
@@ -36,7 +38,7 @@ pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
 
 /// The actors whose restarts are counted.
-const ACTORS: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, LINK, NODE, BACKGROUND];
+const ACTORS: [&str; 9] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, LINK, NODE, BACKGROUND];
 
 /// The counters of one metric with a label: one for each value of the label.
 #[derive(Debug)]

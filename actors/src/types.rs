@@ -9,6 +9,7 @@ pub(crate) mod message_type;
 pub(crate) mod peer_message;
 pub(crate) mod questions;
 pub(crate) mod readable;
+pub(crate) mod replication;
 pub(crate) mod serialize;
 pub(crate) mod upload;
 
@@ -16,3 +17,4 @@ pub(crate) use self::errors::*;
 pub(crate) use self::events::*;
 pub(crate) use self::join_state::*;
 pub(crate) use self::questions::*;
+pub(crate) use self::replication::*;

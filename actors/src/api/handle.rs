@@ -5,16 +5,17 @@ use std::ops::Deref;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 
-use actix::Recipient;
+use actix::{Addr, Recipient};
 use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
 use crate::api::member_states::MemberStates;
-use crate::api::shared_types::replicas::Replicas;
 use crate::core::Latest;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
 use crate::network::Network;
+use crate::replicator::{Replicas, Replicator};
+use crate::supervisor::lock;
 use crate::types::BeforeLeave;
 
 /// A node with the state that only its handles need.
@@ -29,7 +30,9 @@ pub(crate) struct HandleNode {
     /// The names of shared values.
     pub(super) shared_values: Mutex<BTreeSet<&'static str>>,
     /// The node's copies of shared maps, sets, cells and counters.
-    pub(super) replicas: Replicas,
+    pub(crate) replicas: Arc<Replicas>,
+    /// Replicator, until the first map connects it.
+    pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
     /// The network, for its time of day.
     pub(super) network: Arc<dyn Network>,
     /// The actors that are asked before the node leaves.
@@ -53,13 +56,14 @@ impl Deref for HandleNode {
 impl HandleNode {
     pub(crate) fn new(joining: Arc<JoiningNode>, network: Arc<dyn Network>, own_thread: bool) -> Self {
         Self {
+            replicas: Arc::new(Replicas::new(joining.node.clone(), network.clone())),
+            replicator: Mutex::default(),
             joining,
             #[cfg(feature = "tls")]
             tls: None,
             shares: Arc::default(),
             member_states: Mutex::default(),
             shared_values: Mutex::default(),
-            replicas: Replicas::default(),
             network,
             before_leave: Mutex::default(),
             own_thread,
@@ -71,6 +75,11 @@ impl HandleNode {
     #[cfg(feature = "tls")]
     pub(crate) fn with_tls(self, tls: Option<crate::Tls>) -> Self {
         Self { tls, ..self }
+    }
+
+    /// Calls `connect` the first time. Concurrent callers wait for it.
+    pub(super) fn take_replicator<R>(&self, connect: impl FnOnce(Addr<Replicator>) -> R) -> Option<R> {
+        lock(&self.replicator).take().map(connect)
     }
 
     /// The counters and queue lengths, as of now.
@@ -87,6 +96,7 @@ impl HandleNode {
         metrics.members = names.into_iter().zip(states.map(|state| view.count(state) as u64)).collect();
         metrics.unreachable = view.unreachable().len() as u64;
         metrics.member_states = self.member_states(&view);
+        metrics.maps = self.replicas.metrics();
         metrics.log_lines_left_out = self.logs.left_out();
         #[cfg(feature = "tls")]
         {

@@ -16,7 +16,6 @@ use tokio::sync::oneshot;
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::api::rotation::dead;
-use crate::api::shared_types::hand_over::hand_over;
 use crate::api::subscription::Subscription;
 use crate::core::{InboxRefusal, Pump, Reply, after, now};
 use crate::joining::attempts::JoinRequester;
@@ -41,11 +40,15 @@ pub struct LeaveReport {
     /// The number of keyed actors' states that were lost during the leave: no successor was found, the time was too
     /// short, or the successor could not read them. The log names each reason.
     pub lost_states: u64,
+    /// The names of the shared maps, sets, cells and counters whose entries are lost when this node stops: no member
+    /// that stays has confirmed its copy, and no file has it. A successor only takes over the values that it has
+    /// open, so open them at startup.
+    pub lost_maps: Vec<String>,
 }
 
 impl LeaveReport {
     pub(crate) fn new(announced: bool) -> Self {
-        Self { announced, drained: 0, discarded: 0, lost_states: 0 }
+        Self { announced, drained: 0, discarded: 0, lost_states: 0, lost_maps: Vec::new() }
     }
 }
 
@@ -166,7 +169,8 @@ impl HandleNode {
             let end = after(within);
             let (lost_before, _) = node.counters.keyed.lost_and_held_states();
             node.let_actors_hand_over(within / 4 * 3).await;
-            let _refused = hand_over(&node, end.saturating_duration_since(now()) / 4).await;
+            let (_refused, lost_maps) =
+                node.replicas.hand_over(end.saturating_duration_since(now()) / 2).await;
             let view = node.view.borrow().clone();
             let others = view.alive().any(|m| m.id != view.local().id);
             // Half of the time that is left is for messages that wait already, and for changes of
@@ -214,6 +218,7 @@ impl HandleNode {
                 drained,
                 discarded,
                 lost_states,
+                lost_maps,
                 ..LeaveReport::new(sent.is_some_and(|m| m > 0 || !others))
             }
         };

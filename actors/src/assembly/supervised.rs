@@ -22,11 +22,12 @@ use crate::failure_detector::{DetectorNode, FailureDetector};
 use crate::messaging::broadcasts::SeenBroadcasts;
 use crate::messaging::handlers::Handlers;
 use crate::messaging::senders::Senders;
-use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, STATE, TRANSPORT};
+use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::metrics::{DropReason, up};
 use crate::node::NodeLocal;
 use crate::node_state::{MembershipState, NodeState, StateNode};
 use crate::peer_link::LinkNode;
+use crate::replicator::{Replicator, ReplicatorNode};
 use crate::supervisor;
 use crate::supervisor::Supervisor;
 use crate::supervisor::watchdog::Pulse;
@@ -113,6 +114,17 @@ pub(super) fn start_actors(
     supervisor.supervise(TRANSPORT, 16, move || Transport::new(n.clone(), transport.clone()));
 
     supervisor.supervise(DELEGATES, 16, move || Delegates::new(delegates_node.clone(), delegates.clone()));
+
+    let n = Rc::new(ReplicatorNode {
+        node: node.clone(),
+        joining: handle.joining.clone(),
+        replicas: handle.replicas.clone(),
+    });
+    let state = Rc::default();
+    let replicator =
+        supervisor.supervise(REPLICATOR, 256, move || Replicator::new(n.clone(), Rc::clone(&state)));
+    *supervisor::lock(&handle.replicator) = Some(replicator);
+
     let actor = supervisor.supervise(NODE, 256, move || Node { node: handle.clone() });
     (supervisor, actor)
 }

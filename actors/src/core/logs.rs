@@ -27,7 +27,7 @@ use subjects::Subjects;
 
 use crate::core::clock::now;
 use crate::core::latest::Follower;
-use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, STATE, TRANSPORT};
+use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::supervisor::lock;
 
 /// The interval of the rate limit: each kind is written once in it.
@@ -106,6 +106,14 @@ log_lines! {
     Unanswered WARN "questions that the application did not answer"
     Unshared WARN "shared states without room"
     NotHandedOver WARN "shared values that no member has taken over"
+    MapRefused WARN "batches of writes to shared values that this node refused"
+    MapNotTaken WARN "batches of writes to shared values that holders refused"
+    MapDiffers WARN "shared values whose copies differ"
+    MapNearlyFull WARN "shared values that are nearly full"
+    MapClock WARN "wrong clocks on holders of shared values"
+    MapOutdated WARN "shared values with outdated entries from a file"
+    MapNotSaved WARN "shared values that could not be saved"
+    MapKeys WARN "keys of shared values without a stable encoding"
     Vetoed INFO "newcomers that the application did not let in"
     SourceFailed WARN "sources of seeds that failed"
     SourceLate WARN "sources of seeds that did not answer in time"
@@ -131,7 +139,7 @@ log_lines! {
 }
 
 /// The actors whose panics are counted separately. The last entry stands for all others, and for tasks.
-const PANICKING: [&str; 7] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, NODE, "a task"];
+const PANICKING: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, NODE, "a task"];
 
 const STREAM: usize = WireError::ALL.len();
 const PANICKED: usize = STREAM + WireError::ALL.len();

@@ -69,7 +69,7 @@ impl RefusedPeers {
             Subject::At(addr) => (addr.ip(), Some(addr.port()), None),
             Subject::Host(ip) => (*ip, None, None),
             Subject::Node(name, addr) => (addr.ip(), Some(addr.port()), Some(&**name)),
-            Subject::Source(_) | Subject::Messages(..) | Subject::Kind(_) => return,
+            Subject::Source(_) | Subject::Messages(..) | Subject::Kind(_) | Subject::Map(..) => return,
         };
         let now = now();
         let mut known = lock(&self.0);

@@ -5,6 +5,7 @@ pub(crate) const QUEUE: &str = "BroadcastQueue";
 pub(crate) const DETECTOR: &str = "FailureDetector";
 pub(crate) const TRANSPORT: &str = "Transport";
 pub(crate) const DELEGATES: &str = "Delegates";
+pub(crate) const REPLICATOR: &str = "Replicator";
 pub(crate) const LINK: &str = "PeerLink";
 pub(crate) const NODE: &str = "Node";
 /// All background tasks and helper actors together, in the metric of restarts.

@@ -234,10 +234,11 @@ pub enum ShareError {
         /// Bytes allowed.
         max: usize,
     },
-    /// The node's maps, sets, cells and counters have no room for the write: see [`SharedMap`](crate::SharedMap).
+    /// The write would exceed the [budget](crate::MapOptions::max_bytes) of the map, or else
+    /// [`Config::max_shared_state`](crate::Config::max_shared_state).
     #[error(
-        "the shared values would take more than {max} bytes (max_shared_state); {tombstones} removed keys count \
-         until dead_retention has passed"
+        "the shared value is full: its budget is {max} bytes, and {tombstones} removed keys count until their \
+         tombstones expire; set a TTL, or raise max_bytes (max_shared_state for a value without options)"
     )]
     Full {
         /// Bytes allowed.
@@ -266,6 +267,39 @@ pub enum ShareError {
     /// The thread that merges could not be started.
     #[error("no thread for the shared value: {0}")]
     Thread(String),
+    /// The holders of the map have incompatible key or value types.
+    #[error(
+        "cannot open the shared value {name:?}, because {holder} has incompatible types: {why}; wrap values in \
+         `Json` before changing them, or use a new name"
+    )]
+    OtherTypes {
+        /// The name of the map.
+        name: String,
+        /// One member that has the other types.
+        holder: String,
+        /// The first difference.
+        why: String,
+    },
+    /// The map's [file](crate::MapOptions::persist) is damaged, foreign, locked or not writable.
+    #[error("cannot use the file {path} for a shared value: {why}")]
+    File {
+        /// The path of the file.
+        path: String,
+        /// The cause.
+        why: String,
+    },
+    /// The [options](crate::MapOptions) cannot be used, for the given reason.
+    #[error("invalid options for a shared value: {0}")]
+    Options(&'static str),
+    /// The key type, which is named, contains a `HashMap` or a `HashSet`.
+    #[error("equal keys of type {0} have different encodings; use BTreeMap or BTreeSet in keys")]
+    UnorderedKey(&'static str),
+    /// The value was [closed](crate::SharedMap::close) on this node.
+    #[error("the shared value is closed on this node")]
+    Closed,
+    /// No later write time exists, because this node's clock is at the end of its range.
+    #[error("cannot write to the shared value: this host's clock is out of range")]
+    Clock,
     /// The change cannot be sent to the others.
     #[error(transparent)]
     Send(#[from] SendError),

@@ -28,6 +28,8 @@ pub(crate) enum Subject {
     Messages(&'static str, Name),
     /// The handler of this KIND.
     Kind(&'static str),
+    /// The shared value of this name, optionally with the name of one holder.
+    Map(Name, Option<Name>),
 }
 
 impl Subject {
@@ -45,8 +47,8 @@ impl Subject {
                     view.all().filter(|member| member.addr.ip() == *ip && member.id != view.local().id);
                 there.next().filter(|_| there.next().is_none())
             }
-            Self::Node(name, _) | Self::Messages(_, name) => view.get(name),
-            Self::Source(_) | Self::Kind(_) => None,
+            Self::Node(name, _) | Self::Messages(_, name) | Self::Map(_, Some(name)) => view.get(name),
+            Self::Source(_) | Self::Kind(_) | Self::Map(_, None) => None,
         }
     }
 
@@ -69,6 +71,8 @@ impl Subject {
             Self::Host(ip) => known(ip.to_string()),
             Self::Node(id, addr) => format!("{} at {addr}", name(id)),
             Self::Source(source) => source.to_string(),
+            Self::Map(map, None) => name(map).to_string(),
+            Self::Map(map, Some(holder)) => format!("{} with {}", name(map), name(holder)),
             Self::Kind(kind) => (*kind).to_owned(),
             Self::Messages(kind, to) => format!("{kind} with {}", name(to)),
         }

@@ -95,6 +95,11 @@ impl MemoryStore {
         inner.ahead = inner.ahead.saturating_add(by);
     }
 
+    /// Returns whether both are clones of one store.
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
     /// The store of the file beside this one.
     pub(crate) fn second(&self) -> Self {
         lock(&self.0).second.get_or_insert_with(Self::new).clone()

@@ -1,0 +1,50 @@
+//! The handle of a shared cell.
+
+use std::sync::Arc;
+
+use super::encoding::Shareable;
+use super::map::SharedMap;
+use super::replication::replication_methods;
+use crate::replicator::Replica;
+use crate::types::ShareError;
+
+/// One replicated value, a last-write-wins register: see [`Cluster::shared_cell_with`](crate::Cluster::shared_cell_with).
+/// It is a [`SharedMap`] with a single key.
+pub struct SharedCell<T>(pub(super) SharedMap<(), T>);
+
+impl<T: Shareable> SharedCell<T> {
+    /// Returns the value that was set last, if any.
+    pub fn get(&self) -> Option<T> {
+        self.0.get(&())
+    }
+
+    /// Sets the value, and restarts its TTL.
+    ///
+    /// # Errors
+    /// Those of [`SharedMap::insert`].
+    pub fn set(&self, value: T) -> Result<(), ShareError> {
+        self.0.insert((), value)
+    }
+
+    /// Removes the value.
+    ///
+    /// # Errors
+    /// Those of [`SharedMap::remove`].
+    pub fn clear(&self) -> Result<(), ShareError> {
+        self.0.remove(&())
+    }
+}
+
+impl<T> SharedCell<T> {
+    fn replica(&self) -> &Arc<Replica> {
+        self.0.replica()
+    }
+}
+
+replication_methods!(SharedCell<T>);
+
+impl<T> Clone for SharedCell<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}

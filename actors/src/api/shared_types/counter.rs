@@ -1,0 +1,83 @@
+//! The handle of a shared counter.
+
+use std::sync::Arc;
+
+use memberlist_protocol::sync::lww_map::Write;
+use memberlist_protocol::wire::native;
+
+use super::encoding::{decode, encode};
+use super::map::SharedMap;
+use super::replication::replication_methods;
+use crate::replicator::{MapOptions, Replica};
+use crate::types::ShareError;
+
+/// A number that all nodes add to: see [`Cluster::shared_counter_with`](crate::Cluster::shared_counter_with).
+/// Concurrent additions all count, also on both sides of a partition.
+///
+/// It is a [`SharedMap`] with one share for each process that has added to it. Shares stay when their processes are
+/// gone, so a counter grows with every restart. [`clear`](Self::clear) and [`close`](Self::close) free them.
+#[derive(Clone)]
+pub struct SharedCounter {
+    shares: SharedMap<u64, i64>,
+    /// The encoded key of this node's share.
+    own_share: Arc<[u8]>,
+}
+
+impl SharedCounter {
+    pub(super) fn check_options(options: &MapOptions) -> Result<(), ShareError> {
+        match options.ttl {
+            Some(_) => Err(ShareError::Options(
+                "a counter cannot have a TTL, because its shares would expire separately",
+            )),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn new(shares: SharedMap<u64, i64>) -> Result<Self, ShareError> {
+        let replica = shares.replica();
+        Self::check_options(&replica.options)?;
+        let own_share = encode(&replica.writer_id)?.into();
+        Ok(Self { shares, own_share })
+    }
+
+    fn replica(&self) -> &Arc<Replica> {
+        self.shares.replica()
+    }
+
+    /// Returns the sum of all additions that this node knows. It saturates at the limits of `i64`.
+    pub fn get(&self) -> i64 {
+        let shares: Vec<_> = self.replica().read(|map| map.entries().collect());
+        let sum: i128 = shares
+            .iter()
+            .filter_map(|share| decode::<i64>(self.replica(), share.value()?))
+            .map(i128::from)
+            .sum();
+        i64::try_from(sum).unwrap_or(if sum < 0 { i64::MIN } else { i64::MAX })
+    }
+
+    /// Adds a number, which may be negative.
+    ///
+    /// # Errors
+    /// Those of [`SharedMap::insert`].
+    pub fn add(&self, number: i64) -> Result<(), ShareError> {
+        self.replica().write(&self.own_share, |map| {
+            let share = map.get(&self.own_share);
+            let share = share
+                .as_ref()
+                .and_then(Write::value)
+                .and_then(|share| native::decode_payload::<i64>(share).ok());
+            encode(&share.unwrap_or_default().saturating_add(number)).ok()
+        })
+    }
+
+    /// Resets the counter to zero on all holders. Several nodes may do this concurrently. A node that adds before it has
+    /// received the reset keeps its whole share.
+    ///
+    /// # Errors
+    /// Those of [`SharedMap::remove`].
+    pub fn clear(&self) -> Result<(), ShareError> {
+        self.shares.clear()
+    }
+}
+
+replication_methods!(SharedCounter);

@@ -1,0 +1,108 @@
+//! The encoding of keys and values, and the checks that they can be found and read again.
+
+use memberlist_protocol::wire::native;
+use memberlist_protocol::wire::schema::{Scalar, Shape};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::core::{LogLine, Subject, log};
+use crate::metrics::DropReason;
+use crate::replicator::Replica;
+use crate::supervisor::catch;
+use crate::types::{SendError, readable};
+
+/// Each `HashMap` has its own order, so a few round trips show a difference with high probability.
+const ROUND_TRIPS: usize = 4;
+
+/// A key or a value of a [`SharedMap`](crate::SharedMap): any type that serde writes and reads, as in a
+/// [`PeerMessage`](trait@crate::PeerMessage). Wrap values in [`Json`](crate::Json) if their type may change between
+/// releases.
+pub trait Shareable: Serialize + DeserializeOwned + 'static {}
+
+impl<T: Serialize + DeserializeOwned + 'static> Shareable for T {}
+
+pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendError> {
+    let mut bytes = Vec::new();
+    native::encode_payload(&value, &mut bytes).map_err(SendError::Encode)?;
+    Ok(bytes)
+}
+
+/// Encodes a value, and checks that it can be read back. Values of a recursive type are always read back, because they
+/// can be nested too deeply. For other types, samples are enough.
+pub(super) fn encode_readable<T: Shareable>(value: &T, is_recursive: bool) -> Result<Vec<u8>, SendError> {
+    let bytes = encode(value)?;
+    // `T` may also be a message, whose first check has a meaning for links. The tuple is a different type.
+    readable::check::<(T,)>(&bytes).map_err(SendError::Encode)?;
+    if is_recursive
+        && matches!(catch(|| native::diagnose::<T>(&bytes)), Ok(Err(why)) if why.contains("nested too deep"))
+    {
+        let why = format!("the value is nested more than 128 levels deep ({})", std::any::type_name::<T>());
+        return Err(SendError::Encode(why));
+    }
+    Ok(bytes)
+}
+
+/// Decodes a key or a value. A failure is counted and logged.
+pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Option<T> {
+    let decoded = native::decode_payload(bytes).ok();
+    if decoded.is_none() {
+        let (node, name, read) = (replica.node(), &*replica.name, std::any::type_name::<T>());
+        node.counters.drop(DropReason::Undecodable);
+        log!(
+            node,
+            LogLine::Undecodable,
+            warn,
+            name,
+            read,
+            why = readable::why_not::<T>(bytes),
+            "an entry of a shared value cannot be read"
+        );
+    }
+    decoded
+}
+
+/// Returns whether a type has parts that could not be traced, such as the inside of a recursion.
+pub(super) fn may_be_recursive(shape: &Shape) -> bool {
+    has_part(shape, &|part| *part == Shape::Unknown)
+}
+
+/// Returns whether a type may contain a collection without a defined order. Lists of bytes are common, and exempt.
+pub(super) fn may_be_unordered(shape: &Shape) -> bool {
+    has_part(shape, &|part| match part {
+        Shape::List(element) => **element != Shape::Scalar(Scalar::U8),
+        part => *part == Shape::Unknown,
+    })
+}
+
+fn has_part(shape: &Shape, is_wanted: &impl Fn(&Shape) -> bool) -> bool {
+    is_wanted(shape)
+        || match shape {
+            Shape::Unknown | Shape::Scalar(_) => false,
+            Shape::Optional(inner) | Shape::List(inner) => has_part(inner, is_wanted),
+            Shape::Fields(parts) | Shape::Variants(parts) => {
+                parts.iter().any(|(_, part)| has_part(part, is_wanted))
+            }
+        }
+}
+
+/// A type's name shows its generic arguments, but not its fields.
+pub(super) fn names_unordered_collection<K>() -> bool {
+    ["::HashMap<", "::HashSet<"].iter().any(|collection| std::any::type_name::<K>().contains(collection))
+}
+
+/// Warns if an equal key can have another encoding, and would therefore not be found.
+pub(super) fn warn_if_unordered<K: Shareable>(replica: &Replica, key: &[u8]) {
+    let round_trip = || encode(&native::decode_payload::<K>(key).ok()?).ok();
+    if (0..ROUND_TRIPS).any(|_| round_trip().is_some_and(|again| again != key)) {
+        let (name, key_type) = (&*replica.name, std::any::type_name::<K>());
+        log!(
+            replica.node(),
+            LogLine::MapKeys.of(Subject::Map(replica.name.clone(), None)),
+            warn,
+            name,
+            key_type,
+            "equal keys have different encodings, so lookups will miss; replace HashMap and HashSet in the key by BTreeMap \
+             and BTreeSet"
+        );
+    }
+}

@@ -1,0 +1,55 @@
+//! The methods that maps, sets, cells and counters have in common.
+
+/// Implements them for a handle with a `replica` method.
+macro_rules! replication_methods {
+    ($handle:ident $(<$($element:ident),+>)?) => {
+        impl$(<$($element),+>)? $handle$(<$($element),+>)? {
+            /// Returns whether this node's copy has been filled.
+            pub fn sync_state(&self) -> $crate::SyncState {
+                self.replica().sync_state()
+            }
+
+            /// Waits until [`sync_state`](Self::sync_state) is not `Unsynced`. This has no time limit.
+            ///
+            /// # Errors
+            /// [`Stopped`](crate::Stopped) if the node stops or the value is closed first.
+            pub async fn synced(&self) -> Result<(), $crate::Stopped> {
+                self.replica().synced().await
+            }
+
+            /// Waits until every reachable holder, and the file if there is one, has the writes that this node has made
+            /// so far. After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder sees
+            /// them, or later writes.
+            ///
+            /// This waits for at most `within`. It does not wait for a holder that is unreachable, or whose last request
+            /// has failed. Writes continue to replicate after a flush that is incomplete or cancelled.
+            #[doc(alias = "read_your_writes")]
+            pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
+                self.replica().flush(within).await
+            }
+
+            /// Flushes and hands over this node's copy for at most `within`, and then frees its memory, its name and its
+            /// file lock. Other holders keep their copies, and a file stays on the disk. If this node is the last holder
+            /// and has no file, the entries are gone.
+            ///
+            /// All clones are closed too: they read as empty, and writes fail with
+            /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping handles does not close a value.
+            pub async fn close(&self, within: std::time::Duration) -> $crate::FlushReport {
+                self.replica().close(within).await
+            }
+
+            /// Returns a watcher of the changes from now on, whichever node makes them.
+            pub fn watch(&self) -> $crate::Watcher {
+                $crate::Watcher::new(self.replica())
+            }
+        }
+
+        impl$(<$($element),+>)? std::fmt::Debug for $handle$(<$($element),+>)? {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_tuple(stringify!($handle)).field(&&*self.replica().name).finish()
+            }
+        }
+    };
+}
+
+pub(super) use replication_methods;

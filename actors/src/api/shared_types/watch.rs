@@ -1,0 +1,104 @@
+//! Waits for changes of a shared value.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use memberlist_protocol::sync::lww_map::Key;
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+
+use super::encoding::{Shareable, decode};
+use crate::core::Follower;
+use crate::metrics::DropReason;
+use crate::replicator::{Replica, Status};
+use crate::types::{MapEvent, Stopped};
+
+/// Reports that a shared value has changed: see [`SharedMap::watch`](crate::SharedMap::watch).
+pub struct Watcher {
+    changed: Follower<()>,
+    status: Follower<Status>,
+    closing: Follower<bool>,
+}
+
+impl Watcher {
+    pub(super) fn new(replica: &Replica) -> Self {
+        Self {
+            changed: replica.watch(),
+            status: replica.status.follow(),
+            closing: replica.node().closing.follow(),
+        }
+    }
+
+    /// Waits until an entry has been written, removed or has expired since the last call. Several changes may count as
+    /// one, and writes that change nothing do not count. This is cancel safe.
+    ///
+    /// # Errors
+    /// [`Stopped`] once the node has stopped or the value is closed.
+    pub async fn changed(&mut self) -> Result<(), Stopped> {
+        tokio::select! {
+            biased;
+            changed = self.changed.changed() => changed.map_err(|_| Stopped),
+            _ = self.status.until(|status| status.is_closed) => Err(Stopped),
+            _ = self.closing.until(|closing| *closing) => Err(Stopped),
+        }
+    }
+}
+
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watcher").finish_non_exhaustive()
+    }
+}
+
+/// The changes of a shared map or set, with their keys: see [`SharedMap::events`](crate::SharedMap::events).
+///
+/// Events follow this node's copy. Several writes to a key on another node may arrive as one. Up to 1,024 events wait
+/// for the receiver; beyond that, the oldest are replaced by [`MapEvent::Lagged`].
+pub struct MapEvents<K> {
+    replica: Arc<Replica>,
+    events: Receiver<MapEvent<Key>>,
+    closing: Follower<bool>,
+    key: PhantomData<fn() -> K>,
+}
+
+impl<K: Shareable> MapEvents<K> {
+    pub(super) fn new(replica: Arc<Replica>) -> Self {
+        Self {
+            events: replica.subscribe(),
+            closing: replica.node().closing.follow(),
+            replica,
+            key: PhantomData,
+        }
+    }
+
+    /// Returns the next event, or `None` once the node has stopped or the value is closed. This is cancel safe.
+    pub async fn recv(&mut self) -> Option<MapEvent<K>> {
+        loop {
+            let received = tokio::select! {
+                biased;
+                received = self.events.recv() => received,
+                _ = self.closing.until(|closing| *closing) => return None,
+            };
+            let event = match received {
+                Ok(MapEvent::Written(key)) => decode(&self.replica, &key).map(MapEvent::Written),
+                Ok(MapEvent::Removed(key)) => decode(&self.replica, &key).map(MapEvent::Removed),
+                Ok(MapEvent::Expired(key)) => decode(&self.replica, &key).map(MapEvent::Expired),
+                Ok(MapEvent::Lagged { missed }) | Err(RecvError::Lagged(missed)) => {
+                    self.replica.node().counters.drop_many(DropReason::SubscriberLagged, missed as usize);
+                    Some(MapEvent::Lagged { missed })
+                }
+                Err(RecvError::Closed) => return None,
+            };
+            if event.is_some() {
+                return event;
+            }
+        }
+    }
+}
+
+impl<K> fmt::Debug for MapEvents<K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("MapEvents").field(&&*self.replica.name).finish()
+    }
+}

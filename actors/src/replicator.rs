@@ -1,0 +1,239 @@
+//! **Replicator** keeps the node's shared maps, sets, cells and counters in step with the other members that have them
+//! open, their holders. Each value is a last-write-wins map of bytes, so no code of the application runs here.
+//!
+//! ```text
+//!   insert ─► replica ─► write log ══ push, or broadcast ══► holders
+//!             │  ▲
+//!      file ◄─┘  └── pull of what differs ◄── when opening, after a push/pull, or on a holder's request
+//! ```
+//!
+//! The actor only decides what is due. Requests to peers and to the disk run as tasks, which schedule another turn when
+//! they end. A turn starts whatever is missing, so neither a panic of the actor nor one of a task loses work.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use actix::{Actor, Context, Handler, StreamHandler};
+use memberlist_protocol::membership::Name;
+
+use crate::core::{Reply, Timer, Wakeup, Wakeups, after, join_all};
+use crate::messages::ToReplicator;
+use crate::metrics::actor_names::REPLICATOR;
+use crate::supervisor::Child;
+use crate::types::{FlushReport, MemberEvent};
+
+mod broadcasts;
+mod contents;
+mod flush;
+mod history;
+mod holders;
+mod job;
+pub(crate) mod legacy;
+mod options;
+mod persistence;
+mod pull;
+mod push;
+mod replica;
+mod replicas;
+mod replication;
+mod search;
+mod serving;
+pub(crate) mod wire;
+mod write_log;
+
+use self::broadcasts::Broadcasts;
+use self::contents::Phase;
+use self::flush::Ending;
+use self::job::Turn;
+pub use self::options::MapOptions;
+pub(crate) use self::replica::{Replica, Status};
+pub(crate) use self::replicas::Replicas;
+use self::replication::Replication;
+pub(crate) use self::replication::ReplicatorNode;
+
+/// The state of Replicator, which survives a restart of the actor.
+#[derive(Default)]
+pub(crate) struct ReplicatorState {
+    /// The maps by their numbers, each with the time of its next turn.
+    maps: BTreeMap<u64, (Rc<Replication>, Option<Instant>)>,
+    numbers: BTreeMap<Name, u64>,
+    broadcasts: Broadcasts,
+}
+
+/// The actor.
+pub(crate) struct Replicator {
+    node: Rc<ReplicatorNode>,
+    state: Rc<RefCell<ReplicatorState>>,
+    timer: Timer,
+    /// Held while a page is being built.
+    pages: Rc<tokio::sync::Mutex<()>>,
+}
+
+impl Replicator {
+    pub(crate) fn new(node: Rc<ReplicatorNode>, state: Rc<RefCell<ReplicatorState>>) -> Self {
+        Self { node, state, timer: Timer::default(), pages: Rc::default() }
+    }
+
+    fn on_message(&self, message: ToReplicator) {
+        match message {
+            ToReplicator::Advance { map } => self.advance(map),
+            ToReplicator::Flush { map, within, reply } => self.flush(map, within, reply),
+            ToReplicator::Close { map, within, reply } => self.close(map, within, reply),
+            ToReplicator::HandOver { within, reply } => self.hand_over(within, reply),
+        }
+    }
+
+    fn get(&self, number: u64) -> Option<Rc<Replication>> {
+        self.state.borrow().maps.get(&number).map(|(map, _)| map.clone())
+    }
+
+    /// The map of that name, if it takes part in replication.
+    fn find(&self, name: &str) -> Option<Rc<Replication>> {
+        let number = *self.state.borrow().numbers.get(name)?;
+        self.get(number).filter(|map| map.is_loaded() && !map.replica.status.borrow().is_closed)
+    }
+
+    fn maps(&self) -> Vec<Rc<Replication>> {
+        let state = self.state.borrow();
+        let maps = state.maps.values().map(|(map, _)| map);
+        maps.filter(|map| !map.replica.status.borrow().is_closed).cloned().collect()
+    }
+
+    /// Starts to replicate the maps that were opened.
+    fn add_new_maps(&self) {
+        let state = &mut *self.state.borrow_mut();
+        for replica in self.node.replicas.all() {
+            state.numbers.insert(replica.name.clone(), replica.number);
+            let entry = state.maps.entry(replica.number);
+            entry.or_insert_with(|| (Rc::new(Replication::new(self.node.clone(), replica)), None));
+        }
+    }
+
+    fn advance(&self, number: u64) {
+        if self.get(number).is_none() {
+            self.add_new_maps();
+        }
+        let Some(map) = self.get(number) else { return };
+        let state = &mut *self.state.borrow_mut();
+        if map.replica.status.borrow().is_closed {
+            state.maps.remove(&number);
+            state.numbers.retain(|_, known| *known != number);
+            return;
+        }
+        let mut turn = Turn::begin();
+        // This comes before the log is read, so that no later write goes unnoticed.
+        map.replica.begin_turn();
+        state.broadcasts.consider(&map);
+        map.advance(&mut turn);
+        state.maps.insert(number, (map, turn.next));
+    }
+
+    fn flush(&self, number: u64, within: Duration, mut reply: Reply<FlushReport>) {
+        let Some(map) = self.get(number) else { return };
+        self.node.spawn("flush", async move {
+            let report = tokio::select! {
+                biased;
+                () = reply.closed() => None,
+                report = map.unless_closed(map.flush(after(within))) => report,
+            };
+            if let Some(report) = report {
+                let _ = reply.send(report);
+            }
+        });
+    }
+
+    fn close(&self, number: u64, within: Duration, reply: Reply<FlushReport>) {
+        let Some(map) = self.get(number).filter(|map| !map.replica.status.borrow().is_closed) else { return };
+        map.replica.update(|contents, _| contents.phase = Phase::Closing);
+        self.send_last_broadcasts(std::slice::from_ref(&map));
+        self.node.spawn("close", async move {
+            if let Some((report, _)) = map.unless_closed(map.hand_over(within, Ending::Close)).await {
+                map.node.replicas.remove(&map.replica);
+                let _ = reply.send(report);
+            }
+        });
+    }
+
+    fn hand_over(&self, within: Duration, reply: Reply<Vec<String>>) {
+        let mut maps = self.maps();
+        maps.retain(|map| map.is_loaded());
+        self.send_last_broadcasts(&maps);
+        self.node.spawn("hand-over", async move {
+            let lost = join_all(maps.iter().map(async |map| {
+                let (_, is_lost) = map.unless_closed(map.hand_over(within, Ending::Leave)).await?;
+                is_lost.then(|| map.name())
+            }));
+            let _ = reply.send(lost.await.into_iter().flatten().collect());
+        });
+    }
+
+    /// Broadcasts the remaining writes without waiting for the next round.
+    fn send_last_broadcasts(&self, maps: &[Rc<Replication>]) {
+        let broadcasts = &mut self.state.borrow_mut().broadcasts;
+        maps.iter().for_each(|map| broadcasts.consider(map));
+        while broadcasts.send_round(&self.node.shared) > 0 {}
+    }
+
+    /// Gives a turn to the maps whose time has come, and sets the timer for the next ones.
+    fn tick(&self) {
+        let mut turn = Turn::begin();
+        let is_due =
+            |(number, (_, next)): (&u64, &(_, Option<Instant>))| (*next)?.le(&turn.now).then_some(*number);
+        let due: Vec<_> = self.state.borrow().maps.iter().filter_map(is_due).collect();
+        for number in due {
+            self.node.hooks.fail_point(REPLICATOR, "tick");
+            self.advance(number);
+        }
+        let state = &mut *self.state.borrow_mut();
+        state.broadcasts.advance(&self.node.shared, &mut turn);
+        self.timer.set(state.maps.values().filter_map(|(_, next)| *next).chain(turn.next).min());
+    }
+}
+
+impl Actor for Replicator {
+    type Context = Context<Self>;
+}
+
+impl actix::Supervised for Replicator {}
+
+impl Child for Replicator {
+    fn boot(&mut self, ctx: &mut Context<Self>) {
+        // An earlier instance may have lost a turn or a member event.
+        for replica in self.node.replicas.all() {
+            replica.begin_turn();
+            replica.schedule();
+        }
+        self.maps().iter().for_each(|map| map.ask_all_members());
+        Self::add_stream(Wakeups::new(self.node.mailboxes.replicator.clone(), self.timer.clone(), None), ctx);
+    }
+}
+
+impl StreamHandler<Wakeup> for Replicator {
+    fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
+        self.node.turn(REPLICATOR, &self.node.mailboxes.replicator, |message| self.on_message(message));
+        self.tick();
+    }
+}
+
+impl Handler<MemberEvent> for Replicator {
+    type Result = ();
+
+    fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
+        for map in self.maps() {
+            match &event {
+                MemberEvent::Joined { member, .. } if member.id != self.node.view.borrow().local().id => {
+                    map.member_joined(&member.id);
+                }
+                MemberEvent::Left { member, .. } | MemberEvent::Dead { member, .. } => {
+                    map.member_gone(&member.id)
+                }
+                // This stands for events that were missed.
+                MemberEvent::Snapshot(_) => map.ask_all_members(),
+                _ => {}
+            }
+            map.replica.schedule();
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Broadcasts this node's writes if a map has many holders, or if the cluster has nodes of version 0.1.2, which do not
+//! introduce themselves as holders.
+
+use std::collections::BTreeMap;
+use std::rc::{Rc, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+
+use super::job::Turn;
+use super::legacy::{Changes, MapChanges};
+use super::replication::Replication;
+use crate::messaging::own_broadcasts::{Broadcast, Spread};
+use crate::metrics::DropReason;
+use crate::node::NodeShared;
+use crate::types::peer_message::{self, PeerMessage};
+use crate::types::{Cause, NotSent};
+
+/// Maximum number of broadcasts in one round.
+const MAX_ROUND: usize = 16;
+
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The bytes that count for a [`MapChanges`] besides its name and its writes.
+const OVERHEAD: usize = 12;
+
+#[derive(Default)]
+pub(super) struct Broadcasts {
+    /// The maps with writes to broadcast, by their numbers.
+    due: BTreeMap<u64, Weak<Replication>>,
+    /// The broadcasts of the last round, with the maps that each one covers.
+    sent: Vec<(Spread, Vec<Weak<Replication>>)>,
+    next_round: Option<Instant>,
+}
+
+impl Broadcasts {
+    /// Queues the map's new writes if they need a broadcast.
+    pub(super) fn consider(&mut self, map: &Rc<Replication>) {
+        let log_end = map.log_end();
+        if map.broadcast.get() == log_end {
+            return;
+        }
+        if map.holders.borrow().are_many() || !map.node.all_have_version_4() {
+            self.due.insert(map.replica.number, Rc::downgrade(map));
+        } else {
+            map.broadcast.set(log_end);
+        }
+    }
+
+    /// Sends the first write immediately, and those that follow in rounds.
+    pub(super) fn advance(&mut self, node: &NodeShared, turn: &mut Turn) {
+        if self.due.is_empty() && self.sent.is_empty()
+            || self.next_round.is_some_and(|next| !turn.has_reached(next))
+        {
+            return;
+        }
+        for (spread, maps) in self.sent.drain(..) {
+            if spread.now_or_never() == Some(Err(NotSent::Never(Cause::Busy))) {
+                send_directly(&maps);
+            }
+        }
+        let interval = match self.send_round(node) {
+            0 => return,
+            // These travel over links, where only a limited number may wait.
+            bytes if bytes > node.config.gossiped_broadcast_size => node.config.gossip_interval,
+            // If all members write, the cluster then carries a thousand broadcasts a second.
+            _ => Duration::from_millis(node.view.borrow().alive_count() as u64),
+        };
+        let next_round = turn.now + interval.max(MIN_ROUND_INTERVAL);
+        turn.has_reached(next_round);
+        self.next_round = Some(next_round);
+    }
+
+    /// Returns the number of bytes that were sent.
+    pub(super) fn send_round(&mut self, node: &NodeShared) -> usize {
+        let mut total = 0;
+        for _ in 0..MAX_ROUND {
+            let (changes, maps) = self.take_changes();
+            if changes.0.is_empty() {
+                break;
+            }
+            let spread = peer_message::encode(&changes).and_then(|bytes| {
+                total += bytes.len();
+                node.broadcast(Changes::KIND, Broadcast::new(bytes))
+            });
+            match spread {
+                Ok(spread) => self.sent.push((spread, maps)),
+                Err(_) => {
+                    node.counters.drop(DropReason::Undelivered);
+                    send_directly(&maps);
+                }
+            }
+        }
+        total
+    }
+
+    /// Takes the writes for one broadcast.
+    fn take_changes(&mut self) -> (Changes, Vec<Weak<Replication>>) {
+        let (mut changes, mut maps, mut size) = (Vec::new(), Vec::new(), 0);
+        while let Some(entry) = self.due.first_entry() {
+            let Some(map) = entry.get().upgrade() else {
+                entry.remove();
+                continue;
+            };
+            let Some(room) = map.page_size(usize::MAX).checked_sub(size) else { break };
+            let contents = map.replica.contents();
+            if map.broadcast.get() < contents.log.start() {
+                map.send_directly_before.set(contents.log.start());
+            }
+            let (writes, end) = contents.batch(map.broadcast.get(), room);
+            let is_done = end >= contents.log.end() || writes.is_empty();
+            map.broadcast.set(if is_done { contents.log.end() } else { end });
+            map.replica.schedule();
+            if !writes.is_empty() {
+                size += OVERHEAD
+                    + map.replica.name.len()
+                    + writes.iter().map(|write| write.size()).sum::<usize>();
+                changes.push(MapChanges { name: map.name(), fingerprint: map.replica.fingerprint, writes });
+                maps.push(Rc::downgrade(&map));
+            }
+            if !is_done {
+                break;
+            }
+            entry.remove();
+        }
+        (Changes(changes), maps)
+    }
+}
+
+/// Large broadcasts share one limit, which a single slow member can exhaust. Links have a limit for each member.
+fn send_directly(maps: &[Weak<Replication>]) {
+    for map in maps.iter().filter_map(Weak::upgrade) {
+        map.send_directly_before.set(map.broadcast.get());
+        map.replica.schedule();
+    }
+}

@@ -1,0 +1,118 @@
+//! The mutable state of one copy of a map. Times are microseconds since 1970.
+
+use memberlist_protocol::sync::lww_map::{Applied, Key, LwwMap, NoRoom, Room, Write};
+use tokio::sync::broadcast;
+
+use super::history::History;
+use super::write_log::WriteLog;
+use crate::types::MapEvent;
+
+/// The number of events that may wait for one receiver.
+const MAX_EVENTS: usize = 1024;
+
+pub(super) struct Contents {
+    pub(super) map: LwwMap,
+    pub(super) log: WriteLog,
+    pub(super) history: History,
+    /// Increases with every change that the file must get.
+    pub(super) revision: u64,
+    /// Increases with every change that readers can see.
+    pub(super) visible_changes: u64,
+    pub(super) phase: Phase,
+    /// Exists once the application has asked for events.
+    events: Option<broadcast::Sender<MapEvent<Key>>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    Running,
+    /// Local writes are refused, and the copy is being handed over.
+    Closing,
+    Closed,
+}
+
+impl Contents {
+    pub(super) fn new(map: LwwMap, origin: u64) -> Self {
+        let (log, history) = (WriteLog::default(), History { origin, gap: None });
+        Self { map, log, history, revision: 0, visible_changes: 0, phase: Phase::Running, events: None }
+    }
+
+    /// Frees all memory, and ends the events.
+    pub(super) fn close(&mut self) {
+        (self.map, self.log) = (LwwMap::default(), WriteLog::default());
+        (self.phase, self.events) = (Phase::Closed, None);
+    }
+
+    pub(super) fn subscribe(&mut self) -> broadcast::Receiver<MapEvent<Key>> {
+        if self.phase == Phase::Closed {
+            return broadcast::channel(1).1;
+        }
+        self.events.get_or_insert_with(|| broadcast::Sender::new(MAX_EVENTS)).subscribe()
+    }
+
+    pub(super) fn apply(&mut self, write: Write, room: Room) -> Result<Applied, NoRoom> {
+        let key = self.events.is_some().then(|| write.shared_key());
+        let applied = self.map.apply(write, room)?;
+        match applied {
+            Applied::Outdated | Applied::Expired => return Ok(applied),
+            Applied::Unchanged => {}
+            Applied::Written => self.publish(key.map(MapEvent::Written)),
+            Applied::Removed => self.publish(key.map(MapEvent::Removed)),
+        }
+        self.revision += 1;
+        Ok(applied)
+    }
+
+    /// Drops the writes before a time, and refuses them from now on.
+    pub(super) fn expire(&mut self, before: u64) {
+        let (events, visible_changes) = (&self.events, &mut self.visible_changes);
+        self.map.expire_writes(before, |key| {
+            *visible_changes += 1;
+            if let Some(events) = events {
+                let _ = events.send(MapEvent::Expired(key));
+            }
+        });
+    }
+
+    /// Drops a provisional write.
+    pub(super) fn forget(&mut self, write: &Write) {
+        self.map.forget(write.key());
+        self.revision += 1;
+        if write.value().is_some() {
+            self.publish(Some(MapEvent::Removed(write.shared_key())));
+        }
+    }
+
+    pub(super) fn set_history(&mut self, history: History) {
+        self.revision += u64::from(history != self.history);
+        self.history = history;
+    }
+
+    /// Returns the current writes to the keys in the log from a position on, and the position after them. The batch has
+    /// at most `max_bytes`, or one write.
+    pub(super) fn batch(&self, from: u64, max_bytes: usize) -> (Vec<Write>, u64) {
+        let (mut writes, mut bytes, mut end) = (Vec::new(), 0, from);
+        for (after, key) in self.log.since(from) {
+            // The write may have expired.
+            if let Some(write) = self.map.get(key) {
+                bytes += write.size();
+                if bytes > max_bytes && !writes.is_empty() {
+                    break;
+                }
+                writes.push(write);
+            }
+            end = *after;
+        }
+        writes.sort_unstable_by(|one, other| one.key().cmp(other.key()));
+        writes.dedup_by(|one, other| one.key() == other.key());
+        (writes, end)
+    }
+
+    fn publish(&mut self, event: Option<MapEvent<Key>>) {
+        self.visible_changes += 1;
+        if let (Some(events), Some(event)) = (&self.events, event) {
+            // This fails only if all receivers were dropped.
+            let _ = events.send(event);
+        }
+    }
+}

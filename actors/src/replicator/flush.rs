@@ -1,0 +1,178 @@
+//! Waits until other copies have this node's writes: in a flush, and in the hand-over before a close or a leave.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use memberlist_protocol::membership::NodeId;
+use tokio::time::{sleep_until, timeout_at};
+
+use super::holders::{Holder, Presence};
+use super::replication::Replication;
+use super::wire::Receipt;
+use crate::core::{LogLine, after, log, now};
+use crate::metrics::DropReason;
+use crate::types::{FlushReport, MissingReason};
+
+/// The number of holders that are asked concurrently to take a map over, because one may be unresponsive.
+const MAX_TAKERS: usize = 3;
+
+/// The delay before a holder is asked again.
+const TAKER_BACKOFF: Duration = Duration::from_millis(200);
+
+/// Once a holder has taken the map over, the other holders have this long to confirm the last writes.
+const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How a hand-over ends if no holder takes the map.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    /// The node leaves. In a deploy, a successor may be about to open the map.
+    Leave,
+    /// The application does not want the map any more.
+    Close,
+}
+
+impl Replication {
+    /// Waits until every reachable holder and the file have the writes that this node has made so far.
+    pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
+        let _flushing = self.flushes.clone();
+        let (position, revision) = {
+            let contents = self.replica.contents();
+            (contents.log.end(), contents.revision)
+        };
+        let is_settled = || {
+            self.holders.borrow().all.values().all(|holder| holder.is_settled(position))
+                && self.persistence.get().is_none_or(|file| file.is_settled(revision))
+        };
+        let is_confirmed = self.holders.borrow().all.values().all(|holder| holder.confirmed >= position);
+        if !is_confirmed || self.persistence.get().is_some() {
+            // Each turn starts the attempts that are due, so earlier failures count only after one.
+            self.replica.schedule();
+            while timeout_at(deadline.into(), self.progress.notified()).await.is_ok() && !is_settled() {}
+        }
+        let mut report = FlushReport::empty(self.replica.sync_state());
+        for (id, holder) in &self.holders.borrow().all {
+            if holder.confirmed >= position {
+                report.confirmed.push(id.clone());
+            } else if holder.presence == Presence::Unreachable {
+                report.unreachable.push(id.clone());
+            } else {
+                report.missing.push((id.clone(), holder.failure.unwrap_or(MissingReason::Timeout)));
+            }
+        }
+        report.save_error = self.persistence.get().and_then(|file| file.error(revision));
+        report
+    }
+
+    /// Flushes the map, and waits until a holder that stays has the whole copy. Returns the report, and whether entries
+    /// are lost when this node drops its copy. Local writes must already be refused.
+    pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
+        let (deadline, flushing) = (after(within), self.flushes.clone());
+        self.retry_now();
+        let has_writes = self.replica.read(|map| map.size() > 0);
+        let is_taken = has_writes && timeout_at(deadline.into(), self.find_taker(ending)).await == Ok(true);
+        let mut report =
+            self.flush(if is_taken { deadline.min(after(LAST_WRITES_TIMEOUT)) } else { deadline }).await;
+        if let Some(file) = self.persistence.get() {
+            // The file may need longer than the holders get.
+            let revision = self.replica.contents().revision;
+            while !file.is_settled(revision)
+                && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
+            {}
+            report.save_error = file.error(revision);
+        }
+        drop(flushing);
+        let is_saved = self.persistence.get().is_some() && report.save_error.is_none();
+        let entries = self.replica.read(|map| map.len());
+        let is_lost = entries > 0 && !is_taken && !is_saved;
+        if is_lost {
+            self.node.counters.drop(DropReason::LostMap);
+            let (name, line) = (&*self.replica.name, LogLine::NotHandedOver.of(self.subject()));
+            if ending == Ending::Leave {
+                log!(
+                    self.node,
+                    line,
+                    warn,
+                    name,
+                    entries,
+                    "no member has confirmed that it has this shared value"
+                );
+            } else {
+                tracing::debug!(node = %self.node.logs.node(), name, entries, "closed the last copy of a shared value");
+            }
+        }
+        (report, is_lost)
+    }
+
+    fn retry_now(&self) {
+        for holder in self.holders.borrow_mut().all.values_mut() {
+            holder.push.reset_backoff();
+            holder.confirm.reset_backoff();
+        }
+        self.persistence.get().inspect(|file| file.reset_backoff());
+        self.replica.schedule();
+    }
+
+    /// Returns true once a holder that stays has confirmed the whole copy, and false if no holder can.
+    async fn find_taker(&self, ending: Ending) -> bool {
+        let (mut requests, mut asking) = (FuturesUnordered::new(), BTreeSet::new());
+        let (mut retry_at, mut leaving) = (BTreeMap::<NodeId, Instant>::new(), BTreeSet::new());
+        let mut has_searched = false;
+        loop {
+            retry_at.retain(|_, time| *time > now());
+            let is_candidate = |id: &NodeId| !retry_at.contains_key(id) && !leaving.contains(id);
+            while asking.len() < MAX_TAKERS
+                && let Some(id) = self.pick_holder(|id| is_candidate(id) && !asking.contains(id))
+            {
+                asking.insert(id.clone());
+                requests.push(async move { (self.confirm(&id).await, id) });
+            }
+            if asking.is_empty() {
+                let view = self.node.view();
+                let others_stay =
+                    view.alive().any(|member| member.id != view.local().id && !leaving.contains(&member.id));
+                if others_stay && !has_searched && ending == Ending::Leave {
+                    // Nodes of version 0.1.2 do not introduce themselves, and an introduction can be lost.
+                    self.ask_all_members();
+                    has_searched = true;
+                }
+                let expects_successor = ending == Ending::Leave && self.replica.read(|map| !map.is_empty());
+                let is_searching = has_searched && self.has_unasked_members();
+                if !others_stay || retry_at.is_empty() && !expects_successor && !is_searching {
+                    return false;
+                }
+            }
+            let next_retry = retry_at.values().min().copied().unwrap_or_else(|| after(Duration::MAX));
+            tokio::select! {
+                biased;
+                Some((receipt, id)) = requests.next() => {
+                    asking.remove(&id);
+                    match receipt {
+                        Receipt::Merged => return true,
+                        Receipt::Refused(MissingReason::Timeout) => drop(retry_at.insert(id, after(TAKER_BACKOFF))),
+                        // Asking again would give the same answer.
+                        Receipt::MergedButLeaving | Receipt::Refused(_) => drop(leaving.insert(id)),
+                        Receipt::NotOpen => {}
+                    }
+                }
+                () = self.progress.notified() => {}
+                () = sleep_until(next_retry.into()) => {}
+            }
+        }
+    }
+
+    fn pick_holder(&self, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+        self.holders.borrow().pick(&self.node.shared, is_wanted)
+    }
+}
+
+impl Holder {
+    /// Returns whether a flush of the writes before that position has no reason to wait for this holder.
+    fn is_settled(&self, position: u64) -> bool {
+        let has_refused = self.failure.is_some() && self.pushed >= position && !self.confirm.is_running();
+        // Otherwise one stalled holder would make every flush last until its deadline.
+        let is_stalled = self.failure == Some(MissingReason::Timeout);
+        self.confirmed >= position || self.presence == Presence::Unreachable || has_refused || is_stalled
+    }
+}

@@ -1,0 +1,93 @@
+//! Decides which of two copies knows more about removals, when one was restored from an old file.
+//!
+//! A file that is older than the tombstone retention may contain entries that were removed since, and whose tombstones
+//! are gone. Those entries are provisional. They stay provisional in every copy that is filled from them, until a
+//! fresher copy confirms or drops them.
+
+use serde::{Deserialize, Serialize};
+
+/// What a copy knows about its past. Times are microseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct History {
+    /// When the oldest ancestor of this copy was created. A copy knows nothing about removals before that.
+    pub(super) origin: u64,
+    pub(super) gap: Option<Gap>,
+}
+
+/// A period, longer than the tombstone retention, in which a copy has missed all writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Gap {
+    pub(super) last_sync: u64,
+    /// Writes before this time are provisional.
+    pub(super) provisional_before: u64,
+}
+
+impl History {
+    /// The history of a node of version 0.1.2, which has no file and therefore no gap.
+    pub(super) const UNINTERRUPTED: Self = Self { origin: 0, gap: None };
+
+    /// Notes that the copy was read from a file with that last sync.
+    pub(super) fn restored(self, last_sync: u64, now: u64, retention: u64) -> Self {
+        let provisional_before = now.saturating_sub(retention);
+        if last_sync < provisional_before {
+            Self { gap: Some(Gap { last_sync, provisional_before }), ..self }
+        } else {
+            self
+        }
+    }
+
+    /// If the other copy is fresher, returns the time before which this copy's writes need its confirmation.
+    pub(super) fn yields_to(&self, other: &Self, retention: u64) -> Option<u64> {
+        let gap = self.gap?;
+        // A copy that started empty during the gap lacks the entries because it has never seen them.
+        let has_seen_entries = other.origin <= gap.last_sync;
+        let has_seen_removals =
+            other.gap.is_none_or(|other| other.last_sync > gap.last_sync.saturating_add(retention));
+        (has_seen_entries && has_seen_removals).then_some(gap.provisional_before)
+    }
+
+    /// Ends a gap one retention after the restore. A copy that has stayed away for so long is not fresher any more.
+    pub(super) fn end_gap(&mut self, now: u64, retention: u64) {
+        self.gap.take_if(|gap| now > gap.provisional_before.saturating_add(retention.saturating_mul(2)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RETENTION: u64 = 100;
+
+    fn restored(last_sync: u64) -> History {
+        History { origin: 10, gap: None }.restored(last_sync, 1000, RETENTION)
+    }
+
+    #[test]
+    fn only_a_file_older_than_the_retention_yields_to_a_running_copy() {
+        let running = History { origin: 10, gap: None };
+        assert_eq!(restored(899).yields_to(&running, RETENTION), Some(900));
+        assert_eq!(restored(900).yields_to(&running, RETENTION), None);
+        assert_eq!(running.yields_to(&restored(899), RETENTION), None);
+    }
+
+    #[test]
+    fn copy_that_started_empty_during_the_gap_is_not_fresher() {
+        assert_eq!(restored(500).yields_to(&History { origin: 501, gap: None }, RETENTION), None);
+    }
+
+    #[test]
+    fn old_files_are_equals_unless_one_may_have_forgotten_a_tombstone() {
+        assert_eq!(restored(500).yields_to(&restored(600), RETENTION), None);
+        assert_eq!(restored(500).yields_to(&restored(601), RETENTION), Some(900));
+        assert_eq!(restored(601).yields_to(&restored(500), RETENTION), None);
+    }
+
+    #[test]
+    fn gap_ends_one_retention_after_the_restore() {
+        let mut history = restored(500);
+        history.end_gap(1100, RETENTION);
+        assert!(history.gap.is_some());
+        history.end_gap(1101, RETENTION);
+        assert_eq!(history.gap, None);
+    }
+}

@@ -1,0 +1,208 @@
+//! The other members that have a map open, and how much of this node's writes each one has.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::{Duration, Instant};
+
+use memberlist_protocol::membership::{NodeId, View};
+use rand::RngExt;
+use rand::seq::IteratorRandom;
+
+use super::job::{Job, Turn};
+use crate::core::now;
+use crate::node::NodeShared;
+use crate::supervisor::lock;
+use crate::types::MissingReason;
+
+/// Up to this many holders get each write over their links. With more, writes are broadcast, because a link from every
+/// writer to every holder would take too many connections.
+pub(super) const MAX_DIRECT: usize = 32;
+
+/// How long a holder is remembered before gossip has made it a member here.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of holders beyond the number of members.
+const MAX_UNKNOWN: usize = 1024;
+
+/// The number of type fingerprints whose comparison is remembered.
+const MAX_COMPARED: usize = 8;
+
+#[derive(Default)]
+pub(super) struct Holders {
+    pub(super) all: BTreeMap<NodeId, Holder>,
+    /// Fingerprints of other nodes' types, and whether they are compatible.
+    compared: VecDeque<(u32, bool)>,
+    /// The revision of the view that `presence` reflects.
+    view_rev: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Presence {
+    /// Not a member here yet. The holder is forgotten at this time.
+    Expected(Instant),
+    Reachable,
+    Unreachable,
+}
+
+/// Positions refer to this node's write log.
+pub(super) struct Holder {
+    pub(super) presence: Presence,
+    /// Whether the holder runs version 0.1.2.
+    pub(super) is_legacy: bool,
+    pub(super) has_other_types: bool,
+    /// `None` until the holder has described its copy.
+    pub(super) has_ttl: Option<bool>,
+    pub(super) max_message: usize,
+    opening: Option<u64>,
+    /// The next push starts here.
+    pub(super) pushed: u64,
+    /// The holder has every write before this position.
+    pub(super) confirmed: u64,
+    /// Some writes before this position were skipped or refused. Only a pull by the holder can bring them.
+    pub(super) gap_end: u64,
+    /// Why the last push or confirmation failed.
+    pub(super) failure: Option<MissingReason>,
+    /// Since when the holder has failed to take this node's writes, and since when pulls from it have failed.
+    pub(super) lacks_writes_since: Option<Instant>,
+    pub(super) pulls_fail_since: Option<Instant>,
+    pub(super) is_pull_due: bool,
+    pub(super) push: Job,
+    pub(super) confirm: Job,
+    pub(super) pull: Job,
+}
+
+impl Holder {
+    fn new(log_end: u64) -> Self {
+        Self {
+            presence: Presence::Expected(now() + MEMBERSHIP_TIMEOUT),
+            is_legacy: false,
+            has_other_types: false,
+            has_ttl: None,
+            max_message: usize::MAX,
+            opening: None,
+            pushed: log_end,
+            confirmed: 0,
+            gap_end: log_end,
+            failure: None,
+            lacks_writes_since: None,
+            pulls_fail_since: None,
+            is_pull_due: false,
+            push: Job::default(),
+            confirm: Job::default(),
+            pull: Job::default(),
+        }
+    }
+
+    pub(super) fn is_member(&self) -> bool {
+        !matches!(self.presence, Presence::Expected(_))
+    }
+
+    pub(super) fn opening(&self) -> Option<u64> {
+        self.opening
+    }
+
+    /// Starts from scratch if the holder has closed the map and opened it again.
+    pub(super) fn set_opening(&mut self, opening: u64, log_end: u64) {
+        if self.opening.is_some_and(|known| known != opening) {
+            *self = Self { presence: self.presence, ..Self::new(log_end) };
+        }
+        self.opening = Some(opening);
+    }
+
+    /// Gives up pushing the writes before a position.
+    pub(super) fn skip_to(&mut self, position: u64) {
+        if self.pushed < position {
+            (self.pushed, self.gap_end) = (position, position);
+        }
+    }
+
+    pub(super) fn has_gap(&self) -> bool {
+        self.confirmed < self.gap_end
+    }
+
+    /// Records that the holder has every write before a position.
+    pub(super) fn confirm_up_to(&mut self, position: u64) {
+        self.confirmed = self.confirmed.max(position);
+        self.pushed = self.pushed.max(position);
+        if !self.has_gap() {
+            (self.confirmed, self.lacks_writes_since) = (self.pushed, None);
+        }
+        self.failure = None;
+    }
+
+    pub(super) fn fail(&mut self, reason: MissingReason) {
+        self.failure = Some(reason);
+        self.lacks_writes_since.get_or_insert_with(now);
+    }
+}
+
+impl Holders {
+    /// Returns the holder, and adds it if it is new. Returns `None` for this node, and for members that are gone.
+    pub(super) fn learn(&mut self, node: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
+        if !self.all.contains_key(id) {
+            let view = node.view();
+            if id.name() == view.local().name() || self.all.len() >= view.alive_count() + MAX_UNKNOWN {
+                return None;
+            }
+            let mut holder = Holder::new(log_end);
+            if !update_presence(node, &view, id, &mut holder) {
+                return None;
+            }
+            self.all.insert(id.clone(), holder);
+        }
+        self.all.get_mut(id)
+    }
+
+    /// Updates each holder's presence, and forgets those that are gone.
+    pub(super) fn follow_view(&mut self, node: &NodeShared, turn: &mut Turn) {
+        if self.view_rev != Some(node.view.borrow().rev()) {
+            let view = node.view();
+            self.all.retain(|id, holder| update_presence(node, &view, id, holder));
+            self.view_rev = Some(view.rev());
+        }
+        self.all.retain(|_, holder| match holder.presence {
+            Presence::Expected(until) => !turn.has_reached(until),
+            Presence::Reachable | Presence::Unreachable => true,
+        });
+    }
+
+    pub(super) fn are_many(&self) -> bool {
+        self.all.len() > MAX_DIRECT
+    }
+
+    /// Returns true on about `count` of the holders, so that not all of them react to the same event.
+    pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
+        self.all.len() <= count || lock(&node.shared_rng).random_range(0..self.all.len()) < count
+    }
+
+    /// A random reachable holder that meets a condition.
+    pub(super) fn pick(&self, node: &NodeShared, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
+        let reachable = self.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
+        reachable.map(|(id, _)| id).filter(|id| is_wanted(id)).choose(&mut *lock(&node.shared_rng)).cloned()
+    }
+
+    /// Returns whether the types with that fingerprint are compatible, if they have been compared.
+    pub(super) fn are_types_compatible(&self, fingerprint: u32) -> Option<bool> {
+        self.compared.iter().find(|(known, _)| *known == fingerprint).map(|(_, is_compatible)| *is_compatible)
+    }
+
+    pub(super) fn remember_types(&mut self, fingerprint: u32, is_compatible: bool) {
+        if self.are_types_compatible(fingerprint).is_none() {
+            self.compared.push_front((fingerprint, is_compatible));
+            self.compared.truncate(MAX_COMPARED);
+        }
+    }
+}
+
+/// Returns false if the holder has left, is dead, or was replaced by another instance.
+fn update_presence(node: &NodeShared, view: &View, id: &NodeId, holder: &mut Holder) -> bool {
+    match view.get(id.name()).filter(|member| member.id == *id) {
+        Some(member) if member.state.is_present() => {
+            let is_unreachable = view.is_unreachable(id.name());
+            holder.presence = if is_unreachable { Presence::Unreachable } else { Presence::Reachable };
+            holder.is_legacy = !node.both_have_version_4(member);
+            true
+        }
+        Some(_) => false,
+        None => !holder.is_member(),
+    }
+}

@@ -1,0 +1,62 @@
+//! Work that Replicator runs as a task, one attempt at a time, and repeats with backoff until it succeeds.
+
+use std::rc::{Rc, Weak};
+use std::time::{Duration, Instant};
+
+use crate::core::now;
+
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+
+/// The time of one turn, and the earliest time at which another turn is needed.
+pub(super) struct Turn {
+    pub(super) now: Instant,
+    pub(super) next: Option<Instant>,
+}
+
+impl Turn {
+    pub(super) fn begin() -> Self {
+        Self { now: now(), next: None }
+    }
+
+    /// Returns whether a time has come. If not, requests a turn at that time.
+    pub(super) fn has_reached(&mut self, time: Instant) -> bool {
+        if time > self.now {
+            self.next = Some(self.next.map_or(time, |next| next.min(time)));
+        }
+        time <= self.now
+    }
+}
+
+/// An attempt counts as failed until it reports success. A task that panics is therefore retried like any other.
+#[derive(Default)]
+pub(super) struct Job {
+    attempt: Weak<()>,
+    backoff: Duration,
+    not_before: Option<Instant>,
+}
+
+/// Marks a job as running until it is dropped.
+pub(super) struct Attempt(#[expect(dead_code, reason = "the job watches the reference count")] Rc<()>);
+
+impl Job {
+    pub(super) fn is_running(&self) -> bool {
+        self.attempt.strong_count() > 0
+    }
+
+    /// Starts an attempt, unless one is running or the backoff has not passed.
+    pub(super) fn try_start(&mut self, turn: &mut Turn, max_backoff: Duration) -> Option<Attempt> {
+        if self.is_running() || self.not_before.is_some_and(|time| !turn.has_reached(time)) {
+            return None;
+        }
+        self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, max_backoff);
+        self.not_before = Some(turn.now + self.backoff);
+        let attempt = Rc::new(());
+        self.attempt = Rc::downgrade(&attempt);
+        Some(Attempt(attempt))
+    }
+
+    /// Allows the next attempt immediately.
+    pub(super) fn reset_backoff(&mut self) {
+        (self.backoff, self.not_before) = (Duration::ZERO, None);
+    }
+}

@@ -1,0 +1,123 @@
+//! The options of one shared map.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[cfg(feature = "testing")]
+use crate::core::store::MemoryStore;
+use crate::core::store::StorePlace;
+
+/// Large enough for any map that fits into the default `max_shared_state`.
+const DEFAULT_MAX_BYTES: usize = 64 << 20;
+
+/// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and counters. They
+/// apply to this node's copy, so a deploy can change them.
+///
+/// ```
+/// # use std::time::Duration;
+/// # use actix_memberlist::MapOptions;
+/// let sessions = MapOptions::new().ttl(Duration::from_secs(1800)).max_bytes(4 << 20);
+/// let flags = MapOptions::new().persist("/var/lib/shop/flags");
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct MapOptions {
+    pub(crate) ttl: Option<Duration>,
+    pub(super) budget: Budget,
+    pub(super) file: Option<File>,
+    pub(super) allows_other_types: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Budget {
+    /// The map has its own limit, in bytes of memory.
+    Own(usize),
+    /// The map shares `max_shared_state` with others, and counts the bytes of its keys and values.
+    Pooled,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum File {
+    Disk(PathBuf),
+    #[cfg(feature = "testing")]
+    Memory(MemoryStore),
+}
+
+impl MapOptions {
+    /// Returns the defaults: no TTL, a budget of 64 MiB, no file, and an error for incompatible types.
+    pub fn new() -> Self {
+        Self { ttl: None, budget: Budget::Own(DEFAULT_MAX_BYTES), file: None, allows_other_types: false }
+    }
+
+    /// The behaviour of the calls without options.
+    pub(crate) fn pooled() -> Self {
+        Self { budget: Budget::Pooled, allows_other_types: true, ..Self::new() }
+    }
+
+    /// Sets the time to live: an entry expires this long after its last write. Reading and replication do not extend
+    /// it. The minimum is one millisecond. Counters cannot have a TTL.
+    #[doc(alias = "expire")]
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: Some(ttl), ..self }
+    }
+
+    /// Sets the memory budget of this map, in bytes. It covers keys, values, tombstones and indexes. Beyond it, local
+    /// writes fail with [`ShareError::Full`](crate::ShareError::Full). Writes of peers get a quarter more, so that
+    /// copies still converge when several nodes fill a map concurrently.
+    pub fn max_bytes(self, max_bytes: usize) -> Self {
+        Self { budget: Budget::Own(max_bytes), ..self }
+    }
+
+    /// Keeps the map in a file, so that it survives a stop of all replicas. The directory must exist, and each node
+    /// needs its own file for each map. Every save rewrites the whole file, so use this for small maps. The file is not
+    /// encrypted.
+    pub fn persist(self, path: impl Into<PathBuf>) -> Self {
+        Self { file: Some(File::Disk(path.into())), ..self }
+    }
+
+    /// [`persist`](Self::persist) for tests in virtual time. Clones of the store are the same file.
+    #[cfg(feature = "testing")]
+    pub fn persist_in_memory(self, store: MemoryStore) -> Self {
+        Self { file: Some(File::Memory(store)), ..self }
+    }
+
+    /// Opens the map even if its holders have incompatible types. This node then does not get their entries, which are
+    /// lost when the last of those holders stops.
+    pub fn allow_other_types(self) -> Self {
+        Self { allows_other_types: true, ..self }
+    }
+
+    pub(crate) fn has_own_budget(&self) -> bool {
+        self.budget != Budget::Pooled
+    }
+}
+
+impl Default for MapOptions {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+impl File {
+    pub(super) fn place(&self) -> StorePlace {
+        match self {
+            Self::Disk(path) => StorePlace::locked_file(path.clone()),
+            #[cfg(feature = "testing")]
+            Self::Memory(store) => StorePlace::Memory(store.clone()),
+        }
+    }
+}
+
+impl PartialEq for File {
+    fn eq(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Disk(path), Self::Disk(other)) => path == other,
+            #[cfg(feature = "testing")]
+            (Self::Memory(store), Self::Memory(other)) => store.is(other),
+            #[cfg(feature = "testing")]
+            _ => false,
+        }
+    }
+}
+
+impl Eq for File {}

@@ -1,0 +1,191 @@
+//! Reads a map's file when the map is opened, and keeps the file up to date.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use memberlist_protocol::sync::map_file::MapFile;
+use tokio::time::timeout;
+
+use super::history::{Gap, History};
+use super::job::{Job, Turn};
+use super::replica::Writer;
+use super::replication::Replication;
+use crate::core::store::RunningStore;
+use crate::core::{LogLine, ThreadError, log, now};
+use crate::supervisor::lock;
+use crate::types::ShareError;
+
+/// The time for reading the file, and for the first save.
+const DISK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The minimum time between two saves, unless a flush is waiting.
+const SAVE_INTERVAL: Duration = Duration::from_millis(100);
+
+const MAX_SAVE_BACKOFF: Duration = Duration::from_secs(2);
+
+/// An unchanged map is saved too, because the file records its last sync. The interval is an eighth of the tombstone
+/// retention, within these limits.
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
+
+pub(super) struct Persistence {
+    store: RunningStore,
+    job: RefCell<Job>,
+    /// The revision of the contents that the file has, and whether the copy was synced then.
+    saved: Cell<(u64, bool)>,
+    saved_at: Cell<Instant>,
+    /// In microseconds since 1970.
+    last_sync: Cell<u64>,
+    last_error: RefCell<Option<String>>,
+}
+
+impl Persistence {
+    /// Returns whether the file has that revision, or saving has failed.
+    pub(super) fn is_settled(&self, revision: u64) -> bool {
+        self.saved.get().0 >= revision
+            || self.last_error.borrow().is_some() && !self.job.borrow().is_running()
+    }
+
+    /// Returns why the file does not have that revision.
+    pub(super) fn error(&self, revision: u64) -> Option<String> {
+        (self.saved.get().0 < revision).then(|| {
+            let error = self.last_error.borrow();
+            format!("cannot save {}: {}", self.store.place(), error.as_deref().unwrap_or("timed out"))
+        })
+    }
+
+    pub(super) fn reset_backoff(&self) {
+        self.job.borrow_mut().reset_backoff();
+    }
+}
+
+impl Replication {
+    /// Restores the copy from its file, and checks that the file can be written.
+    pub(super) async fn load(&self) -> Result<(), ShareError> {
+        let Some(file) = self.replica.options.file.as_ref().filter(|_| !self.is_loaded()) else {
+            return Ok(());
+        };
+        let store =
+            RunningStore::start(file.place()).map_err(|error| ShareError::Thread(error.to_string()))?;
+        let path = store.place().to_owned();
+        let failed = |why: String| ShareError::File { path: path.clone(), why };
+        let record =
+            store.load(DISK_TIMEOUT).await.map_err(|error| failed(format!("cannot read it: {error}")))?;
+        let last_sync = match record {
+            Some(record) => {
+                let file = MapFile::read(&record).map_err(|error| error.to_string());
+                let restored = file.and_then(|file| self.restore(file));
+                restored.map_err(|why| failed(format!("{why}; the file was left unchanged")))?
+            }
+            None => self.replica.created,
+        };
+        let file = Persistence {
+            store,
+            job: RefCell::default(),
+            saved: Cell::new((0, false)),
+            saved_at: Cell::new(now()),
+            last_sync: Cell::new(last_sync),
+            last_error: RefCell::default(),
+        };
+        let saved =
+            timeout(DISK_TIMEOUT, self.save(&file)).await.unwrap_or(Err(ThreadError::Late(DISK_TIMEOUT)));
+        saved.map_err(|error| failed(format!("cannot write it: {error}")))?;
+        self.persistence.get_or_init(|| file);
+        Ok(())
+    }
+
+    /// Returns the file's last sync, or why the file cannot be used.
+    fn restore(&self, file: MapFile) -> Result<u64, String> {
+        let replica = &self.replica;
+        if *file.name != *replica.name {
+            return Err(format!("it belongs to the shared value {:?}, not {:?}", file.name, &*replica.name));
+        }
+        if !self.node.credentials.read().labels.hears(file.label.as_bytes()) {
+            return Err(
+                "it belongs to a cluster with another label; use `accept_labels` if the label has changed"
+                    .into(),
+            );
+        }
+        // An empty file may stem from a release that failed to open the map, and was rolled back.
+        if let Some(why) = replica.mismatch(&file.types).filter(|_| !file.writes.is_empty()) {
+            return Err(format!("it has incompatible types: {why}"));
+        }
+        replica.update(|contents, now| {
+            // Entries that have expired during the downtime must not return, even if the TTL is longer now.
+            let expired_before =
+                file.ttl.map_or(0, |ttl| now.saturating_sub(ttl)).max(file.expired_before.min(now));
+            contents.expire(expired_before);
+            let gap = file.gap.map(|(last_sync, provisional_before)| Gap { last_sync, provisional_before });
+            let history = History { origin: file.origin, gap };
+            // With a TTL, no entry outlives the tombstone that removes it.
+            let retention = if file.ttl.is_some() { u64::MAX } else { replica.retention() };
+            if !file.writes.is_empty() {
+                contents.set_history(history.restored(file.last_sync, now, retention));
+            }
+            file.writes
+                .into_iter()
+                .try_for_each(|write| replica.apply(contents, write, Writer::Peer).map(drop))
+                .map_err(|_| {
+                    format!("its entries exceed the budget of {} bytes: raise `max_bytes`", replica.budget())
+                })
+        })?;
+        Ok(file.last_sync)
+    }
+
+    pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
+        let Some(file) = self.persistence.get() else { return };
+        let is_changed =
+            file.saved.get() != (self.replica.contents().revision, self.replica.sync_state().is_synced());
+        let delay = match (is_changed, self.is_flushing()) {
+            (true, true) => Duration::ZERO,
+            (true, false) => SAVE_INTERVAL,
+            (false, _) => {
+                (self.node.config.dead_retention / 8).clamp(MIN_REFRESH_INTERVAL, MAX_REFRESH_INTERVAL)
+            }
+        };
+        if turn.has_reached(file.saved_at.get() + delay)
+            && let Some(attempt) = file.job.borrow_mut().try_start(turn, MAX_SAVE_BACKOFF)
+        {
+            self.spawn(attempt, Self::save_and_report);
+        }
+    }
+
+    async fn save_and_report(&self) {
+        let Some(file) = self.persistence.get() else { return };
+        let error = self.save(file).await.err().map(|error| error.to_string());
+        let mut health = lock(&self.replica.health);
+        health.save_failures += u64::from(error.is_some());
+        health.is_save_failing = error.is_some();
+        drop(health);
+        file.last_error.replace(error.clone());
+        let Some(error) = error else { return file.reset_backoff() };
+        let (name, path, line) =
+            (&*self.replica.name, file.store.place(), LogLine::MapNotSaved.of(self.subject()));
+        log!(self.node, line, warn, name, path, error, "cannot save a shared value; retrying");
+    }
+
+    async fn save(&self, file: &Persistence) -> Result<(), ThreadError> {
+        let (replica, is_synced) = (&self.replica, self.replica.sync_state().is_synced());
+        let (label, types) = (self.node.credentials.read().labels.own, replica.types.to_bytes());
+        let (revision, snapshot) = replica.update(|contents, now| {
+            let snapshot = MapFile {
+                name: self.name(),
+                label,
+                types,
+                ttl: replica.ttl(),
+                expired_before: contents.map.expired_before(),
+                last_sync: if is_synced { now } else { file.last_sync.get() },
+                origin: contents.history.origin,
+                gap: contents.history.gap.map(|gap| (gap.last_sync, gap.provisional_before)),
+                writes: contents.map.writes().collect(),
+            };
+            (contents.revision, snapshot)
+        });
+        file.last_sync.set(snapshot.last_sync);
+        file.store.save_with(move || snapshot.to_bytes()).await?;
+        file.saved.set((revision, is_synced));
+        file.saved_at.set(now());
+        Ok(())
+    }
+}

@@ -1,0 +1,344 @@
+//! Fetches the writes that another holder has and this copy lacks. Filling, repair and hand-over all use this.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::{Digest, Key, Page};
+
+use super::history::History;
+use super::job::Turn;
+use super::legacy::{Pull, Pulled};
+use super::replica::{MAX_CLOCK_SKEW, Merged, Writer};
+use super::replication::Replication;
+use super::wire::{Fetch, Fetched, Greet, Greeting, Profile};
+use crate::core::{LogLine, after, log, logs, now};
+use crate::metrics::DropReason;
+use crate::types::{AskError, Cause, MissingReason, NotSent, SyncState};
+
+/// Maximum number of concurrent transfers into one map.
+pub(super) const MAX_PULLS: u32 = 3;
+
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A transfer is abandoned if it brings no new write for this long.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A transfer is abandoned when it exceeds this multiple of the map's limit, plus a fixed allowance.
+const MAX_TRANSFER_FACTOR: usize = 4;
+const TRANSFER_ALLOWANCE: usize = 4 << 20;
+
+/// The bytes that count for a page at least, so that empty pages reach the limit too.
+const MIN_PAGE_COST: usize = 4 << 10;
+
+const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Clocks may differ by this many microseconds even if the TTL is shorter.
+const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PullError {
+    #[error("the member does not have it open")]
+    NotOpen,
+    #[error("the member has incompatible types: {why}")]
+    OtherTypes { why: String, is_open: bool },
+    #[error(transparent)]
+    Refused(MissingReason),
+    #[error("the member sends far more than this copy can hold, or pages without end")]
+    Endless,
+    #[error(transparent)]
+    Ask(AskError),
+}
+
+impl From<AskError> for PullError {
+    fn from(error: AskError) -> Self {
+        match error {
+            // Nodes register their handlers when they open their first map.
+            AskError::NotSent(NotSent::Never(Cause::NoHandler)) => Self::NotOpen,
+            error => Self::Ask(error),
+        }
+    }
+}
+
+/// How one transfer proceeds.
+struct Transfer {
+    /// Older writes are left out.
+    since: u64,
+    /// Whether writes from the future are accepted.
+    vouches: bool,
+    /// This copy's writes before this time are dropped unless the peer has their keys.
+    provisional_before: Option<u64>,
+}
+
+impl Replication {
+    pub(super) fn plan_pulls(self: &Rc<Self>, turn: &mut Turn) {
+        let (mut holders, interval) = (self.holders.borrow_mut(), self.node.config.push_pull_interval);
+        // In a cluster with few holders, the partner of a push/pull is rarely one of them.
+        if !interval.is_zero() && !holders.all.is_empty() && turn.has_reached(self.next_repair.get()) {
+            self.next_repair.set(after(interval));
+            turn.has_reached(self.next_repair.get());
+            if let Some(holder) =
+                holders.pick(&self.node.shared, |_| true).and_then(|id| holders.all.get_mut(&id))
+            {
+                holder.is_pull_due = true;
+            }
+        }
+        for (id, holder) in holders.all.iter_mut().filter(|(_, holder)| holder.is_member()) {
+            if (holder.is_pull_due || holder.pulls_fail_since.is_some())
+                && let Some(attempt) = holder.pull.try_start(turn, MAX_PULL_BACKOFF)
+            {
+                holder.is_pull_due = false;
+                let id = id.clone();
+                self.spawn(attempt, async move |this| _ = this.pull(&id).await);
+            }
+        }
+    }
+
+    /// Schedules a pull from a member that is known to hold the map.
+    pub(super) fn pull_later(&self, id: &NodeId) {
+        if let Some(mut holder) = self.learn(id) {
+            holder.is_pull_due = true;
+            self.replica.schedule();
+        }
+    }
+
+    /// Merges every write that a member has and this copy lacks. Returns whether the member's copy is synced.
+    pub(super) async fn pull(&self, from: &NodeId) -> Result<bool, PullError> {
+        let is_legacy = self.node.present(from).is_some_and(|member| !self.node.both_have_version_4(&member));
+        let result = if is_legacy { self.pull_legacy(from).await } else { self.greet_and_fetch(from).await };
+        match &result {
+            Ok(_) => {
+                if let Some(mut holder) = self.holder(from) {
+                    holder.pulls_fail_since = None;
+                    holder.pull.reset_backoff();
+                }
+            }
+            // Version 0.1.2 also gives this answer while it is filling the map, but it never closes one.
+            Err(PullError::NotOpen) if is_legacy => {}
+            Err(PullError::NotOpen) => self.forget(from),
+            Err(error) => self.report_failed_pull(from, error),
+        }
+        self.replica.schedule();
+        result
+    }
+
+    async fn greet_and_fetch(&self, from: &NodeId) -> Result<bool, PullError> {
+        let (profile, wants_holders) = (self.profile(), !self.holders.borrow().are_many());
+        let greet = Greet { name: self.name(), from: self.instance(), profile, wants_holders };
+        let greeting = self.node.ask(from, &greet, GREETING_TIMEOUT).await?;
+        let Greeting { profile: peer, checksum, holders } = greeting.ok_or(PullError::NotOpen)?;
+        if let Some(why) = self.learn_profile(from, &peer) {
+            return Err(PullError::OtherTypes { why, is_open: peer.is_open });
+        }
+        holders.iter().for_each(|holder| drop(self.learn(&holder.id())));
+        let is_clock_right = self.check_clock(from, &peer, greet.profile.clock)?;
+
+        let _permits = self.wait_for_turn().await;
+        let (own, retention) = (self.replica.contents().history, self.replica.retention());
+        // A copy that started empty beside an older one is filled from it, like a new one.
+        let is_filling = !(self.replica.is_open() && self.replica.sync_state().is_synced())
+            || peer.history.origin < own.origin;
+        let provisional_before = own.yields_to(&peer.history, retention);
+        let peer_provisional_before = peer.history.yields_to(&own, retention);
+        let compared_since = greet.profile.expired_before.max(peer.expired_before);
+        let is_equal = self.replica.update(|contents, now| {
+            if is_filling && is_clock_right {
+                // The peer's clock may be slightly ahead, which must not shorten the life of entries here.
+                let age = peer.clock.saturating_sub(peer.expired_before);
+                let inherited = peer.expired_before.min(now.saturating_sub(age));
+                contents.revision += u64::from(inherited > contents.map.expired_before());
+                self.replica.account(contents, |contents| contents.expire(inherited));
+            }
+            // This comes before the entries, so that provisional entries are never in a copy that seems fresh.
+            if provisional_before.is_none() && peer_provisional_before.is_none() {
+                contents.set_history(History { gap: own.gap.max(peer.history.gap), ..own });
+            }
+            contents.map.checksum_since(compared_since) == checksum
+        });
+        if !is_equal || provisional_before.is_some() {
+            let transfer = Transfer {
+                since: compared_since.max(peer_provisional_before.unwrap_or(0)),
+                vouches: is_filling && is_clock_right && peer.is_synced,
+                provisional_before,
+            };
+            self.transfer(from, &transfer, async |digest, after| {
+                let (opening, max_message) = (peer.opening, self.node.max_message() as u64);
+                let fetch =
+                    Fetch { name: self.name(), opening, since: transfer.since, digest, after, max_message };
+                self.node.ask(from, &fetch, PAGE_TIMEOUT).await?.ok_or(PullError::NotOpen)
+            })
+            .await?;
+        }
+        self.finish_pull(peer.history, provisional_before.is_some(), is_filling && peer.is_synced);
+        Ok(peer.is_synced)
+    }
+
+    async fn pull_legacy(&self, from: &NodeId) -> Result<bool, PullError> {
+        let fetch = async |digest, after| {
+            let pull = Pull { name: self.name(), types: self.replica.types.to_bytes(), digest, after };
+            let (fingerprint, result) = match self.node.ask(from, &pull, PAGE_TIMEOUT).await? {
+                Pulled::Page(fingerprint, page) => (fingerprint, Ok(Fetched { page, oversized: 0 })),
+                Pulled::OtherTypes(fingerprint, why) => {
+                    (fingerprint, Err(PullError::OtherTypes { why, is_open: true }))
+                }
+                Pulled::Unknown => return Err(PullError::NotOpen),
+            };
+            self.holders.borrow_mut().remember_types(fingerprint, result.is_ok());
+            if let Some(mut holder) = self.learn(from) {
+                holder.has_other_types = result.is_err();
+            }
+            result
+        };
+        // There is no greeting, so this small request finds out whether the member is a holder. It needs no turn.
+        let is_known = self.holder(from).is_some();
+        if !is_known {
+            fetch(self.replica.read(|map| map.digest(1)), Some(vec![u8::MAX; 16])).await?;
+        }
+        let _permits = self.wait_for_turn().await;
+        let (own, since) =
+            self.replica.update(|contents, _| (contents.history, contents.map.expired_before()));
+        let provisional_before = own.yields_to(&History::UNINTERRUPTED, self.replica.retention());
+        self.transfer(from, &Transfer { since, vouches: false, provisional_before }, fetch).await?;
+        let is_filling = !self.replica.sync_state().is_synced();
+        self.finish_pull(History { gap: None, ..own }, provisional_before.is_some(), is_filling);
+        Ok(true)
+    }
+
+    /// The first transfer runs alone, so that what it brings does not travel several times.
+    async fn wait_for_turn(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+        let is_first = || !self.replica.is_open() && !self.replica.sync_state().is_synced();
+        let mut permits = self.pulls.acquire_many(if is_first() { MAX_PULLS } else { 1 }).await.ok()?;
+        if !is_first() {
+            drop(permits.split(permits.num_permits() - 1));
+        }
+        Some(permits)
+    }
+
+    /// Returns whether the peer's clock agrees with this node's. `sent` is the time of the request.
+    fn check_clock(&self, from: &NodeId, peer: &Profile, sent: u64) -> Result<bool, PullError> {
+        let (ahead, behind) =
+            (peer.clock.saturating_sub(self.replica.now()), sent.saturating_sub(peer.clock));
+        let ttl = self.replica.ttl().into_iter().chain(peer.ttl).min();
+        if ahead.max(behind) <= ttl.unwrap_or(u64::MAX).clamp(MIN_CLOCK_TOLERANCE, MAX_CLOCK_SKEW) {
+            return Ok(true);
+        }
+        let (name, peer_name) = (&*self.replica.name, logs::node(from));
+        let seconds_ahead = (i128::from(ahead) - i128::from(behind)) / 1_000_000;
+        let line = LogLine::MapClock.of(self.subject_with(from));
+        log!(self.node, line, warn, name, peer = %peer_name, seconds_ahead, "a holder's clock differs from this node's");
+        // One side regards all of the other's entries as expired, so the copies would seem equal.
+        if ttl.is_some() { Err(PullError::Refused(MissingReason::Expired)) } else { Ok(false) }
+    }
+
+    async fn transfer(
+        &self,
+        from: &NodeId,
+        transfer: &Transfer,
+        fetch: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
+    ) -> Result<(), PullError> {
+        let peer_limit = self.holder(from).map_or(usize::MAX, |holder| holder.max_message);
+        let digest = match transfer.provisional_before {
+            // Only the complete list of the peer's keys shows which entries it lacks.
+            Some(_) => Digest::default(),
+            // A bucket takes nine bytes, and the digest at most a quarter of a message.
+            None => {
+                let buckets = self.node.max_message().min(peer_limit) / 36;
+                self.replica.read(|map| map.digest_since(transfer.since, buckets))
+            }
+        };
+        let limit = self.replica.limit(Writer::Peer).saturating_mul(MAX_TRANSFER_FACTOR);
+        let mut allowance = limit.saturating_add(TRANSFER_ALLOWANCE);
+        let (mut cursor, mut last_progress, mut refusal, mut keys) = (None, now(), None, BTreeSet::new());
+        loop {
+            let Fetched { page: Page { writes, next }, oversized } =
+                fetch(digest.clone(), cursor.clone()).await?;
+            let cost = writes.iter().map(|write| write.size()).sum::<usize>().max(MIN_PAGE_COST);
+            if transfer.provisional_before.is_some() {
+                keys.extend(writes.iter().map(|write| write.shared_key()));
+            }
+            let merged = self.replica.merge(writes, transfer.vouches);
+            // Writes that have expired here are left out of the comparison.
+            let merged =
+                Merged { expired: 0, oversized: merged.oversized + usize::from(oversized), ..merged };
+            self.report_refusals(from, merged);
+            refusal = refusal.or(merged.refusal());
+            if next.is_none() {
+                break;
+            }
+            if merged.new > 0 {
+                last_progress = now();
+            }
+            allowance = allowance.saturating_sub(cost);
+            if next <= cursor || allowance == 0 || now() > last_progress + PROGRESS_TIMEOUT {
+                return Err(refusal.map_or(PullError::Endless, PullError::Refused));
+            }
+            cursor = next;
+        }
+        if let Some(before) = transfer.provisional_before {
+            self.drop_provisional(from, before, &keys);
+        }
+        refusal.map_or(Ok(()), |reason| Err(PullError::Refused(reason)))
+    }
+
+    fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeSet<Key>) {
+        let dropped = self.replica.update(|contents, _| {
+            let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());
+            writes.retain(|write| write.time() < before && !confirmed.contains(&write.shared_key()));
+            self.replica.account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));
+            entries - contents.map.len()
+        });
+        if dropped > 0 {
+            self.node.counters.drop_many(DropReason::ExpiredWrite, dropped);
+            let (name, peer, line) =
+                (&*self.replica.name, logs::node(from), LogLine::MapOutdated.of(self.subject()));
+            log!(self.node, line, warn, name, %peer, dropped, "dropped entries of an old file that a fresher holder lacks");
+        }
+    }
+
+    /// Records that this copy now has everything that a peer with this history has.
+    fn finish_pull(&self, peer: History, has_yielded: bool, is_filled: bool) {
+        self.replica.update(|contents, _| {
+            let own = contents.history;
+            let gap = if has_yielded { peer.gap } else { own.gap };
+            contents.set_history(History { origin: own.origin.min(peer.origin), gap });
+        });
+        if is_filled {
+            self.replica.status.modify(|status| status.sync_state = SyncState::Synced);
+        }
+    }
+
+    fn report_failed_pull(&self, from: &NodeId, error: &PullError) {
+        let is_holder =
+            self.holder(from).map(|mut holder| _ = holder.pulls_fail_since.get_or_insert_with(now)).is_some();
+        let (name, peer, subject) = (&*self.replica.name, logs::node(from), self.subject_with(from));
+        match error {
+            PullError::OtherTypes { why, .. } => {
+                self.node.counters.drop(DropReason::Undecodable);
+                let (line, why) = (LogLine::TypesDiffer.of(subject), logs::text(why));
+                log!(self.node, line, warn, name, %peer, %why, "a member has a shared value with incompatible types");
+            }
+            // The refusal has been logged.
+            PullError::Refused(_) | PullError::NotOpen => {}
+            // A member that has just crashed or left causes these, and the failure detector reports that.
+            PullError::Ask(AskError::Timeout | AskError::Send(_) | AskError::NotSent(_))
+                if !is_holder || !is_too_large(error) =>
+            {
+                log!(self.node, LogLine::NoExchange, debug, name, %peer, %error, "pull of a shared value failed");
+            }
+            PullError::Ask(_) | PullError::Endless => {
+                log!(self.node, LogLine::MapDiffers.of(subject), warn, name, %peer, %error, "pull of a shared value failed");
+            }
+        }
+    }
+}
+
+fn is_too_large(error: &PullError) -> bool {
+    matches!(
+        error,
+        PullError::Ask(AskError::NotSent(
+            NotSent::Never(Cause::TooLarge) | NotSent::Unknown(Cause::TooLarge)
+        ))
+    )
+}

@@ -1,0 +1,284 @@
+//! Opens a map: reads its file, finds its holders, and fills the copy from them. Later, finds holders among the members
+//! that join.
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use memberlist_protocol::membership::NodeId;
+use rand::seq::SliceRandom;
+use tokio::time::{sleep, timeout, timeout_at};
+
+use super::holders::MAX_DIRECT;
+use super::job::{Job, Turn};
+use super::pull::PullError;
+use super::replication::Replication;
+use super::wire::Announce;
+use crate::core::{after, logs, now};
+use crate::messaging::own_broadcasts::Broadcast;
+use crate::supervisor::lock;
+use crate::types::peer_message::{self, PeerMessage};
+use crate::types::{JoinState, ShareError, SyncState};
+
+/// The longest time for which opening waits for the entries.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The longest time for which opening waits for the node to join.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A node that is its own only seed may have been restarted. Its peers find it within this time after its start.
+const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
+
+const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The number of members that are asked concurrently.
+const MAX_CONCURRENT: usize = MAX_DIRECT;
+
+/// Opening asks at most this many members. In larger clusters, holders answer the announcement instead.
+const MAX_ASKED: usize = 128;
+
+/// How long opening waits for that answer.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a filled copy waits for the remaining members before it opens.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Opening returns an unsynced copy after this many searches.
+const MAX_OPENING_SEARCHES: u32 = 2;
+
+const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Search {
+    job: Job,
+    searches: u32,
+    deadline: Option<Instant>,
+    /// Members that may hold the map, and have not answered yet.
+    unasked: BTreeSet<NodeId>,
+    greetings: Job,
+}
+
+/// What the members have answered in one search.
+#[derive(Default)]
+struct Findings {
+    has_source: bool,
+    has_failures: bool,
+    other_types: Option<ShareError>,
+}
+
+impl Replication {
+    pub(super) fn plan_search(self: &Rc<Self>, turn: &mut Turn) {
+        let mut search = self.search.borrow_mut();
+        if !self.replica.is_open() && self.is_loaded() {
+            let deadline = *search.deadline.get_or_insert(turn.now + OPEN_TIMEOUT);
+            if turn.has_reached(deadline) {
+                self.finish_opening(Ok(()));
+            }
+        }
+        if !(self.replica.is_open() && self.replica.sync_state().is_synced()) {
+            if let Some(attempt) = search.job.try_start(turn, MAX_SEARCH_BACKOFF) {
+                self.spawn(attempt, Self::open);
+            }
+        } else if !search.unasked.is_empty()
+            && let Some(attempt) = search.greetings.try_start(turn, MAX_SEARCH_BACKOFF)
+        {
+            self.spawn(attempt, Self::greet_unasked);
+        }
+    }
+
+    /// Notes a member that is new or back. It may have opened the map on the other side of a partition.
+    pub(super) fn member_joined(&self, id: &NodeId) {
+        let mut search = self.search.borrow_mut();
+        search.unasked.insert(id.clone());
+        search.job.reset_backoff();
+        search.greetings.reset_backoff();
+    }
+
+    pub(super) fn member_gone(&self, id: &NodeId) {
+        self.search.borrow_mut().unasked.remove(id);
+    }
+
+    pub(super) fn has_unasked_members(&self) -> bool {
+        !self.search.borrow().unasked.is_empty()
+    }
+
+    /// Asks all other members again whether they hold the map.
+    pub(super) fn ask_all_members(&self) {
+        self.other_members()
+            .iter()
+            .filter(|id| self.holder(id).is_none())
+            .for_each(|id| self.member_joined(id));
+        self.replica.schedule();
+    }
+
+    async fn open(&self) {
+        if let Err(error) = self.load().await {
+            return self.finish_opening(Err(error));
+        }
+        self.replica.schedule();
+        let is_first = self.search.borrow().searches == 0;
+        if is_first {
+            let _ = timeout(JOIN_TIMEOUT, self.wait_for_join()).await;
+        }
+        let has_joined = self.has_joined();
+        let findings = self.search_members().await;
+        let searches = {
+            let mut search = self.search.borrow_mut();
+            search.searches += 1;
+            search.searches
+        };
+        let is_filled = findings.has_source || self.replica.sync_state().is_synced();
+        match findings.other_types.filter(|_| !is_filled && !self.replica.options.allows_other_types) {
+            Some(error) => return self.finish_opening(Err(error)),
+            None if !is_filled && has_joined && !findings.has_failures => {
+                self.replica.status.modify(|status| status.sync_state = SyncState::First);
+            }
+            None if !is_filled && has_joined && searches < MAX_OPENING_SEARCHES => return,
+            None => {}
+        }
+        self.finish_opening(Ok(()));
+    }
+
+    fn finish_opening(&self, result: Result<(), ShareError>) {
+        if !self.replica.is_open() {
+            let has_failed = result.is_err();
+            // The name must be free before the caller sees the error.
+            if has_failed {
+                self.node.replicas.remove(&self.replica);
+            }
+            self.replica.status.modify(|status| status.opened = Some(result));
+        }
+    }
+
+    fn uptime(&self) -> Duration {
+        Duration::from_millis(self.node.clock.read())
+    }
+
+    /// Returns whether the node's members are its cluster, as far as it can know.
+    fn has_joined(&self) -> bool {
+        let attempts = &self.node.joining.attempts;
+        match attempts.state(&self.node.view()) {
+            JoinState::Alone { was_joined: false, failed } if failed.is_empty() => {
+                !attempts.has_seeds() || self.uptime() >= REDISCOVERY_TIME
+            }
+            state => state.is_ready(),
+        }
+    }
+
+    async fn wait_for_join(&self) {
+        // Seeds that stay unreachable delay only the maps that are opened at startup.
+        let is_trying = || self.node.joining.attempts.state(&self.node.view()) == JoinState::Joining;
+        while !self.has_joined() && (self.uptime() < JOIN_TIMEOUT || is_trying()) {
+            sleep(JOIN_POLL_INTERVAL).await;
+        }
+    }
+
+    fn other_members(&self) -> Vec<NodeId> {
+        let view = self.node.view();
+        view.alive().filter(|member| member.id != view.local().id).map(|member| member.id.clone()).collect()
+    }
+
+    /// Pulls from the known holders, and asks random members until a synced holder is found.
+    async fn search_members(&self) -> Findings {
+        let mut members = self.other_members();
+        members.shuffle(&mut *lock(&self.node.shared_rng));
+        self.search.borrow_mut().unasked.clear();
+        if members.len() > MAX_CONCURRENT {
+            self.announce();
+        }
+        let (mut findings, mut asked, mut pulls) =
+            (Findings::default(), BTreeSet::new(), FuturesUnordered::new());
+        let (mut deadline, mut holders_asked) = (None, 0);
+        loop {
+            while pulls.len() < MAX_CONCURRENT {
+                // With many holders, the announcement introduces this node to the remaining ones.
+                let wants_holder =
+                    !findings.has_source || holders_asked < MAX_DIRECT && !self.holders.borrow().are_many();
+                let holder = wants_holder
+                    .then(|| self.holders.borrow().pick(&self.node.shared, |id| !asked.contains(id)));
+                let id = match holder.flatten() {
+                    Some(holder) => {
+                        holders_asked += 1;
+                        holder
+                    }
+                    None if findings.has_source || asked.len() >= MAX_ASKED => break,
+                    None => {
+                        let Some(member) = members.pop() else { break };
+                        member
+                    }
+                };
+                if asked.insert(id.clone()) {
+                    self.search.borrow_mut().unasked.insert(id.clone());
+                    pulls.push(async move { (self.greet(&id).await, id) });
+                }
+            }
+            if pulls.is_empty() {
+                if findings.has_source || members.is_empty() {
+                    break;
+                }
+                let until = *deadline.get_or_insert_with(|| after(ANNOUNCEMENT_TIMEOUT));
+                if timeout_at(until.into(), self.progress.notified()).await.is_err() {
+                    break;
+                }
+                continue;
+            }
+            let until = deadline.filter(|_| findings.has_source).unwrap_or_else(|| after(Duration::MAX));
+            let Ok(Some((result, id))) = timeout_at(until.into(), pulls.next()).await else { break };
+            let had_source = findings.has_source;
+            self.record_answer(&id, result, &mut findings);
+            if findings.has_source && !had_source {
+                deadline = Some(now() + STRAGGLER_TIMEOUT);
+            }
+        }
+        // A holder that others know and this node does not know yet may be the only one with the entries.
+        findings.has_failures |= self.holders.borrow().all.values().any(|holder| !holder.is_member());
+        if !findings.has_source {
+            self.search.borrow_mut().unasked.extend(members);
+        }
+        findings
+    }
+
+    fn record_answer(&self, id: &NodeId, result: Result<bool, PullError>, findings: &mut Findings) {
+        match result {
+            Ok(is_synced) => findings.has_source |= is_synced,
+            Err(PullError::NotOpen | PullError::OtherTypes { is_open: false, .. }) => {}
+            Err(PullError::OtherTypes { why, is_open: true }) => {
+                let (holder, why) = (logs::node(id).to_string(), logs::text(why).to_string());
+                findings.other_types = Some(ShareError::OtherTypes { name: self.name(), holder, why });
+            }
+            Err(PullError::Ask(_)) if self.node.present(id).is_none() => {}
+            Err(PullError::Ask(_) | PullError::Refused(_) | PullError::Endless) => {
+                findings.has_failures = true
+            }
+        }
+    }
+
+    /// Pulls from a member that may not be a holder. The member stays unasked unless it answers.
+    async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
+        let result = self.pull(id).await;
+        if !matches!(result, Err(PullError::Ask(_))) || self.node.present(id).is_none() {
+            self.member_gone(id);
+        }
+        result
+    }
+
+    async fn greet_unasked(&self) {
+        let mut members: Vec<_> = self.search.borrow().unasked.iter().cloned().collect();
+        members.shuffle(&mut *lock(&self.node.shared_rng));
+        let greetings = futures_util::stream::iter(members).map(async |id| {
+            // With many holders, a few of them are enough: the member learns of all others from these.
+            let is_greeter = self.holders.borrow().is_one_of(MAX_DIRECT, &self.node.shared);
+            if is_greeter { drop(self.greet(&id).await) } else { self.member_gone(&id) }
+        });
+        greetings.buffer_unordered(MAX_CONCURRENT).count().await;
+    }
+
+    fn announce(&self) {
+        let announcement =
+            peer_message::encode(&Announce { name: self.name(), opening: self.replica.number });
+        // If this fails, the search asks the members one by one.
+        let _ = announcement.and_then(|bytes| self.node.broadcast(Announce::KIND, Broadcast::new(bytes)));
+    }
+}

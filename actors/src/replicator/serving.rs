@@ -1,0 +1,269 @@
+//! Replicator's handlers for the messages of peers.
+
+use std::rc::Rc;
+
+use actix::{Context, Handler, MessageResult, ResponseActFuture, fut};
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::Page;
+use memberlist_protocol::wire::native;
+
+use super::Replicator;
+use super::legacy::{Changes, HandOver, Pull, Pulled};
+use super::pull::PullError;
+use super::replication::Replication;
+use super::wire::{Announce, Confirm, Fetch, Fetched, Greet, Greeting, Instance, Push, Receipt};
+use crate::core::after;
+use crate::metrics::DropReason;
+use crate::types::peer_message::FromPeer;
+use crate::types::{Export, Merge, MissingReason, SharedState};
+
+/// About this many holders greet a node that announces itself.
+const GREETERS: usize = 3;
+
+/// The bytes of a message that are reserved for everything besides one entry.
+const MESSAGE_OVERHEAD: usize = 1024;
+
+/// The bytes that a holder takes in a greeting besides its name.
+const INSTANCE_OVERHEAD: usize = 12;
+
+impl Handler<Greet> for Replicator {
+    type Result = Option<Greeting>;
+
+    fn handle(&mut self, greet: Greet, _: &mut Context<Self>) -> Option<Greeting> {
+        let (map, from, peer) = (self.find(&greet.name)?, greet.from.id(), greet.profile);
+        let is_compatible = map.learn_profile(&from, &peer).is_none();
+        let profile = map.profile();
+        if is_compatible && profile.history.yields_to(&peer.history, map.replica.retention()).is_some() {
+            map.pull_later(&from);
+        }
+        let checksum =
+            map.replica.contents().map.checksum_since(profile.expired_before.max(peer.expired_before));
+        let mut holders = Vec::new();
+        if greet.wants_holders {
+            let mut room = map.page_size(usize::try_from(peer.max_message).unwrap_or(usize::MAX));
+            for (id, _) in map
+                .holders
+                .borrow()
+                .all
+                .iter()
+                .filter(|(_, holder)| holder.is_member() && !holder.has_other_types)
+            {
+                let Some(rest) = room.checked_sub(id.name().len() + INSTANCE_OVERHEAD) else { break };
+                room = rest;
+                holders.push(Instance::from(id));
+            }
+        }
+        Some(Greeting { profile, checksum, holders })
+    }
+}
+
+impl Handler<FromPeer<Announce>> for Replicator {
+    type Result = ();
+
+    fn handle(&mut self, FromPeer { from, msg }: FromPeer<Announce>, _: &mut Context<Self>) {
+        let Some(map) = self.find(&msg.name) else { return };
+        if let Some(mut holder) = map.learn(&from) {
+            holder.set_opening(msg.opening, map.log_end());
+        }
+        let is_greeter = map.holders.borrow().is_one_of(GREETERS, &self.node.shared);
+        if is_greeter {
+            map.pull_later(&from);
+        }
+    }
+}
+
+impl Handler<Fetch> for Replicator {
+    type Result = ResponseActFuture<Self, Option<Fetched>>;
+
+    fn handle(&mut self, fetch: Fetch, _: &mut Context<Self>) -> Self::Result {
+        let map = self.find(&fetch.name).filter(|map| map.replica.number == fetch.opening);
+        self.answer_with_page(map, move |map| {
+            let (map, max_message) = (map?, usize::try_from(fetch.max_message).unwrap_or(usize::MAX));
+            let (after, max_bytes) = (fetch.after.as_deref(), map.page_size(max_message));
+            let mut page =
+                map.replica.read(|map| map.page_since(fetch.since, &fetch.digest, after, max_bytes));
+            let (count, max_entry) = (page.writes.len(), max_message.min(map.node.max_message()));
+            page.writes.retain(|write| {
+                write.size() + write.key().len() + MESSAGE_OVERHEAD <= max_entry || write.size() <= max_bytes
+            });
+            Some(Fetched { oversized: u16::try_from(count - page.writes.len()).unwrap_or(u16::MAX), page })
+        })
+    }
+}
+
+impl Handler<Push> for Replicator {
+    type Result = MessageResult<Push>;
+
+    fn handle(&mut self, push: Push, _: &mut Context<Self>) -> Self::Result {
+        let (Some(map), from) = (self.find(&push.name), push.from.id()) else {
+            return MessageResult(Receipt::NotOpen);
+        };
+        MessageResult(match map.accepts_types(&from, push.fingerprint) {
+            Ok(()) => {
+                map.merge_pushed(&from, push.writes).refusal().map_or(Receipt::Merged, Receipt::Refused)
+            }
+            Err(reason) => Receipt::Refused(reason),
+        })
+    }
+}
+
+impl Handler<Confirm> for Replicator {
+    type Result = ResponseActFuture<Self, Receipt>;
+
+    fn handle(&mut self, confirm: Confirm, _: &mut Context<Self>) -> Self::Result {
+        let map = self.find(&confirm.name);
+        Box::pin(fut::wrap_future(async move {
+            let Some(map) = map else { return Receipt::NotOpen };
+            map.take_over(&confirm.from.id()).await
+        }))
+    }
+}
+
+impl Handler<FromPeer<Changes>> for Replicator {
+    type Result = ();
+
+    fn handle(&mut self, FromPeer { from, msg }: FromPeer<Changes>, _: &mut Context<Self>) {
+        for changes in msg.0 {
+            if let Some(map) = self.find(&changes.name)
+                && map.accepts_types(&from, changes.fingerprint).is_ok()
+            {
+                map.merge_pushed(&from, changes.writes);
+            }
+        }
+    }
+}
+
+impl Handler<Pull> for Replicator {
+    type Result = ResponseActFuture<Self, Pulled>;
+
+    fn handle(&mut self, pull: Pull, _: &mut Context<Self>) -> Self::Result {
+        // Version 0.1.2 stops at the first holder that answers, so a copy that is being filled must not answer.
+        let map = self.find(&pull.name).filter(|map| map.replica.is_open());
+        self.answer_with_page(map, move |map| {
+            let Some(map) = map else { return Pulled::Unknown };
+            let replica = &map.replica;
+            if let Some(why) = replica.mismatch(&pull.types) {
+                return Pulled::OtherTypes(replica.fingerprint, why);
+            }
+            let page: Page = replica.update(|contents, _| {
+                let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
+                contents.map.page_since(since, &pull.digest, pull.after.as_deref(), map.page_size(usize::MAX))
+            });
+            Pulled::Page(replica.fingerprint, page)
+        })
+    }
+}
+
+impl Handler<FromPeer<HandOver>> for Replicator {
+    type Result = ResponseActFuture<Self, Vec<String>>;
+
+    fn handle(&mut self, FromPeer { from, msg }: FromPeer<HandOver>, _: &mut Context<Self>) -> Self::Result {
+        let mut maps: Vec<_> =
+            msg.0.iter().filter_map(|(name, checksum)| Some((self.find(name)?, *checksum))).collect();
+        maps.sort_by_key(|(map, _)| map.replica.number);
+        maps.dedup_by_key(|(map, _)| map.replica.number);
+        Box::pin(fut::wrap_future(async move {
+            let mut taken = Vec::new();
+            for (map, checksum) in maps {
+                if map.checksum() == checksum || map.take_over(&from).await == Receipt::Merged {
+                    taken.push(map);
+                }
+            }
+            // A node that leaves too may have handed its copy over already.
+            taken.iter().filter(|map| !map.replica.is_ending()).map(|map| map.name()).collect()
+        }))
+    }
+}
+
+/// In a push/pull, the state is the name and the checksum of each map.
+impl SharedState for Replicator {
+    const KEY: &'static str = "memberlist.checksums/1";
+}
+
+impl Handler<Export> for Replicator {
+    type Result = MessageResult<Export>;
+
+    fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
+        let open = self.maps().into_iter().filter(|map| map.replica.is_open());
+        let checksums: Vec<_> = open.map(|map| (map.name(), map.checksum())).collect();
+        let mut bytes = Vec::new();
+        // Strings and numbers can always be encoded.
+        let _ = native::encode_payload(&checksums, &mut bytes);
+        MessageResult(bytes.into())
+    }
+}
+
+impl Handler<Merge> for Replicator {
+    type Result = ();
+
+    fn handle(&mut self, merge: Merge, _: &mut Context<Self>) {
+        let Ok(checksums) = native::decode_payload::<Vec<(String, u64)>>(&merge.state) else {
+            return self.node.counters.drop(DropReason::Undecodable);
+        };
+        for (name, checksum) in checksums {
+            let Some(map) = self.find(&name) else { continue };
+            map.next_repair.set(after(self.node.config.push_pull_interval));
+            // A pull also introduces this node to a holder that may not know it.
+            if map.holder(&merge.from).is_none() || map.checksum() != checksum {
+                map.pull_later(&merge.from);
+            }
+        }
+    }
+}
+
+impl Replicator {
+    /// Builds one page for each turn of the node's other actors, because a page takes milliseconds and many may wait.
+    fn answer_with_page<T>(
+        &self,
+        map: Option<Rc<Replication>>,
+        answer: impl FnOnce(Option<&Replication>) -> T + 'static,
+    ) -> ResponseActFuture<Self, T> {
+        let pages = self.pages.clone();
+        Box::pin(fut::wrap_future(async move {
+            let _turn = pages.lock().await;
+            tokio::task::yield_now().await;
+            answer(map.as_deref().filter(|map| !map.replica.status.borrow().is_closed))
+        }))
+    }
+}
+
+impl Replication {
+    fn checksum(&self) -> u64 {
+        self.replica.update(|contents, _| contents.map.checksum())
+    }
+
+    /// Checks the types of a peer that has sent writes.
+    fn accepts_types(&self, from: &NodeId, fingerprint: u32) -> Result<(), MissingReason> {
+        let is_same = fingerprint == self.replica.fingerprint;
+        let is_compatible =
+            if is_same { Some(true) } else { self.holders.borrow().are_types_compatible(fingerprint) };
+        match is_compatible {
+            Some(true) => {
+                drop(self.learn(from));
+                Ok(())
+            }
+            Some(false) => {
+                self.node.counters.drop(DropReason::Undecodable);
+                Err(MissingReason::OtherTypes)
+            }
+            // The pull compares the types, and brings the writes.
+            None => {
+                self.pull_later(from);
+                Err(MissingReason::Timeout)
+            }
+        }
+    }
+
+    /// Pulls a peer's whole copy on its request.
+    async fn take_over(&self, from: &NodeId) -> Receipt {
+        match self.unless_closed(self.pull(from)).await {
+            None => Receipt::NotOpen,
+            Some(Ok(_)) if self.replica.is_ending() => Receipt::MergedButLeaving,
+            Some(Ok(_)) => Receipt::Merged,
+            Some(Err(PullError::Refused(reason))) => Receipt::Refused(reason),
+            Some(Err(PullError::OtherTypes { .. })) => Receipt::Refused(MissingReason::OtherTypes),
+            Some(Err(PullError::Endless)) => Receipt::Refused(MissingReason::Full),
+            Some(Err(PullError::NotOpen | PullError::Ask(_))) => Receipt::Refused(MissingReason::Timeout),
+        }
+    }
+}

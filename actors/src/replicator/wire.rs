@@ -1,0 +1,148 @@
+//! The messages between the replicators of two nodes that both have version 4 of the wire.
+//!
+//! The asking node names itself in each request, because replication must also work for a member whose address cannot
+//! be verified.
+
+use actix::Message;
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
+use serde::{Deserialize, Serialize};
+
+use super::history::History;
+use crate::types::MissingReason;
+use crate::types::peer_message::{Lane, PeerMessage};
+
+/// A [`NodeId`] on the wire.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Instance {
+    name: String,
+    run: u64,
+}
+
+impl From<&NodeId> for Instance {
+    fn from(id: &NodeId) -> Self {
+        Self { name: id.name().to_owned(), run: id.run() }
+    }
+}
+
+impl Instance {
+    pub(super) fn id(&self) -> NodeId {
+        NodeId::new(self.name.as_str(), self.run)
+    }
+}
+
+/// A holder's description of its copy. Times are microseconds, and points in time count from 1970.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Profile {
+    /// Changes when the node closes the name and opens it again.
+    pub(super) opening: u64,
+    /// An encoded `Schema`.
+    pub(super) types: Vec<u8>,
+    pub(super) fingerprint: u32,
+    pub(super) ttl: Option<u64>,
+    pub(super) max_message: u64,
+    pub(super) clock: u64,
+    pub(super) expired_before: u64,
+    pub(super) history: History,
+    /// Whether the holder's application has got its handle.
+    pub(super) is_open: bool,
+    pub(super) is_synced: bool,
+}
+
+/// Introduces the asking node as a holder. The answer is `None` if the member does not have the map open.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Option<Greeting>")]
+pub(crate) struct Greet {
+    pub(super) name: String,
+    pub(super) from: Instance,
+    pub(super) profile: Profile,
+    pub(super) wants_holders: bool,
+}
+
+impl PeerMessage for Greet {
+    const KIND: &'static str = "memberlist.map.greet/1";
+    const LANE: Lane = Lane::Bulk;
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Greeting {
+    pub(super) profile: Profile,
+    /// Covers the writes that have expired on neither node.
+    pub(super) checksum: u64,
+    pub(super) holders: Vec<Instance>,
+}
+
+/// A broadcast that introduces a new holder to a cluster that is too large to greet every member.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "()")]
+pub(crate) struct Announce {
+    pub(super) name: String,
+    pub(super) opening: u64,
+}
+
+impl PeerMessage for Announce {
+    const KIND: &'static str = "memberlist.map.announce/1";
+}
+
+/// Requests one page of the writes that differ. The answer is `None` if the map was closed after the greeting.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Option<Fetched>")]
+pub(crate) struct Fetch {
+    pub(super) name: String,
+    /// The opening of the answering node.
+    pub(super) opening: u64,
+    /// Older writes are left out.
+    pub(super) since: u64,
+    pub(super) digest: Digest,
+    pub(super) after: Option<Vec<u8>>,
+    pub(super) max_message: u64,
+}
+
+impl PeerMessage for Fetch {
+    const KIND: &'static str = "memberlist.map.fetch/1";
+    const LANE: Lane = Lane::Bulk;
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Fetched {
+    pub(super) page: Page,
+    /// The number of writes that were left out, because they exceed the asking node's `max_message`.
+    pub(super) oversized: u16,
+}
+
+/// Writes of the sending node.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Receipt")]
+pub(crate) struct Push {
+    pub(super) name: String,
+    pub(super) from: Instance,
+    pub(super) fingerprint: u32,
+    pub(super) writes: Vec<Write>,
+}
+
+impl PeerMessage for Push {
+    const KIND: &'static str = "memberlist.map.push/1";
+}
+
+/// Asks a holder to pull the asking node's whole copy.
+#[derive(Message, Serialize, Deserialize)]
+#[rtype(result = "Receipt")]
+pub(crate) struct Confirm {
+    pub(super) name: String,
+    pub(super) from: Instance,
+}
+
+impl PeerMessage for Confirm {
+    const KIND: &'static str = "memberlist.map.confirm/1";
+}
+
+/// The answer to [`Push`] and [`Confirm`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Receipt {
+    /// The holder has every write.
+    Merged,
+    /// The holder has every write, but may already have handed its own copy over.
+    MergedButLeaving,
+    Refused(MissingReason),
+    NotOpen,
+}

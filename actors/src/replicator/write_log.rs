@@ -1,0 +1,106 @@
+//! The keys that this node has written, in order, until they have been sent to all holders.
+
+use std::collections::VecDeque;
+
+use memberlist_protocol::sync::lww_map::Key;
+
+/// The bytes that count for an entry of the log besides its key.
+const OVERHEAD: usize = 24;
+
+/// The log may always take this many bytes.
+const MIN_BYTES: usize = 16 << 10;
+
+/// The capacity that an idle log keeps, in entries.
+const SPARE_CAPACITY: usize = 256;
+
+/// A position in the log is the number of writes before it.
+#[derive(Default)]
+pub(super) struct WriteLog {
+    /// Each key with the position after its write.
+    keys: VecDeque<(u64, Key)>,
+    start: u64,
+    end: u64,
+    bytes: usize,
+}
+
+impl WriteLog {
+    /// The first position from which the log is complete.
+    pub(super) fn start(&self) -> u64 {
+        self.start
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// Appends a write. The oldest entries are dropped when the log outgrows its map, because a holder that is so far
+    /// behind catches up faster with a pull.
+    pub(super) fn push(&mut self, key: Key, map_size: usize) {
+        self.end += 1;
+        match self.keys.back_mut().filter(|(_, last)| *last == key) {
+            Some((position, _)) => *position = self.end,
+            None => {
+                self.bytes += key.len() + OVERHEAD;
+                self.keys.push_back((self.end, key));
+            }
+        }
+        while self.bytes > MIN_BYTES + map_size + map_size / 2 {
+            self.pop();
+        }
+    }
+
+    /// The keys that were written from a position on, each with the position after its write.
+    pub(super) fn since(&self, position: u64) -> impl Iterator<Item = &(u64, Key)> {
+        self.keys.range(self.keys.partition_point(|(after, _)| *after <= position)..)
+    }
+
+    /// Drops the writes before a position.
+    pub(super) fn trim(&mut self, position: u64) {
+        while self.keys.front().is_some_and(|(after, _)| *after <= position) {
+            self.pop();
+        }
+        if self.keys.capacity() > SPARE_CAPACITY + 4 * self.keys.len() {
+            self.keys.shrink_to(SPARE_CAPACITY.max(2 * self.keys.len()));
+        }
+    }
+
+    fn pop(&mut self) {
+        if let Some((after, key)) = self.keys.pop_front() {
+            self.start = after;
+            self.bytes -= key.len() + OVERHEAD;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use memberlist_protocol::sync::lww_map::LwwMap;
+
+    use super::*;
+
+    fn log_of(keys: impl IntoIterator<Item = u8>) -> WriteLog {
+        let (mut log, map) = (WriteLog::default(), LwwMap::default());
+        keys.into_iter().for_each(|key| log.push(map.write(&[key], None, 0).shared_key(), 0));
+        log
+    }
+
+    fn since(log: &WriteLog, position: u64) -> Vec<(u64, u8)> {
+        log.since(position).map(|(after, key)| (*after, key[0])).collect()
+    }
+
+    #[test]
+    fn repeated_writes_share_an_entry_until_the_last_one_is_sent() {
+        let mut log = log_of([1, 2, 2, 2, 3]);
+        assert_eq!(since(&log, 0), [(1, 1), (4, 2), (5, 3)]);
+        log.trim(3);
+        assert_eq!((log.start(), since(&log, 3)), (1, vec![(4, 2), (5, 3)]));
+        assert_eq!(since(&log, 5), []);
+    }
+
+    #[test]
+    fn log_that_outgrows_its_map_drops_the_oldest_writes() {
+        let log = log_of([1, 2].into_iter().cycle().take(10_000));
+        let kept = MIN_BYTES / (1 + OVERHEAD);
+        assert_eq!((log.start(), log.end(), log.since(0).count()), (10_000 - kept as u64, 10_000, kept));
+    }
+}
