@@ -25,8 +25,11 @@ use crate::supervisor::Child;
 use crate::types::{FlushReport, MemberEvent};
 
 mod broadcasts;
+mod budget;
 mod contents;
+mod file_state;
 mod flush;
+mod health;
 mod history;
 mod holders;
 mod job;
@@ -40,8 +43,10 @@ mod replicas;
 mod replication;
 mod search;
 mod serving;
+mod transfer;
 pub(crate) mod wire;
 mod write_log;
+mod writes;
 
 use self::broadcasts::Broadcasts;
 use self::contents::Phase;

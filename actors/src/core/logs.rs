@@ -109,6 +109,7 @@ log_lines! {
     MapRefused WARN "batches of writes to shared values that this node refused"
     MapNotTaken WARN "batches of writes to shared values that holders refused"
     MapDiffers WARN "shared values whose copies differ"
+    MapNotPulled WARN "failed pulls of shared values"
     MapNearlyFull WARN "shared values that are nearly full"
     MapClock WARN "wrong clocks on holders of shared values"
     MapOutdated WARN "shared values with outdated entries from a file"

@@ -21,6 +21,9 @@ const MAX_TAKERS: usize = 3;
 /// The delay before a holder is asked again.
 const TAKER_BACKOFF: Duration = Duration::from_millis(200);
 
+/// The time between two searches for a successor of version 0.1.2.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Once a holder has taken the map over, the other holders have this long to confirm the last writes.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -43,10 +46,10 @@ impl Replication {
         };
         let is_settled = || {
             self.holders.borrow().all.values().all(|holder| holder.is_settled(position))
-                && self.persistence.get().is_none_or(|file| file.is_settled(revision))
+                && self.file.get().is_none_or(|file| file.is_settled(revision))
         };
         let is_confirmed = self.holders.borrow().all.values().all(|holder| holder.confirmed >= position);
-        if !is_confirmed || self.persistence.get().is_some() {
+        if !is_confirmed || self.file.get().is_some() {
             // Each turn starts the attempts that are due, so earlier failures count only after one.
             self.replica.schedule();
             while timeout_at(deadline.into(), self.progress.notified()).await.is_ok() && !is_settled() {}
@@ -61,7 +64,7 @@ impl Replication {
                 report.missing.push((id.clone(), holder.failure.unwrap_or(MissingReason::Timeout)));
             }
         }
-        report.save_error = self.persistence.get().and_then(|file| file.error(revision));
+        report.save_error = self.file.get().and_then(|file| file.error(revision));
         report
     }
 
@@ -74,7 +77,7 @@ impl Replication {
         let is_taken = has_writes && timeout_at(deadline.into(), self.find_taker(ending)).await == Ok(true);
         let mut report =
             self.flush(if is_taken { deadline.min(after(LAST_WRITES_TIMEOUT)) } else { deadline }).await;
-        if let Some(file) = self.persistence.get() {
+        if let Some(file) = self.file.get() {
             // The file may need longer than the holders get.
             let revision = self.replica.contents().revision;
             while !file.is_settled(revision)
@@ -83,24 +86,28 @@ impl Replication {
             report.save_error = file.error(revision);
         }
         drop(flushing);
-        let is_saved = self.persistence.get().is_some() && report.save_error.is_none();
+        let is_saved = self.file.get().is_some() && report.save_error.is_none();
         let entries = self.replica.read(|map| map.len());
         let is_lost = entries > 0 && !is_taken && !is_saved;
-        if is_lost {
+        if is_lost && ending == Ending::Leave {
             self.node.counters.drop(DropReason::LostMap);
             let (name, line) = (&*self.replica.name, LogLine::NotHandedOver.of(self.subject()));
-            if ending == Ending::Leave {
-                log!(
-                    self.node,
-                    line,
-                    warn,
-                    name,
-                    entries,
-                    "no member has confirmed that it has this shared value"
-                );
-            } else {
-                tracing::debug!(node = %self.node.logs.node(), name, entries, "closed the last copy of a shared value");
-            }
+            log!(
+                self.node,
+                line,
+                warn,
+                name,
+                entries,
+                "no member has confirmed that it has this shared value"
+            );
+        }
+        if has_writes && !is_taken {
+            // These holders have this node's own writes, but not its whole copy.
+            report.confirmed.retain(|id| {
+                let failure = self.holder(id).and_then(|holder| holder.failure);
+                report.missing.extend(failure.map(|failure| (id.clone(), failure)));
+                failure.is_none()
+            });
         }
         (report, is_lost)
     }
@@ -110,40 +117,44 @@ impl Replication {
             holder.push.reset_backoff();
             holder.confirm.reset_backoff();
         }
-        self.persistence.get().inspect(|file| file.reset_backoff());
+        self.file.get().inspect(|file| file.reset_backoff());
         self.replica.schedule();
     }
 
     /// Returns true once a holder that stays has confirmed the whole copy, and false if no holder can.
     async fn find_taker(&self, ending: Ending) -> bool {
         let (mut requests, mut asking) = (FuturesUnordered::new(), BTreeSet::new());
-        let (mut retry_at, mut leaving) = (BTreeMap::<NodeId, Instant>::new(), BTreeSet::new());
-        let mut has_searched = false;
+        // Asking a holder that is leaving or has refused would give the same answer again.
+        let (mut retry_at, mut declined) = (BTreeMap::<NodeId, Instant>::new(), BTreeSet::new());
+        let mut next_search = (ending == Ending::Leave).then(now);
         loop {
             retry_at.retain(|_, time| *time > now());
-            let is_candidate = |id: &NodeId| !retry_at.contains_key(id) && !leaving.contains(id);
+            let is_candidate = |id: &NodeId| !retry_at.contains_key(id) && !declined.contains(id);
             while asking.len() < MAX_TAKERS
                 && let Some(id) = self.pick_holder(|id| is_candidate(id) && !asking.contains(id))
             {
                 asking.insert(id.clone());
                 requests.push(async move { (self.confirm(&id).await, id) });
             }
-            if asking.is_empty() {
+            if asking.is_empty() && retry_at.is_empty() {
                 let view = self.node.view();
                 let others_stay =
-                    view.alive().any(|member| member.id != view.local().id && !leaving.contains(&member.id));
-                if others_stay && !has_searched && ending == Ending::Leave {
-                    // Nodes of version 0.1.2 do not introduce themselves, and an introduction can be lost.
-                    self.ask_all_members();
-                    has_searched = true;
+                    view.alive().any(|other| other.id != view.local().id && !declined.contains(&other.id));
+                if ending == Ending::Close || !others_stay {
+                    return false;
                 }
-                let expects_successor = ending == Ending::Leave && self.replica.read(|map| !map.is_empty());
-                let is_searching = has_searched && self.has_unasked_members();
-                if !others_stay || retry_at.is_empty() && !expects_successor && !is_searching {
+                if next_search.is_some_and(|time| time <= now()) {
+                    // An introduction can be lost, and a successor of version 0.1.2 sends none.
+                    self.ask_all_members();
+                    next_search = (!self.node.all_have_version_4()).then(|| after(SEARCH_INTERVAL));
+                }
+                // Tombstones alone are not worth a wait for a successor.
+                if !self.has_unasked_members() && self.replica.read(|map| map.is_empty()) {
                     return false;
                 }
             }
-            let next_retry = retry_at.values().min().copied().unwrap_or_else(|| after(Duration::MAX));
+            let timers = retry_at.values().copied().chain(next_search.filter(|time| *time > now()));
+            let next_timer = timers.min().unwrap_or_else(|| after(Duration::MAX));
             tokio::select! {
                 biased;
                 Some((receipt, id)) = requests.next() => {
@@ -151,13 +162,12 @@ impl Replication {
                     match receipt {
                         Receipt::Merged => return true,
                         Receipt::Refused(MissingReason::Timeout) => drop(retry_at.insert(id, after(TAKER_BACKOFF))),
-                        // Asking again would give the same answer.
-                        Receipt::MergedButLeaving | Receipt::Refused(_) => drop(leaving.insert(id)),
+                        Receipt::MergedButLeaving | Receipt::Refused(_) => drop(declined.insert(id)),
                         Receipt::NotOpen => {}
                     }
                 }
                 () = self.progress.notified() => {}
-                () = sleep_until(next_retry.into()) => {}
+                () = sleep_until(next_timer.into()) => {}
             }
         }
     }

@@ -2,14 +2,15 @@
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use memberlist_protocol::sync::map_file::MapFile;
 use tokio::time::timeout;
 
+use super::budget::Writer;
+use super::file_state::FileState;
 use super::history::{Gap, History};
-use super::job::{Job, Turn};
-use super::replica::Writer;
+use super::job::Turn;
 use super::replication::Replication;
 use crate::core::store::RunningStore;
 use crate::core::{LogLine, ThreadError, log, now};
@@ -28,37 +29,6 @@ const MAX_SAVE_BACKOFF: Duration = Duration::from_secs(2);
 /// retention, within these limits.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
-
-pub(super) struct Persistence {
-    store: RunningStore,
-    job: RefCell<Job>,
-    /// The revision of the contents that the file has, and whether the copy was synced then.
-    saved: Cell<(u64, bool)>,
-    saved_at: Cell<Instant>,
-    /// In microseconds since 1970.
-    last_sync: Cell<u64>,
-    last_error: RefCell<Option<String>>,
-}
-
-impl Persistence {
-    /// Returns whether the file has that revision, or saving has failed.
-    pub(super) fn is_settled(&self, revision: u64) -> bool {
-        self.saved.get().0 >= revision
-            || self.last_error.borrow().is_some() && !self.job.borrow().is_running()
-    }
-
-    /// Returns why the file does not have that revision.
-    pub(super) fn error(&self, revision: u64) -> Option<String> {
-        (self.saved.get().0 < revision).then(|| {
-            let error = self.last_error.borrow();
-            format!("cannot save {}: {}", self.store.place(), error.as_deref().unwrap_or("timed out"))
-        })
-    }
-
-    pub(super) fn reset_backoff(&self) {
-        self.job.borrow_mut().reset_backoff();
-    }
-}
 
 impl Replication {
     /// Restores the copy from its file, and checks that the file can be written.
@@ -80,7 +50,7 @@ impl Replication {
             }
             None => self.replica.created,
         };
-        let file = Persistence {
+        let file = FileState {
             store,
             job: RefCell::default(),
             saved: Cell::new((0, false)),
@@ -91,7 +61,7 @@ impl Replication {
         let saved =
             timeout(DISK_TIMEOUT, self.save(&file)).await.unwrap_or(Err(ThreadError::Late(DISK_TIMEOUT)));
         saved.map_err(|error| failed(format!("cannot write it: {error}")))?;
-        self.persistence.get_or_init(|| file);
+        self.file.get_or_init(|| file);
         Ok(())
     }
 
@@ -134,7 +104,7 @@ impl Replication {
     }
 
     pub(super) fn plan_save(self: &Rc<Self>, turn: &mut Turn) {
-        let Some(file) = self.persistence.get() else { return };
+        let Some(file) = self.file.get() else { return };
         let is_changed =
             file.saved.get() != (self.replica.contents().revision, self.replica.sync_state().is_synced());
         let delay = match (is_changed, self.is_flushing()) {
@@ -152,7 +122,7 @@ impl Replication {
     }
 
     async fn save_and_report(&self) {
-        let Some(file) = self.persistence.get() else { return };
+        let Some(file) = self.file.get() else { return };
         let error = self.save(file).await.err().map(|error| error.to_string());
         let mut health = lock(&self.replica.health);
         health.save_failures += u64::from(error.is_some());
@@ -165,7 +135,7 @@ impl Replication {
         log!(self.node, line, warn, name, path, error, "cannot save a shared value; retrying");
     }
 
-    async fn save(&self, file: &Persistence) -> Result<(), ThreadError> {
+    async fn save(&self, file: &FileState) -> Result<(), ThreadError> {
         let (replica, is_synced) = (&self.replica, self.replica.sync_state().is_synced());
         let (label, types) = (self.node.credentials.read().labels.own, replica.types.to_bytes());
         let (revision, snapshot) = replica.update(|contents, now| {

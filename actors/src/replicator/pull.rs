@@ -1,76 +1,28 @@
 //! Fetches the writes that another holder has and this copy lacks. Filling, repair and hand-over all use this.
 
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
-use memberlist_protocol::sync::lww_map::{Digest, Key, Page};
 
 use super::history::History;
 use super::job::Turn;
 use super::legacy::{Pull, Pulled};
-use super::replica::{MAX_CLOCK_SKEW, Merged, Writer};
-use super::replication::Replication;
+use super::replica::{MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE};
+use super::replication::{MAX_PULLS, Replication};
+use super::transfer::{PullError, Transfer};
 use super::wire::{Fetch, Fetched, Greet, Greeting, Profile};
 use crate::core::{LogLine, after, log, logs, now};
 use crate::metrics::DropReason;
-use crate::types::{AskError, Cause, MissingReason, NotSent, SyncState};
-
-/// Maximum number of concurrent transfers into one map.
-pub(super) const MAX_PULLS: u32 = 3;
+use crate::types::{MissingReason, SyncState};
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A transfer is abandoned if it brings no new write for this long.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A transfer is abandoned when it exceeds this multiple of the map's limit, plus a fixed allowance.
-const MAX_TRANSFER_FACTOR: usize = 4;
-const TRANSFER_ALLOWANCE: usize = 4 << 20;
-
-/// The bytes that count for a page at least, so that empty pages reach the limit too.
-const MIN_PAGE_COST: usize = 4 << 10;
+/// Failed requests are not worth a warning for this long, because the holder may have crashed.
+const QUIET_FAILURES: Duration = Duration::from_secs(20);
 
 const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
-
-/// Clocks may differ by this many microseconds even if the TTL is shorter.
-const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
-
-#[derive(Debug, thiserror::Error)]
-pub(super) enum PullError {
-    #[error("the member does not have it open")]
-    NotOpen,
-    #[error("the member has incompatible types: {why}")]
-    OtherTypes { why: String, is_open: bool },
-    #[error(transparent)]
-    Refused(MissingReason),
-    #[error("the member sends far more than this copy can hold, or pages without end")]
-    Endless,
-    #[error(transparent)]
-    Ask(AskError),
-}
-
-impl From<AskError> for PullError {
-    fn from(error: AskError) -> Self {
-        match error {
-            // Nodes register their handlers when they open their first map.
-            AskError::NotSent(NotSent::Never(Cause::NoHandler)) => Self::NotOpen,
-            error => Self::Ask(error),
-        }
-    }
-}
-
-/// How one transfer proceeds.
-struct Transfer {
-    /// Older writes are left out.
-    since: u64,
-    /// Whether writes from the future are accepted.
-    vouches: bool,
-    /// This copy's writes before this time are dropped unless the peer has their keys.
-    provisional_before: Option<u64>,
-}
 
 impl Replication {
     pub(super) fn plan_pulls(self: &Rc<Self>, turn: &mut Turn) {
@@ -135,7 +87,7 @@ impl Replication {
         holders.iter().for_each(|holder| drop(self.learn(&holder.id())));
         let is_clock_right = self.check_clock(from, &peer, greet.profile.clock)?;
 
-        let _permits = self.wait_for_turn().await;
+        let _permits = self.acquire_permits().await;
         let (own, retention) = (self.replica.contents().history, self.replica.retention());
         // A copy that started empty beside an older one is filled from it, like a new one.
         let is_filling = !(self.replica.is_open() && self.replica.sync_state().is_synced())
@@ -165,8 +117,15 @@ impl Replication {
             };
             self.transfer(from, &transfer, async |digest, after| {
                 let (opening, max_message) = (peer.opening, self.node.max_message() as u64);
-                let fetch =
-                    Fetch { name: self.name(), opening, since: transfer.since, digest, after, max_message };
+                let fetch = Fetch {
+                    name: self.name(),
+                    opening,
+                    since: transfer.since,
+                    gap: peer.history.gap,
+                    digest,
+                    after,
+                    max_message,
+                };
                 self.node.ask(from, &fetch, PAGE_TIMEOUT).await?.ok_or(PullError::NotOpen)
             })
             .await?;
@@ -191,12 +150,12 @@ impl Replication {
             }
             result
         };
-        // There is no greeting, so this small request finds out whether the member is a holder. It needs no turn.
+        // There is no greeting. A request for the end of the key range shows cheaply whether the member is a holder.
         let is_known = self.holder(from).is_some();
         if !is_known {
             fetch(self.replica.read(|map| map.digest(1)), Some(vec![u8::MAX; 16])).await?;
         }
-        let _permits = self.wait_for_turn().await;
+        let _permits = self.acquire_permits().await;
         let (own, since) =
             self.replica.update(|contents, _| (contents.history, contents.map.expired_before()));
         let provisional_before = own.yields_to(&History::UNINTERRUPTED, self.replica.retention());
@@ -207,7 +166,7 @@ impl Replication {
     }
 
     /// The first transfer runs alone, so that what it brings does not travel several times.
-    async fn wait_for_turn(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+    async fn acquire_permits(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         let is_first = || !self.replica.is_open() && !self.replica.sync_state().is_synced();
         let mut permits = self.pulls.acquire_many(if is_first() { MAX_PULLS } else { 1 }).await.ok()?;
         if !is_first() {
@@ -232,71 +191,6 @@ impl Replication {
         if ttl.is_some() { Err(PullError::Refused(MissingReason::Expired)) } else { Ok(false) }
     }
 
-    async fn transfer(
-        &self,
-        from: &NodeId,
-        transfer: &Transfer,
-        fetch: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
-    ) -> Result<(), PullError> {
-        let peer_limit = self.holder(from).map_or(usize::MAX, |holder| holder.max_message);
-        let digest = match transfer.provisional_before {
-            // Only the complete list of the peer's keys shows which entries it lacks.
-            Some(_) => Digest::default(),
-            // A bucket takes nine bytes, and the digest at most a quarter of a message.
-            None => {
-                let buckets = self.node.max_message().min(peer_limit) / 36;
-                self.replica.read(|map| map.digest_since(transfer.since, buckets))
-            }
-        };
-        let limit = self.replica.limit(Writer::Peer).saturating_mul(MAX_TRANSFER_FACTOR);
-        let mut allowance = limit.saturating_add(TRANSFER_ALLOWANCE);
-        let (mut cursor, mut last_progress, mut refusal, mut keys) = (None, now(), None, BTreeSet::new());
-        loop {
-            let Fetched { page: Page { writes, next }, oversized } =
-                fetch(digest.clone(), cursor.clone()).await?;
-            let cost = writes.iter().map(|write| write.size()).sum::<usize>().max(MIN_PAGE_COST);
-            if transfer.provisional_before.is_some() {
-                keys.extend(writes.iter().map(|write| write.shared_key()));
-            }
-            let merged = self.replica.merge(writes, transfer.vouches);
-            // Writes that have expired here are left out of the comparison.
-            let merged =
-                Merged { expired: 0, oversized: merged.oversized + usize::from(oversized), ..merged };
-            self.report_refusals(from, merged);
-            refusal = refusal.or(merged.refusal());
-            if next.is_none() {
-                break;
-            }
-            if merged.new > 0 {
-                last_progress = now();
-            }
-            allowance = allowance.saturating_sub(cost);
-            if next <= cursor || allowance == 0 || now() > last_progress + PROGRESS_TIMEOUT {
-                return Err(refusal.map_or(PullError::Endless, PullError::Refused));
-            }
-            cursor = next;
-        }
-        if let Some(before) = transfer.provisional_before {
-            self.drop_provisional(from, before, &keys);
-        }
-        refusal.map_or(Ok(()), |reason| Err(PullError::Refused(reason)))
-    }
-
-    fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeSet<Key>) {
-        let dropped = self.replica.update(|contents, _| {
-            let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());
-            writes.retain(|write| write.time() < before && !confirmed.contains(&write.shared_key()));
-            self.replica.account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));
-            entries - contents.map.len()
-        });
-        if dropped > 0 {
-            self.node.counters.drop_many(DropReason::ExpiredWrite, dropped);
-            let (name, peer, line) =
-                (&*self.replica.name, logs::node(from), LogLine::MapOutdated.of(self.subject()));
-            log!(self.node, line, warn, name, %peer, dropped, "dropped entries of an old file that a fresher holder lacks");
-        }
-    }
-
     /// Records that this copy now has everything that a peer with this history has.
     fn finish_pull(&self, peer: History, has_yielded: bool, is_filled: bool) {
         self.replica.update(|contents, _| {
@@ -310,8 +204,8 @@ impl Replication {
     }
 
     fn report_failed_pull(&self, from: &NodeId, error: &PullError) {
-        let is_holder =
-            self.holder(from).map(|mut holder| _ = holder.pulls_fail_since.get_or_insert_with(now)).is_some();
+        let failed_before =
+            self.holder(from).map(|mut holder| *holder.pulls_fail_since.get_or_insert_with(now));
         let (name, peer, subject) = (&*self.replica.name, logs::node(from), self.subject_with(from));
         match error {
             PullError::OtherTypes { why, .. } => {
@@ -319,26 +213,15 @@ impl Replication {
                 let (line, why) = (LogLine::TypesDiffer.of(subject), logs::text(why));
                 log!(self.node, line, warn, name, %peer, %why, "a member has a shared value with incompatible types");
             }
-            // The refusal has been logged.
+            // Refusals have their own log lines.
             PullError::Refused(_) | PullError::NotOpen => {}
-            // A member that has just crashed or left causes these, and the failure detector reports that.
-            PullError::Ask(AskError::Timeout | AskError::Send(_) | AskError::NotSent(_))
-                if !is_holder || !is_too_large(error) =>
-            {
+            PullError::Ask(_) if failed_before.is_none_or(|since| now() < since + QUIET_FAILURES) => {
                 log!(self.node, LogLine::NoExchange, debug, name, %peer, %error, "pull of a shared value failed");
             }
             PullError::Ask(_) | PullError::Endless => {
-                log!(self.node, LogLine::MapDiffers.of(subject), warn, name, %peer, %error, "pull of a shared value failed");
+                let line = LogLine::MapNotPulled.of(subject);
+                log!(self.node, line, warn, name, %peer, %error, "pull of a shared value failed");
             }
         }
     }
-}
-
-fn is_too_large(error: &PullError) -> bool {
-    matches!(
-        error,
-        PullError::Ask(AskError::NotSent(
-            NotSent::Never(Cause::TooLarge) | NotSent::Unknown(Cause::TooLarge)
-        ))
-    )
 }

@@ -133,7 +133,9 @@ impl Replication {
         match receipt {
             Ok(Receipt::Merged | Receipt::MergedButLeaving) if holder.has_gap() => {
                 holder.pushed = holder.pushed.max(end);
-                holder.failure.take_if(|failure| *failure == MissingReason::Timeout);
+                if holder.failure.take_if(|failure| *failure == MissingReason::Timeout).is_some() {
+                    holder.confirm.reset_backoff();
+                }
             }
             Ok(Receipt::Merged | Receipt::MergedButLeaving) => holder.confirm_up_to(end),
             // The holder compares the types first, and then pulls.

@@ -7,30 +7,27 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, SystemTime};
 
 use memberlist_protocol::membership::Name;
-use memberlist_protocol::sync::lww_map::{Applied, Key, LwwMap, NoRoom, Room, Write};
+use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 use memberlist_protocol::wire::schema::Schema;
 use memberlist_protocol::wire::schema::compare::compare;
 use siphasher::sip::SipHasher13;
 use tokio::sync::broadcast;
 
 use super::contents::{Contents, Phase};
-use super::options::{Budget, MapOptions};
+use super::options::MapOptions;
 use crate::core::{Follower, Latest, LogLine, log};
 use crate::messages::ToReplicator;
-use crate::metrics::{DropReason, MapMetrics};
+use crate::metrics::MapMetrics;
 use crate::network::Network;
 use crate::node::NodeShared;
 use crate::supervisor::lock;
-use crate::types::{MapEvent, MissingReason, SendError, ShareError, Stopped, SyncState};
-
-/// Maximum size of an entry, in bytes.
-const MAX_ENTRY: usize = 1 << 20;
+use crate::types::{MapEvent, ShareError, Stopped, SyncState};
 
 /// A time that is further ahead than this, in microseconds, comes from a wrong clock.
 pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
 
-/// A write that is further ahead than this (1,000 years) is never accepted, so that a later write can always outrank it.
-const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
+/// Clocks may differ by this many microseconds even if the TTL is shorter.
+pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
 
 /// This many keys are checked at first, and later one in this many.
 const KEY_SAMPLE: usize = 64;
@@ -71,40 +68,11 @@ pub(crate) struct Replica {
     pub(crate) writer_id: u64,
     /// The number of keys that were inserted, for sampling.
     inserted_keys: AtomicUsize,
-    common: Arc<Common>,
+    pub(super) common: Arc<Common>,
     contents: RwLock<Contents>,
     changed: Latest<()>,
     /// Whether an `Advance` for this map is in Replicator's inbox.
     is_scheduled: AtomicBool,
-}
-
-/// The result of merging a peer's writes, as numbers of writes.
-#[derive(Clone, Copy, Default)]
-pub(super) struct Merged {
-    pub(super) new: usize,
-    pub(super) without_room: usize,
-    pub(super) oversized: usize,
-    pub(super) deferred: usize,
-    pub(super) expired: usize,
-}
-
-impl Merged {
-    pub(super) fn refusal(&self) -> Option<MissingReason> {
-        [
-            (self.without_room, MissingReason::Full),
-            (self.oversized, MissingReason::TooLarge),
-            (self.deferred, MissingReason::Deferred),
-            (self.expired, MissingReason::Expired),
-        ]
-        .into_iter()
-        .find_map(|(count, reason)| (count > 0).then_some(reason))
-    }
-}
-
-#[derive(Clone, Copy)]
-pub(super) enum Writer {
-    ThisNode,
-    Peer,
 }
 
 impl Replica {
@@ -203,141 +171,6 @@ impl Replica {
         self.update(|contents, _| contents.subscribe())
     }
 
-    /// Replaces the value of a key by what `value` makes of it. `None` removes the key.
-    pub(crate) fn write(
-        &self,
-        key: &[u8],
-        value: impl FnOnce(&LwwMap) -> Option<Vec<u8>>,
-    ) -> Result<(), ShareError> {
-        self.update(|contents, now| {
-            self.check_writable(contents)?;
-            let write = contents.map.write(key, value(&contents.map).as_deref(), now);
-            let (len, max) = (write.size(), MAX_ENTRY.min(self.node().max_message() / 4));
-            if len > max {
-                return Err(ShareError::TooLarge { len, max });
-            }
-            self.apply_own(contents, write)
-        })
-    }
-
-    /// Removes all keys that this copy has.
-    pub(crate) fn clear(&self) -> Result<(), ShareError> {
-        self.update(|contents, now| {
-            self.check_writable(contents)?;
-            let keys: Vec<_> = contents.map.entries().map(|write| write.shared_key()).collect();
-            keys.iter().try_for_each(|key| self.apply_own(contents, contents.map.write(key, None, now)))
-        })
-    }
-
-    fn check_writable(&self, contents: &Contents) -> Result<(), ShareError> {
-        if self.node().stopped.load(Relaxed) {
-            Err(SendError::Stopped.into())
-        } else if contents.phase != Phase::Running {
-            Err(ShareError::Closed)
-        } else if self.common.is_leaving() {
-            Err(SendError::Leaving.into())
-        } else {
-            Ok(())
-        }
-    }
-
-    fn apply_own(&self, contents: &mut Contents, write: Write) -> Result<(), ShareError> {
-        let key = write.shared_key();
-        match self.apply(contents, write, Writer::ThisNode) {
-            Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
-            Ok(_) => {
-                contents.log.push(key, contents.map.size());
-                Ok(())
-            }
-            Err(NoRoom(_)) => {
-                self.node().counters.drop(DropReason::Unshared);
-                let tombstones = match self.options.budget {
-                    Budget::Own(_) => contents.map.tombstones(),
-                    Budget::Pooled => self.common.pooled_tombstones.load(Relaxed),
-                };
-                Err(ShareError::Full { max: self.budget(), tombstones })
-            }
-        }
-    }
-
-    /// Merges a peer's writes. Writes from the future are deferred, unless the peer `vouches` for them.
-    pub(super) fn merge(&self, writes: Vec<Write>, vouches: bool) -> Merged {
-        let mut merged = Merged::default();
-        self.update(|contents, now| {
-            for write in writes {
-                let ahead = write.time().saturating_sub(now);
-                if write.size() > MAX_ENTRY {
-                    merged.oversized += 1;
-                // A write to a known key is accepted, so that a removal reaches a node whose own clock is behind.
-                } else if ahead > MAX_FUTURE
-                    || ahead > MAX_CLOCK_SKEW && !vouches && contents.map.get(write.key()).is_none()
-                {
-                    merged.deferred += 1;
-                } else {
-                    match self.apply(contents, write, Writer::Peer) {
-                        Ok(Applied::Outdated) => {}
-                        Ok(Applied::Expired) => merged.expired += 1,
-                        Ok(_) => merged.new += 1,
-                        Err(NoRoom(_)) => merged.without_room += 1,
-                    }
-                }
-            }
-        });
-        merged
-    }
-
-    pub(super) fn apply(
-        &self,
-        contents: &mut Contents,
-        write: Write,
-        writer: Writer,
-    ) -> Result<Applied, NoRoom> {
-        let free = self.limit(writer).saturating_sub(self.budget_used(contents));
-        let room = if self.options.has_own_budget() { Room::Memory(free) } else { Room::Size(free) };
-        self.account(contents, |contents| contents.apply(write, room))
-    }
-
-    /// Nodes that write concurrently can exceed the budget together, and must still converge. Peers therefore get more.
-    pub(super) fn limit(&self, writer: Writer) -> usize {
-        match (writer, self.options.budget) {
-            (Writer::ThisNode, _) => self.budget(),
-            (Writer::Peer, Budget::Own(max)) => max.saturating_add(max / 4),
-            (Writer::Peer, Budget::Pooled) => self.budget().saturating_mul(2),
-        }
-    }
-
-    pub(super) fn budget(&self) -> usize {
-        match self.options.budget {
-            Budget::Own(max) => max,
-            Budget::Pooled => self.node().config.max_shared_state,
-        }
-    }
-
-    pub(super) fn budget_used(&self, contents: &Contents) -> usize {
-        match self.options.budget {
-            Budget::Own(_) => contents.map.memory(),
-            Budget::Pooled => self.common.pooled_bytes.load(Relaxed),
-        }
-    }
-
-    /// Runs a change of the map's size, and updates the totals of the pool.
-    pub(super) fn account<R>(&self, contents: &mut Contents, change: impl FnOnce(&mut Contents) -> R) -> R {
-        let (bytes, tombstones) = (contents.map.size(), contents.map.tombstones());
-        let result = change(contents);
-        if self.options.budget == Budget::Pooled {
-            for (total, before, after) in [
-                (&self.common.pooled_bytes, bytes, contents.map.size()),
-                (&self.common.pooled_tombstones, tombstones, contents.map.tombstones()),
-            ] {
-                if before != after {
-                    // Atomic addition wraps, so this also subtracts.
-                    total.fetch_add(after.wrapping_sub(before), Relaxed);
-                }
-            }
-        }
-        result
-    }
-
     /// The contents, which may include expired entries.
     pub(super) fn contents(&self) -> RwLockReadGuard<'_, Contents> {
         self.contents.read().unwrap_or_else(PoisonError::into_inner)
@@ -364,8 +197,10 @@ impl Replica {
 
     fn expire(&self, contents: &mut Contents, now: u64) {
         let expired_before = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
-        // Otherwise a clock that was far ahead once would make this copy refuse correct writes for as long.
-        if contents.map.expired_before().saturating_sub(now) > MAX_CLOCK_SKEW {
+        // After a wrong clock was corrected, this copy would refuse correct writes until it has caught up. The clock is
+        // read again, because this thread may have waited for the lock.
+        let is_ahead_of = |now: u64| contents.map.expired_before().saturating_sub(now) > MIN_CLOCK_TOLERANCE;
+        if is_ahead_of(now) && is_ahead_of(self.now()) {
             contents.map.reset_expired_before(expired_before);
             let name = &*self.name;
             log!(
@@ -373,7 +208,7 @@ impl Replica {
                 LogLine::MapClock,
                 warn,
                 name,
-                "this node's clock was set back by more than an hour"
+                "this node's clock was set back by more than the TTL"
             );
         }
         contents.history.end_gap(now, self.retention());
@@ -437,7 +272,7 @@ impl Common {
         microseconds(self.clock.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
     }
 
-    fn is_leaving(&self) -> bool {
+    pub(super) fn is_leaving(&self) -> bool {
         self.leaves.load(SeqCst) > 0 || self.node.links.is_leaving()
     }
 }

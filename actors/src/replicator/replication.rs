@@ -1,32 +1,31 @@
 //! The replication of one map. Each turn compares the state with the goal, and starts the tasks that are missing.
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::membership::{Name, NodeId};
+use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::Write;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 
+use super::file_state::FileState;
 use super::holders::{Holder, Holders};
-use super::job::{Attempt, Turn};
-use super::persistence::Persistence;
-use super::replica::{Merged, Replica};
+use super::job::{Attempt, Job, Turn};
+use super::replica::Replica;
 use super::replicas::Replicas;
-use super::search::Search;
 use super::wire::{Instance, Profile};
-use crate::core::{LogLine, Subject, log, logs, now};
+use super::writes::Merged;
+use crate::core::{after, now};
 use crate::joining::JoiningNode;
-use crate::metrics::DropReason;
-use crate::node::NodeLocal;
-use crate::supervisor::lock;
+use crate::node::{NodeLocal, deref_to};
+
+/// Maximum number of concurrent transfers into one map.
+pub(super) const MAX_PULLS: u32 = 3;
 
 /// The bytes of entries in one message. Merging them blocks the node for a millisecond or two.
 const PAGE: usize = 256 << 10;
-
-/// A copy that has differed for this long is reported.
-const MAX_DIFFERENCE: Duration = Duration::from_secs(60);
 
 /// The minimum time between two turns that only expire entries. Reads do not depend on it.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,7 +43,7 @@ pub(crate) struct ReplicatorNode {
     pub(crate) replicas: Arc<Replicas>,
 }
 
-crate::node::deref_to!(ReplicatorNode.node: Rc<NodeLocal>);
+deref_to!(ReplicatorNode.node: Rc<NodeLocal>);
 
 /// The state of one map on the node's thread. It survives a restart of the actor.
 pub(super) struct Replication {
@@ -53,9 +52,9 @@ pub(super) struct Replication {
     pub(super) holders: RefCell<Holders>,
     pub(super) search: RefCell<Search>,
     /// Set once the file has been read.
-    pub(super) persistence: OnceCell<Persistence>,
+    pub(super) file: OnceCell<FileState>,
     /// Limits concurrent pulls.
-    pub(super) pulls: tokio::sync::Semaphore,
+    pub(super) pulls: Semaphore,
     /// When the copy is compared with a random holder, unless a push/pull with a holder comes first.
     pub(super) next_repair: Cell<Instant>,
     /// The position in the log up to which writes have been broadcast, or need no broadcast.
@@ -67,7 +66,18 @@ pub(super) struct Replication {
     /// Notified after each turn.
     pub(super) progress: Notify,
     last_turn: Cell<Option<Instant>>,
-    is_nearly_full: Cell<bool>,
+    pub(super) is_nearly_full: Cell<bool>,
+}
+
+/// The state of the search for holders.
+#[derive(Default)]
+pub(super) struct Search {
+    pub(super) job: Job,
+    pub(super) searches: u32,
+    pub(super) deadline: Option<Instant>,
+    /// Members that may hold the map, and have not answered yet.
+    pub(super) unasked: BTreeSet<NodeId>,
+    pub(super) greetings: Job,
 }
 
 /// Schedules a turn when a task ends, also by a panic.
@@ -89,9 +99,9 @@ impl Replication {
         Self {
             holders: RefCell::new(holders),
             search: RefCell::default(),
-            persistence: OnceCell::new(),
-            pulls: tokio::sync::Semaphore::new(super::pull::MAX_PULLS as usize),
-            next_repair: Cell::new(crate::core::after(node.config.push_pull_interval)),
+            file: OnceCell::new(),
+            pulls: Semaphore::new(MAX_PULLS as usize),
+            next_repair: Cell::new(after(node.config.push_pull_interval)),
             broadcast: Cell::new(0),
             send_directly_before: Cell::new(0),
             flushes: Rc::default(),
@@ -127,7 +137,7 @@ impl Replication {
 
     /// Returns false while the file is being read. Until then the copy takes no part in replication.
     pub(super) fn is_loaded(&self) -> bool {
-        self.replica.options.file.is_none() || self.persistence.get().is_some()
+        self.replica.options.file.is_none() || self.file.get().is_some()
     }
 
     pub(super) fn is_flushing(&self) -> bool {
@@ -233,26 +243,6 @@ impl Replication {
         merged
     }
 
-    pub(super) fn report_refusals(&self, from: &NodeId, merged: Merged) {
-        let Some(reason) = merged.refusal() else { return };
-        let counters = &self.node.counters;
-        counters.drop_many(DropReason::Unshared, merged.without_room + merged.oversized);
-        counters.drop_many(DropReason::DeferredWrite, merged.deferred);
-        counters.drop_many(DropReason::ExpiredWrite, merged.expired);
-        let refused = merged.without_room + merged.oversized + merged.deferred + merged.expired;
-        let (name, peer) = (&*self.replica.name, logs::node(from));
-        let line = LogLine::MapRefused.of(self.subject_with(from));
-        log!(self.node, line, warn, name, %peer, refused, %reason, "writes to a shared value were refused");
-    }
-
-    pub(super) fn subject(&self) -> Subject {
-        Subject::Map(self.replica.name.clone(), None)
-    }
-
-    pub(super) fn subject_with(&self, peer: &NodeId) -> Subject {
-        Subject::Map(self.replica.name.clone(), Some(peer.shared_name().clone()))
-    }
-
     /// Expires old writes, and requests a turn for the next ones.
     fn expire(&self, turn: &mut Turn) {
         let lifetime = self.replica.ttl().unwrap_or_else(|| self.replica.retention());
@@ -266,44 +256,6 @@ impl Replication {
         });
         if let Some(remaining) = remaining {
             turn.has_reached(now() + remaining.clamp(EXPIRY_INTERVAL, MAX_EXPIRY_WAIT));
-        }
-    }
-
-    /// Updates the metrics, and warns about a nearly full map and about copies that stay different.
-    fn report(&self, turn: &mut Turn) {
-        let (name, holders) = (&*self.replica.name, self.holders.borrow());
-        let (used, budget) = (self.replica.budget_used(&self.replica.contents()), self.replica.budget());
-        let is_nearly_full = used >= budget - budget / 5;
-        if is_nearly_full && !self.is_nearly_full.get() {
-            let line = LogLine::MapNearlyFull.of(self.subject());
-            log!(self.node, line, warn, name, used, budget, "shared value has reached 80 % of its budget");
-        }
-        self.is_nearly_full.set(is_nearly_full);
-
-        let names = |is_named: &mut dyn FnMut(&Holder) -> bool| -> Vec<Name> {
-            let named = holders.all.iter().filter(|(_, holder)| holder.is_member() && is_named(holder));
-            named.map(|(id, _)| id.shared_name().clone()).collect()
-        };
-        let differing = names(&mut |holder| {
-            let since = holder.lacks_writes_since.into_iter().chain(holder.pulls_fail_since).min();
-            since.is_some_and(|since| turn.has_reached(since + MAX_DIFFERENCE))
-        });
-        let has_ttl = self.replica.options.ttl.is_some();
-        let mut without_ttl = Vec::new();
-        if has_ttl || holders.all.values().any(|holder| holder.has_ttl == Some(true)) {
-            without_ttl = names(&mut |holder| holder.is_legacy || holder.has_ttl == Some(false));
-            without_ttl.extend((!has_ttl).then(|| self.node.view.borrow().local().id.shared_name().clone()));
-        }
-
-        let mut health = lock(&self.replica.health);
-        let is_new = differing.iter().any(|holder| !health.differing_holders.contains(holder));
-        health.holders = holders.all.values().filter(|holder| holder.is_member()).count() as u64;
-        health.holders_without_ttl = without_ttl;
-        health.differing_holders.clone_from(&differing);
-        drop(health);
-        if is_new {
-            let (line, holders) = (LogLine::MapDiffers.of(self.subject()), logs::names(&differing));
-            log!(self.node, line, warn, name, %holders, "copies of a shared value have differed for over a minute");
         }
     }
 }

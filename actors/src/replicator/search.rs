@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -12,9 +12,9 @@ use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
 use super::holders::MAX_DIRECT;
-use super::job::{Job, Turn};
-use super::pull::PullError;
+use super::job::Turn;
 use super::replication::Replication;
+use super::transfer::PullError;
 use super::wire::Announce;
 use crate::core::{after, logs, now};
 use crate::messaging::own_broadcasts::Broadcast;
@@ -49,16 +49,6 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_OPENING_SEARCHES: u32 = 2;
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
-
-#[derive(Default)]
-pub(super) struct Search {
-    job: Job,
-    searches: u32,
-    deadline: Option<Instant>,
-    /// Members that may hold the map, and have not answered yet.
-    unasked: BTreeSet<NodeId>,
-    greetings: Job,
-}
 
 /// What the members have answered in one search.
 #[derive(Default)]

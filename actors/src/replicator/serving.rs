@@ -9,8 +9,8 @@ use memberlist_protocol::wire::native;
 
 use super::Replicator;
 use super::legacy::{Changes, HandOver, Pull, Pulled};
-use super::pull::PullError;
 use super::replication::Replication;
+use super::transfer::PullError;
 use super::wire::{Announce, Confirm, Fetch, Fetched, Greet, Greeting, Instance, Push, Receipt};
 use crate::core::after;
 use crate::metrics::DropReason;
@@ -80,8 +80,10 @@ impl Handler<Fetch> for Replicator {
         self.answer_with_page(map, move |map| {
             let (map, max_message) = (map?, usize::try_from(fetch.max_message).unwrap_or(usize::MAX));
             let (after, max_bytes) = (fetch.after.as_deref(), map.page_size(max_message));
-            let mut page =
-                map.replica.read(|map| map.page_since(fetch.since, &fetch.digest, after, max_bytes));
+            // Provisional entries that have arrived since the greeting must not pass for confirmed ones.
+            let new_gap = map.replica.contents().history.gap.filter(|gap| Some(*gap) != fetch.gap);
+            let since = fetch.since.max(new_gap.map_or(0, |gap| gap.provisional_before));
+            let mut page = map.replica.read(|map| map.page_since(since, &fetch.digest, after, max_bytes));
             let (count, max_entry) = (page.writes.len(), max_message.min(map.node.max_message()));
             page.writes.retain(|write| {
                 write.size() + write.key().len() + MESSAGE_OVERHEAD <= max_entry || write.size() <= max_bytes

@@ -8,7 +8,7 @@ use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
 use serde::{Deserialize, Serialize};
 
-use super::history::History;
+use super::history::{Gap, History};
 use crate::types::MissingReason;
 use crate::types::peer_message::{Lane, PeerMessage};
 
@@ -93,6 +93,8 @@ pub(crate) struct Fetch {
     pub(super) opening: u64,
     /// Older writes are left out.
     pub(super) since: u64,
+    /// The gap of the answering node, as the asking node knows it.
+    pub(super) gap: Option<Gap>,
     pub(super) digest: Digest,
     pub(super) after: Option<Vec<u8>>,
     pub(super) max_message: u64,

@@ -1,0 +1,70 @@
+//! The budget of a copy: its own, or its part of `max_shared_state`.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use memberlist_protocol::sync::lww_map::{Applied, NoRoom, Room, Write};
+
+use super::contents::Contents;
+use super::options::Budget;
+use super::replica::Replica;
+
+#[derive(Clone, Copy)]
+pub(super) enum Writer {
+    ThisNode,
+    Peer,
+}
+
+impl Replica {
+    /// Applies a write if the budget has room for it.
+    pub(super) fn apply(
+        &self,
+        contents: &mut Contents,
+        write: Write,
+        writer: Writer,
+    ) -> Result<Applied, NoRoom> {
+        let free = self.limit(writer).saturating_sub(self.budget_used(contents));
+        let room = if self.options.has_own_budget() { Room::Memory(free) } else { Room::Size(free) };
+        self.account(contents, |contents| contents.apply(write, room))
+    }
+
+    /// Nodes that write concurrently can exceed the budget together, and must still converge. Peers therefore get more.
+    pub(super) fn limit(&self, writer: Writer) -> usize {
+        match (writer, self.options.budget) {
+            (Writer::ThisNode, _) => self.budget(),
+            (Writer::Peer, Budget::Own(max)) => max.saturating_add(max / 4),
+            (Writer::Peer, Budget::Pooled) => self.budget().saturating_mul(2),
+        }
+    }
+
+    pub(super) fn budget(&self) -> usize {
+        match self.options.budget {
+            Budget::Own(max) => max,
+            Budget::Pooled => self.node().config.max_shared_state,
+        }
+    }
+
+    pub(super) fn budget_used(&self, contents: &Contents) -> usize {
+        match self.options.budget {
+            Budget::Own(_) => contents.map.memory(),
+            Budget::Pooled => self.common.pooled_bytes.load(Relaxed),
+        }
+    }
+
+    /// Runs a change of the map's size, and updates the totals of the pool.
+    pub(super) fn account<R>(&self, contents: &mut Contents, change: impl FnOnce(&mut Contents) -> R) -> R {
+        let (bytes, tombstones) = (contents.map.size(), contents.map.tombstones());
+        let result = change(contents);
+        if self.options.budget == Budget::Pooled {
+            for (total, before, after) in [
+                (&self.common.pooled_bytes, bytes, contents.map.size()),
+                (&self.common.pooled_tombstones, tombstones, contents.map.tombstones()),
+            ] {
+                if before != after {
+                    // Atomic addition wraps, so this also subtracts.
+                    total.fetch_add(after.wrapping_sub(before), Relaxed);
+                }
+            }
+        }
+        result
+    }
+}

@@ -1,0 +1,134 @@
+//! The bounded exchange of pages within one pull.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::sync::lww_map::{Digest, Key, Page};
+
+use super::budget::Writer;
+use super::replication::Replication;
+use super::wire::Fetched;
+use super::writes::Merged;
+use crate::core::{LogLine, log, logs, now};
+use crate::metrics::DropReason;
+use crate::types::{AskError, Cause, MissingReason, NotSent};
+
+/// A transfer is abandoned if it brings no new write for this long.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A transfer is abandoned when it exceeds this multiple of the map's limit, plus a fixed allowance.
+const MAX_TRANSFER_FACTOR: usize = 4;
+const TRANSFER_ALLOWANCE: usize = 4 << 20;
+
+/// The bytes that count for a page at least, so that empty pages reach the limit too.
+const MIN_PAGE_COST: usize = 4 << 10;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PullError {
+    #[error("the member does not have it open")]
+    NotOpen,
+    #[error("the member has incompatible types: {why}")]
+    OtherTypes { why: String, is_open: bool },
+    #[error(transparent)]
+    Refused(MissingReason),
+    #[error("the member sends far more than this copy can hold, or pages without end")]
+    Endless,
+    #[error(transparent)]
+    Ask(AskError),
+}
+
+impl From<AskError> for PullError {
+    fn from(error: AskError) -> Self {
+        match error {
+            // Nodes register their handlers when they open their first map.
+            AskError::NotSent(NotSent::Never(Cause::NoHandler)) => Self::NotOpen,
+            error => Self::Ask(error),
+        }
+    }
+}
+
+/// How one transfer proceeds.
+pub(super) struct Transfer {
+    /// Older writes are left out.
+    pub(super) since: u64,
+    /// Whether writes from the future are accepted.
+    pub(super) vouches: bool,
+    /// This copy's writes before this time are dropped unless the peer has their keys.
+    pub(super) provisional_before: Option<u64>,
+}
+
+impl Replication {
+    /// Fetches and merges the pages that differ.
+    pub(super) async fn transfer(
+        &self,
+        from: &NodeId,
+        transfer: &Transfer,
+        fetch: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
+    ) -> Result<(), PullError> {
+        let peer_limit = self.holder(from).map_or(usize::MAX, |holder| holder.max_message);
+        let digest = match transfer.provisional_before {
+            // Only the complete list of the peer's keys shows which entries it lacks.
+            Some(_) => Digest::default(),
+            // A bucket takes nine bytes, and the digest at most a quarter of a message.
+            None => {
+                let buckets = self.node.max_message().min(peer_limit) / 36;
+                self.replica.read(|map| map.digest_since(transfer.since, buckets))
+            }
+        };
+        let gap = self.replica.contents().history.gap;
+        let limit = self.replica.limit(Writer::Peer).saturating_mul(MAX_TRANSFER_FACTOR);
+        let mut allowance = limit.saturating_add(TRANSFER_ALLOWANCE);
+        let (mut cursor, mut last_progress, mut refusal, mut keys) = (None, now(), None, BTreeSet::new());
+        loop {
+            let Fetched { page: Page { mut writes, next }, oversized } =
+                fetch(digest.clone(), cursor.clone()).await?;
+            let cost = writes.iter().map(|write| write.size()).sum::<usize>().max(MIN_PAGE_COST);
+            if transfer.provisional_before.is_some() {
+                keys.extend(writes.iter().map(|write| write.shared_key()));
+            }
+            // A concurrent pull may have dropped the provisional entries, which this peer still has.
+            if let Some(gap) = gap.filter(|gap| self.replica.contents().history.gap != Some(*gap)) {
+                writes.retain(|write| {
+                    write.time() >= gap.provisional_before || transfer.provisional_before.is_some()
+                });
+            }
+            let merged = self.replica.merge(writes, transfer.vouches);
+            // Writes that have expired here are left out of the comparison.
+            let merged =
+                Merged { expired: 0, oversized: merged.oversized + usize::from(oversized), ..merged };
+            self.report_refusals(from, merged);
+            refusal = refusal.or(merged.refusal());
+            if next.is_none() {
+                break;
+            }
+            if merged.new > 0 {
+                last_progress = now();
+            }
+            allowance = allowance.saturating_sub(cost);
+            if next <= cursor || allowance == 0 || now() > last_progress + PROGRESS_TIMEOUT {
+                return Err(refusal.map_or(PullError::Endless, PullError::Refused));
+            }
+            cursor = next;
+        }
+        if let Some(before) = transfer.provisional_before {
+            self.drop_provisional(from, before, &keys);
+        }
+        refusal.map_or(Ok(()), |reason| Err(PullError::Refused(reason)))
+    }
+
+    fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeSet<Key>) {
+        let dropped = self.replica.update(|contents, _| {
+            let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());
+            writes.retain(|write| write.time() < before && !confirmed.contains(&write.shared_key()));
+            self.replica.account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));
+            entries - contents.map.len()
+        });
+        if dropped > 0 {
+            self.node.counters.drop_many(DropReason::ExpiredWrite, dropped);
+            let (name, peer, line) =
+                (&*self.replica.name, logs::node(from), LogLine::MapOutdated.of(self.subject()));
+            log!(self.node, line, warn, name, %peer, dropped, "dropped entries of an old file that a fresher holder lacks");
+        }
+    }
+}

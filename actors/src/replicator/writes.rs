@@ -1,0 +1,126 @@
+//! The rules for writes to a copy, from this node and from peers.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use memberlist_protocol::sync::lww_map::{Applied, LwwMap, NoRoom, Write};
+
+use super::budget::Writer;
+use super::contents::{Contents, Phase};
+use super::options::Budget;
+use super::replica::{MAX_CLOCK_SKEW, Replica};
+use crate::metrics::DropReason;
+use crate::types::{MissingReason, SendError, ShareError};
+
+/// Maximum size of an entry, in bytes.
+const MAX_ENTRY: usize = 1 << 20;
+
+/// A write that is further ahead than this (1,000 years) is never accepted, so that a later write can always outrank it.
+const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
+
+/// The result of merging a peer's writes, as numbers of writes.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Merged {
+    pub(super) new: usize,
+    pub(super) without_room: usize,
+    pub(super) oversized: usize,
+    pub(super) deferred: usize,
+    pub(super) expired: usize,
+}
+
+impl Merged {
+    pub(super) fn refusal(&self) -> Option<MissingReason> {
+        [
+            (self.without_room, MissingReason::Full),
+            (self.oversized, MissingReason::TooLarge),
+            (self.deferred, MissingReason::Deferred),
+            (self.expired, MissingReason::Expired),
+        ]
+        .into_iter()
+        .find_map(|(count, reason)| (count > 0).then_some(reason))
+    }
+}
+
+impl Replica {
+    /// Replaces the value of a key by what `value` makes of it. `None` removes the key.
+    pub(crate) fn write(
+        &self,
+        key: &[u8],
+        value: impl FnOnce(&LwwMap) -> Option<Vec<u8>>,
+    ) -> Result<(), ShareError> {
+        self.update(|contents, now| {
+            self.check_writable(contents)?;
+            let write = contents.map.write(key, value(&contents.map).as_deref(), now);
+            let (len, max) = (write.size(), MAX_ENTRY.min(self.node().max_message() / 4));
+            if len > max {
+                return Err(ShareError::TooLarge { len, max });
+            }
+            self.apply_own(contents, write)
+        })
+    }
+
+    /// Removes all keys that this copy has.
+    pub(crate) fn clear(&self) -> Result<(), ShareError> {
+        self.update(|contents, now| {
+            self.check_writable(contents)?;
+            let keys: Vec<_> = contents.map.entries().map(|write| write.shared_key()).collect();
+            keys.iter().try_for_each(|key| self.apply_own(contents, contents.map.write(key, None, now)))
+        })
+    }
+
+    fn check_writable(&self, contents: &Contents) -> Result<(), ShareError> {
+        if self.node().stopped.load(Relaxed) {
+            Err(SendError::Stopped.into())
+        } else if contents.phase != Phase::Running {
+            Err(ShareError::Closed)
+        } else if self.common.is_leaving() {
+            Err(SendError::Leaving.into())
+        } else {
+            Ok(())
+        }
+    }
+
+    fn apply_own(&self, contents: &mut Contents, write: Write) -> Result<(), ShareError> {
+        let key = write.shared_key();
+        match self.apply(contents, write, Writer::ThisNode) {
+            Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
+            Ok(_) => {
+                contents.log.push(key, contents.map.size());
+                Ok(())
+            }
+            Err(NoRoom(_)) => {
+                self.node().counters.drop(DropReason::Unshared);
+                let tombstones = match self.options.budget {
+                    Budget::Own(_) => contents.map.tombstones(),
+                    Budget::Pooled => self.common.pooled_tombstones.load(Relaxed),
+                };
+                Err(ShareError::Full { max: self.budget(), tombstones })
+            }
+        }
+    }
+
+    /// Merges a peer's writes. Writes from the future are deferred, unless the peer `vouches` for them or the key is
+    /// known. A removal therefore reaches even a node whose own clock is behind.
+    pub(super) fn merge(&self, writes: Vec<Write>, vouches: bool) -> Merged {
+        let mut merged = Merged::default();
+        self.update(|contents, now| {
+            for write in writes {
+                let ahead = write.time().saturating_sub(now);
+                if write.size() > MAX_ENTRY {
+                    merged.oversized += 1;
+                } else if ahead > MAX_FUTURE
+                    || ahead > MAX_CLOCK_SKEW && !vouches && contents.map.get(write.key()).is_none()
+                {
+                    merged.deferred += 1;
+                } else {
+                    match self.apply(contents, write, Writer::Peer) {
+                        Ok(Applied::Outdated) => {}
+                        Ok(Applied::Expired) => merged.expired += 1,
+                        Ok(_) => merged.new += 1,
+                        Err(NoRoom(_)) => merged.without_room += 1,
+                    }
+                }
+            }
+        });
+        merged
+    }
+}
