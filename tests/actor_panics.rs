@@ -17,9 +17,9 @@ use actix_memberlist::network::memory::Link;
 use actix_memberlist::network::{Endpoint, Network};
 use actix_memberlist::testing::{Pair, Strikes};
 use actix_memberlist::{
-    Admit, Broadcast, Cluster, ClusterBuilder, Config, EncryptionMode, Evidence, Export, Key, Member,
-    MemberEvent, Merge, NodeEvent, NodeId, PeerMessage, Pinged, Replay, RestartPolicy, SharedState, Until,
-    UserBytes,
+    Admit, Broadcast, Cluster, ClusterBuilder, Config, EncryptionMode, Evidence, Export, Key, MapOptions,
+    Member, MemberEvent, Merge, NodeEvent, NodeId, PeerMessage, Pinged, Replay, RestartPolicy, SharedState,
+    Until, UserBytes,
 };
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -58,8 +58,11 @@ const PATIENCE: Duration = secs(40);
 
 /// The messages that only a node which leaves handles, and whether its leave message gets through
 /// although one of them panics. They come at the end.
-const LEAVING: [(Pair, bool); 2] =
-    [(("BroadcastQueue", "flush"), true), (("BroadcastQueue", "farewell"), false)];
+const LEAVING: [(Pair, bool); 3] = [
+    (("Replicator", "hand_over"), true),
+    (("BroadcastQueue", "flush"), true),
+    (("BroadcastQueue", "farewell"), false),
+];
 
 /// Subscribes to everything, and does nothing.
 struct Listener;
@@ -434,6 +437,7 @@ impl Stage {
                     let large = Broadcast::new(vec![7; 2000]);
                     drop(self.world.nodes[0].broadcast_bytes(large).map_err(|e| e.to_string())?);
                 }
+                ("Replicator", _) => self.use_map(number).await?,
                 ("PeerLink", _) | ("Transport", "link" | "upload") => self.talk(round).await?,
                 ("NodeState", "leave") => {
                     let report = answered("leave", self.struck().leave(secs(5))).await?;
@@ -453,6 +457,21 @@ impl Stage {
         }
         sleep(APART).await;
         self.verdict()
+    }
+
+    /// Opens, flushes and closes a map with a TTL on the struck node. Each step must succeed despite a panic.
+    async fn use_map(&self, key: u64) -> Result<(), String> {
+        let options = MapOptions::new().ttl(ms(300));
+        let open = async |node: &Cluster| node.shared_set_with::<u64>("set", options.clone()).await;
+        let other = answered("open", open(&self.world.nodes[0])).await?.map_err(|error| error.to_string())?;
+        let own = answered("open", open(self.struck())).await?.map_err(|error| error.to_string())?;
+        own.insert(key).map_err(|error| error.to_string())?;
+        let report = answered("flush", own.flush(secs(5))).await?;
+        assert!(report.confirmed.len() == 1 && other.contains(&key), "{report:?}");
+        sleep(ms(500)).await;
+        answered("close", own.close(secs(5))).await?;
+        assert!(self.struck().metrics().maps.is_empty());
+        Ok(())
     }
 
     /// Lets no datagram pass between the first node and the struck one.
@@ -504,6 +523,7 @@ async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), 
         () = stage.churn() => unreachable!("churn never ends"),
         done = strikes => done?,
     }
+    answered("open", stage.struck().shared_counter("count")).await?.map_err(|error| error.to_string())?;
     // Now it leaves, with one more panic on the way for each message of a leave, and once without.
     for (pair, announced) in
         LEAVING.map(|(pair, heard)| (Some(pair), heard)).into_iter().chain([(None, true)])

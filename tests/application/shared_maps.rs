@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use actix_memberlist::metrics::MapMetrics;
 use actix_memberlist::{
-    Cluster, Config, MemberState, SendError, ShareError, Shareable, SharedMap, Stopped, Until, Wire,
+    Cluster, Config, MapOptions, MemberState, SendError, ShareError, Shareable, SharedMap, Stopped, Until,
+    Wire,
 };
 use memberlist_tests::log::Log;
 use memberlist_tests::loopback::{local, started};
@@ -12,6 +14,15 @@ use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
+
+mod expiry;
+#[cfg(feature = "full")]
+mod faulty_holders;
+mod flush;
+#[cfg(feature = "full")]
+mod holders;
+#[cfg(feature = "full")]
+mod persistence;
 
 /// Less than the time between two push/pulls.
 const AT_ONCE: Duration = secs(1);
@@ -32,8 +43,33 @@ async fn soon(world: &World, within: Duration, mut done: impl FnMut() -> bool) {
 
 /// Starts one more node, and opens the map on it at once.
 async fn newcomer<K: Shareable, V: Shareable>(world: &mut World) -> SharedMap<K, V> {
+    join(world).await.shared_map("map").await.unwrap()
+}
+
+/// Starts one more node, without waiting for its join.
+async fn join(world: &mut World) -> Cluster {
     world.add(world.builder(world.nodes.len()).seeds(seed(0))).await;
-    world.nodes.last().unwrap().shared_map("map").await.unwrap()
+    world.nodes.last().unwrap().clone()
+}
+
+async fn open_with(node: &Cluster, options: MapOptions) -> SharedMap<u32, u32> {
+    node.shared_map_with("map", options).await.unwrap()
+}
+
+async fn open_all(world: &World, options: MapOptions) -> Vec<SharedMap<u32, u32>> {
+    let mut maps = Vec::new();
+    for node in &world.nodes {
+        maps.push(open_with(node, options.clone()).await);
+    }
+    maps
+}
+
+fn ttl(seconds: u64) -> MapOptions {
+    MapOptions::new().ttl(secs(seconds))
+}
+
+fn map_metrics(node: &Cluster) -> MapMetrics {
+    node.metrics().maps["map"].clone()
 }
 
 fn dropped(node: &Cluster, reason: &str) -> u64 {
@@ -233,7 +269,8 @@ fn writes_of_others_have_twice_the_room_and_no_more() {
         (0..20).for_each(|n| maps[0].insert(n, ()).unwrap());
         soon(&world, AT_ONCE, || dropped(&world.nodes[1], "unshared") == before + 10).await;
         assert_eq!(maps[1].len(), 10);
-        assert_eq!(log.with("raise max_shared_state").len(), 1);
+        let lines = log.with("writes to a shared value were refused");
+        assert!(lines.len() == 1 && lines[0].fields.contains("max_shared_state"), "{lines:?}");
     });
 }
 

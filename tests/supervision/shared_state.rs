@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use actix_memberlist::{Config, Shared, SharedValue};
+use actix_memberlist::{Config, Shared, SharedValue, SyncState};
 use memberlist_tests::log::Log;
 use memberlist_tests::wall_clock::WallClock;
 use memberlist_tests::{World, addr, paused, secs, seed};
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use super::Restarted;
 
-/// Lets the clock panic at one reading while a node fills, merges and pulls a map. Returns what was restarted.
+/// Lets the clock panic at one reading while a node fills, merges and pulls a map.
 async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
     // The failure detector would read the clock too.
     let world = World::cluster(1, Config { probe_interval: secs(0), ..Config::lan() }, 1).await;
@@ -21,10 +21,11 @@ async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
     let node = world.builder(1).network(clock.clone()).seeds(seed(0)).start().await.unwrap();
     sleep(secs(5)).await;
     let mut restarted = Restarted::subscribe(&node);
-    clock.panic_after(reading);
+    // The first reading is on the caller's thread.
+    clock.panic_after(1 + reading);
     let copy = node.shared_map::<u32, u32>("map").await.unwrap();
+    assert_eq!((copy.sync_state(), copy.len()), (SyncState::Synced, 1), "reading {reading}");
     for key in [2, 3] {
-        // The broadcast is lost, so the write has to be pulled.
         world.network.unplug(addr(1));
         source.insert(key, key).unwrap();
         sleep(secs(60)).await;
@@ -32,18 +33,16 @@ async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
         sleep(secs(120)).await;
     }
     source.insert(4, 4).unwrap();
-    sleep(secs(120)).await;
-    let names = restarted.names().await;
-    assert_eq!(names.len(), 1, "reading {reading}");
-    assert_eq!(copy.len(), 4, "reading {reading}, {names:?}");
-    names
+    assert!(source.flush(secs(1)).await.is_complete(), "reading {reading}");
+    assert_eq!((copy.len(), node.metrics().dropped["panicked"]), (4, 1), "reading {reading}");
+    restarted.names().await
 }
 
 #[test]
 fn shared_map_is_replicated_after_a_panic_in_its_actor_or_tasks() {
-    let restarted: BTreeSet<_> =
-        (0..16).flat_map(|reading| paused(replicate_with_a_panic(reading))).collect();
-    assert_eq!(Vec::from_iter(restarted), ["shared map fill", "shared map pulls", "shared maps"]);
+    let restarted: BTreeSet<_> = (0..24).map(|reading| paused(replicate_with_a_panic(reading))).collect();
+    // A task that panics is retried without a restart of the actor.
+    assert_eq!(Vec::from_iter(restarted), [vec![], vec!["Replicator"]]);
 }
 
 #[derive(Default, Serialize, Deserialize)]

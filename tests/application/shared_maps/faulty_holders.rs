@@ -1,0 +1,176 @@
+//! Holders with a wrong clock, and a member that breaks the rules.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use actix_memberlist::{Cluster, Config, MapOptions, MissingReason, PeerMessage, SyncState, handler_fn};
+use memberlist_protocol::sync::lww_map::{Digest, LwwMap, Page};
+use memberlist_tests::log::Log;
+use memberlist_tests::members::with_cluster;
+use memberlist_tests::wall_clock::WallClock;
+use memberlist_tests::{World, addr, secs, seed};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use super::{AT_ONCE, join, map_metrics, open_all, open_with, soon, ttl};
+
+const YEAR: Duration = secs(365 * 24 * 3600);
+
+/// Starts a node whose clock has been changed by `step`.
+async fn with_clock(world: &mut World, step: impl Fn(&WallClock)) -> (Cluster, WallClock) {
+    let clock = WallClock::new(&world.network);
+    step(&clock);
+    world.add(world.builder(world.nodes.len()).network(clock.clone()).seeds(seed(0))).await;
+    (world.nodes.last().unwrap().clone(), clock)
+}
+
+#[test]
+fn writes_from_a_year_ahead_are_deferred_unless_they_supersede_a_known_write() {
+    Log::of(async |log| {
+        let mut world = World::cluster(1, Config::lan(), 2).await;
+        let maps = open_all(&world, MapOptions::new()).await;
+        maps[0].insert(1, 1).unwrap();
+        let (ahead, _) = with_clock(&mut world, |clock| clock.step_forwards(YEAR)).await;
+        let on_ahead = open_with(&ahead, MapOptions::new()).await;
+        on_ahead.insert(1, 10).unwrap();
+        assert!(on_ahead.flush(secs(1)).await.is_complete());
+        on_ahead.insert(2, 20).unwrap();
+        let reasons: Vec<_> =
+            on_ahead.flush(secs(1)).await.missing.into_iter().map(|(_, reason)| reason).collect();
+        assert_eq!((reasons, maps[1].to_vec()), (vec![MissingReason::Deferred; 2], vec![(1, 10)]));
+        assert!(log.with("were refused").iter().all(|line| line.fields.contains("peer=n002")));
+        assert!(
+            world.nodes[0].metrics().dropped["deferred_write"] > 0 && !log.with("were refused").is_empty()
+        );
+        assert_eq!(ahead.leave(secs(5)).await.unwrap().lost_maps, ["map"]);
+
+        // The superseding write can be replaced, and survives a deploy.
+        maps[0].insert(1, 11).unwrap();
+        assert!(maps[0].flush(secs(1)).await.is_complete());
+        let late = open_with(&join(&mut world).await, MapOptions::new()).await;
+        assert_eq!((late.sync_state(), late.to_vec()), (SyncState::Synced, vec![(1, 11)]));
+    });
+}
+
+#[test]
+fn node_whose_clock_falls_a_year_behind_still_gets_removals() {
+    Log::of(async |log| {
+        let mut world = World::cluster(2, Config::lan(), 1).await;
+        let right = open_with(&world.nodes[0], MapOptions::new()).await;
+        right.insert(1, 1).unwrap();
+        let (behind, clock) = with_clock(&mut world, |_| {}).await;
+        let on_behind = open_with(&behind, MapOptions::new()).await;
+        clock.step_backwards(YEAR);
+        right.remove(&1).unwrap();
+        right.insert(2, 2).unwrap();
+        assert_eq!(right.flush(secs(1)).await.missing, [(world.id(1), MissingReason::Deferred)]);
+        assert!(on_behind.is_empty() && !log.with("clock differs").is_empty());
+        clock.step_forwards(YEAR);
+        soon(&world, secs(60), || on_behind.to_vec() == [(2, 2)]).await;
+    });
+}
+
+#[test]
+fn wrong_clock_expires_nothing_on_other_holders_and_heals_when_it_is_corrected() {
+    type Step = fn(&WallClock, Duration);
+    let (forwards, backwards): (Step, Step) = (WallClock::step_forwards, WallClock::step_backwards);
+    for (wrong, correct) in [(forwards, backwards), (backwards, forwards)] {
+        with_cluster(3, Config::lan(), 1, async |mut world| {
+            let right = open_with(&world.nodes[0], ttl(1000)).await;
+            right.insert(1, 1).unwrap();
+            let (node, clock) = with_clock(&mut world, |clock| wrong(clock, YEAR)).await;
+            let map = open_with(&node, ttl(1000)).await;
+            assert_eq!(map.sync_state(), SyncState::Unsynced);
+            right.insert(2, 2).unwrap();
+            assert!(!right.flush(secs(1)).await.is_complete());
+            let late = open_with(&join(&mut world).await, ttl(1000)).await;
+            sleep(secs(100)).await;
+            assert_eq!((right.len(), late.len(), map.len()), (2, 2, 0));
+            assert_eq!(map_metrics(&world.nodes[0]).differing_holders, ["n001".into()]);
+
+            correct(&clock, YEAR);
+            soon(&world, secs(60), || map.len() == 2 && map.sync_state().is_synced()).await;
+        });
+    }
+}
+
+#[derive(actix::Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Pulled")]
+#[peer_message(kind = "memberlist.pull/1")]
+struct Pull {
+    name: String,
+    types: Vec<u8>,
+    digest: Digest,
+    after: Option<Vec<u8>>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Pulled {
+    Page(u32, Page),
+    Unknown,
+    OtherTypes(u32, String),
+}
+
+/// Adds a member that answers each pull with a page, after a delay.
+async fn add_mock(
+    world: &mut World,
+    delay: Duration,
+    page: impl Fn() -> Page + Clone + Send + Sync + 'static,
+) {
+    let handler = handler_fn(async move |_: Pull| {
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+        Pulled::Page(0, page())
+    });
+    world.add(world.builder(world.nodes.len()).of_version_1().serve(handler).seeds(seed(0))).await;
+    world.all_see(world.nodes.len(), secs(10)).await;
+}
+
+#[test]
+fn writes_of_a_peer_follow_the_rules_for_size_and_time() {
+    with_cluster(4, Config::lan(), 1, async |mut world| {
+        let map = open_with(&world.nodes[0], MapOptions::new()).await;
+        map.insert(1, 1).unwrap();
+        let empty = LwwMap::default();
+        let writes =
+            vec![empty.write(&[1], Some(&[9]), u64::MAX), empty.write(&[2], Some(&vec![0; 2 << 20]), 1)];
+        add_mock(&mut world, Duration::ZERO, move || Page { writes: writes.clone(), next: None }).await;
+        soon(&world, AT_ONCE, || world.nodes[0].metrics().dropped["deferred_write"] > 0).await;
+        assert_eq!((map.len(), map.get(&1)), (1, Some(1)));
+        map.remove(&1).unwrap();
+        assert!(map.is_empty());
+    });
+}
+
+#[test]
+fn endless_pages_are_abandoned_and_do_not_block_other_holders() {
+    for delay in [Duration::ZERO, secs(1)] {
+        Log::of(async |log| {
+            let mut world = World::new(5, Config::lan()).unrecorded();
+            world.start(2).await;
+            world.meet().await;
+            let maps = open_all(&world, MapOptions::new().max_bytes(1 << 20)).await;
+            let pages = Arc::new(AtomicU64::new(0));
+            let page = move || Page {
+                writes: Vec::new(),
+                next: Some(pages.fetch_add(1, Relaxed).to_be_bytes().into()),
+            };
+            add_mock(&mut world, delay, page).await;
+            world.network.partition(&[addr(0)], &[addr(1)]);
+            maps[1].insert(1, 1).unwrap();
+            sleep(secs(45)).await;
+            assert!(
+                maps[0].is_empty()
+                    && log
+                        .with("pull of a shared value failed")
+                        .iter()
+                        .any(|line| line.fields.contains("without end"))
+            );
+            world.network.heal();
+            soon(&world, secs(30), || maps[0].len() == 1).await;
+        });
+    }
+}

@@ -1,0 +1,236 @@
+//! Maps in files: restarts of all replicas, old files, and files that cannot be used.
+
+use std::io::ErrorKind;
+use std::path::PathBuf;
+
+use actix_memberlist::store::MemoryStore;
+use actix_memberlist::{Cluster, Config, MapOptions, ShareError, SharedMap, SyncState};
+use memberlist_tests::loopback::{local, started};
+use memberlist_tests::{World, addr, ms, paused, secs, seed};
+use tokio::time::sleep;
+
+use super::{AT_ONCE, map_metrics, open_with, soon, ttl};
+
+const RETENTION: u64 = 600;
+
+fn new_world() -> World {
+    World::new(1, Config { dead_retention: secs(RETENTION), ..Config::lan() })
+}
+
+fn in_file(store: &MemoryStore) -> MapOptions {
+    MapOptions::new().persist_in_memory(store.clone())
+}
+
+/// Starts a node that joins the given ones, and opens the map on it.
+async fn start(
+    world: &World,
+    i: usize,
+    seeds: &[usize],
+    options: MapOptions,
+) -> (Cluster, SharedMap<u32, u32>) {
+    let seeds: Vec<_> = seeds.iter().copied().map(seed).collect();
+    let node = world.builder(i).seeds(seeds.join(",")).start().await.unwrap();
+    let map = open_with(&node, options).await;
+    (node, map)
+}
+
+#[test]
+fn writes_and_removals_survive_a_leave_or_a_flush_and_a_crash_of_all_replicas() {
+    paused(async {
+        let (world, disks) = (new_world(), [MemoryStore::new(), MemoryStore::new()]);
+        disks.iter().for_each(|disk| disk.slow(ms(300)));
+        let (a, on_a) = start(&world, 0, &[], in_file(&disks[0])).await;
+        let (b, on_b) = start(&world, 1, &[0], in_file(&disks[1])).await;
+        (1..=2).for_each(|key| on_b.insert(key, key).unwrap());
+        assert!(on_b.flush(secs(5)).await.is_complete());
+        b.shutdown().await;
+        on_a.remove(&1).unwrap();
+        on_a.insert(3, 3).unwrap();
+        assert!(a.leave(secs(5)).await.unwrap().lost_maps.is_empty());
+        a.shutdown().await;
+
+        let (_b, on_b) = start(&world, 1, &[], in_file(&disks[1])).await;
+        assert_eq!((on_b.sync_state(), on_b.to_vec()), (SyncState::First, vec![(1, 1), (2, 2)]));
+        let (_a, on_a) = start(&world, 0, &[1], in_file(&disks[0])).await;
+        soon(&world, secs(40), || [&on_a, &on_b].iter().all(|map| map.to_vec() == [(2, 2), (3, 3)])).await;
+    });
+}
+
+#[test]
+fn entry_that_expires_during_the_downtime_does_not_return_with_a_longer_ttl() {
+    paused(async {
+        let (world, disk) = (new_world(), MemoryStore::new());
+        let (node, map) = start(&world, 0, &[], ttl(100).persist_in_memory(disk.clone())).await;
+        map.insert(1, 1).unwrap();
+        sleep(secs(60)).await;
+        map.insert(2, 2).unwrap();
+        sleep(AT_ONCE).await;
+        node.shutdown().await;
+        sleep(secs(60)).await;
+        let (_node, map) = start(&world, 0, &[], ttl(200).persist_in_memory(disk)).await;
+        assert_eq!(map.to_vec(), [(2, 2)]);
+        sleep(secs(140)).await;
+        assert!(map.is_empty(), "the file keeps the write time");
+    });
+}
+
+#[test]
+fn entries_of_an_old_file_are_served_until_a_fresher_holder_lacks_them() {
+    paused(async {
+        let (world, disk) = (new_world(), MemoryStore::new());
+        let (stale, map) = start(&world, 0, &[], in_file(&disk)).await;
+        let (_fresh, on_fresh) = start(&world, 1, &[0], MapOptions::new()).await;
+        (1..=2).for_each(|key| map.insert(key, key).unwrap());
+        stale.leave(secs(5)).await.unwrap();
+        stale.shutdown().await;
+        on_fresh.remove(&1).unwrap();
+        sleep(secs(2 * RETENTION)).await;
+
+        // The entries stay provisional in the copy of a node that has no file.
+        world.network.partition(&[addr(0), addr(2)], &[addr(1)]);
+        let (stale, on_stale) = start(&world, 0, &[], in_file(&disk)).await;
+        let (_new, on_new) = start(&world, 2, &[0], MapOptions::new()).await;
+        on_stale.insert(3, 3).unwrap();
+        assert!(on_stale.flush(secs(1)).await.is_complete());
+        assert_eq!((on_stale.len(), on_new.len()), (3, 3));
+
+        let mut events = on_fresh.events();
+        world.network.heal();
+        stale.join(&[seed(1).as_str()]).await.unwrap();
+        let maps = [&on_stale, &on_new, &on_fresh];
+        soon(&world, secs(5), || maps.iter().all(|map| map.to_vec() == [(2, 2), (3, 3)])).await;
+        sleep(secs(120)).await;
+        on_fresh.insert(4, 4).unwrap();
+        for key in [3, 4] {
+            assert_eq!(events.recv().await, Some(actix_memberlist::MapEvent::Written(key)));
+        }
+    });
+}
+
+#[test]
+fn old_files_of_all_replicas_are_merged_even_if_a_node_without_a_file_starts_first() {
+    paused(async {
+        let (world, disks) = (new_world(), [MemoryStore::new(), MemoryStore::new()]);
+        let (a, on_a) = start(&world, 0, &[], in_file(&disks[0])).await;
+        let (b, on_b) = start(&world, 1, &[0], in_file(&disks[1])).await;
+        (1..=2).for_each(|key| on_b.insert(key, key).unwrap());
+        b.leave(secs(5)).await.unwrap();
+        b.shutdown().await;
+        on_a.remove(&1).unwrap();
+        a.leave(secs(5)).await.unwrap();
+        a.shutdown().await;
+        sleep(secs(5 * RETENTION)).await;
+
+        let (_new, on_new) = start(&world, 2, &[], MapOptions::new()).await;
+        let (_a, on_a) = start(&world, 0, &[2], in_file(&disks[0])).await;
+        let (_b, on_b) = start(&world, 1, &[2], in_file(&disks[1])).await;
+        for _ in 0..3 {
+            sleep(secs(RETENTION)).await;
+            assert!([&on_new, &on_a, &on_b].iter().all(|map| map.to_vec() == [(2, 2)]));
+        }
+    });
+}
+
+#[test]
+fn file_of_an_idle_map_stays_fresh() {
+    paused(async {
+        let (world, disk) = (new_world(), MemoryStore::new());
+        let (node, map) = start(&world, 0, &[], in_file(&disk)).await;
+        let (_other, on_other) = start(&world, 1, &[0], MapOptions::new().max_bytes(1)).await;
+        map.insert(1, 1).unwrap();
+        sleep(secs(3 * RETENTION)).await;
+        node.shutdown().await;
+        sleep(secs(30)).await;
+        // A provisional entry would be dropped, because the other holder had no room for it.
+        let (_node, map) = start(&world, 0, &[1], in_file(&disk)).await;
+        assert_eq!((map.len(), on_other.len()), (1, 0));
+    });
+}
+
+#[test]
+fn failed_save_is_reported_and_retried() {
+    paused(async {
+        let (world, disk) = (new_world(), MemoryStore::new());
+        let (node, map) = start(&world, 0, &[], in_file(&disk)).await;
+        disk.fail(Some(ErrorKind::StorageFull));
+        map.insert(1, 1).unwrap();
+        let report = map.flush(secs(5)).await;
+        assert!(!report.is_complete() && report.save_error.unwrap().contains("no storage space"));
+        assert!(map_metrics(&node).is_save_failing && map_metrics(&node).save_failures == 1);
+        disk.fail(None);
+        soon(&world, secs(3), || !map_metrics(&node).is_save_failing).await;
+        assert!(map.flush(secs(5)).await.is_complete());
+
+        disk.fail(Some(ErrorKind::StorageFull));
+        map.insert(2, 2).unwrap();
+        assert_eq!(node.leave(secs(5)).await.unwrap().lost_maps, ["map"]);
+    });
+}
+
+#[test]
+fn damaged_foreign_or_unwritable_file_is_an_error_and_stays_unchanged() {
+    paused(async {
+        let (world, disk) = (new_world(), MemoryStore::new());
+        let (node, map) = start(&world, 0, &[], in_file(&disk)).await;
+        (0..1000).for_each(|key| map.insert(key, key).unwrap());
+        assert!(map.close(secs(1)).await.is_complete());
+        let intact = disk.record().unwrap();
+        let check = |error: ShareError, cause: &str, record: &[u8]| {
+            assert!(matches!(error, ShareError::File { .. }) && error.to_string().contains(cause), "{error}");
+            assert_eq!(disk.record().unwrap(), record);
+        };
+        let open = async |node: &Cluster, name, options| {
+            node.shared_map_with::<u32, u32>(name, options).await.unwrap_err()
+        };
+
+        check(open(&node, "other", in_file(&disk)).await, "belongs to the shared value \"map\"", &intact);
+        check(open(&node, "map", in_file(&disk).max_bytes(1000)).await, "raise `max_bytes`", &intact);
+        let other_types = node.shared_map_with::<u32, i32>("map", in_file(&disk).allow_other_types()).await;
+        check(other_types.unwrap_err(), "incompatible types", &intact);
+        let staging = world.builder(1).label("staging").start().await.unwrap();
+        check(open(&staging, "map", in_file(&disk)).await, "another label", &intact);
+        let mut flipped = intact.clone();
+        flipped[intact.len() / 2] ^= 1;
+        for (record, cause) in
+            [(&flipped[..], "damaged"), (&intact[..intact.len() - 1], "damaged"), (b"a = 1", "not a")]
+        {
+            disk.put(Some(record.to_vec()));
+            check(open(&node, "map", in_file(&disk)).await, cause, record);
+        }
+        disk.put(Some(intact.clone()));
+        disk.fail(Some(ErrorKind::PermissionDenied));
+        check(open(&node, "map", in_file(&disk)).await, "permission denied", &intact);
+        disk.fail(None);
+        assert_eq!(open_with(&node, in_file(&disk)).await.len(), 1000);
+    });
+}
+
+struct Directory(PathBuf);
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+#[test]
+fn real_file_is_locked_until_its_node_stops() {
+    let directory = Directory(std::env::temp_dir().join(format!("shared-map-{}", std::process::id())));
+    std::fs::create_dir_all(&directory.0).unwrap();
+    let options = MapOptions::new().persist(directory.0.join("flags"));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let (a, b) = (started(local("a")).await, started(local("b")).await);
+        let map = open_with(&a, options.clone()).await;
+        map.insert(1, 1).unwrap();
+        assert!(map.flush(secs(60)).await.is_complete());
+        let error = b.shared_map_with::<u32, u32>("map", options.clone()).await.unwrap_err().to_string();
+        assert!(error.contains("flags") && error.contains("in use"), "{error}");
+        let missing = MapOptions::new().persist(directory.0.join("missing/flags"));
+        let error = b.shared_map_with::<u32, u32>("map", missing).await.unwrap_err().to_string();
+        assert!(error.contains("directory does not exist"), "{error}");
+
+        a.shutdown().await;
+        assert_eq!(open_with(&b, options).await.get(&1), Some(1));
+    });
+}
