@@ -11,8 +11,7 @@
 //! afterwards. Copies expire writes at different moments, so they compare only the writes since a
 //! common time. All times are in microseconds since 1970.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hash::Hasher;
 use std::ops::{Bound, Deref};
 
@@ -21,8 +20,10 @@ use serde::{Deserialize, Serialize};
 use siphasher::sip::SipHasher13;
 
 use self::memory::Usage;
+use self::table::Table;
 
 mod memory;
+mod table;
 #[cfg(test)]
 mod tests;
 
@@ -168,7 +169,7 @@ pub struct Page {
 /// One node's copy of a map. Two copies are equal if they hold the same writes.
 #[derive(Clone, Debug, Default)]
 pub struct LwwMap {
-    entries: BTreeMap<EcoBytes, Version>,
+    entries: Table,
     /// The time and key of each tombstone, and of each value if `indexes_values` is set.
     by_time: BTreeSet<(u64, EcoBytes)>,
     indexes_values: bool,
@@ -179,7 +180,8 @@ pub struct LwwMap {
 
 impl PartialEq for LwwMap {
     fn eq(&self, other: &Self) -> bool {
-        self.entries == other.entries
+        self.entries.len() == other.entries.len()
+            && self.entries.unordered().all(|entry| other.entries.get(entry.0) == Some(entry))
     }
 }
 
@@ -223,17 +225,17 @@ impl LwwMap {
 
     /// The latest write to a key, which may be its removal.
     pub fn get(&self, key: &[u8]) -> Option<Write> {
-        self.entries.get_key_value(key).map(Write::of)
+        self.entries.get(key).map(Write::of)
     }
 
     /// The latest writes to the keys that have a value, in key order.
     pub fn entries(&self) -> impl Iterator<Item = Write> {
-        self.entries.iter().filter(|(_, version)| version.value.is_some()).map(Write::of)
+        self.entries.ordered(None).filter(|(_, version)| version.value.is_some()).map(Write::of)
     }
 
     /// All values and tombstones, in key order.
     pub fn writes(&self) -> impl Iterator<Item = Write> {
-        self.entries.iter().map(Write::of)
+        self.entries.ordered(None).map(Write::of)
     }
 
     /// The number of keys that have a value.
@@ -256,7 +258,7 @@ impl LwwMap {
         self.totals.usage.size
     }
 
-    /// An upper bound of the map's heap memory in bytes, including tree nodes, the time index and
+    /// An upper bound of the map's heap memory in bytes, including spare capacity, the time index and
     /// allocator overhead. Takes constant time. Removing a key never increases the result.
     pub fn memory(&self) -> usize {
         self.totals.usage.memory(self.indexes_values)
@@ -277,9 +279,14 @@ impl LwwMap {
     /// copy has under the key, even if that comes from a clock that is ahead. Its time is never
     /// below [`expired_before`](Self::expired_before).
     pub fn write(&self, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
-        let earliest =
-            self.entries.get(key).map_or(self.expired_before, |known| known.time.saturating_add(1));
-        Write::new(key, value, now.max(earliest))
+        match self.entries.get(key) {
+            // Sharing the stored key saves an allocation for as long as the caller keeps the write.
+            Some((key, known)) => {
+                let time = now.max(known.time.saturating_add(1));
+                Write { key: key.clone(), version: Version { time, value: value.map(Into::into) } }
+            }
+            None => Write::new(key, value, now.max(self.expired_before)),
+        }
     }
 
     /// [Applies](Self::apply) a write, and returns whether it was stored.
@@ -299,17 +306,17 @@ impl LwwMap {
         if version.time < self.expired_before {
             return Ok(Applied::Expired);
         }
-        let entry = self.entries.entry(key);
-        // For a known key this is the stored allocation, which the index must share.
-        let key = entry.key();
-        let known = if let Entry::Occupied(known) = &entry { Some(known.get()) } else { None };
+        let slot = self.entries.find(&key);
+        // The index must share the stored allocation of a known key.
+        let (stored_key, known) = self.entries.at(slot).unzip();
+        let key = stored_key.cloned().unwrap_or(key);
         if known.is_some_and(|known| *known >= version) {
             return Ok(Applied::Outdated);
         }
 
         let before = self.totals.usage;
-        let replaced = known.map_or_else(Usage::default, |known| Usage::of(key, known));
-        let after = before.minus(replaced).plus(Usage::of(key, &version));
+        let replaced = known.map_or_else(Usage::default, |known| Usage::of(&key, known));
+        let after = before.minus(replaced).plus(Usage::of(&key, &version));
         let (before, after, room) = match room {
             Room::Size(room) => (before.size, after.size, room),
             Room::Memory(room) => {
@@ -326,19 +333,16 @@ impl LwwMap {
             None => Applied::Removed,
         };
         if let Some(known) = known {
-            self.totals.subtract(key, known);
+            self.totals.subtract(&key, known);
             if self.indexes_values || known.value.is_none() {
                 self.by_time.remove(&(known.time, key.clone()));
             }
         }
-        self.totals.add(key, &version);
+        self.totals.add(&key, &version);
         if self.indexes_values || version.value.is_none() {
             self.by_time.insert((version.time, key.clone()));
         }
-        match entry {
-            Entry::Occupied(mut known) => drop(known.insert(version)),
-            Entry::Vacant(place) => drop(place.insert(version)),
-        }
+        self.entries.set(slot, key, version);
         self.update_cached_sums();
         Ok(applied)
     }
@@ -349,7 +353,7 @@ impl LwwMap {
     }
 
     fn take(&mut self, key: &[u8]) -> Option<Version> {
-        let (key, version) = self.entries.remove_entry(key)?;
+        let (key, version) = self.entries.remove(key)?;
         self.totals.subtract(&key, &version);
         if self.indexes_values || version.value.is_none() {
             self.by_time.remove(&(version.time, key));
@@ -373,7 +377,8 @@ impl LwwMap {
         while let Some((time, key)) = self.by_time.range((from, Bound::Unbounded)).next().cloned()
             && time < before
         {
-            if !self.indexes_values || self.entries.get(&key).is_some_and(|known| known.value.is_none()) {
+            if !self.indexes_values || self.entries.get(&key).is_some_and(|(_, known)| known.value.is_none())
+            {
                 self.take(&key);
             }
             from = Bound::Excluded((time, key));
@@ -404,9 +409,9 @@ impl LwwMap {
             Box::new(std::iter::empty())
         } else if self.indexes_values {
             let old = self.by_time.iter().take_while(move |(written, _)| *written < time);
-            Box::new(old.filter_map(|(_, key)| self.entries.get_key_value(key)))
+            Box::new(old.filter_map(|(_, key)| self.entries.get(key)))
         } else {
-            Box::new(self.entries.iter().filter(move |(_, version)| version.time < time))
+            Box::new(self.entries.unordered().filter(move |(_, version)| version.time < time))
         }
     }
 
@@ -438,7 +443,7 @@ impl LwwMap {
     fn sums(&self, count: usize) -> Vec<u64> {
         let mut sums = vec![0_u64; count];
         if self.totals.sums.is_empty() {
-            self.entries.iter().for_each(|(key, version)| add(&mut sums, version.hash(key)));
+            self.entries.unordered().for_each(|(key, version)| add(&mut sums, version.hash(key)));
         }
         for (bucket, sum) in self.totals.sums.iter().enumerate() {
             sums[bucket % count] = sums[bucket % count].wrapping_add(*sum);
@@ -470,9 +475,8 @@ impl LwwMap {
             return page;
         }
         let all_differ = !differs.contains(&false);
-        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
         let (mut size, mut searched, mut last) = (0, 0, None::<&EcoBytes>);
-        for (key, version) in self.entries.range::<[u8], _>((start, Bound::Unbounded)) {
+        for (key, version) in self.entries.ordered(after) {
             let is_wanted =
                 version.time >= since && (all_differ || differs[bucket(version.hash(key), differs.len())]);
             searched += version.size(key);

@@ -5,15 +5,13 @@
 
 use ecow::EcoBytes;
 
+use super::table::{ENTRY_MEMORY, MIN_LEAF};
 use super::{BUCKETS, CACHE_SUMS_FROM, Version};
 
-/// The root nodes of both trees, which may be almost empty.
+/// The first leaf of the table and the root of the time index, which may be almost empty.
 const ROOTS: usize = 1024;
 
-/// An entry's share of the tree of entries, whose nodes hold at least 5 of 11 entries.
-const ENTRY: usize = 116;
-
-/// An entry's share of the time index, under the same assumption.
+/// An entry's share of the time index, a B-tree whose nodes hold at least 5 of 11 entries.
 const INDEX_ENTRY: usize = 61;
 
 /// What some writes add to a map, in bytes.
@@ -28,7 +26,8 @@ pub(super) struct Usage {
 
 impl Usage {
     pub(super) fn of(key: &[u8], version: &Version) -> Self {
-        let entry = ENTRY + allocation(key);
+        // Each leaf has a copy of one key.
+        let entry = ENTRY_MEMORY + allocation(key) + key.len() / MIN_LEAF;
         let value = version.value.as_deref().map_or(0, allocation);
         // A small value reserves the index entry of its tombstone, so that a removal always fits.
         Self {
@@ -63,7 +62,12 @@ impl Usage {
     }
 }
 
-/// The heap memory of a key or value: a 16-byte header and 8 bytes for the allocator, rounded up to 16.
+/// The heap memory of a key or value, which has a header of 16 bytes.
 fn allocation(bytes: &[u8]) -> usize {
-    if bytes.len() <= EcoBytes::INLINE_LIMIT { 0 } else { (bytes.len() + 24).next_multiple_of(16) }
+    const MMAP_THRESHOLD: usize = 128 << 10;
+    match bytes.len() + 16 {
+        _ if bytes.len() <= EcoBytes::INLINE_LIMIT => 0,
+        size @ ..MMAP_THRESHOLD => (size + 8).next_multiple_of(16),
+        size => (size + 16).next_multiple_of(4096),
+    }
 }

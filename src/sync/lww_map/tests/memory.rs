@@ -51,7 +51,7 @@ fn estimate_is_a_close_upper_bound_of_the_heap() {
                 println!("{case}: {:.2}", estimate as f64 / heap as f64);
                 assert!(heap <= estimate, "{case}: {heap} > {estimate}");
                 // A small value also reserves the index entry of its tombstone.
-                let percent = if value_len <= 16 && !is_expiring { 250 } else { 150 };
+                let percent = if value_len <= 16 && !is_expiring { 220 } else { 135 };
                 assert!(estimate * 100 <= heap * percent, "{case}: {estimate} for {heap}");
             }
         }
@@ -65,7 +65,7 @@ fn estimate_holds_for_small_maps_and_for_maps_that_have_shrunk() {
     {
         let (map, heap) = measured(|| {
             let mut map = LwwMap::expiring();
-            // The writes that remain are spread over all tree nodes.
+            // The writes that remain are spread over all leaves.
             for number in 0..written {
                 put(&mut map, &key(number, 8), Some(b"v"), number * 7_919 % written);
             }
