@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use actix_memberlist::metrics::{Reporter, histograms};
+use actix_memberlist::metrics::{Reporter, Sample, Value, histograms};
 use actix_memberlist::{Cluster, Metrics};
+use metrics::{Label, counter, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
 use metrics_util::MetricKindMask;
 
@@ -34,13 +35,65 @@ impl Exporter {
 
     /// The present values.
     pub(crate) fn render(&self, node: &Cluster) -> String {
-        metrics::with_local_recorder(&self.recorder, || self.reporter.record(&node.metrics()));
+        self.render_metrics(node.metrics())
+    }
+
+    fn render_metrics(&self, mut values: Metrics) -> String {
+        let maps = render_maps(&values);
+        values.maps.clear();
+        metrics::with_local_recorder(&self.recorder, || self.reporter.record(&values));
         let handle = self.recorder.handle();
         handle.run_upkeep();
         // The tools of Prometheus reject the names of these two metrics, which are there a second
         // time under better ones.
         let disliked = ["memberlist_probeNode", "memberlist_pushPullNode"];
         let is_liked = |line: &&str| !disliked.iter().any(|name| line.contains(name));
-        handle.render().split_inclusive('\n').filter(is_liked).collect()
+        handle.render().split_inclusive('\n').filter(is_liked).chain([&*maps]).collect()
+    }
+}
+
+/// Renders the metrics of shared maps. They get a new recorder for each scrape, because a recorder keeps the series of a
+/// closed map.
+fn render_maps(values: &Metrics) -> String {
+    if values.maps.is_empty() {
+        return String::new();
+    }
+    let recorder = PrometheusBuilder::new().with_recommended_naming(true).build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        Metrics::describe();
+        let samples =
+            values.samples().into_iter().filter(|sample| sample.name.starts_with("memberlist_map_"));
+        for Sample { name, labels, value, .. } in samples {
+            let labels: Vec<_> = labels.into_iter().map(|(key, value)| Label::new(key, value)).collect();
+            match value {
+                Value::Counter(count) => counter!(name, labels).absolute(count),
+                Value::Gauge(value) => gauge!(name, labels).set(value),
+                Value::Histogram(_) => {}
+            }
+        }
+    });
+    recorder.handle().render()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn map_names_are_escaped_and_closed_maps_have_no_series() {
+        let (exporter, mut values) = (Exporter::new(), Metrics::default());
+        values.maps.entry("a\"} 1\nb\\".into()).or_default().bytes = 7;
+        values.maps.entry("flags".into()).or_default().save_failures = 2;
+        let text = exporter.render_metrics(values.clone());
+        for line in [
+            r#"memberlist_map_bytes{name="a\"} 1\\nb\\"} 7"#,
+            r#"memberlist_map_save_failures_total{name="flags"} 2"#,
+            "# TYPE memberlist_map_budget_used_bytes gauge",
+        ] {
+            assert_eq!(text.lines().filter(|other| *other == line).count(), 1, "{line} in\n{text}");
+        }
+        values.maps.remove("flags");
+        let text = exporter.render_metrics(values);
+        assert!(!text.contains("flags") && text.contains("memberlist_map_bytes{"), "{text}");
     }
 }

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use metrics::{Label, histogram};
+use memberlist_protocol::membership::Name;
+use metrics::{Label, gauge, histogram};
 
-use super::{Histogram, Metrics, facade};
+use super::samples::LabelValue;
+use super::{Histogram, Kind, Metrics, TABLE, facade};
 
 /// The most values of one bucket that are recorded at once. A recorder keeps each until the exporter
 /// reads it, and after a week without a call there are millions: the rest is recorded by the next
@@ -25,15 +27,20 @@ const MOST: u64 = 100_000;
 pub struct Reporter {
     labels: Vec<Label>,
     reported: Mutex<BTreeMap<(&'static str, Vec<Label>), Reported>>,
+    /// The shared maps that were open at the previous call.
+    open_maps: Mutex<Vec<Name>>,
 }
 
 impl Reporter {
     /// A reporter that gives the metrics these labels besides their own. Nodes of one process need some that tell them apart.
     pub fn new(labels: &[(&str, &str)]) -> Self {
-        Self { labels: facade::labels(labels), reported: Mutex::default() }
+        Self { labels: facade::labels(labels), reported: Mutex::default(), open_maps: Mutex::default() }
     }
 
     /// Sets all metrics in the recorder to these values, as [`Metrics::record`] does. Call it when they are wanted.
+    ///
+    /// The facade cannot remove a series, so the gauges of a shared map that was closed are set to NaN, once. An exporter
+    /// with an idle timeout then drops them.
     pub fn record(&self, metrics: &Metrics) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         metrics.record_in(&self.labels, |name, labels, now| {
@@ -42,6 +49,20 @@ impl Reporter {
                 histogram.record_many(value, times);
             }
         });
+        let mut open_maps = self.open_maps.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = std::mem::replace(&mut *open_maps, metrics.maps.keys().cloned().collect());
+        for name in previous.iter().filter(|name| !metrics.maps.contains_key(*name)) {
+            self.clear_map_gauges(name);
+        }
+    }
+
+    fn clear_map_gauges(&self, name: &Name) {
+        let labels = [&self.labels[..], &[Label::new("name", name.text())]].concat();
+        for metric in TABLE {
+            if metric.kind == Kind::Gauge && metric.name.starts_with("memberlist_map_") {
+                gauge!(metric.name, labels.clone()).set(f64::NAN);
+            }
+        }
     }
 }
 
