@@ -143,9 +143,10 @@ fn message_without_a_handler_is_named_with_its_host() {
         }
 
         let begin = Instant::now();
-        let error = services.keys("work*").at("a").ask(&Task::Count, secs(30)).await;
-        assert!(
-            matches!(error, Err(KeyedError::Never(NotHandled::InvalidName(_)))) && begin.elapsed().is_zero()
-        );
+        for name in ["work*", "", "a\nb", &"x".repeat(5000)] {
+            let error = services.keys(name).at("a").ask(&Task::Count, secs(30)).await;
+            assert!(matches!(error, Err(KeyedError::Never(NotHandled::InvalidName(_)))), "{error:?}");
+        }
+        assert!(begin.elapsed().is_zero());
     });
 }
