@@ -14,6 +14,7 @@ mod causes;
 pub(crate) mod finding;
 mod gone;
 pub(crate) mod lately;
+mod maps;
 pub(crate) mod own;
 mod paths;
 pub(crate) mod reach;

@@ -98,6 +98,11 @@ const verdicts = {
   udp: () => "UDP is blocked, or loses much",
   health: at => at + " is overloaded",
   panics: at => at + " has had an error",
+  map_file: at => at + " cannot save a shared map",
+  map_full: () => "A shared map is nearly full",
+  map_differs: () => "Copies of a shared map differ",
+  map_unsynced: at => at + " has a shared map that is not synced",
+  map_ttl: () => "Some holders of a shared map have no TTL",
   clock: () => "Clocks differ",
   log: () => "There are warnings in the log",
 };

@@ -9,11 +9,11 @@ use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::causes;
 use super::finding::{Finding, finding};
 use super::lately::{Counted, LATELY};
 use super::paths::Over;
 use super::reach::{Loss, Reach};
+use super::{causes, maps};
 use crate::logs::LogLine;
 use crate::state::AdminState;
 
@@ -142,6 +142,7 @@ pub(crate) fn of_itself(admin: &AdminState) -> Vec<Finding> {
     }
     let refused = node.refused_peers().into_iter().filter(|peer| peer.last.elapsed() < LATELY);
     found.extend(refused.take(REFUSED).map(|peer| finding("refused", peer.to_string())));
+    found.extend(maps::findings(&node.metrics().maps));
     found.extend(of_log(admin, state == JoinState::Joined));
     found.extend(node.certificate_warning().map(|warning| finding("certificate", warning)));
     found

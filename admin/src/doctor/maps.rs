@@ -1,0 +1,155 @@
+//! The findings of a node about its shared maps, sets, cells and counters.
+
+use std::collections::BTreeMap;
+
+use actix_memberlist::Name;
+use actix_memberlist::metrics::MapMetrics;
+
+use super::finding::{Finding, finding, named};
+
+/// The share of its budget from which a map is reported, in percent.
+const NEARLY_FULL: u64 = 80;
+
+/// The maximum number of maps that a node reports with one kind of finding. Maps that share a budget fill up together.
+const MAX_MAPS: usize = 5;
+
+/// Returns the problem of a map and the remedy, or `None` if the map does not have this problem.
+type Check = fn(&MapMetrics) -> Option<String>;
+
+const CHECKS: [(&str, Check); 5] = [
+    ("map_file", save_failure),
+    ("map_full", nearly_full),
+    ("map_differs", differing_copies),
+    ("map_unsynced", not_synced),
+    ("map_ttl", missing_ttl),
+];
+
+pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
+    let mut found = Vec::new();
+    for (about, check) in CHECKS {
+        let mut problems = maps.iter().filter_map(|(name, map)| Some(format!("{name:?} {}", check(map)?)));
+        found.extend(problems.by_ref().take(MAX_MAPS).map(|text| finding(about, text)));
+        let more = problems.count();
+        if more > 0 {
+            found.push(finding(about, format!("the same applies to {more} more; see `memberlist metrics`")));
+        }
+    }
+    found
+}
+
+fn save_failure(map: &MapMetrics) -> Option<String> {
+    let text = "cannot be saved, so a stop of all holders loses recent writes: check free space and permissions; \
+                the log has the error";
+    map.is_save_failing.then(|| text.to_owned())
+}
+
+fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> Option<String> {
+    let percent = budget_used.saturating_mul(100).checked_div(budget).filter(|used| *used >= NEARLY_FULL)?;
+    // Each amount is a word of its own, so that the findings of several nodes are joined although the amounts differ.
+    Some(if budget_used > bytes {
+        format!(
+            "takes {bytes} bytes of a shared budget that is {percent} % full, with {budget_used} of {budget} bytes: \
+             raise max_shared_state, or give large maps their own max_bytes or a TTL"
+        )
+    } else {
+        format!(
+            "is {percent} % full, with {budget_used} of {budget} bytes: raise max_bytes (max_shared_state for a map \
+             without options), or set a TTL"
+        )
+    })
+}
+
+fn differing_copies(map: &MapMetrics) -> Option<String> {
+    let members = listed(&map.differing_holders)?;
+    Some(format!(
+        "has differed from the copy on {members} for over a minute: compare budgets, clocks and value types, \
+         and check TCP between the nodes"
+    ))
+}
+
+fn not_synced(map: &MapMetrics) -> Option<String> {
+    let text =
+        "is not synced and may lack entries: check that this node has joined and reaches another holder";
+    (!map.is_synced).then(|| text.to_owned())
+}
+
+fn missing_ttl(map: &MapMetrics) -> Option<String> {
+    let members = listed(&map.holders_without_ttl)?;
+    Some(format!(
+        "has no TTL on {members}, where its entries never expire: finish the deploy, or open the map with the \
+         same TTL everywhere"
+    ))
+}
+
+/// Lists members in name order, so that all nodes report the same text.
+fn listed(members: &[Name]) -> Option<String> {
+    let mut names: Vec<&str> = members.iter().map(|name| &**name).collect();
+    names.sort_unstable();
+    (!names.is_empty()).then(|| named(&names))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::causes::joined;
+    use super::*;
+
+    /// Returns the findings about healthy maps with these names after `change`.
+    fn found(names: &[&str], change: impl Fn(&mut MapMetrics)) -> Vec<Finding> {
+        let mut map = MapMetrics::default();
+        (map.is_synced, map.budget) = (true, 1000);
+        change(&mut map);
+        findings(&names.iter().map(|name| ((*name).into(), map.clone())).collect())
+    }
+
+    fn filled(bytes: u64) -> impl Fn(&mut MapMetrics) {
+        move |map| (map.bytes, map.budget_used) = (bytes, bytes)
+    }
+
+    #[track_caller]
+    fn assert_one(change: impl Fn(&mut MapMetrics), about: &str, words: [&str; 2]) {
+        let found = found(&["flags"], change);
+        let [finding] = &found[..] else { panic!("{found:?}") };
+        assert!(
+            finding.about == about && words.iter().all(|word| finding.text.contains(word)),
+            "{finding:?}"
+        );
+    }
+
+    #[test]
+    fn map_is_reported_from_80_percent_of_its_budget() {
+        assert_eq!(found(&["flags"], filled(799)), []);
+        assert_one(filled(800), "map_full", ["\"flags\" is 80 % full, with 800 of 1000", "raise max_bytes"]);
+        let shared = |map: &mut MapMetrics| (map.bytes, map.budget_used) = (10, 950);
+        assert_one(
+            shared,
+            "map_full",
+            ["10 bytes of a shared budget that is 95 %", "raise max_shared_state"],
+        );
+        assert_eq!(found(&["flags"], |map| map.budget = 0), []);
+    }
+
+    #[test]
+    fn each_problem_names_its_members_and_a_remedy() {
+        let members = || vec!["n2".into(), "n1".into()];
+        assert_one(|map| map.differing_holders = members(), "map_differs", ["on n1, n2 for", "compare"]);
+        assert_one(|map| map.holders_without_ttl = members(), "map_ttl", ["on n1, n2, where", "same TTL"]);
+        assert_one(|map| map.is_synced = false, "map_unsynced", ["not synced", "has joined"]);
+        assert_one(|map| map.is_save_failing = true, "map_file", ["cannot be saved", "permissions"]);
+        assert_eq!(found(&["flags"], |map| map.save_failures = 3), [], "the failures are over");
+    }
+
+    #[test]
+    fn findings_are_joined_across_nodes_but_not_across_maps() {
+        let (one, two) = (found(&["1", "2"], filled(800)), found(&["1"], filled(900)));
+        let all = joined([("n1", &one[0]), ("n1", &one[1]), ("n2", &two[0])].into_iter());
+        let is_joined: Vec<_> = all.iter().map(|(_, found)| found.text.ends_with("(also at n2)")).collect();
+        assert_eq!(is_joined, [true, false]);
+    }
+
+    #[test]
+    fn names_are_escaped_and_many_maps_are_summarized() {
+        let found = found(&["\u{1b}[2J\n", "b", "c", "d", "e", "f", "g"], filled(1000));
+        assert!(found[0].text.starts_with(r#""\u{1b}[2J\n" is"#), "{found:?}");
+        assert!(found.len() == 6 && found[5].text.contains("2 more"), "{found:?}");
+    }
+}
