@@ -12,12 +12,13 @@ pub(crate) mod seed;
 pub(crate) mod snapshot;
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use memberlist_protocol::membership::Name;
 use memberlist_protocol::sync::reconnect::Seeds;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::node::NodeShared;
 use crate::supervisor::lock;
@@ -41,6 +42,8 @@ pub(crate) struct JoiningNode {
     remembered: Mutex<BTreeSet<Name>>,
     /// The signal that an operator has declared one of them gone.
     pub(crate) forgotten: Notify,
+    /// The sender of the latest ping for an earlier instance of this node.
+    pub(crate) former_peer: watch::Sender<Option<SocketAddr>>,
 }
 
 impl Deref for JoiningNode {
@@ -62,6 +65,7 @@ impl JoiningNode {
             last_run: OnceLock::new(),
             remembered: Mutex::default(),
             forgotten: Notify::new(),
+            former_peer: watch::Sender::new(None),
         }
     }
 

@@ -317,7 +317,8 @@ settings! {
     join_timeout: Duration as Span = secs(10), wan: secs(30), local: secs(2) => ms(10)..=secs(600);
     /// Time between two queries of each source of seeds once this node has found others, give or
     /// take a quarter. While it is alone, it queries after 1 s and then less and less often, down
-    /// to every 10 s. 100 ms to 1 h; 0 = only while it is alone. LAN 30 s, WAN 60 s, local 15 s.
+    /// to every 10 s. When the last seed of a source has gone, some members query every second for
+    /// ten minutes. 100 ms to 1 h; 0 = only while it is alone. LAN 30 s, WAN 60 s, local 15 s.
     #[serde(with = "crate::config::span")]
     discover_interval: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(100)..=HOUR, or 0;
     /// Time between two attempts to reconnect after a partition, give or take a half. They go to

@@ -10,6 +10,7 @@ mod join_state;
 mod resolver;
 #[cfg(feature = "full")]
 mod restart;
+mod seed_restart;
 
 /// The names of all members that a node knows, in order.
 fn names(node: &Cluster) -> Vec<String> {

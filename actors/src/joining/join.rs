@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use memberlist_protocol::config::address::DEFAULT_PORT;
-use memberlist_protocol::membership::{NodeId, View, canonical};
+use memberlist_protocol::membership::{MemberState, NodeId, View, canonical};
 use memberlist_protocol::snapshot::Peer;
 use memberlist_protocol::sync::reconnect::SeedIdentity;
 use rand::seq::SliceRandom;
@@ -47,6 +47,8 @@ struct Joining {
     waiting: Semaphore,
     /// The addresses of members, which need no join.
     known: BTreeSet<SocketAddr>,
+    /// The addresses that the seeds have resolved to so far.
+    resolved: Mutex<BTreeSet<SocketAddr>>,
     requester: JoinRequester,
 }
 
@@ -60,7 +62,12 @@ impl Joining {
             known.extend(others.map(|member| member.addr));
         }
         let [resolving, dialling] = [AT_ONCE; 2].map(Semaphore::new);
-        Self { node, resolving, dialling, waiting: Semaphore::new(WAITED_FOR), known, requester }
+        let (waiting, resolved) = (Semaphore::new(WAITED_FOR), Mutex::default());
+        Self { node, resolving, dialling, waiting, known, resolved, requester }
+    }
+
+    fn into_resolved(self) -> BTreeSet<SocketAddr> {
+        self.resolved.into_inner().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn seed(&self, seed: Seed) -> Result<Vec<NodeId>, JoinError> {
@@ -77,6 +84,7 @@ impl Joining {
                 (vec![addr], SeedIdentity::Member(name))
             }
         };
+        lock(&self.resolved).extend(&addrs);
         let all = addrs.len();
         addrs.retain(|addr| !self.known.contains(addr));
         let own = self.node.view.borrow().local().addr;
@@ -161,8 +169,36 @@ pub(crate) async fn join(
     seeds: Vec<String>,
     requester: JoinRequester,
 ) -> Result<Joined, JoinError> {
+    join_and_list_addrs(node, seeds, requester).await.0
+}
+
+/// Like [`join`], and also returns the addresses of the seeds, including those that needed no join.
+pub(crate) async fn join_and_list_addrs(
+    node: Arc<JoiningNode>,
+    seeds: Vec<String>,
+    requester: JoinRequester,
+) -> (Result<Joined, JoinError>, BTreeSet<SocketAddr>) {
     let parsed = seeds.iter().map(|seed| parse(seed, node.seed_port)).collect();
-    join_parsed(node, seeds, parsed, requester).await
+    let joining = Joining::new(node, requester);
+    (join_parsed(&joining, seeds, parsed).await, joining.into_resolved())
+}
+
+/// Tries to join seeds that were members, for at most `limit`. Failures do not affect the join state. Returns the nodes
+/// that were reached, and the addresses of the seeds.
+pub(crate) async fn retry_seeds(
+    node: Arc<JoiningNode>,
+    seeds: &[String],
+    requester: JoinRequester,
+    limit: Duration,
+) -> (Vec<NodeId>, BTreeSet<SocketAddr>) {
+    let mut joining = Joining::new(node.clone(), requester);
+    // A suspect may have crashed and restarted already.
+    for suspect in node.view.borrow().alive().filter(|member| member.state == MemberState::Suspect) {
+        joining.known.remove(&suspect.addr);
+    }
+    let seeds = seeds.iter().filter_map(|seed| parse(seed, node.seed_port).ok());
+    let outcomes = join_all(seeds.map(|seed| timeout(limit, joining.seed(seed)))).await;
+    (outcomes.into_iter().flatten().flatten().flatten().collect(), joining.into_resolved())
 }
 
 /// Joins the members of a snapshot. Other nodes may have their addresses by now, and are ignored.
@@ -173,30 +209,26 @@ pub(crate) async fn join_peers(
 ) -> Result<Joined, JoinError> {
     let seeds = peers.iter().map(|peer| peer.addr.to_string()).collect();
     let parsed = peers.iter().map(|peer| Ok(Seed::Member(peer.name.clone(), canonical(peer.addr)))).collect();
-    join_parsed(node, seeds, parsed, requester).await
+    join_parsed(&Joining::new(node, requester), seeds, parsed).await
 }
 
 async fn join_parsed(
-    node: Arc<JoiningNode>,
+    joining: &Joining,
     seeds: Vec<String>,
     parsed: Vec<Result<Seed, JoinError>>,
-    requester: JoinRequester,
 ) -> Result<Joined, JoinError> {
+    let (node, requester) = (&joining.node, joining.requester);
     if seeds.is_empty() {
         return Err(JoinError::NoSeeds);
     }
     let deadline = Instant::now() + node.config.join_timeout;
     // A node that has left comes back only if the program calls for it.
     if requester == JoinRequester::Program && parsed.iter().any(Result::is_ok) {
-        rejoin(&node).await?;
+        rejoin(node).await?;
     }
-    let joining = Joining::new(node.clone(), requester);
-    let attempts = parsed.into_iter().map(|parsed| {
-        let joining = &joining;
-        async move {
-            let attempt = async { joining.seed(parsed?).await };
-            timeout_at(deadline, attempt).await.unwrap_or(Err(JoinError::Timeout))
-        }
+    let attempts = parsed.into_iter().map(|parsed| async move {
+        let attempt = async { joining.seed(parsed?).await };
+        timeout_at(deadline, attempt).await.unwrap_or(Err(JoinError::Timeout))
     });
     let outcomes = join_all(attempts).await;
     let (mut joined, mut oneself) = (Joined { reached: Vec::new(), failed: Vec::new() }, None);
@@ -217,7 +249,7 @@ async fn join_parsed(
     joined.reached.dedup();
     // A node that is a seed itself is found by the others.
     let searched = found || oneself.is_some() || joined.failed.is_empty();
-    node.attempts.record(&node, requester, searched, joined.failed.clone());
+    node.attempts.record(node, requester, searched, joined.failed.clone());
     // If none of the others works, it may be listed by mistake.
     if !found
         && !joined.failed.is_empty()

@@ -285,6 +285,9 @@ impl Transport {
     ) -> Result<Piggyback, ProbeDropReason> {
         let view = self.node.view.borrow();
         if !view.local().id.answers_to(&ping.target) {
+            if ping.target.name() == view.local().name() {
+                self.node.joining.former_peer.send_replace(Some(from));
+            }
             return Err(ProbeDropReason::NotForMe);
         }
         self.node.note_probe(&ping.target);

@@ -3,6 +3,8 @@
 //! A fixed list of seeds fails if they start later than the node, or move. So the node asks its *sources* again: at the
 //! start; soon after, as long as it is alone; and every [`Config::discover_interval`](crate::Config::discover_interval)
 //! once it has joined, so that the two halves of a partition meet again. It joins the seeds that are not members yet.
+//! When the last seed of a source leaves or fails, some members ask the source every second for ten minutes, so that they
+//! find a restarted seed quickly.
 //!
 //! ```
 //! use actix_memberlist::{Cluster, Config, discover::{Discover, FromDns, FromFile, Seeds}};
@@ -48,6 +50,7 @@ mod file;
 mod lines;
 pub(crate) mod pace;
 mod search;
+mod seed_watch;
 mod source_thread;
 
 use memberlist_protocol::config::address::Seed;

@@ -1,14 +1,18 @@
 //! Discovery while a node runs: it asks its sources for seeds, and joins those that are not members.
 
+use std::cell::Cell;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use memberlist_protocol::snapshot::Peer;
 use rand::rngs::Xoshiro256PlusPlus;
+use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::pace::{Progress, SearchPace};
+use super::seed_watch::SeedWatch;
 use super::source_thread::{Answer, SourceThread};
 use super::{Discover, MAX_SEEDS};
 use crate::core::{LogLine, Subject, ThreadError, log, logs};
@@ -20,6 +24,10 @@ use crate::metrics::{DropReason, up};
 use crate::node::NodeLocal;
 use crate::types::errors::Refusal;
 use crate::types::{JoinError, Joined};
+
+/// The minimum time limit of a fast retry. The limit is short, so that a dial to a host that is down does not delay the next
+/// retry. A join that needs longer succeeds in a regular search.
+const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct SeedSource {
     /// Its name in the log.
@@ -52,9 +60,10 @@ impl SeedSource {
     pub(crate) fn start(self, limit: Duration) -> io::Result<RunningSource> {
         let seeds = match self.changing {
             None => SourceSeeds::Fixed(self.fixed),
-            Some(source) => SourceSeeds::Thread(SourceThread::start(source)?),
+            Some(source) => SourceSeeds::Thread(Mutex::new(SourceThread::start(source)?)),
         };
-        Ok(RunningSource { name: self.name, limit, interval: None, seeds, warned: false })
+        let (warned, watch) = (Cell::new(false), SeedWatch::default());
+        Ok(RunningSource { name: self.name, limit, interval: None, seeds, warned, watch })
     }
 }
 
@@ -66,12 +75,14 @@ pub(crate) struct RunningSource {
     interval: Option<Duration>,
     seeds: SourceSeeds,
     /// True if the log needs no warning any more that all its seeds are this node itself.
-    warned: bool,
+    warned: Cell<bool>,
+    watch: SeedWatch,
 }
 
 enum SourceSeeds {
     Fixed(Vec<String>),
-    Thread(SourceThread),
+    /// The lock keeps a regular search and a fast retry from asking concurrently.
+    Thread(Mutex<SourceThread>),
     Snapshot(Vec<Peer>),
 }
 
@@ -79,7 +90,8 @@ impl RunningSource {
     /// The members of the snapshot from before a restart. They are tried while the node is alone.
     pub(crate) fn from_snapshot(peers: Vec<Peer>, limit: Duration) -> Self {
         let (interval, seeds) = (Some(Duration::ZERO), SourceSeeds::Snapshot(peers));
-        Self { name: "the rejoin file".into(), limit, interval, seeds, warned: true }
+        let (warned, watch) = (Cell::new(true), SeedWatch::default());
+        Self { name: "the rejoin file".into(), limit, interval, seeds, warned, watch }
     }
 
     /// The requester of its joins, if it is the source of that number.
@@ -105,17 +117,51 @@ fn is_name_taken(failed: &[(String, JoinError)]) -> bool {
 pub(crate) fn spawn_search(
     node: &NodeLocal,
     joining: Arc<JoiningNode>,
-    mut source: RunningSource,
+    source: RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
-    node.spawn_restarting("seeds", async move || search(&joining, &mut source, requester, rng.clone()).await);
+    node.spawn_restarting("seeds", async move || {
+        let retries = async {
+            if joining.config.discover_interval.is_zero() {
+                return;
+            }
+            let join_peer = async |addr: SocketAddr| {
+                // As for a changing source, the address is not remembered as a seed.
+                let (seeds, limit) = ([addr.to_string()], retry_timeout(&joining));
+                join::retry_seeds(joining.clone(), &seeds, JoinRequester::Changing(0), limit).await;
+            };
+            tokio::join!(
+                source.watch.join_former_peers(&joining, join_peer),
+                source.watch.run(&joining, rng.clone(), async || retry(&joining, &source, requester).await),
+            );
+        };
+        tokio::join!(search(&joining, &source, requester, rng.clone()), retries);
+    });
+}
+
+fn retry_timeout(node: &JoiningNode) -> Duration {
+    MIN_RETRY_TIMEOUT.max(node.config.probe_timeout * 2)
+}
+
+/// Makes one fast retry, which logs no failure because the regular searches do. Returns true if a seed was reached.
+async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
+    up(&node.counters.discoveries);
+    // The source is asked again, because an address that it no longer lists may belong to another cluster.
+    let Ok(seeds) = seeds_of(node, source).await else {
+        up(&node.counters.discoveries_failed);
+        return false;
+    };
+    let seeds = limited(node, source, each(seeds));
+    let (reached, addrs) = join::retry_seeds(node.clone(), &seeds, requester, retry_timeout(node)).await;
+    source.watch.update(&node.view.borrow(), &addrs, &reached);
+    !reached.is_empty()
 }
 
 /// Asks one source again and again for as long as the node runs.
 async fn search(
     node: &Arc<JoiningNode>,
-    source: &mut RunningSource,
+    source: &RunningSource,
     requester: JoinRequester,
     rng: Xoshiro256PlusPlus,
 ) {
@@ -147,7 +193,7 @@ async fn search(
 }
 
 /// Asks a source once, and joins its seeds that are not members. Returns true if the name of this node is still taken there.
-async fn search_once(node: &Arc<JoiningNode>, source: &mut RunningSource, requester: JoinRequester) -> bool {
+async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.counters.discoveries);
     let seeds = match seeds_of(node, source).await {
         Ok(seeds) => limited(node, source, each(seeds)),
@@ -166,7 +212,12 @@ async fn search_once(node: &Arc<JoiningNode>, source: &mut RunningSource, reques
             }
             join::join_peers(node.clone(), &peers, requester).await
         }
-        SourceSeeds::Fixed(_) | SourceSeeds::Thread(_) => join::join(node.clone(), seeds, requester).await,
+        SourceSeeds::Fixed(_) | SourceSeeds::Thread(_) => {
+            let (joined, addrs) = join::join_and_list_addrs(node.clone(), seeds, requester).await;
+            let reached = joined.as_ref().map_or(&[][..], |joined| &joined.reached);
+            source.watch.update(&node.view.borrow(), &addrs, reached);
+            joined
+        }
     };
     match joined {
         Ok(joined) => some_joined(node, source, &joined),
@@ -182,6 +233,7 @@ async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> Answer {
         // They are joined as peers, not as texts.
         SourceSeeds::Snapshot(_) => Ok(Vec::new()),
         SourceSeeds::Thread(thread) => {
+            let thread = thread.lock().await;
             let ask = thread.ask(source.limit);
             tokio::pin!(ask);
             tokio::select! {
@@ -237,12 +289,12 @@ fn no_answer(node: &JoiningNode, source: &RunningSource, requester: JoinRequeste
 }
 
 /// Reports the seeds that were not joined, while others were, or there were no others. Returns the same as [`none_joined`].
-fn some_joined(node: &JoiningNode, source: &mut RunningSource, joined: &Joined) -> bool {
-    if joined.reached.is_empty() && joined.failed.is_empty() && !source.warned {
+fn some_joined(node: &JoiningNode, source: &RunningSource, joined: &Joined) -> bool {
+    if joined.reached.is_empty() && joined.failed.is_empty() && !source.warned.get() {
         let view = node.view.borrow().clone();
         // Alone, although no seed has failed: there was no other node to try.
         if Progress::of(&view) == Progress::Alone {
-            source.warned = true;
+            source.warned.set(true);
             let addr = view.local().addr;
             log!(
                 node, LogLine::OnlyOneself, warn, source = %source.name, %addr,
