@@ -20,7 +20,7 @@
 //! | message handlers | [`Cluster::serve`], [`Cluster::serve_from`], [`Cluster::serve_requests`]: [`PeerMessage`]s; [`Cluster::serve_bytes`]: [`UserBytes`] |
 //! | types that change between releases | [`Json`]; [`MessageType`] to compare two types in a test |
 //! | handlers without an actor | [`handler_fn`], [`concurrent_handler_fn`], [`channel()`] |
-//! | replicated values | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`]; with a merge of your own: [`Shared`], [`SharedValue`]; the state of an actor: [`Cluster::share`], [`SharedState`] |
+//! | replicated values | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`], [`MapOptions`]; with a merge of your own: [`Shared`], [`SharedValue`]; the state of an actor: [`Cluster::share`], [`SharedState`] |
 //! | leader for simple tasks | [`Cluster::is_oldest`], [`View::oldest`] |
 //! | admission control | [`ClusterBuilder::admit`]: [`Admit`] |
 //! | encryption, key rotation | [`ClusterBuilder::key`], [`Keyring`]; [`Cluster::seal_cluster`], [`Cluster::relabel_cluster`]: [`Rollout`] |
@@ -45,7 +45,8 @@
 //!                       └─ user messages ──────► Delegates ─► the program's actors
 //! ```
 //!
-//! These five actors, and a PeerLink for each peer that gets something over a stream, live on one thread. A
+//! These five actors, a Replicator for shared maps, and a PeerLink for each peer that gets something over a stream, live
+//! on one thread. A
 //! [`supervisor`] restarts an actor that panics. The rules that they follow are in the crate [`memberlist_protocol`],
 //! which knows neither actors nor sockets.
 //!

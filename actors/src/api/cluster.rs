@@ -400,7 +400,8 @@ impl Cluster {
     /// is sent; the node goes on answering until [`Cluster::shutdown`]. A second leave sends the message again. The leave
     /// message replaces updates about this node that are still queued. A [`join`](Cluster::join) brings the node back.
     /// Actors can hand their work over [first](Cluster::before_leave). Keyed actors and jobs do so by themselves, and
-    /// [`LeaveReport::lost_states`] counts the states that did not reach a successor.
+    /// [`LeaveReport::lost_states`] counts the states that did not reach a successor. Shared maps are handed over
+    /// afterwards, and [`LeaveReport::lost_maps`] names those that no member has taken.
     ///
     /// # Errors
     /// [`Stopped`].

@@ -1,7 +1,5 @@
 //! Opens shared maps, sets, cells and counters. The handles are typed views of the copies that Replicator keeps in step.
 
-use std::time::Duration;
-
 use actix::Addr;
 use memberlist_protocol::wire::schema::Schema;
 
@@ -26,8 +24,6 @@ pub use self::encoding::Shareable;
 pub use self::map::SharedMap;
 pub use self::set::SharedSet;
 pub use self::watch::{MapEvents, Watcher};
-
-const MIN_TTL: Duration = Duration::from_millis(1);
 
 impl Cluster {
     /// Opens the map of that name, which is shared by all nodes that open it. Open it at startup, because a node only
@@ -59,9 +55,7 @@ impl Cluster {
         name: &str,
         options: MapOptions,
     ) -> Result<SharedMap<K, V>, ShareError> {
-        if options.ttl.is_some_and(|ttl| ttl < MIN_TTL) {
-            return Err(ShareError::Options("the TTL must be at least one millisecond"));
-        }
+        options.check()?;
         if encoding::names_unordered_collection::<K>() {
             return Err(ShareError::UnorderedKey(std::any::type_name::<K>()));
         }

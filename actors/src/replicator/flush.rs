@@ -39,7 +39,7 @@ pub(super) enum Ending {
 impl Replication {
     /// Waits until every reachable holder and the file have the writes that this node has made so far.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
-        let _flushing = self.flushes.clone();
+        let (_flushing, start) = (self.flushes.clone(), now());
         let (position, revision) = {
             let contents = self.replica.contents();
             (contents.log.end(), contents.revision)
@@ -56,7 +56,9 @@ impl Replication {
         }
         let mut report = FlushReport::empty(self.replica.sync_state());
         for (id, holder) in &self.holders.borrow().all {
-            if holder.confirmed >= position {
+            if holder.dropped_expired_at.is_some_and(|time| time >= start) {
+                report.missing.push((id.clone(), MissingReason::Expired));
+            } else if holder.confirmed >= position {
                 report.confirmed.push(id.clone());
             } else if holder.presence == Presence::Unreachable {
                 report.unreachable.push(id.clone());

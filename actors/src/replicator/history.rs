@@ -23,9 +23,6 @@ pub(super) struct Gap {
 }
 
 impl History {
-    /// The history of a node of version 0.1.2, which has no file and therefore no gap.
-    pub(super) const UNINTERRUPTED: Self = Self { origin: 0, gap: None };
-
     /// Notes that the copy was read from a file with that last sync.
     pub(super) fn restored(self, last_sync: u64, now: u64, retention: u64) -> Self {
         let provisional_before = now.saturating_sub(retention);

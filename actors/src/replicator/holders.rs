@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use memberlist_protocol::membership::{NodeId, View};
+use memberlist_protocol::membership::{NodeId, View, check_name};
 use rand::RngExt;
 use rand::seq::IteratorRandom;
 
@@ -64,6 +64,8 @@ pub(super) struct Holder {
     /// Since when the holder has failed to take this node's writes, and since when pulls from it have failed.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
+    /// When the holder last dropped pushed writes as expired. A pull leaves such writes out, so it does not show this.
+    pub(super) dropped_expired_at: Option<Instant>,
     pub(super) is_pull_due: bool,
     pub(super) push: Job,
     pub(super) confirm: Job,
@@ -85,6 +87,7 @@ impl Holder {
             failure: None,
             lacks_writes_since: None,
             pulls_fail_since: None,
+            dropped_expired_at: None,
             is_pull_due: false,
             push: Job::default(),
             confirm: Job::default(),
@@ -140,7 +143,10 @@ impl Holders {
     pub(super) fn learn(&mut self, node: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
         if !self.all.contains_key(id) {
             let view = node.view();
-            if id.name() == view.local().name() || self.all.len() >= view.alive_count() + MAX_UNKNOWN {
+            if id.name() == view.local().name()
+                || check_name(id.name()).is_err()
+                || self.all.len() >= view.alive_count() + MAX_UNKNOWN
+            {
                 return None;
             }
             let mut holder = Holder::new(log_end);

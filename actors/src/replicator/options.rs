@@ -1,11 +1,14 @@
 //! The options of one shared map.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 #[cfg(feature = "testing")]
 use crate::core::store::MemoryStore;
 use crate::core::store::StorePlace;
+use crate::types::ShareError;
+
+const MIN_TTL: Duration = Duration::from_millis(1);
 
 /// Large enough for any map that fits into the default `max_shared_state`.
 const DEFAULT_MAX_BYTES: usize = 64 << 20;
@@ -87,7 +90,21 @@ impl MapOptions {
         Self { allows_other_types: true, ..self }
     }
 
-    pub(crate) fn has_own_budget(&self) -> bool {
+    pub(crate) fn check(&self) -> Result<(), ShareError> {
+        let is_reserved =
+            |path: &Path| path.extension().is_some_and(|suffix| suffix == "new" || suffix == "lock");
+        if self.ttl.is_some_and(|ttl| ttl < MIN_TTL) {
+            Err(ShareError::Options("the TTL must be at least one millisecond"))
+        } else if matches!(&self.file, Some(File::Disk(path)) if is_reserved(path)) {
+            Err(ShareError::Options(
+                "file names that end in .new or .lock are reserved for saving and locking",
+            ))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn has_own_budget(&self) -> bool {
         self.budget != Budget::Pooled
     }
 }

@@ -90,8 +90,11 @@ impl Replication {
             let history = History { origin: file.origin, gap };
             // With a TTL, no entry outlives the tombstone that removes it.
             let retention = if file.ttl.is_some() { u64::MAX } else { replica.retention() };
+            contents.set_history(history.restored(file.last_sync, now, retention));
             if !file.writes.is_empty() {
-                contents.set_history(history.restored(file.last_sync, now, retention));
+                // The file may have writes that no running holder has, so each holder must confirm the copy.
+                contents.log.push_unlisted();
+                self.broadcast.set(contents.log.end());
             }
             file.writes
                 .into_iter()

@@ -59,6 +59,8 @@ impl Replication {
     /// Merges every write that a member has and this copy lacks. Returns whether the member's copy is synced.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<bool, PullError> {
         let is_legacy = self.node.present(from).is_some_and(|member| !self.node.both_have_version_4(&member));
+        let opening = || self.holder(from).map(|holder| holder.opening());
+        let opening_before = opening();
         let result = if is_legacy { self.pull_legacy(from).await } else { self.greet_and_fetch(from).await };
         match &result {
             Ok(_) => {
@@ -69,6 +71,8 @@ impl Replication {
             }
             // Version 0.1.2 also gives this answer while it is filling the map, but it never closes one.
             Err(PullError::NotOpen) if is_legacy => {}
+            // The member has opened the map and introduced itself since its answer.
+            Err(PullError::NotOpen) if opening() != opening_before => {}
             Err(PullError::NotOpen) => self.forget(from),
             Err(error) => self.report_failed_pull(from, error),
         }
@@ -113,22 +117,24 @@ impl Replication {
             let transfer = Transfer {
                 since: compared_since.max(peer_provisional_before.unwrap_or(0)),
                 vouches: is_filling && is_clock_right && peer.is_synced,
-                provisional_before,
+                lists_keys: provisional_before.is_some(),
             };
-            self.transfer(from, &transfer, async |digest, after| {
-                let (opening, max_message) = (peer.opening, self.node.max_message() as u64);
-                let fetch = Fetch {
-                    name: self.name(),
-                    opening,
-                    since: transfer.since,
-                    gap: peer.history.gap,
-                    digest,
-                    after,
-                    max_message,
-                };
-                self.node.ask(from, &fetch, PAGE_TIMEOUT).await?.ok_or(PullError::NotOpen)
-            })
-            .await?;
+            let keys = self
+                .transfer(from, &transfer, async |digest, after| {
+                    let (opening, max_message) = (peer.opening, self.node.max_message() as u64);
+                    let fetch = Fetch {
+                        name: self.name(),
+                        opening,
+                        since: transfer.since,
+                        gap: peer.history.gap,
+                        digest,
+                        after,
+                        max_message,
+                    };
+                    self.node.ask(from, &fetch, PAGE_TIMEOUT).await?.ok_or(PullError::Interrupted)
+                })
+                .await?;
+            provisional_before.inspect(|before| self.drop_provisional(from, *before, &keys));
         }
         self.finish_pull(peer.history, provisional_before.is_some(), is_filling && peer.is_synced);
         Ok(peer.is_synced)
@@ -158,10 +164,14 @@ impl Replication {
         let _permits = self.acquire_permits().await;
         let (own, since) =
             self.replica.update(|contents, _| (contents.history, contents.map.expired_before()));
-        let provisional_before = own.yields_to(&History::UNINTERRUPTED, self.replica.retention());
-        self.transfer(from, &Transfer { since, vouches: false, provisional_before }, fetch).await?;
         let is_filling = !self.replica.sync_state().is_synced();
-        self.finish_pull(History { gap: None, ..own }, provisional_before.is_some(), is_filling);
+        // That version accepts any time, so a fill that deferred writes would lose them in an upgrade.
+        let transfer = Transfer { since, vouches: is_filling, lists_keys: own.gap.is_some() };
+        let keys = self.transfer(from, &transfer, fetch).await?;
+        // The peer has no history. Only an old write shows that it has not started empty during the gap.
+        let gap = own.gap.filter(|gap| keys.values().any(|time| *time < gap.provisional_before));
+        gap.inspect(|gap| self.drop_provisional(from, gap.provisional_before, &keys));
+        self.finish_pull(History { gap: None, ..own }, gap.is_some(), is_filling);
         Ok(true)
     }
 
@@ -215,10 +225,12 @@ impl Replication {
             }
             // Refusals have their own log lines.
             PullError::Refused(_) | PullError::NotOpen => {}
-            PullError::Ask(_) if failed_before.is_none_or(|since| now() < since + QUIET_FAILURES) => {
+            PullError::Ask(_) | PullError::Interrupted
+                if failed_before.is_none_or(|since| now() < since + QUIET_FAILURES) =>
+            {
                 log!(self.node, LogLine::NoExchange, debug, name, %peer, %error, "pull of a shared value failed");
             }
-            PullError::Ask(_) | PullError::Endless => {
+            PullError::Ask(_) | PullError::Interrupted | PullError::Endless => {
                 let line = LogLine::MapNotPulled.of(subject);
                 log!(self.node, line, warn, name, %peer, %error, "pull of a shared value failed");
             }

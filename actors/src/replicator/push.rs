@@ -12,7 +12,7 @@ use super::job::Turn;
 use super::legacy::HandOver;
 use super::replication::Replication;
 use super::wire::{Confirm, Push, Receipt};
-use crate::core::{LogLine, log, logs};
+use crate::core::{LogLine, log, logs, now};
 use crate::types::{AskError, Cause, MissingReason, NotSent, SendError, peer_message};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -141,6 +141,9 @@ impl Replication {
             // The holder compares the types first, and then pulls.
             Ok(Receipt::Refused(MissingReason::Timeout)) => holder.skip_to(end),
             Ok(Receipt::Refused(reason)) => {
+                if reason == MissingReason::Expired {
+                    holder.dropped_expired_at = Some(now());
+                }
                 holder.skip_to(end);
                 holder.fail(reason);
                 self.log_refusal(id, reason);

@@ -1,7 +1,7 @@
 //! The replication of one map. Each turn compares the state with the goal, and starts the tasks that are missing.
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -75,8 +75,9 @@ pub(super) struct Search {
     pub(super) job: Job,
     pub(super) searches: u32,
     pub(super) deadline: Option<Instant>,
-    /// Members that may hold the map, and have not answered yet.
-    pub(super) unasked: BTreeSet<NodeId>,
+    /// Members that may hold the map, and have not answered yet. One of version 0.1.2 is asked again until the given
+    /// time.
+    pub(super) unasked: BTreeMap<NodeId, Instant>,
     pub(super) greetings: Job,
 }
 

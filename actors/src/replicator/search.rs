@@ -3,11 +3,11 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
@@ -36,17 +36,18 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of members that are asked concurrently.
 const MAX_CONCURRENT: usize = MAX_DIRECT;
 
-/// Opening asks at most this many members. In larger clusters, holders answer the announcement instead.
+/// When a cluster starts, all members may be opening a map together. If this many have been asked, and many of them
+/// hold the map without knowing a synced holder, there is none.
 const MAX_ASKED: usize = 128;
-
-/// How long opening waits for that answer.
-const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a filled copy waits for the remaining members before it opens.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Opening returns an unsynced copy after this many searches.
 const MAX_OPENING_SEARCHES: u32 = 2;
+
+/// A member of version 0.1.2 does not introduce itself when it opens a map, so it is asked for this long after its join.
+const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 
@@ -80,8 +81,12 @@ impl Replication {
 
     /// Notes a member that is new or back. It may have opened the map on the other side of a partition.
     pub(super) fn member_joined(&self, id: &NodeId) {
+        self.ask_member(id, after(LEGACY_STARTUP_TIME));
+    }
+
+    fn ask_member(&self, id: &NodeId, legacy_until: Instant) {
         let mut search = self.search.borrow_mut();
-        search.unasked.insert(id.clone());
+        search.unasked.insert(id.clone(), legacy_until);
         search.job.reset_backoff();
         search.greetings.reset_backoff();
     }
@@ -99,7 +104,7 @@ impl Replication {
         self.other_members()
             .iter()
             .filter(|id| self.holder(id).is_none())
-            .for_each(|id| self.member_joined(id));
+            .for_each(|id| self.ask_member(id, now()));
         self.replica.schedule();
     }
 
@@ -112,8 +117,9 @@ impl Replication {
         if is_first {
             let _ = timeout(JOIN_TIMEOUT, self.wait_for_join()).await;
         }
-        let has_joined = self.has_joined();
+        let had_joined = self.has_joined();
         let findings = self.search_members().await;
+        let has_joined = had_joined && self.has_joined();
         let searches = {
             let mut search = self.search.borrow_mut();
             search.searches += 1;
@@ -149,9 +155,14 @@ impl Replication {
     /// Returns whether the node's members are its cluster, as far as it can know.
     fn has_joined(&self) -> bool {
         let attempts = &self.node.joining.attempts;
-        match attempts.state(&self.node.view()) {
+        let view = self.node.view();
+        match attempts.state(&view) {
             JoinState::Alone { was_joined: false, failed } if failed.is_empty() => {
                 !attempts.has_seeds() || self.uptime() >= REDISCOVERY_TIME
+            }
+            // Unless the others have left, this node may be cut off from them.
+            JoinState::Alone { was_joined: true, .. } => {
+                view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0
             }
             state => state.is_ready(),
         }
@@ -182,7 +193,8 @@ impl Replication {
             (Findings::default(), BTreeSet::new(), FuturesUnordered::new());
         let (mut deadline, mut holders_asked) = (None, 0);
         loop {
-            while pulls.len() < MAX_CONCURRENT {
+            let has_asked_enough = asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
+            while pulls.len() < MAX_CONCURRENT && !has_asked_enough {
                 // With many holders, the announcement introduces this node to the remaining ones.
                 let wants_holder =
                     !findings.has_source || holders_asked < MAX_DIRECT && !self.holders.borrow().are_many();
@@ -193,28 +205,18 @@ impl Replication {
                         holders_asked += 1;
                         holder
                     }
-                    None if findings.has_source || asked.len() >= MAX_ASKED => break,
+                    None if findings.has_source => break,
                     None => {
                         let Some(member) = members.pop() else { break };
                         member
                     }
                 };
                 if asked.insert(id.clone()) {
-                    self.search.borrow_mut().unasked.insert(id.clone());
+                    self.search.borrow_mut().unasked.insert(id.clone(), now());
                     pulls.push(async move { (self.greet(&id).await, id) });
                 }
             }
-            if pulls.is_empty() {
-                if findings.has_source || members.is_empty() {
-                    break;
-                }
-                let until = *deadline.get_or_insert_with(|| after(ANNOUNCEMENT_TIMEOUT));
-                if timeout_at(until.into(), self.progress.notified()).await.is_err() {
-                    break;
-                }
-                continue;
-            }
-            let until = deadline.filter(|_| findings.has_source).unwrap_or_else(|| after(Duration::MAX));
+            let until = deadline.unwrap_or_else(|| after(Duration::MAX));
             let Ok(Some((result, id))) = timeout_at(until.into(), pulls.next()).await else { break };
             let had_source = findings.has_source;
             self.record_answer(&id, result, &mut findings);
@@ -224,9 +226,6 @@ impl Replication {
         }
         // A holder that others know and this node does not know yet may be the only one with the entries.
         findings.has_failures |= self.holders.borrow().all.values().any(|holder| !holder.is_member());
-        if !findings.has_source {
-            self.search.borrow_mut().unasked.extend(members);
-        }
         findings
     }
 
@@ -239,7 +238,7 @@ impl Replication {
                 findings.other_types = Some(ShareError::OtherTypes { name: self.name(), holder, why });
             }
             Err(PullError::Ask(_)) if self.node.present(id).is_none() => {}
-            Err(PullError::Ask(_) | PullError::Refused(_) | PullError::Endless) => {
+            Err(PullError::Ask(_) | PullError::Interrupted | PullError::Refused(_) | PullError::Endless) => {
                 findings.has_failures = true
             }
         }
@@ -248,14 +247,21 @@ impl Replication {
     /// Pulls from a member that may not be a holder. The member stays unasked unless it answers.
     async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
         let result = self.pull(id).await;
-        if !matches!(result, Err(PullError::Ask(_))) || self.node.present(id).is_none() {
+        let asks_again = self.node.present(id).is_some_and(|member| match result {
+            Err(PullError::Ask(_)) => true,
+            Err(PullError::NotOpen) if !self.node.both_have_version_4(&member) => {
+                self.search.borrow().unasked.get(id).is_some_and(|until| now() < *until)
+            }
+            _ => false,
+        });
+        if !asks_again {
             self.member_gone(id);
         }
         result
     }
 
     async fn greet_unasked(&self) {
-        let mut members: Vec<_> = self.search.borrow().unasked.iter().cloned().collect();
+        let mut members: Vec<_> = self.search.borrow().unasked.keys().cloned().collect();
         members.shuffle(&mut *lock(&self.node.shared_rng));
         let greetings = futures_util::stream::iter(members).map(async |id| {
             // With many holders, a few of them are enough: the member learns of all others from these.
@@ -268,7 +274,7 @@ impl Replication {
     fn announce(&self) {
         let announcement =
             peer_message::encode(&Announce { name: self.name(), opening: self.replica.number });
-        // If this fails, the search asks the members one by one.
+        // This is only a shortcut: the search also asks the members one by one.
         let _ = announcement.and_then(|bytes| self.node.broadcast(Announce::KIND, Broadcast::new(bytes)));
     }
 }

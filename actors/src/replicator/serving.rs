@@ -81,9 +81,11 @@ impl Handler<Fetch> for Replicator {
             let (map, max_message) = (map?, usize::try_from(fetch.max_message).unwrap_or(usize::MAX));
             let (after, max_bytes) = (fetch.after.as_deref(), map.page_size(max_message));
             // Provisional entries that have arrived since the greeting must not pass for confirmed ones.
-            let new_gap = map.replica.contents().history.gap.filter(|gap| Some(*gap) != fetch.gap);
-            let since = fetch.since.max(new_gap.map_or(0, |gap| gap.provisional_before));
-            let mut page = map.replica.read(|map| map.page_since(since, &fetch.digest, after, max_bytes));
+            if map.replica.contents().history.gap != fetch.gap {
+                return None;
+            }
+            let mut page =
+                map.replica.read(|map| map.page_since(fetch.since, &fetch.digest, after, max_bytes));
             let (count, max_entry) = (page.writes.len(), max_message.min(map.node.max_message()));
             page.writes.retain(|write| {
                 write.size() + write.key().len() + MESSAGE_OVERHEAD <= max_entry || write.size() <= max_bytes
@@ -265,7 +267,9 @@ impl Replication {
             Some(Err(PullError::Refused(reason))) => Receipt::Refused(reason),
             Some(Err(PullError::OtherTypes { .. })) => Receipt::Refused(MissingReason::OtherTypes),
             Some(Err(PullError::Endless)) => Receipt::Refused(MissingReason::Full),
-            Some(Err(PullError::NotOpen | PullError::Ask(_))) => Receipt::Refused(MissingReason::Timeout),
+            Some(Err(PullError::NotOpen | PullError::Interrupted | PullError::Ask(_))) => {
+                Receipt::Refused(MissingReason::Timeout)
+            }
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The bounded exchange of pages within one pull.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use memberlist_protocol::membership::NodeId;
@@ -34,6 +34,8 @@ pub(super) enum PullError {
     Refused(MissingReason),
     #[error("the member sends far more than this copy can hold, or pages without end")]
     Endless,
+    #[error("one of the copies has changed its state during the transfer")]
+    Interrupted,
     #[error(transparent)]
     Ask(AskError),
 }
@@ -54,44 +56,45 @@ pub(super) struct Transfer {
     pub(super) since: u64,
     /// Whether writes from the future are accepted.
     pub(super) vouches: bool,
-    /// This copy's writes before this time are dropped unless the peer has their keys.
-    pub(super) provisional_before: Option<u64>,
+    /// Whether the peer's complete list of keys is needed, because this copy has provisional entries.
+    pub(super) lists_keys: bool,
 }
 
 impl Replication {
-    /// Fetches and merges the pages that differ.
+    /// Fetches and merges the pages that differ. Returns the peer's keys with their times, if they were to be listed.
     pub(super) async fn transfer(
         &self,
         from: &NodeId,
         transfer: &Transfer,
         fetch: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
-    ) -> Result<(), PullError> {
+    ) -> Result<BTreeMap<Key, u64>, PullError> {
         let peer_limit = self.holder(from).map_or(usize::MAX, |holder| holder.max_message);
-        let digest = match transfer.provisional_before {
-            // Only the complete list of the peer's keys shows which entries it lacks.
-            Some(_) => Digest::default(),
-            // A bucket takes nine bytes, and the digest at most a quarter of a message.
-            None => {
-                let buckets = self.node.max_message().min(peer_limit) / 36;
-                self.replica.read(|map| map.digest_since(transfer.since, buckets))
-            }
+        // A bucket takes nine bytes, and the digest at most a quarter of a message.
+        let buckets = self.node.max_message().min(peer_limit) / 36;
+        let digest = if transfer.lists_keys {
+            Digest::default()
+        } else {
+            self.replica.read(|map| map.digest_since(transfer.since, buckets))
         };
         let gap = self.replica.contents().history.gap;
-        let limit = self.replica.limit(Writer::Peer).saturating_mul(MAX_TRANSFER_FACTOR);
+        // A node of version 0.1.2 also sends its expired writes, and may hold twice `max_shared_state`.
+        let limit = self
+            .replica
+            .limit(Writer::Peer)
+            .max(self.node.config.max_shared_state)
+            .saturating_mul(MAX_TRANSFER_FACTOR);
         let mut allowance = limit.saturating_add(TRANSFER_ALLOWANCE);
-        let (mut cursor, mut last_progress, mut refusal, mut keys) = (None, now(), None, BTreeSet::new());
+        let (mut cursor, mut last_progress, mut refusal, mut keys) = (None, now(), None, BTreeMap::new());
         loop {
-            let Fetched { page: Page { mut writes, next }, oversized } =
+            let Fetched { page: Page { writes, next }, oversized } =
                 fetch(digest.clone(), cursor.clone()).await?;
             let cost = writes.iter().map(|write| write.size()).sum::<usize>().max(MIN_PAGE_COST);
-            if transfer.provisional_before.is_some() {
-                keys.extend(writes.iter().map(|write| write.shared_key()));
+            if transfer.lists_keys {
+                keys.extend(writes.iter().map(|write| (write.shared_key(), write.time())));
             }
             // A concurrent pull may have dropped the provisional entries, which this peer still has.
-            if let Some(gap) = gap.filter(|gap| self.replica.contents().history.gap != Some(*gap)) {
-                writes.retain(|write| {
-                    write.time() >= gap.provisional_before || transfer.provisional_before.is_some()
-                });
+            if self.replica.contents().history.gap != gap {
+                return Err(PullError::Interrupted);
             }
             let merged = self.replica.merge(writes, transfer.vouches);
             // Writes that have expired here are left out of the comparison.
@@ -111,16 +114,14 @@ impl Replication {
             }
             cursor = next;
         }
-        if let Some(before) = transfer.provisional_before {
-            self.drop_provisional(from, before, &keys);
-        }
-        refusal.map_or(Ok(()), |reason| Err(PullError::Refused(reason)))
+        refusal.map_or(Ok(keys), |reason| Err(PullError::Refused(reason)))
     }
 
-    fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeSet<Key>) {
+    /// Drops the writes before a time, unless a fresher holder has their keys.
+    pub(super) fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeMap<Key, u64>) {
         let dropped = self.replica.update(|contents, _| {
             let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());
-            writes.retain(|write| write.time() < before && !confirmed.contains(&write.shared_key()));
+            writes.retain(|write| write.time() < before && !confirmed.contains_key(&write.shared_key()));
             self.replica.account(contents, |contents| writes.iter().for_each(|write| contents.forget(write)));
             entries - contents.map.len()
         });

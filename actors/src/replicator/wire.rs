@@ -84,7 +84,7 @@ impl PeerMessage for Announce {
     const KIND: &'static str = "memberlist.map.announce/1";
 }
 
-/// Requests one page of the writes that differ. The answer is `None` if the map was closed after the greeting.
+/// Requests one page of the writes that differ. The answer is `None` if the greeting is out of date.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
 pub(crate) struct Fetch {

@@ -2,12 +2,10 @@
 
 use std::collections::VecDeque;
 
-use memberlist_protocol::sync::lww_map::Key;
+use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 
-/// The bytes that count for an entry of the log besides its key.
-const OVERHEAD: usize = 24;
-
-/// The log may always take this many bytes.
+/// The log may always hold this many keys, with this many bytes.
+const MIN_KEYS: usize = 512;
 const MIN_BYTES: usize = 16 << 10;
 
 /// The capacity that an idle log keeps, in entries.
@@ -35,18 +33,26 @@ impl WriteLog {
 
     /// Appends a write. The oldest entries are dropped when the log outgrows its map, because a holder that is so far
     /// behind catches up faster with a pull.
-    pub(super) fn push(&mut self, key: Key, map_size: usize) {
+    pub(super) fn push(&mut self, key: Key, map: &LwwMap) {
         self.end += 1;
         match self.keys.back_mut().filter(|(_, last)| *last == key) {
             Some((position, _)) => *position = self.end,
             None => {
-                self.bytes += key.len() + OVERHEAD;
+                self.bytes += key.len();
                 self.keys.push_back((self.end, key));
             }
         }
-        while self.bytes > MIN_BYTES + map_size + map_size / 2 {
+        let max_keys = MIN_KEYS + map.len() + map.tombstones();
+        while self.keys.len() > max_keys || self.bytes > MIN_BYTES + map.size() {
             self.pop();
         }
+    }
+
+    /// Appends writes whose keys are not listed, so that holders must pull them.
+    pub(super) fn push_unlisted(&mut self) {
+        self.trim(self.end);
+        self.end += 1;
+        self.start = self.end;
     }
 
     /// The keys that were written from a position on, each with the position after its write.
@@ -67,20 +73,18 @@ impl WriteLog {
     fn pop(&mut self) {
         if let Some((after, key)) = self.keys.pop_front() {
             self.start = after;
-            self.bytes -= key.len() + OVERHEAD;
+            self.bytes -= key.len();
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use memberlist_protocol::sync::lww_map::LwwMap;
-
     use super::*;
 
     fn log_of(keys: impl IntoIterator<Item = u8>) -> WriteLog {
         let (mut log, map) = (WriteLog::default(), LwwMap::default());
-        keys.into_iter().for_each(|key| log.push(map.write(&[key], None, 0).shared_key(), 0));
+        keys.into_iter().for_each(|key| log.push(map.write(&[key], None, 0).shared_key(), &map));
         log
     }
 
@@ -100,7 +104,9 @@ mod tests {
     #[test]
     fn log_that_outgrows_its_map_drops_the_oldest_writes() {
         let log = log_of([1, 2].into_iter().cycle().take(10_000));
-        let kept = MIN_BYTES / (1 + OVERHEAD);
-        assert_eq!((log.start(), log.end(), log.since(0).count()), (10_000 - kept as u64, 10_000, kept));
+        assert_eq!(
+            (log.start(), log.end(), log.since(0).count()),
+            (10_000 - MIN_KEYS as u64, 10_000, MIN_KEYS)
+        );
     }
 }

@@ -84,7 +84,7 @@ impl Replica {
         match self.apply(contents, write, Writer::ThisNode) {
             Ok(Applied::Outdated | Applied::Expired) => Err(ShareError::Clock),
             Ok(_) => {
-                contents.log.push(key, contents.map.size());
+                contents.log.push(key, &contents.map);
                 Ok(())
             }
             Err(NoRoom(_)) => {

@@ -171,6 +171,9 @@ fn invalid_options_keys_and_values_are_refused_with_the_reason() {
         let is_options = |error| matches!(error, ShareError::Options(_));
         assert!(is_options(node.shared_counter_with("n", ttl(1)).await.unwrap_err()));
         assert!(is_options(node.shared_set_with::<u8>("s", ttl(0)).await.unwrap_err()));
+        assert!(is_options(
+            node.shared_set_with::<u8>("s", MapOptions::new().persist("flags.new")).await.unwrap_err()
+        ));
         node.shared_map_with::<u64, i64>("map", ttl(1)).await.unwrap();
         node.shared_map::<u64, i64>("map").await.unwrap();
         assert!(is_options(node.shared_map_with::<u64, i64>("map", ttl(2)).await.unwrap_err()));

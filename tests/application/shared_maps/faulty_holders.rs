@@ -160,8 +160,9 @@ fn endless_pages_are_abandoned_and_do_not_block_other_holders() {
             };
             add_mock(&mut world, delay, page).await;
             world.network.partition(&[addr(0)], &[addr(1)]);
-            maps[1].insert(1, 1).unwrap();
-            sleep(secs(45)).await;
+            // Too many for a broadcast that the third member relays.
+            (0..200).for_each(|key| maps[1].insert(key, key).unwrap());
+            sleep(secs(70)).await;
             assert!(
                 maps[0].is_empty()
                     && log
@@ -170,7 +171,7 @@ fn endless_pages_are_abandoned_and_do_not_block_other_holders() {
                         .any(|line| line.fields.contains("without end"))
             );
             world.network.heal();
-            soon(&world, secs(30), || maps[0].len() == 1).await;
+            soon(&world, secs(30), || maps[0].len() == 200).await;
         });
     }
 }

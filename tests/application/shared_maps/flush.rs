@@ -1,6 +1,7 @@
 //! Reading your writes on another replica, and change events.
 
 use actix_memberlist::network::faulty::Everyone;
+use actix_memberlist::network::memory::Link;
 use actix_memberlist::{Config, MapEvent, MapOptions, MissingReason};
 use futures_util::FutureExt;
 use memberlist_tests::log::Log;
@@ -76,6 +77,17 @@ fn write_that_a_holder_drops_is_missing_until_the_holder_has_room() {
         sleep(secs(140)).await;
         assert!(large.flush(secs(5)).await.is_complete() && small.contains_key(&1000));
         assert!(world.nodes.iter().all(|node| map_metrics(node).differing_holders.is_empty()));
+    });
+}
+
+#[test]
+fn write_that_expires_on_its_way_to_a_holder_is_missing() {
+    with_cluster(7, Config::lan(), 2, async |world| {
+        let long = open_with(&world.nodes[0], ttl(60)).await;
+        open_with(&world.nodes[1], MapOptions::new().ttl(ms(10))).await;
+        world.network.set_default(Link { latency: ms(50)..ms(51), ..Link::default() });
+        long.insert(1, 1).unwrap();
+        assert_eq!(long.flush(secs(5)).await.missing, [(world.id(1), MissingReason::Expired)]);
     });
 }
 

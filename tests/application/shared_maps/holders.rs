@@ -18,26 +18,23 @@ async fn large_cluster(members: usize) -> World {
 
 #[test]
 fn map_with_two_holders_survives_deploys_among_many_members() {
-    // Opening asks all members of the first cluster. In the second, it relies on the announcement.
-    for members in [100, 300] {
-        paused(async {
-            let mut world = large_cluster(members).await;
-            let mut holders = Vec::new();
-            for (i, expected) in [(7, SyncState::First), (8, SyncState::Synced)] {
-                holders.push((i, open_with(&world.nodes[i], MapOptions::new()).await));
-                assert_eq!(holders.last().unwrap().1.sync_state(), expected);
-            }
-            for key in 0..6 {
-                holders[0].1.insert(key, key).unwrap();
-                let map = open_with(&join(&mut world).await, MapOptions::new()).await;
-                assert_eq!((map.sync_state(), map.len()), (SyncState::Synced, key as usize + 1));
-                holders.push((world.nodes.len() - 1, map));
-                let (old, _) = holders.remove(0);
-                assert!(world.nodes[old].leave(secs(5)).await.unwrap().lost_maps.is_empty());
-                world.kill(old).await;
-            }
-        });
-    }
+    paused(async {
+        let mut world = large_cluster(150).await;
+        let mut holders = Vec::new();
+        for (i, expected) in [(7, SyncState::First), (8, SyncState::Synced)] {
+            holders.push((i, open_with(&world.nodes[i], MapOptions::new()).await));
+            assert_eq!(holders.last().unwrap().1.sync_state(), expected);
+        }
+        for key in 0..6 {
+            holders[0].1.insert(key, key).unwrap();
+            let map = open_with(&join(&mut world).await, MapOptions::new()).await;
+            assert_eq!((map.sync_state(), map.len()), (SyncState::Synced, key as usize + 1));
+            holders.push((world.nodes.len() - 1, map));
+            let (old, _) = holders.remove(0);
+            assert!(world.nodes[old].leave(secs(5)).await.unwrap().lost_maps.is_empty());
+            world.kill(old).await;
+        }
+    });
 }
 
 #[test]
@@ -63,9 +60,11 @@ fn map_with_many_holders_is_broadcast_and_can_be_flushed() {
         let mut world = large_cluster(50).await;
         let mut maps = open_all(&world, MapOptions::new()).await;
         sleep(secs(120)).await;
+        let sent = || world.nodes[0].metrics().user_messages_sent;
+        let before = sent();
         maps[0].insert(1, 1).unwrap();
         soon(&world, AT_ONCE, || maps.iter().all(|map| map.len() == 1)).await;
-        assert!(world.nodes[0].metrics().links < 10, "a write opens no links");
+        assert!(sent() - before < 5, "a write is not sent to each holder");
 
         maps.push(open_with(&join(&mut world).await, MapOptions::new()).await);
         sleep(AT_ONCE).await;
@@ -94,6 +93,9 @@ fn copy_is_unsynced_until_the_node_has_joined_and_every_member_has_answered() {
         let new = node.shared_cell::<u8>("new").await.unwrap();
         assert_eq!(new.sync_state(), SyncState::Unsynced, "the member that does not answer may hold it");
         world.kill(0).await;
+        sleep(secs(60)).await;
+        assert_eq!(new.sync_state(), SyncState::Unsynced, "the node may be cut off");
+        world.add(world.builder(2).seeds(seed(1))).await;
         new.synced().await.unwrap();
         assert_eq!(new.sync_state(), SyncState::First);
     });
@@ -213,6 +215,7 @@ fn members_of_an_earlier_wire_version_fill_confirm_and_take_over() {
         first.insert(1, 1).unwrap();
         world.add(world.builder(1).of_version_1().seeds(seed(0))).await;
         let old = open_with(&world.nodes[1], MapOptions::new()).await;
+        soon(&world, AT_ONCE, || map_metrics(&world.nodes[0]).holders == 1).await;
         old.insert(2, 2).unwrap();
         sleep(ms(100)).await;
         first.insert(3, 3).unwrap();

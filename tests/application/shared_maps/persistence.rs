@@ -51,8 +51,10 @@ fn writes_and_removals_survive_a_leave_or_a_flush_and_a_crash_of_all_replicas() 
 
         let (_b, on_b) = start(&world, 1, &[], in_file(&disks[1])).await;
         assert_eq!((on_b.sync_state(), on_b.to_vec()), (SyncState::First, vec![(1, 1), (2, 2)]));
-        let (_a, on_a) = start(&world, 0, &[1], in_file(&disks[0])).await;
-        soon(&world, secs(40), || [&on_a, &on_b].iter().all(|map| map.to_vec() == [(2, 2), (3, 3)])).await;
+        let a = world.builder(0).seeds(seed(1)).start().await.unwrap();
+        sleep(secs(2)).await;
+        let on_a = open_with(&a, in_file(&disks[0])).await;
+        soon(&world, AT_ONCE, || [&on_a, &on_b].iter().all(|map| map.to_vec() == [(2, 2), (3, 3)])).await;
     });
 }
 
@@ -128,6 +130,42 @@ fn old_files_of_all_replicas_are_merged_even_if_a_node_without_a_file_starts_fir
             sleep(secs(RETENTION)).await;
             assert!([&on_new, &on_a, &on_b].iter().all(|map| map.to_vec() == [(2, 2)]));
         }
+    });
+}
+
+#[test]
+fn empty_file_still_proves_that_an_old_entry_was_removed() {
+    paused(async {
+        let (world, disks) = (new_world(), [MemoryStore::new(), MemoryStore::new()]);
+        let (a, on_a) = start(&world, 0, &[], in_file(&disks[0])).await;
+        let (b, on_b) = start(&world, 1, &[0], in_file(&disks[1])).await;
+        on_a.insert(1, 1).unwrap();
+        a.leave(secs(5)).await.unwrap();
+        a.shutdown().await;
+        on_b.remove(&1).unwrap();
+        sleep(secs(2 * RETENTION)).await;
+        b.shutdown().await;
+        let (_b, on_b) = start(&world, 1, &[], in_file(&disks[1])).await;
+        let (_a, on_a) = start(&world, 0, &[1], in_file(&disks[0])).await;
+        sleep(secs(60)).await;
+        assert!(on_a.is_empty() && on_b.is_empty());
+    });
+}
+
+#[test]
+fn empty_holder_of_an_earlier_release_does_not_erase_an_old_file() {
+    paused(async {
+        let (world, disk) = (new_world(), MemoryStore::new());
+        let (node, map) = start(&world, 0, &[], in_file(&disk)).await;
+        map.insert(1, 1).unwrap();
+        node.leave(secs(5)).await.unwrap();
+        node.shutdown().await;
+        sleep(secs(2 * RETENTION)).await;
+        let old = world.builder(1).of_version_1().start().await.unwrap();
+        open_with(&old, MapOptions::new()).await.insert(2, 2).unwrap();
+        let (_node, map) = start(&world, 0, &[1], in_file(&disk)).await;
+        sleep(secs(60)).await;
+        assert_eq!(map.to_vec(), [(1, 1), (2, 2)]);
     });
 }
 
