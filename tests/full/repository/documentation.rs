@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 28] = [
+const DOCUMENTS: [&str; 29] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -33,6 +33,7 @@ const DOCUMENTS: [&str; 28] = [
     "docs/guide.md",
     "docs/hashicorp.md",
     "docs/keyed-actors.md",
+    "docs/map-replication.md",
     "docs/messages.md",
     "docs/metrics.md",
     "docs/operations.md",
