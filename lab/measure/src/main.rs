@@ -19,11 +19,18 @@
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload registry --nodes 10 --entries 100000
 //! cargo run --release -p memberlist-measure -- --workload topic --nodes 10
-//! cargo run --release -p memberlist-measure -- --workload map --nodes 5 --entries 100000
 //! ```
 //!
 //! Actors that are registered under names, and a topic with 1,000 subscribers; its rate to one, beside that of plain messages.
-//! A shared map.
+//!
+//! ```text
+//! cargo run --release -p memberlist-measure -- --workload map --nodes 5 --entries 100000
+//! cargo run --release -p memberlist-measure -- --workload map_memory --nodes 3 --case typical
+//! cargo run --release -p memberlist-measure -- --workload map_ttl --nodes 2 --count 10000000
+//! cargo run --release -p memberlist-measure -- --workload map_flush --count 10000
+//! ```
+//!
+//! Shared maps: scaling, memory at a full budget, memory with short-lived keys, and `flush` across three processes.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload large --members 50000 --churn 50 --seconds 360
@@ -63,11 +70,11 @@ type Error = Box<dyn std::error::Error>;
 /// The time limit for each step.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|large (default all)] \
+const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
                      [--seconds S (default 10)] [--arbiters K (default: cores; 0 = one for each node)] \
                      [--key KEY] [--label NAME] [--size BYTES (default 64)] [--count N (default 1000000)] \
-                     [--entries N (default 100000)] \
+                     [--entries N (default 100000)] [--case tiny|typical|large|tombstones|ttl|churn (default typical)] \
                      [--members N (default 50000)] [--churn N a minute (default: 1 in 1000)] [--restarts N] [--gone N] \
                      [--loss PERCENT] [--real] \
                      [--placement apart|caller-on-node|one-arbiter|processes|processes-one-thread (default apart)]";
@@ -83,6 +90,7 @@ struct Options {
     size: usize,
     count: u64,
     entries: usize,
+    case: String,
     placement: Placement,
     members: usize,
     churn: u32,
@@ -105,6 +113,7 @@ fn options() -> Result<Options, lexopt::Error> {
         size: 64,
         count: 1_000_000,
         entries: 100_000,
+        case: "typical".into(),
         placement: Placement::Apart,
         members: 50_000,
         churn: 0,
@@ -128,6 +137,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("size") => options.size = args.value()?.parse()?,
             Long("count") => options.count = args.value()?.parse()?,
             Long("entries") => options.entries = args.value()?.parse()?,
+            Long("case") => options.case = args.value()?.parse()?,
             Long("members") => options.members = args.value()?.parse()?,
             Long("churn") => churn = Some(args.value()?.parse()?),
             Long("loss") => options.loss = args.value()?.parse()?,
@@ -150,12 +160,14 @@ fn options() -> Result<Options, lexopt::Error> {
         }
     }
     let known = ["converge", "steady", "broadcast", "leave", "crash", "all"];
-    let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS, &[shared_map::WORKLOAD]].concat();
+    let known = [&known[..], &messages::WORKLOADS, &registry::WORKLOADS, &shared_map::WORKLOADS].concat();
     #[cfg(target_os = "linux")]
-    let (known, children) =
-        ([&known[..], &[large::WORKLOAD]].concat(), [receiver::WORKLOAD, large::subject::WORKLOAD]);
+    let (known, children) = (
+        [&known[..], &[large::WORKLOAD]].concat(),
+        [receiver::WORKLOAD, shared_map::flush::HOLDER_WORKLOAD, large::subject::WORKLOAD],
+    );
     #[cfg(not(target_os = "linux"))]
-    let children = [receiver::WORKLOAD];
+    let children = [receiver::WORKLOAD, shared_map::flush::HOLDER_WORKLOAD];
     if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
         return Err(format!("no workload {:?}: there are {known:?}", options.workload).into());
     }
@@ -210,6 +222,9 @@ async fn run(options: &Options) -> Result<bool, Error> {
     if options.workload == receiver::WORKLOAD {
         return receiver::run(options).await.map(|()| true);
     }
+    if options.workload == shared_map::flush::HOLDER_WORKLOAD {
+        return shared_map::flush::hold(options).await.map(|()| true);
+    }
     #[cfg(target_os = "linux")]
     match &*options.workload {
         large::subject::WORKLOAD => return large::subject::run(options).await.map(|()| true),
@@ -225,7 +240,7 @@ async fn run(options: &Options) -> Result<bool, Error> {
         let head = json!({ "workload": options.workload, "nodes": options.nodes });
         return Ok(print(head, registry::run(options).await?));
     }
-    if options.workload == shared_map::WORKLOAD {
+    if shared_map::WORKLOADS.contains(&&*options.workload) {
         let head = json!({ "workload": options.workload, "nodes": options.nodes });
         return Ok(print(head, shared_map::run(options).await?));
     }

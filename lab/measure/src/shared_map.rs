@@ -1,34 +1,62 @@
-//! The cost of a shared map: of filling it, of reading it, of a single write, and of a newcomer.
+//! Benchmarks of shared maps: scaling with the number of entries, memory, and `flush`.
 
 use std::time::Instant;
 
 use actix_memberlist::{Cluster, Config, SharedMap, Until};
+use cpu_time::ProcessTime;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::{Error, Options, PATIENCE, millis, round, rss_kb};
 
-pub(crate) const WORKLOAD: &str = "map";
+pub(crate) mod flush;
+mod memory;
+
+pub(crate) const WORKLOADS: [&str; 4] = ["map", "map_memory", "map_ttl", "map_flush"];
+
+const NAME: &str = "sessions";
 
 /// The bytes that count for an entry.
 const ENTRY: usize = 66;
 
 type Map = SharedMap<String, String>;
 
-/// Starts a node with a thread of its own, as a program has it, and opens the map.
-async fn start(options: &Options, others: &[(Cluster, Map)]) -> Result<(Cluster, Map), Error> {
+pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
+    match &*options.workload {
+        "map_memory" => memory::at_full_budget(options).await,
+        "map_ttl" => memory::with_short_lived_keys(options).await,
+        "map_flush" => flush::run(options).await,
+        _ => scaling(options).await,
+    }
+}
+
+/// Starts a node on its own thread, as in an application.
+async fn start_node(options: &Options, name: &str, seed: &str) -> Result<Cluster, Error> {
     let max_shared_state = options.config.max_shared_state.max((options.entries + 1) * ENTRY);
     let config = Config { max_shared_state, ..options.config.clone() };
-    let builder = Cluster::builder(format!("node-{}", others.len())).config(config).bind_addr("127.0.0.1:0");
-    let seed = others.first().map(|(node, _)| node.view().local().addr.to_string());
-    let node = options.access.grant(builder).seeds(seed.unwrap_or_default()).start().await?;
-    let map = node.shared_map("sessions").await?;
-    Ok((node, map))
+    let builder = Cluster::builder(name).config(config).bind_addr("127.0.0.1:0");
+    Ok(options.access.grant(builder).seeds(seed.to_owned()).start().await?)
+}
+
+async fn start_next(options: &Options, nodes: &[Cluster]) -> Result<Cluster, Error> {
+    let seed = nodes.first().map(|node| node.view().local().addr.to_string());
+    start_node(options, &format!("node-{}", nodes.len()), &seed.unwrap_or_default()).await
+}
+
+async fn start_cluster(options: &Options) -> Result<Vec<Cluster>, Error> {
+    let mut nodes = Vec::new();
+    for _ in 0..options.nodes {
+        nodes.push(start_next(options, &nodes).await?);
+    }
+    for node in &nodes {
+        node.ready(Until::Members(options.nodes), PATIENCE).await?;
+    }
+    Ok(nodes)
 }
 
 /// Waits until all maps have so many entries.
-async fn until(nodes: &[(Cluster, Map)], entries: usize) -> Result<(), Error> {
-    for (_, map) in nodes {
+async fn until(maps: &[Map], entries: usize) -> Result<(), Error> {
+    for map in maps {
         let mut watcher = map.watch();
         while map.len() != entries {
             timeout(PATIENCE, watcher.changed()).await??;
@@ -37,40 +65,40 @@ async fn until(nodes: &[(Cluster, Map)], entries: usize) -> Result<(), Error> {
     Ok(())
 }
 
-pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
-    let (count, entries, mut nodes) = (options.nodes, options.entries.max(1), Vec::new());
-    for _ in 0..count {
-        nodes.push(start(options, &nodes).await?);
-    }
-    for (node, _) in &nodes {
-        node.ready(Until::Members(count), PATIENCE).await?;
+/// Measures filling a map, reading it, filling a joining node, and a single write.
+async fn scaling(options: &Options) -> Result<(bool, Value), Error> {
+    let (count, entries) = (options.nodes, options.entries.max(1));
+    let (nodes, mut maps) = (start_cluster(options).await?, Vec::<Map>::new());
+    for node in &nodes {
+        maps.push(node.shared_map(NAME).await?);
     }
     let key = |i: usize| format!("session-{:08}", i * 7919 % entries);
 
-    let (rss, began) = (rss_kb(), Instant::now());
-    (0..entries).try_for_each(|i| nodes[i % count].1.insert(key(i), format!("{i:032}")))?;
-    until(&nodes, entries).await?;
-    let everywhere = began.elapsed();
+    let (rss, began, cpu) = (rss_kb(), Instant::now(), ProcessTime::now());
+    (0..entries).try_for_each(|i| maps[i % count].insert(key(i), format!("{i:032}")))?;
+    until(&maps, entries).await?;
+    let (everywhere, cpu) = (began.elapsed(), cpu.elapsed());
     let memory = rss_kb().saturating_sub(rss) * 1024 / (entries * count) as u64;
 
     let began = Instant::now();
-    let ok = (0..entries).all(|i| nodes[0].1.get(&key(i)).is_some());
+    let ok = (0..entries).all(|i| maps[0].get(&key(i)).is_some());
     let get = round(began.elapsed().as_nanos() as f64 / entries as f64);
 
     let began = Instant::now();
-    nodes.push(start(options, &nodes).await?);
-    until(&nodes, entries).await?;
+    let joining = start_next(options, &nodes).await?;
+    maps.push(joining.shared_map(NAME).await?);
+    until(&maps, entries).await?;
     let newcomer = began.elapsed();
 
     // A write that follows others waits for the next round.
     tokio::time::sleep(5 * options.config.gossip_interval).await;
     let began = Instant::now();
-    nodes[0].1.remove(&key(0))?;
-    until(&nodes, entries - 1).await?;
+    maps[0].remove(&key(0))?;
+    until(&maps, entries - 1).await?;
     Ok((
         ok,
         json!({
-            "entries": entries, "everywhere_ms": millis(everywhere), "get_ns": get,
+            "entries": entries, "everywhere_ms": millis(everywhere), "everywhere_cpu_ms": millis(cpu), "get_ns": get,
             "newcomer_ms": millis(newcomer), "one_write_ms": millis(began.elapsed()), "memory_per_entry": memory,
         }),
     ))

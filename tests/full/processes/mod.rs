@@ -3,4 +3,5 @@
 mod agents;
 mod examples;
 mod link_faults;
+mod shared_maps;
 mod web_services;
