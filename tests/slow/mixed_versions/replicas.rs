@@ -55,12 +55,13 @@ impl Replicas {
         println!("{} runs the version {version:?}", name(number));
     }
 
-    /// Stops a replica gracefully.
-    pub fn leave(&mut self, number: usize) {
+    /// Stops a replica gracefully, and returns the warnings that it has logged.
+    pub fn leave(&mut self, number: usize) -> String {
         self.assert_all_messages_were_decoded();
-        self.call(number, json!({ "command": "leave" }));
+        let warnings = self.call(number, json!({ "command": "leave" }));
         assert!(self.agents.end(number).success());
         self.running.remove(&number);
+        warnings.as_str().unwrap().to_owned()
     }
 
     pub fn kill(&mut self, number: usize) {
@@ -120,7 +121,7 @@ impl Replicas {
     }
 }
 
-fn poll<T: Debug>(what: &str, mut read: impl FnMut() -> T, is_done: impl Fn(&T) -> bool) -> T {
+pub fn poll<T: Debug>(what: &str, mut read: impl FnMut() -> T, is_done: impl Fn(&T) -> bool) -> T {
     let deadline = Instant::now() + NEWS;
     loop {
         let state = read();

@@ -1,10 +1,12 @@
 //! Shared maps, sets, cells and counters in a cluster of release 0.1.2 and the current code.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
-use serde_json::json;
+use memberlist_full_tests::agents::name;
+use serde_json::{Value, json};
 
-use super::replicas::{REPLICAS, Replicas, Version};
+use super::replicas::{REPLICAS, Replicas, Version, poll};
 
 /// What the replicas have written so far.
 #[derive(Default)]
@@ -55,4 +57,102 @@ fn shared_values_survive_a_rolling_upgrade_and_a_rollback() {
         }
     }
     replicas.assert_all_messages_were_decoded();
+}
+
+/// The ways to open the map `sessions`.
+#[derive(Clone, Copy, Debug)]
+enum Holder {
+    Released,
+    Current,
+    CurrentWithTtl,
+}
+
+/// Both versions log this warning if no peer has confirmed a hand-over.
+const NOT_HANDED_OVER: &str = "no member has confirmed that it has this shared value";
+
+fn sessions(replicas: &mut Replicas, number: usize, action: Value) -> Value {
+    replicas.call(number, json!({ "command": "sessions", "action": action }))
+}
+
+fn start_holder(replicas: &mut Replicas, number: usize, holder: Holder) {
+    let (version, open) = match holder {
+        Holder::Released => (Version::Released, "open"),
+        Holder::Current => (Version::Current, "open"),
+        Holder::CurrentWithTtl => (Version::Current, "open_with_ttl"),
+    };
+    replicas.start(number, version);
+    sessions(replicas, number, json!(open));
+}
+
+/// The keys of the map `sessions`. Each write inserts keys at the end, and removes some at the start.
+#[derive(Default)]
+struct Keys(Range<u32>);
+
+impl Keys {
+    fn write(&mut self, replicas: &mut Replicas, number: usize, count: u32) {
+        let Range { start, end } = self.0;
+        self.0 = start + count / 4..end + count;
+        sessions(replicas, number, json!({ "insert": end..self.0.end }));
+        sessions(replicas, number, json!({ "remove": start..self.0.start }));
+    }
+
+    fn is_on(&self, replicas: &mut Replicas, number: usize) -> bool {
+        sessions(replicas, number, json!("read")) == json!(Vec::from_iter(self.0.clone()))
+    }
+}
+
+/// `first` writes alone, `second` fills its copy, both write, and `first` hands the map over.
+fn replicate(first: Holder, second: Holder) {
+    let (mut replicas, mut keys) = (Replicas::default(), Keys::default());
+    start_holder(&mut replicas, 0, first);
+    keys.write(&mut replicas, 0, 4_000);
+    start_holder(&mut replicas, 1, second);
+    assert!(keys.is_on(&mut replicas, 1), "{second:?} was not filled when it had opened the map");
+
+    for (writer, reader, holder) in [(1, 0, second), (0, 1, first)] {
+        // A few writes travel by gossip, and many over a link.
+        for count in [4, 2_000] {
+            keys.write(&mut replicas, writer, count);
+            let what = format!("{count} writes of {holder:?} have arrived");
+            poll(&what, || keys.is_on(&mut replicas, reader), |has_arrived| *has_arrived);
+
+            if !matches!(holder, Holder::Released) {
+                keys.write(&mut replicas, writer, count);
+                let report = sessions(&mut replicas, writer, json!("flush"));
+                assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(reader)] }));
+                assert!(keys.is_on(&mut replicas, reader), "{count} flushed writes are missing");
+            }
+        }
+    }
+
+    keys.write(&mut replicas, 0, 4_000);
+    let warnings = replicas.leave(0);
+    assert!(!warnings.contains(NOT_HANDED_OVER), "{warnings}");
+    assert!(keys.is_on(&mut replicas, 1), "the last writes of {first:?} are missing after its leave");
+    replicas.assert_all_messages_were_decoded();
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn map_replicates_from_the_release_to_the_current_code() {
+    replicate(Holder::Released, Holder::Current);
+    replicate(Holder::Released, Holder::CurrentWithTtl);
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn map_replicates_from_the_current_code_to_the_release() {
+    replicate(Holder::Current, Holder::Released);
+    replicate(Holder::CurrentWithTtl, Holder::Released);
+}
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened() {
+    let mut replicas = Replicas::default();
+    replicas.start(0, Version::Current);
+    start_holder(&mut replicas, 1, Holder::Released);
+    Keys::default().write(&mut replicas, 1, 4);
+    let warnings = replicas.leave(1);
+    assert!(warnings.contains(NOT_HANDED_OVER), "{warnings}");
 }

@@ -1,0 +1,73 @@
+//! A shared map that is opened on request, so that a test controls when a replica becomes a holder.
+
+use std::cell::OnceCell;
+use std::ops::Range;
+
+use actix_memberlist::{Cluster, SharedMap};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::Result;
+
+const NAME: &str = "sessions";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Action {
+    Open,
+    Insert(Range<u32>),
+    Remove(Range<u32>),
+    /// Returns the sorted keys of the entries that have the expected value.
+    Read,
+    #[cfg(not(feature = "released"))]
+    OpenWithTtl,
+    /// Returns whether the flush was complete, and the names of the holders that confirmed it.
+    #[cfg(not(feature = "released"))]
+    Flush,
+}
+
+#[derive(Default)]
+pub struct Sessions(OnceCell<SharedMap<u32, String>>);
+
+/// Long enough that a few thousand entries need several pages.
+fn value(key: u32) -> String {
+    format!("{key:0200}")
+}
+
+impl Sessions {
+    pub async fn execute(&self, node: &Cluster, action: Action) -> Result<Value> {
+        let map = || self.0.get().ok_or("the map is not open");
+        let keep = |map| self.0.set(map).map_err(|_| "the map is already open");
+        match action {
+            Action::Open => keep(node.shared_map(NAME).await?)?,
+            Action::Insert(keys) => {
+                for key in keys {
+                    map()?.insert(key, value(key))?;
+                }
+            }
+            Action::Remove(keys) => {
+                for key in keys {
+                    map()?.remove(&key)?;
+                }
+            }
+            Action::Read => {
+                let entries = map()?.to_vec().into_iter().filter(|(key, found)| *found == value(*key));
+                let mut keys: Vec<_> = entries.map(|(key, _)| key).collect();
+                keys.sort_unstable();
+                return Ok(json!(keys));
+            }
+            #[cfg(not(feature = "released"))]
+            Action::OpenWithTtl => {
+                let options = actix_memberlist::MapOptions::new().ttl(std::time::Duration::from_secs(3600));
+                keep(node.shared_map_with(NAME, options).await?)?;
+            }
+            #[cfg(not(feature = "released"))]
+            Action::Flush => {
+                let report = map()?.flush(crate::TIMEOUT).await;
+                let confirmed: Vec<_> = report.confirmed.iter().map(|holder| holder.name()).collect();
+                return Ok(json!({ "is_complete": report.is_complete(), "confirmed": confirmed }));
+            }
+        }
+        Ok(Value::Null)
+    }
+}

@@ -1,0 +1,32 @@
+//! Collects the warnings in the log, because release 0.1.2 reports a failed hand-over only there.
+
+use std::io::{self, Write};
+use std::sync::Mutex;
+
+use tracing_subscriber::filter::LevelFilter;
+
+static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+
+struct Collector;
+
+impl Write for Collector {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        LOG.lock().unwrap().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+pub fn collect() {
+    tracing_subscriber::fmt()
+        .with_max_level(LevelFilter::WARN)
+        .with_ansi(false)
+        .with_writer(|| Collector)
+        .init();
+}
+
+pub fn collected() -> String {
+    String::from_utf8_lossy(&LOG.lock().unwrap()).into_owned()
+}
