@@ -156,3 +156,15 @@ fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened()
     let warnings = replicas.leave(1);
     assert!(warnings.contains(NOT_HANDED_OVER), "{warnings}");
 }
+
+#[test]
+#[ignore = "requires the released programs, which tests/released/run builds"]
+fn flush_waits_for_a_released_holder_that_has_only_read_the_map() {
+    let (mut replicas, mut keys) = (Replicas::default(), Keys::default());
+    start_holder(&mut replicas, 0, Holder::Current);
+    start_holder(&mut replicas, 1, Holder::Released);
+    keys.write(&mut replicas, 0, 4);
+    let report = sessions(&mut replicas, 0, json!("flush"));
+    assert_eq!(report, json!({ "is_complete": true, "confirmed": [name(1)] }));
+    assert!(keys.is_on(&mut replicas, 1));
+}
