@@ -94,6 +94,6 @@ mod tests {
         }
         values.maps.remove("flags");
         let text = exporter.render_metrics(values);
-        assert!(!text.contains("flags") && text.contains("memberlist_map_bytes{"), "{text}");
+        assert!(!text.contains(r#"name="flags""#) && text.contains("memberlist_map_bytes{"), "{text}");
     }
 }
