@@ -2,12 +2,15 @@
 //!
 //! A deploy that leaves a successor enough time must lose nothing. In every other deploy, the loss counters must equal
 //! the ledger. No cart ever gets a wrong or an outdated state, each timer fires once, and one job runs at a time.
+//! The rules for shared values are in `values.rs` and `value_ledger.rs`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 use std::rc::Rc;
 use std::sync::Mutex;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -22,6 +25,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
+use super::values::{self, Values, Version};
 
 /// The number of seeds without `DEPLOY_SEEDS`.
 const SEEDS: u64 = match (cfg!(debug_assertions), cfg!(feature = "full")) {
@@ -130,37 +134,53 @@ async fn send_traffic(cluster: TestCluster, shop: Rc<Shop>, load: Load, is_on: R
     }
 }
 
-/// Runs a seed. Returns the excuse for losses, if there is one, and the number of lost states.
-async fn run(cluster: TestCluster, is_printed: bool) -> (Option<&'static str>, u64) {
+/// What happened in a run.
+struct Outcome {
+    /// Why states could be lost.
+    excuse: Option<&'static str>,
+    lost_states: u64,
+    values: values::Outcome,
+}
+
+async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     let story = Story::new(is_printed);
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(!cluster.seed());
     let scenario = Scenario::draw(&mut rng);
     let shop = Shop::new(scenario.is_numbered);
-    cluster.start_bystanders(scenario.bystanders).await;
-    cluster.start(scenario.replicas, shop.app(scenario.releases.0)).await;
+    let values = Values::new(&cluster, is_printed);
+    cluster.start_bystanders(scenario.bystanders.max(values.plan.bystanders)).await;
+    cluster.start(scenario.replicas, values.beside(shop.app(scenario.releases.0), Version::Old)).await;
     sleep(secs(3)).await;
     shop.fill(&cluster, KEYS).await;
+    values.fill().await;
 
     let mut deploy = cluster.random_deploy();
     if rng.random_ratio(1, 25) {
         deploy.batch_size = usize::MAX;
     }
-    story.tell(|| format!("{scenario:?}\n{deploy:?}"));
+    story.tell(|| format!("{scenario:?}\n{:?}\n{deploy:?}", values.plan));
     let is_traffic_on = Rc::new(Cell::new(true));
     spawn(send_traffic(cluster.clone(), shop.clone(), scenario.load, is_traffic_on.clone()));
+    spawn(values.clone().send_traffic(is_traffic_on.clone()));
     sleep(ms(rng.random_range(0..1000))).await;
     if scenario.has_crash {
-        cluster.kill(rng.random_range(0..scenario.replicas)).await;
+        let victim = rng.random_range(0..scenario.replicas);
+        values.note_crash(&cluster.node(victim));
+        cluster.kill(victim).await;
     }
     if scenario.releases.1 == Release::OtherLimits {
         cluster.configure(|builder| builder.config(Config { max_message_size: 1 << 20, ..Config::lan() }));
     }
     shop.hosting_delay.set(scenario.hosting_delay);
     shop.job_panics.set(scenario.job_panics);
-    let reports = cluster.deploy(&deploy, shop.app(scenario.releases.1)).await;
+    values.begin_deploy(&deploy);
+    let reports = cluster.deploy(&deploy, values.beside(shop.app(scenario.releases.1), Version::New)).await;
     story.tell(|| format!("deployed: {reports:?}"));
     sleep(secs(4)).await;
     is_traffic_on.set(false);
+    // The audit comes before the latest writes expire.
+    sleep(ms(200)).await;
+    let outcome = values.audit(&reports);
     // After a crash, a lease and the wait for a dead successor must end.
     sleep(if scenario.has_crash { secs(45) } else { LATEST_ALARM }).await;
 
@@ -168,14 +188,19 @@ async fn run(cluster: TestCluster, is_printed: bool) -> (Option<&'static str>, u
     assert!(lost == 0 || excuse.is_some(), "{lost} states were lost in a planned deploy");
     assert_eq!(counted_losses(&cluster), lost, "the loss counters differ from the ledger");
     check_reports(&scenario, &deploy, &reports, lost);
+    check_requests_and_job(&scenario, &deploy, &shop);
+    values.run_outage(&deploy).await;
+    Outcome { excuse, lost_states: lost, values: outcome }
+}
+
+fn check_requests_and_job(scenario: &Scenario, deploy: &Deploy, shop: &Shop) {
     // If several hosts leave together, or none offers yet, a caller may still try a host at the moment of its leave.
     let may_meet_leave = deploy.batch_size > 1 || scenario.replicas == 1;
     let ledger = shop.ledger.borrow();
     assert_eq!(ledger.running_jobs, 1, "the job does not run after the deploy");
     let is_expected = |error: &&String| may_meet_leave && error.ends_with("the peer has left");
     let failed: Vec<_> = ledger.failed_requests.iter().filter(|error| !is_expected(error)).collect();
-    assert!(excuse.is_some() || failed.is_empty(), "requests failed: {failed:?}");
-    (excuse, lost)
+    assert!(scenario.excuse(deploy).is_some() || failed.is_empty(), "requests failed: {failed:?}");
 }
 
 fn check_reports(scenario: &Scenario, deploy: &Deploy, reports: &[LeaveReport], lost: u64) {
@@ -188,11 +213,11 @@ fn check_reports(scenario: &Scenario, deploy: &Deploy, reports: &[LeaveReport], 
     }
 }
 
-fn run_seed(seed: u64, is_printed: bool) -> std::thread::Result<(Option<&'static str>, u64)> {
+fn run_seed(seed: u64, is_printed: bool) -> std::thread::Result<Outcome> {
     catch_unwind(|| TestCluster::run(seed, async |cluster| run(cluster, is_printed).await))
 }
 
-fn run_and_print_warnings(seed: u64) -> std::thread::Result<(Option<&'static str>, u64)> {
+fn run_and_print_warnings(seed: u64) -> std::thread::Result<Outcome> {
     Log::during(|log| {
         let outcome = run_seed(seed, true);
         for line in log.lines().iter().filter(|line| line.level <= tracing::Level::WARN) {
@@ -206,15 +231,22 @@ fn run_and_print_warnings(seed: u64) -> std::thread::Result<(Option<&'static str
 fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
     let (seeds, is_printed) = seeds("DEPLOY", SEEDS);
     let (seeds, results) = (Mutex::new(seeds), Mutex::new((Vec::new(), BTreeMap::<_, (u64, u64)>::new())));
+    let complete_flushes = AtomicU64::new(0);
     let next_seed = || seeds.lock().unwrap().next();
     let work = || {
         while let Some(seed) = next_seed() {
             let outcome = if is_printed { run_and_print_warnings(seed) } else { run_seed(seed, false) };
             let (failed, summary) = &mut *results.lock().unwrap();
             match outcome {
-                Ok((excuse, lost)) => {
-                    let (runs, all_lost) = summary.entry(excuse.unwrap_or("planned")).or_default();
-                    (*runs, *all_lost) = (*runs + 1, *all_lost + lost);
+                Ok(Outcome { excuse, lost_states, values }) => {
+                    complete_flushes.fetch_add(values.complete_flushes, Relaxed);
+                    for (what, excuse, lost) in
+                        [("states", excuse, lost_states), ("values", values.excuse, values.lost_values)]
+                    {
+                        let (runs, all_lost) =
+                            summary.entry((what, excuse.unwrap_or("planned"))).or_default();
+                        (*runs, *all_lost) = (*runs + 1, *all_lost + lost);
+                    }
                 }
                 Err(_) => {
                     println!("seed {seed} failed");
@@ -227,6 +259,6 @@ fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
         (0..available_parallelism().map_or(1, usize::from)).for_each(|_| _ = scope.spawn(work))
     });
     let (failed, summary) = results.into_inner().unwrap();
-    println!("runs and lost states: {summary:?}");
+    println!("runs and losses: {summary:?}\ncomplete flushes: {complete_flushes:?}");
     assert!(failed.is_empty(), "DEPLOY_SEED: {failed:?}");
 }

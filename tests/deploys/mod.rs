@@ -1,4 +1,4 @@
-//! Keyed actors and jobs during deploys, on `TestCluster`.
+//! Keyed actors, jobs and shared values during deploys, on `TestCluster`.
 
 mod campaign;
 mod harness;
@@ -8,4 +8,6 @@ mod load;
 mod moves;
 mod shop;
 mod types;
+mod value_ledger;
+mod values;
 mod worker;
