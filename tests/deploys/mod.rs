@@ -5,6 +5,7 @@ mod harness;
 mod jobs;
 mod ledger;
 mod load;
+mod missed_gossip;
 mod moves;
 mod shop;
 mod types;

@@ -38,7 +38,8 @@ fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {
         .sample(count, &mut *shared_rng, |member| member.state == MemberState::Alive && member.id != *own)
 }
 
-async fn push_pull_with(node: &NodeShared, partner: &Member) -> bool {
+/// Does a push/pull with one member. Returns true if it succeeded.
+pub(crate) async fn push_pull_with(node: &NodeShared, partner: &Member) -> bool {
     let (reply, done) = oneshot::channel();
     let why = PushPull::Periodic.or_differences(&node.view.borrow(), partner, node.config.wire);
     let exchange = ToTransport::Join { addr: partner.addr, whom: None, why, reply };

@@ -2,6 +2,8 @@
 //! that join.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::future::pending;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
@@ -11,12 +13,13 @@ use memberlist_protocol::membership::{MemberState, NodeId};
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout, timeout_at};
 
-use super::holders::MAX_DIRECT;
+use super::holders::{Holder, MAX_DIRECT};
 use super::job::Turn;
 use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::Announce;
-use crate::core::{after, logs, now};
+use crate::core::{after, join_all, logs, now};
+use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
 use crate::messaging::own_broadcasts::Broadcast;
 use crate::supervisor::lock;
 use crate::types::peer_message::{self, PeerMessage};
@@ -119,6 +122,9 @@ impl Replication {
         }
         let had_joined = self.has_joined();
         let findings = self.search_members().await;
+        if findings.has_source && !self.holders.borrow().are_many() {
+            let _ = timeout(STRAGGLER_TIMEOUT, self.greet_expected_holders()).await;
+        }
         let has_joined = had_joined && self.has_joined();
         let searches = {
             let mut search = self.search.borrow_mut();
@@ -229,6 +235,30 @@ impl Replication {
         findings
     }
 
+    /// Greets the holders that gossip has not made members here yet. Until then, their flushes would omit this copy.
+    async fn greet_expected_holders(&self) {
+        let is_expected = |(id, holder): (&NodeId, &Holder)| (!holder.is_member()).then(|| id.clone());
+        let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();
+        if !expected.is_empty() {
+            push_pull_now(&self.node.shared).await;
+            // The others have left meanwhile.
+            let members = expected.iter().filter(|id| self.node.present(id).is_some());
+            join_all(members.map(|id| self.greet(id))).await;
+        }
+    }
+
+    /// Introduces this node to a holder whose answer is late. A holder that has missed the gossip about this node's join
+    /// holds the greeting back, and its flushes would omit this copy. This never returns.
+    async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
+        sleep(self.node.config.probe_timeout / 2).await;
+        let is_unanswered =
+            self.holder(id).is_some_and(|holder| !holder.is_legacy && holder.opening().is_none());
+        if let Some(member) = self.node.present(id).filter(|_| is_unanswered) {
+            push_pull_with(&self.node.shared, &member).await;
+        }
+        pending().await
+    }
+
     fn record_answer(&self, id: &NodeId, result: Result<bool, PullError>, findings: &mut Findings) {
         match result {
             Ok(is_synced) => findings.has_source |= is_synced,
@@ -246,7 +276,11 @@ impl Replication {
 
     /// Pulls from a member that may not be a holder. The member stays unasked unless it answers.
     async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
-        let result = self.pull(id).await;
+        let result = tokio::select! {
+            biased;
+            result = self.pull(id) => result,
+            never = self.introduce_if_unanswered(id) => match never {},
+        };
         let asks_again = self.node.present(id).is_some_and(|member| match result {
             Err(PullError::Ask(_)) => true,
             Err(PullError::NotOpen) if !self.node.both_have_version_4(&member) => {
