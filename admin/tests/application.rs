@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::mpsc;
 
-use actix_memberlist::Cluster;
+use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_admin::{Access, Admin};
 use actix_memberlist_raft::RaftRegister;
 use actix_web::{App, HttpServer};
@@ -92,6 +92,27 @@ fn commands_reach_a_node_inside_an_application_with_its_token() {
     assert_eq!(ask("0123456789abcdef0124", &["members"]), (1, "wrong token\n".into()));
     assert_eq!(ask(TOKEN, &["monitor"]), (1, "this program does not keep its log for others\n".into()));
     assert_eq!(ask(TOKEN, &["leave"]).0, 0);
+}
+
+#[test]
+fn doctor_and_metrics_show_a_full_map_until_it_is_closed() {
+    let addr = serve_beside(async |node| {
+        let mut maps = Vec::new();
+        for name in ["closed", "sessions"] {
+            let map = node.shared_map_with(name, MapOptions::new().max_bytes(100_000)).await.unwrap();
+            assert!((0..100_000_u32).any(|key| map.insert(key, key).is_err()));
+            maps.push(map);
+        }
+        maps[0].close(PATIENCE).await;
+        maps
+    });
+    let (_, findings) = command(addr, TOKEN, &["doctor"]);
+    let is_finding = |line: &&str| line.starts_with("map_full") && line.contains("raise max_bytes");
+    let full: Vec<_> = findings.lines().filter(is_finding).collect();
+    assert!(full.len() == 1 && full[0].contains("\"sessions\" is"), "{findings}");
+    let (_, metrics) = command(addr, TOKEN, &["metrics"]);
+    assert!(metrics.contains("memberlist_map_budget_bytes{name=\"sessions\"} 100000\n"), "{metrics}");
+    assert!(!metrics.contains("name=\"closed\""), "{metrics}");
 }
 
 #[test]

@@ -30,9 +30,11 @@ const WARNINGS: usize = 20;
 /// How many refused peers are reported.
 const REFUSED: usize = 10;
 
-/// Log lines with these words are left out: refused peers, pauses, blocked paths and the
-/// certificate are findings of their own while they last.
-const OF_FINDINGS: [&str; 8] = [
+/// Log lines with these words are left out: refused peers, pauses, blocked paths, full or
+/// differing maps and the certificate are findings of their own while they last.
+const OF_FINDINGS: [&str; 10] = [
+    "has reached 80 % of its budget",
+    "copies of a shared value have differed",
     "packet dropped",
     "stream dropped",
     "refused a peer",
