@@ -416,7 +416,8 @@ settings! {
     /// yet, and try again. 1 to 1,000,000. 1,024.
     admit_queue_depth: usize = 1024 => 1..=MANY;
     /// Most bytes of the application's shared states, all keys together, and never more than half
-    /// of `max_state_size`. A state without room is not sent, and is counted. 0 to 1 GiB. 8 MiB.
+    /// of `max_state_size`. A state without room is not sent, and is counted. The shared maps that
+    /// were opened without options have this budget again, together. 0 to 1 GiB. 8 MiB.
     max_shared_state: usize as Size = 8 << 20 => 0..=1 << 30;
     /// Largest full state that is accepted from a peer, in bytes, and the memory for those that are
     /// being sent in answer. 64 KiB to 1 GiB. 20 MiB.
