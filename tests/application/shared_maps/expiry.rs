@@ -158,6 +158,26 @@ fn close_hands_the_copy_over_and_frees_its_name_and_budget() {
 }
 
 #[test]
+fn counter_that_restarts_have_filled_warns_and_can_be_replaced() {
+    Log::of(async |log| {
+        let mut world = World::cluster(9, Config { max_shared_state: 260, ..Config::lan() }, 1).await;
+        let old = world.nodes[0].shared_counter("visits/1").await.unwrap();
+        for i in 1..=10 {
+            join(&mut world).await.shared_counter("visits/1").await.unwrap().add(1).unwrap();
+            world.nodes[i].leave(secs(5)).await.unwrap();
+            world.kill(i).await;
+            assert_eq!(log.with("80 % of its budget").is_empty(), i < 8, "after {i} restarts");
+        }
+        assert!(matches!(old.add(1), Err(ShareError::Full { .. })));
+        let total = old.get();
+        old.close(secs(1)).await;
+        let new = world.nodes[0].shared_counter("visits/2").await.unwrap();
+        new.add(total + 1).unwrap();
+        assert_eq!(new.get(), 11);
+    });
+}
+
+#[test]
 fn invalid_options_keys_and_values_are_refused_with_the_reason() {
     #[derive(serde::Serialize, serde::Deserialize)]
     struct List(Option<Box<Self>>);

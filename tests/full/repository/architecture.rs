@@ -8,7 +8,15 @@ use memberlist_full_tests::sources::{root, rust_files};
 const ROWS: [&[&str]; 10] = [
     &["assembly"],
     &["api"],
-    &["transport", "node_state", "failure_detector", "broadcast_queue", "delegates", "peer_link", "replicator"],
+    &[
+        "transport",
+        "node_state",
+        "failure_detector",
+        "broadcast_queue",
+        "delegates",
+        "peer_link",
+        "replicator",
+    ],
     &["joining", "streams"],
     MUTUAL,
     &["network"],
