@@ -14,14 +14,21 @@ async fn open(node: &Cluster) -> SharedMap<u32, u32> {
 async fn nodes_with_a_missed_join() -> World {
     let mut world =
         World::cluster(1, Config { gossip_interval: Config::lan().gossip_interval, ..silent() }, 2).await;
-    sleep(secs(10)).await;
-    for sender in [0, 2] {
-        world.network.set_link(addr(sender), addr(1), Link { loss: 1.0, ..Link::default() });
-    }
+    open_and_close_another_map(&world.nodes[1]).await;
+    let without_datagrams = Link { loss: 1.0, ..Link::default() };
+    world.network.set_link(addr(0), addr(1), without_datagrams.clone());
+    world.network.set_link(addr(2), addr(1), Link { refuse: true, ..without_datagrams.clone() });
     world.nodes.push(started(world.builder(2).seeds(seed(0))).await);
     assert_eq!(world.nodes[2].ready(Until::Members(3), secs(1)).await, Ok(true));
-    sleep(secs(10)).await;
+    open_and_close_another_map(&world.nodes[2]).await;
+    world.network.set_link(addr(2), addr(1), without_datagrams);
     world
+}
+
+/// A node does a push/pull when it opens its first map, which would repair the missed join by chance.
+async fn open_and_close_another_map(node: &Cluster) {
+    node.shared_counter("other").await.unwrap().close(secs(1)).await;
+    sleep(secs(90)).await;
 }
 
 /// Opens the map on node 0, on `writer` and on `reader`, in that order, and checks a lookup after a flush.
@@ -29,8 +36,8 @@ fn assert_flush_reaches(writer: usize, reader: usize) {
     paused(async {
         let world = nodes_with_a_missed_join().await;
         let _first = open(&world.nodes[0]).await;
-        assert_eq!(world.state(1, 2), None);
         let on_writer = open(&world.nodes[writer]).await;
+        assert_eq!(world.state(1, 2), None);
         let on_reader = open(&world.nodes[reader]).await;
         on_writer.insert(1, 1).unwrap();
         assert!(on_writer.flush(secs(1)).await.is_complete());
