@@ -189,6 +189,7 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     assert_eq!(counted_losses(&cluster), lost, "the loss counters differ from the ledger");
     check_reports(&scenario, &deploy, &reports, lost);
     check_requests_and_job(&scenario, &deploy, &shop);
+    values.return_old_disks().await;
     values.run_outage(&deploy).await;
     Outcome { excuse, lost_states: lost, values: outcome }
 }

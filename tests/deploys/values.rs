@@ -450,7 +450,7 @@ impl Values {
                 assert!(excuse.is_some(), "a leave in a planned deploy reports {} as lost", value.name);
                 assert!(!value.settings.is_persisted, "a leave reports the persisted {} as lost", value.name);
             } else if excuse.is_none() || !value.settings.is_persisted {
-                // A persisted value may be on a disk that no replica uses now. The outage checks those.
+                // A persisted value may be on a disk that no replica uses now. `return_old_disks` checks those.
                 value.forbid("without a report of the loss", losses);
             }
         }
@@ -458,17 +458,22 @@ impl Values {
         Outcome { excuse, lost_values, complete_flushes: self.complete_flushes.get() }
     }
 
-    /// If the plan has an outage, starts a replica of the old release on each unused disk, as when retired hosts return.
-    /// Then stops all replicas right after some writes, and starts them again.
+    /// Starts a replica of the old release on each unused disk, as when retired hosts return with outdated files.
+    pub async fn return_old_disks(self: &Rc<Self>) {
+        self.opening_delay.set(Duration::ZERO);
+        if self.values.iter().any(|value| value.settings.is_persisted) {
+            let unused_disks = self.disks.borrow().len() - self.cluster.replicas().len();
+            self.cluster.start(unused_disks, self.beside(async |_| (), Version::Old)).await;
+            sleep(secs(1)).await;
+            self.audit_persisted("after the return of the old disks");
+        }
+    }
+
+    /// If the plan has an outage, stops all replicas right after some writes, and starts them again.
     pub async fn run_outage(self: &Rc<Self>, deploy: &Deploy) {
         if !self.plan.has_outage || self.values.is_empty() {
             return;
         }
-        self.opening_delay.set(Duration::ZERO);
-        let unused_disks = self.disks.borrow().len() - self.cluster.replicas().len();
-        self.cluster.start(unused_disks, self.beside(async |_| (), Version::Old)).await;
-        sleep(secs(1)).await;
-        self.audit_persisted("after the return of the old disks");
         self.fill_without_flush().await;
         self.excuse.set(Some("an outage"));
         let mut outage = Deploy::default();
