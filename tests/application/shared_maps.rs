@@ -309,6 +309,18 @@ fn hundred_thousand_entries_fit_and_only_differences_travel() {
     });
 }
 
+#[cfg(feature = "full")]
+#[test]
+fn smallest_entries_that_fill_max_shared_state_fit_into_the_default_budget() {
+    with_cluster(15, Config::lan(), 1, async |world| {
+        let pooled = world.nodes[0].shared_set::<[u8; 3]>("pooled").await.unwrap();
+        let own = world.nodes[0].shared_set_with::<[u8; 3]>("own", MapOptions::new()).await.unwrap();
+        let keys = (0_u32..).map(|n| n.to_le_bytes()).map(|[a, b, c, _]| [a, b, c]);
+        keys.take_while(|key| pooled.insert(*key).is_ok()).for_each(|key| own.insert(key).unwrap());
+        assert_eq!(own.len(), Config::lan().max_shared_state / 19);
+    });
+}
+
 #[test]
 fn wrong_names_types_and_sizes_are_refused_with_the_reason() {
     with_cluster(11, Config::lan(), 1, async |world| {

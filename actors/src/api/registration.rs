@@ -14,7 +14,7 @@ use crate::messages::{Sharing, ToDelegates};
 use crate::messaging::handlers::HandlerRegistration;
 use crate::node::NodeShared;
 use crate::types::message_type::MessageType;
-use crate::types::peer_message::{FromPeer, PeerMessage, Request};
+use crate::types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
 use crate::types::upload::Upload;
 use crate::types::{LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, SharedState, UserBytes, peer_message};
 
@@ -127,6 +127,10 @@ impl Registration {
 
     pub(crate) fn messages_from<M: PeerMessage>(at: u64, to: Recipient<FromPeer<M>>) -> Self {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::from_peer(number, at, to))
+    }
+
+    pub(crate) fn messages_maybe_from<M: PeerMessage>(to: Recipient<MaybeFromPeer<M>>) -> Self {
+        Self::handler::<M, _>(to, false, HandlerRegistration::maybe_from_peer)
     }
 
     pub(crate) fn requests<M: PeerMessage>(at: u64, to: Recipient<Request<M>>) -> Self {

@@ -168,7 +168,7 @@ fn registrations(replicator: Addr<Replicator>) -> [Registration; 10] {
         Registration::messages::<wire::Confirm>(0, None, replicator.clone().recipient()),
         Registration::messages_from::<wire::Announce>(0, replicator.clone().recipient()),
         Registration::messages_from::<legacy::Changes>(0, replicator.clone().recipient()),
-        Registration::messages::<legacy::Pull>(0, None, replicator.clone().recipient()),
+        Registration::messages_maybe_from::<legacy::Pull>(replicator.clone().recipient()),
         Registration::messages_from::<legacy::HandOver>(0, replicator.clone().recipient()),
         Registration::events(replicator.clone().recipient(), Replay::None),
         Registration::share(replicator),

@@ -10,8 +10,8 @@ use crate::types::ShareError;
 
 const MIN_TTL: Duration = Duration::from_millis(1);
 
-/// Large enough for any map that fits into the default `max_shared_state`.
-const DEFAULT_MAX_BYTES: usize = 64 << 20;
+/// Enough for the smallest entries that fill the default `max_shared_state`, so that adding options never lowers a limit.
+const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
 /// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and counters. They
 /// apply to this node's copy, so a deploy can change them.
@@ -47,7 +47,7 @@ pub(super) enum File {
 }
 
 impl MapOptions {
-    /// Returns the defaults: no TTL, a budget of 64 MiB, no file, and an error for incompatible types.
+    /// Returns the defaults: no TTL, a budget of 80 MiB, no file, and an error for incompatible types.
     pub fn new() -> Self {
         Self { ttl: None, budget: Budget::Own(DEFAULT_MAX_BYTES), file: None, allows_other_types: false }
     }

@@ -4,7 +4,6 @@ use std::rc::Rc;
 
 use actix::{Context, Handler, MessageResult, ResponseActFuture, fut};
 use memberlist_protocol::membership::NodeId;
-use memberlist_protocol::sync::lww_map::Page;
 use memberlist_protocol::wire::native;
 
 use super::Replicator;
@@ -14,7 +13,7 @@ use super::transfer::PullError;
 use super::wire::{Announce, Confirm, Fetch, Fetched, Greet, Greeting, Instance, Push, Receipt};
 use crate::core::after;
 use crate::metrics::DropReason;
-use crate::types::peer_message::FromPeer;
+use crate::types::peer_message::{FromPeer, MaybeFromPeer};
 use crate::types::{Export, Merge, MissingReason, SharedState};
 
 /// About this many holders greet a node that announces itself.
@@ -137,10 +136,14 @@ impl Handler<FromPeer<Changes>> for Replicator {
     }
 }
 
-impl Handler<Pull> for Replicator {
+impl Handler<MaybeFromPeer<Pull>> for Replicator {
     type Result = ResponseActFuture<Self, Pulled>;
 
-    fn handle(&mut self, pull: Pull, _: &mut Context<Self>) -> Self::Result {
+    fn handle(
+        &mut self,
+        MaybeFromPeer { from, msg: pull }: MaybeFromPeer<Pull>,
+        _: &mut Context<Self>,
+    ) -> Self::Result {
         // Version 0.1.2 stops at the first holder that answers, so a copy that is being filled must not answer.
         let map = self.find(&pull.name).filter(|map| map.replica.is_open());
         self.answer_with_page(map, move |map| {
@@ -149,7 +152,8 @@ impl Handler<Pull> for Replicator {
             if let Some(why) = replica.mismatch(&pull.types) {
                 return Pulled::OtherTypes(replica.fingerprint, why);
             }
-            let page: Page = replica.update(|contents, _| {
+            from.inspect(|from| drop(map.learn(from)));
+            let page = replica.update(|contents, _| {
                 let since = contents.history.gap.map_or(0, |gap| gap.provisional_before);
                 contents.map.page_since(since, &pull.digest, pull.after.as_deref(), map.page_size(usize::MAX))
             });

@@ -77,6 +77,16 @@ impl<M: PeerMessage> Message for FromPeer<M> {
     type Result = M::Result;
 }
 
+/// Like [`FromPeer`], but also delivered if the sender's address cannot be verified.
+pub(crate) struct MaybeFromPeer<M> {
+    pub(crate) from: Option<NodeId>,
+    pub(crate) msg: M,
+}
+
+impl<M: Message> Message for MaybeFromPeer<M> {
+    type Result = M::Result;
+}
+
 /// A message together with its sender and the time until which the sender waits for the answer, for
 /// handlers that were registered with [`Cluster::serve_requests`](crate::Cluster::serve_requests).
 #[derive(Clone, Debug, PartialEq, Eq)]

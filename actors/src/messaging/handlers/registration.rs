@@ -17,7 +17,7 @@ use crate::core::tasks::LocalTask;
 use crate::messages::ToDelegates;
 use crate::node::NodeLocal;
 use crate::types::message_type::MessageType;
-use crate::types::peer_message::{FromPeer, PeerMessage, Request};
+use crate::types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
 use crate::types::upload::Upload;
 use crate::types::{Sender, UserBytes};
 
@@ -60,7 +60,15 @@ impl HandlerRegistration {
         })
     }
 
-    /// The same, which also gets the deadlines of requests.
+    /// The same, which also gets the messages of unverified senders.
+    pub(crate) fn maybe_from_peer<M: PeerMessage>(number: u64, to: Recipient<MaybeFromPeer<M>>) -> Self {
+        Self::queued(number, 0, None, to, |from, _| {
+            let from = from.id().cloned();
+            Some(|msg| MaybeFromPeer { from, msg })
+        })
+    }
+
+    /// Like [`from_peer`](Self::from_peer), but also gets the deadlines of requests.
     pub(crate) fn requests<M: PeerMessage>(number: u64, at: u64, to: Recipient<Request<M>>) -> Self {
         Self::queued(number, at, None, to, |from, deadline| {
             let from = from.id()?.clone();
