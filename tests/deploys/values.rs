@@ -72,9 +72,9 @@ impl Plan {
             } else {
                 Duration::ZERO
             },
-            // With 20, a node no longer asks all members at once when it opens a value.
+            // With 40, a node no longer asks all members at once when it opens a value.
             bystanders: match rng.random_range(0..40) {
-                0 => 20,
+                0 => 40,
                 1..=4 => 2,
                 _ => 0,
             },
