@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// What a copy knows about its past. Times are microseconds since 1970.
+/// The lineage of a copy. Times are microseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
     /// When the oldest ancestor of this copy was created. A copy knows nothing about removals before that.

@@ -32,7 +32,7 @@ pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
 /// This many keys are checked at first, and later one in this many.
 const KEY_SAMPLE: usize = 64;
 
-/// What all copies on one node have in common.
+/// The state that all copies on one node share.
 pub(super) struct Common {
     pub(super) node: Arc<NodeShared>,
     pub(super) clock: Arc<dyn Network>,

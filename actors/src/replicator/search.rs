@@ -54,7 +54,7 @@ const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 
-/// What the members have answered in one search.
+/// The combined answers of one search.
 #[derive(Default)]
 struct Findings {
     has_source: bool,
@@ -166,7 +166,7 @@ impl Replication {
             JoinState::Alone { was_joined: false, failed } if failed.is_empty() => {
                 !attempts.has_seeds() || self.uptime() >= REDISCOVERY_TIME
             }
-            // Unless the others have left, this node may be cut off from them.
+            // Unless its peers have left, this node may be cut off from them.
             JoinState::Alone { was_joined: true, .. } => {
                 view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0
             }
@@ -241,7 +241,7 @@ impl Replication {
         let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();
         if !expected.is_empty() {
             push_pull_now(&self.node.shared).await;
-            // The others have left meanwhile.
+            // A holder that is still not a member has left.
             let members = expected.iter().filter(|id| self.node.present(id).is_some());
             join_all(members.map(|id| self.greet(id))).await;
         }

@@ -1,4 +1,4 @@
-//! What a shared map reports about its replication.
+//! The reports of a shared map about its replication.
 
 use memberlist_protocol::membership::NodeId;
 use serde::{Deserialize, Serialize};
