@@ -63,6 +63,11 @@ impl ValueLedger {
         self.writes.keys().copied().collect()
     }
 
+    /// Returns whether the latest write to a key is a removal.
+    pub fn is_removed(&self, key: u32) -> bool {
+        self.writes.get(&key).and_then(|writes| writes.last()).is_some_and(|write| write.value.is_none())
+    }
+
     /// Returns the time before which all writes have expired on this copy.
     pub fn expired_before(&self, copy: usize, now: SystemTime) -> Option<SystemTime> {
         let copy = &self.copies[copy];

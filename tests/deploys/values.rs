@@ -479,7 +479,11 @@ impl Values {
         let mut outage = Deploy::default();
         (outage.order, outage.batch_size, outage.grace_period) =
             (DeployOrder::StopFirst, usize::MAX, deploy.grace_period);
-        let has_entries = |value: &&Value| value.running().iter().any(|copy| !copy.handle.keys().is_empty());
+        // A copy may still show a key whose removal arrives during the leave.
+        let has_entries = |value: &&Value| {
+            let mut keys = value.running().into_iter().flat_map(|copy| copy.handle.keys());
+            keys.any(|key| !value.ledger.borrow().is_removed(key))
+        };
         let doomed: Vec<_> = self
             .values
             .iter()
