@@ -277,6 +277,10 @@ fn live_together(dialect: impl FnOnce() -> Dialect) {
         leaving.tell("leave").await;
         wait_until("a node sees a leave", || ours[0].state("go-1") == Some(MemberState::Left)).await;
         sees(&mut staying, |seen| seen.len() == 2).await;
+        // Gossip may have reached the partners before this node.
+        for (name, state) in [("rust-1", MemberState::Left), ("rust-2", MemberState::Dead)] {
+            wait_until("a node sees that a Rust node is gone", || ours[0].state(name) == Some(state)).await;
+        }
         assert_eq!(ours[0].cluster.view().alive_count(), 2);
     });
 }
