@@ -343,6 +343,10 @@ fn leader_is_one_member_until_it_is_killed_or_leaves_and_none_without_a_majority
     assert!(abe.end().success());
     // Of the two that have not left one is dead, and one of two is no majority.
     max.wait("abe leads no more");
+    // A leave stops the job first. Until its leave message arrives, two of three are a majority.
+    if max.wait_for("max (this node) leads", Duration::from_secs(1)).is_ok() {
+        max.wait("max (this node) leads no more");
+    }
     let alone = max.wait_for("max (this node) leads", Duration::from_secs(5));
     assert!(alone.is_err(), "{:?}", max.read);
 }
