@@ -65,7 +65,7 @@ impl Cluster {
     /// Opens a set, as [`shared_map_with`](Self::shared_map_with) opens a map.
     ///
     /// # Errors
-    /// Those of [`shared_map_with`](Self::shared_map_with).
+    /// The same errors as [`shared_map_with`](Self::shared_map_with).
     pub async fn shared_set_with<T: Shareable>(
         &self,
         name: &str,
@@ -77,7 +77,7 @@ impl Cluster {
     /// Opens a cell, as [`shared_map_with`](Self::shared_map_with) opens a map.
     ///
     /// # Errors
-    /// Those of [`shared_map_with`](Self::shared_map_with).
+    /// The same errors as [`shared_map_with`](Self::shared_map_with).
     pub async fn shared_cell_with<T: Shareable>(
         &self,
         name: &str,
@@ -89,7 +89,7 @@ impl Cluster {
     /// Opens a counter, as [`shared_map_with`](Self::shared_map_with) opens a map.
     ///
     /// # Errors
-    /// Those of [`shared_map_with`](Self::shared_map_with). A TTL is [`ShareError::Options`].
+    /// The same errors as [`shared_map_with`](Self::shared_map_with). A TTL is [`ShareError::Options`].
     pub async fn shared_counter_with(
         &self,
         name: &str,
@@ -119,7 +119,7 @@ impl Cluster {
     /// Opens a set, as [`shared_map`](Self::shared_map) opens a map.
     ///
     /// # Errors
-    /// Those of [`shared_map`](Self::shared_map).
+    /// The same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_set<T: Shareable>(&self, name: &str) -> Result<SharedSet<T>, ShareError> {
         self.shared_map(name).await.map(SharedSet)
     }
@@ -127,7 +127,7 @@ impl Cluster {
     /// Opens a cell, as [`shared_map`](Self::shared_map) opens a map.
     ///
     /// # Errors
-    /// Those of [`shared_map`](Self::shared_map).
+    /// The same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_cell<T: Shareable>(&self, name: &str) -> Result<SharedCell<T>, ShareError> {
         self.shared_map(name).await.map(SharedCell)
     }
@@ -135,7 +135,7 @@ impl Cluster {
     /// Opens a counter, as [`shared_map`](Self::shared_map) opens a map.
     ///
     /// # Errors
-    /// Those of [`shared_map`](Self::shared_map).
+    /// The same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_counter(&self, name: &str) -> Result<SharedCounter, ShareError> {
         SharedCounter::new(self.shared_map(name).await?)
     }

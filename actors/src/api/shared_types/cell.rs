@@ -21,7 +21,7 @@ impl<T: Shareable> SharedCell<T> {
     /// Sets the value, and restarts its TTL.
     ///
     /// # Errors
-    /// Those of [`SharedMap::insert`].
+    /// The same errors as [`SharedMap::insert`].
     pub fn set(&self, value: T) -> Result<(), ShareError> {
         self.0.insert((), value)
     }
@@ -29,7 +29,7 @@ impl<T: Shareable> SharedCell<T> {
     /// Removes the value.
     ///
     /// # Errors
-    /// Those of [`SharedMap::remove`].
+    /// The same errors as [`SharedMap::remove`].
     pub fn clear(&self) -> Result<(), ShareError> {
         self.0.remove(&())
     }

@@ -58,7 +58,7 @@ impl SharedCounter {
     /// Adds a number, which may be negative.
     ///
     /// # Errors
-    /// Those of [`SharedMap::insert`].
+    /// The same errors as [`SharedMap::insert`].
     pub fn add(&self, number: i64) -> Result<(), ShareError> {
         self.replica().write(&self.own_share, |map| {
             let share = map.get(&self.own_share);
@@ -74,7 +74,7 @@ impl SharedCounter {
     /// received the reset keeps its whole share.
     ///
     /// # Errors
-    /// Those of [`SharedMap::remove`].
+    /// The same errors as [`SharedMap::remove`].
     pub fn clear(&self) -> Result<(), ShareError> {
         self.shares.clear()
     }

@@ -88,7 +88,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// Removes a key. This also overrides earlier writes to it that this node has not seen yet.
     ///
     /// # Errors
-    /// Those of [`insert`](Self::insert). A full map can still remove the keys that it has.
+    /// The same errors as [`insert`](Self::insert). A full map can still remove the keys that it has.
     pub fn remove<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Result<(), ShareError> {
         self.replica.write(&encode(key)?, |_| None)
     }
@@ -97,7 +97,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// node has not seen yet stay.
     ///
     /// # Errors
-    /// Those of [`remove`](Self::remove).
+    /// The same errors as [`remove`](Self::remove).
     pub fn clear(&self) -> Result<(), ShareError> {
         self.replica.clear()
     }

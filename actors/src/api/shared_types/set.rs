@@ -24,7 +24,7 @@ impl<T: Shareable> SharedSet<T> {
     /// Adds an element, and restarts its TTL.
     ///
     /// # Errors
-    /// Those of [`SharedMap::insert`].
+    /// The same errors as [`SharedMap::insert`].
     pub fn insert(&self, element: T) -> Result<(), ShareError> {
         self.0.insert(element, ())
     }
@@ -32,7 +32,7 @@ impl<T: Shareable> SharedSet<T> {
     /// Removes an element.
     ///
     /// # Errors
-    /// Those of [`SharedMap::remove`].
+    /// The same errors as [`SharedMap::remove`].
     pub fn remove<Q: ToOwned<Owned = T> + Serialize + ?Sized>(&self, element: &Q) -> Result<(), ShareError> {
         self.0.remove(element)
     }
@@ -40,7 +40,7 @@ impl<T: Shareable> SharedSet<T> {
     /// Removes all elements, as [`SharedMap::clear`] does.
     ///
     /// # Errors
-    /// Those of [`SharedMap::remove`].
+    /// The same errors as [`SharedMap::remove`].
     pub fn clear(&self) -> Result<(), ShareError> {
         self.0.clear()
     }
