@@ -33,7 +33,7 @@ use reasons::Reason;
 #[cfg(feature = "metrics")]
 pub use reporter::Reporter;
 pub use samples::{Described, Kind, Sample, Value, histograms};
-pub use services::{JobMetrics, KeyedMetrics};
+pub use services::{JobMetrics, KeyedMetrics, ScheduleMetrics};
 pub(crate) use table::Counters;
 pub use table::{Metrics, TABLE};
 
@@ -116,6 +116,7 @@ impl Counters {
             accusers: self.accusers.names(),
             keyed: self.keyed.read(),
             jobs: self.jobs.read(),
+            schedules: self.schedules.read(),
             other_accusers: self.accusers.others(),
             suspicion_time: [
                 ("refuted", self.suspicion_refuted.read()),

@@ -25,7 +25,7 @@ use crate::core::refused_peers::RefusedPeer;
 use crate::messages::{AfterPing, ToDelegates, ToDetector};
 use crate::messaging::datagrams::{Target, UntypedDatagram};
 use crate::messaging::own_broadcasts::{Broadcast, Spread};
-use crate::metrics::{JobMetrics, KeyedMetrics, Metrics};
+use crate::metrics::{JobMetrics, KeyedMetrics, Metrics, ScheduleMetrics};
 use crate::security::Keyring;
 use crate::supervisor::lock;
 use crate::types::errors::ConfigError;
@@ -278,6 +278,12 @@ impl Cluster {
     #[doc(hidden)]
     pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {
         self.node().counters.jobs.entry(name)
+    }
+
+    /// Returns the metrics of the scheduled job of a name, for the services crate to update.
+    #[doc(hidden)]
+    pub fn schedule_metrics(&self, name: &str) -> Arc<Mutex<ScheduleMetrics>> {
+        self.node().counters.schedules.entry(name)
     }
 
     /// Sets the metadata that the others see. The future is ready when this node has applied the change and begun to gossip it.

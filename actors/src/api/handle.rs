@@ -84,6 +84,7 @@ impl HandleNode {
 
     /// The counters and queue lengths, as of now.
     pub(crate) fn metrics(&self) -> Metrics {
+        self.counters.schedules.update_overdue(self.network.time_of_day());
         let mut metrics = self.counters.read();
         metrics.inboxes = self.mailboxes.metrics();
         let links = self.links.all();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
 
 use memberlist_protocol::membership::Name;
 
@@ -40,6 +41,29 @@ pub struct JobMetrics {
     pub events: BTreeMap<&'static str, u64>,
 }
 
+/// The metrics of one scheduled job on one node. Times come from the job's record, so every replica reports them. The
+/// counters only include the events on this node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScheduleMetrics {
+    /// When the last successful run ended, on any replica.
+    pub last_success: Option<SystemTime>,
+    /// The duration of that run.
+    pub last_duration: Duration,
+    /// The next occurrence that has not been started or skipped.
+    pub next_occurrence: Option<SystemTime>,
+    /// The time at which the job is overdue, unless a run succeeds first.
+    pub overdue_at: Option<SystemTime>,
+    /// For how long the job has been overdue. It is zero while the job is on time.
+    pub overdue: Duration,
+    /// The failed runs, by reason: `error`, `panic`, or `lost` if a run was cut off without a result, as in a crash.
+    pub failures: BTreeMap<&'static str, u64>,
+    /// The occurrences that will never have a complete run, by reason: `downtime`, `overrun` or `failures`.
+    pub skipped: BTreeMap<&'static str, u64>,
+    /// True while the job's record is more than an hour ahead of this node's clock.
+    pub is_record_ahead: bool,
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -57,6 +81,17 @@ impl<T: Clone + Default> ByName<T> {
 
     pub(crate) fn read(&self) -> BTreeMap<Name, T> {
         lock(&self.0).iter().map(|(name, metrics)| (name.clone(), lock(metrics).clone())).collect()
+    }
+}
+
+impl ByName<ScheduleMetrics> {
+    /// Updates how long each job has been overdue. The node does this, because the job's own thread may be blocked.
+    pub(crate) fn update_overdue(&self, now: SystemTime) {
+        for metrics in lock(&self.0).values() {
+            let mut metrics = lock(metrics);
+            metrics.overdue =
+                metrics.overdue_at.and_then(|at| now.duration_since(at).ok()).unwrap_or_default();
+        }
     }
 }
 

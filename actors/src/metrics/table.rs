@@ -15,7 +15,7 @@ use super::histogram::{Buckets, ByteSizes, LongTimes, ShortTimes};
 use super::lanes::LaneCounters;
 use super::reasons::REASONS;
 use super::samples::{Described, Kind, Sample, ToSamples};
-use super::services::{ByName, JobMetrics, KeyedMetrics, part};
+use super::services::{ByName, JobMetrics, KeyedMetrics, ScheduleMetrics, part};
 use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, MapMetrics, Reason};
 
 /// The type of a counter: a plain number unless its row says otherwise.
@@ -85,6 +85,8 @@ macro_rules! metrics_table {
             pub keyed: BTreeMap<Name, KeyedMetrics>,
             /// The jobs for which this node stands by or has stood by, by name.
             pub jobs: BTreeMap<Name, JobMetrics>,
+            /// The jobs that this node schedules or has scheduled, by name.
+            pub schedules: BTreeMap<Name, ScheduleMetrics>,
             /// The shared maps, sets, cells and counters that are open on this node, by name.
             pub maps: BTreeMap<Name, MapMetrics>,
         }
@@ -116,6 +118,7 @@ metrics_table! {
         pub(crate) accusers: Accusers,
         pub(crate) keyed: ByName<KeyedMetrics>,
         pub(crate) jobs: ByName<JobMetrics>,
+        pub(crate) schedules: ByName<ScheduleMetrics>,
         pub(crate) suspicion_refuted: Buckets<LongTimes>,
         pub(crate) suspicion_dead: Buckets<LongTimes>,
         pub(crate) suspicion_left: Buckets<LongTimes>,
