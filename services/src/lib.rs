@@ -14,6 +14,7 @@ mod register;
 mod registration;
 mod registry;
 mod relay;
+mod schedule;
 mod service;
 mod services;
 mod standby;
@@ -34,6 +35,7 @@ pub use self::keyed::{
 pub use self::register::PostgresRegister;
 pub use self::register::{MemoryRegister, Register, RegisterFailure};
 pub use self::registration::Registration;
+pub use self::schedule::{Schedule, ScheduleError};
 pub use self::service::{Choice, Service};
 pub use self::services::{MAX_BYTES, Services};
 pub use self::subscriber::{TopicEvent, TopicMessage};
