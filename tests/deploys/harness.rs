@@ -110,6 +110,24 @@ async fn wall_clock_is_virtual_and_can_be_set_for_one_replica(
     Ok(())
 }
 
+#[cluster_test]
+async fn advancing_the_clocks_keeps_their_offsets_and_fires_no_timer(cluster: TestCluster) {
+    cluster.start(3, ticker).await;
+    cluster.set_clock(1, cluster.now() - secs(60));
+    cluster.set_clock(2, cluster.now() + secs(5));
+    let (begin, steps) = (cluster.now(), cluster.app::<Rc<Cell<u32>>>(0));
+    steps.set(0);
+
+    cluster.advance_clocks(secs(86_400));
+    cluster.run_for(secs(10)).await;
+    assert_eq!(cluster.now(), begin + secs(86_410));
+    assert!((99..=101).contains(&steps.get()), "{steps:?}");
+
+    cluster.start(1, ticker).await;
+    let (now, clocks) = (cluster.now(), [0, 1, 2, 3].map(|number| cluster.node(number).now()));
+    assert_eq!(clocks, [now, now - secs(60), now + secs(5), now]);
+}
+
 #[cluster_test(seeds = 5)]
 #[should_panic = "the fourth seed"]
 async fn each_seed_is_run(cluster: TestCluster) {

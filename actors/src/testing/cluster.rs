@@ -317,6 +317,17 @@ impl TestCluster {
         self.replica(number).set_clock(time);
     }
 
+    /// Moves the correct time and the wall clock of every node forward by `duration`, to skip the idle hours before a
+    /// scheduled job. A clock that was [set](Self::set_clock) keeps its offset, and replicas that start later have the new
+    /// time.
+    ///
+    /// No virtual time passes, so timers are not affected, and the call costs nothing however far the clocks move. Follow
+    /// it with [`run_for`](Self::run_for), because the replicas notice the new time only when they next read the clock.
+    /// To the nodes, a long step looks like a suspended host: each node confirms its membership with its peers again.
+    pub fn advance_clocks(&self, duration: Duration) {
+        self.0.network.advance_time_of_day(duration);
+    }
+
     /// Returns the correct virtual wall-clock time.
     pub fn now(&self) -> SystemTime {
         self.0.network.time_of_day()

@@ -7,8 +7,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
-use tokio::time::Instant;
-
 use crate::network::{Binding, Network};
 use crate::supervisor::lock;
 use crate::testing::memory::MemoryNetwork;
@@ -87,8 +85,8 @@ impl Resolver for NodeResolver {
 #[derive(Clone)]
 pub(super) struct WallClock {
     network: MemoryNetwork,
-    /// The time that was set last, and when.
-    setting: Arc<Mutex<Option<(SystemTime, Instant)>>>,
+    /// The time that was set last, and the correct time at that moment.
+    setting: Arc<Mutex<Option<(SystemTime, SystemTime)>>>,
 }
 
 impl WallClock {
@@ -101,7 +99,7 @@ impl WallClock {
     }
 
     pub(super) fn set(&self, time: SystemTime) {
-        *lock(&self.setting) = Some((time, Instant::now()));
+        *lock(&self.setting) = Some((time, self.network.time_of_day()));
     }
 }
 
@@ -111,8 +109,9 @@ impl Network for WallClock {
     }
 
     fn time_of_day(&self) -> SystemTime {
+        let correct = self.network.time_of_day();
         lock(&self.setting)
-            .map_or_else(|| self.network.time_of_day(), |(time, set_at)| time + set_at.elapsed())
+            .map_or(correct, |(time, set_at)| time + correct.duration_since(set_at).unwrap_or_default())
     }
 
     fn note_start(&self, name: &str, rng_seed: u64) -> u64 {

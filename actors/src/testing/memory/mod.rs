@@ -17,6 +17,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::network::{Binding, Connection, Dialing, Endpoint, Network, copy};
+use crate::supervisor::lock;
 use crate::testing::trace::Trace;
 
 mod segments;
@@ -100,6 +101,8 @@ const BEGIN: Duration = Duration::from_secs(1_800_000_000);
 /// The parts of a network that its clones, endpoints and streams share.
 struct MemoryShared {
     begun: Instant,
+    /// How far the time of day has been advanced beyond tokio's clock.
+    advanced: Mutex<Duration>,
     state: Mutex<MemoryState>,
     /// Notifies the driver that something falls due before it would wake, or that the network is gone.
     earlier: Arc<Notify>,
@@ -123,9 +126,15 @@ impl MemoryNetwork {
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(MemoryShared {
             begun: Instant::now(),
+            advanced: Mutex::default(),
             state: Mutex::new(MemoryState::new(seed)),
             earlier: Arc::default(),
         }))
+    }
+
+    /// Moves the time of day forward, without affecting timers or traffic.
+    pub(crate) fn advance_time_of_day(&self, duration: Duration) {
+        *lock(&self.0.advanced) += duration;
     }
 
     /// Records into `trace`, by the addresses bound: "datagram" or "lost" and "chunk" with their bytes when
@@ -408,7 +417,7 @@ impl Network for MemoryNetwork {
     /// The time of day on this network. It begins with the network and follows tokio's clock, so
     /// that a run repeats.
     fn time_of_day(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + BEGIN + self.0.begun.elapsed()
+        SystemTime::UNIX_EPOCH + BEGIN + self.0.begun.elapsed() + *lock(&self.0.advanced)
     }
 
     fn note_start(&self, name: &str, rng_seed: u64) -> u64 {
