@@ -38,6 +38,7 @@ mod options;
 mod persistence;
 mod pull;
 mod push;
+mod refresh;
 mod replica;
 mod replicas;
 mod replication;
@@ -85,6 +86,7 @@ impl Replicator {
         match message {
             ToReplicator::Advance { map } => self.advance(map),
             ToReplicator::Flush { map, within, reply } => self.flush(map, within, reply),
+            ToReplicator::Refresh { map, within, reply } => self.refresh(map, within, reply),
             ToReplicator::Close { map, within, reply } => self.close(map, within, reply),
             ToReplicator::HandOver { within, reply } => self.hand_over(within, reply),
         }
@@ -135,13 +137,28 @@ impl Replicator {
         state.maps.insert(number, (map, turn.next));
     }
 
-    fn flush(&self, number: u64, within: Duration, mut reply: Reply<FlushReport>) {
+    fn flush(&self, number: u64, within: Duration, reply: Reply<FlushReport>) {
+        self.report("flush", number, reply, async move |map| map.flush(after(within)).await);
+    }
+
+    fn refresh(&self, number: u64, within: Duration, reply: Reply<FlushReport>) {
+        self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
+    }
+
+    /// Runs a task for a handle, until the caller stops waiting or the map is closed.
+    fn report(
+        &self,
+        task_name: &'static str,
+        number: u64,
+        mut reply: Reply<FlushReport>,
+        task: impl AsyncFnOnce(&Replication) -> FlushReport + 'static,
+    ) {
         let Some(map) = self.get(number) else { return };
-        self.node.spawn("flush", async move {
+        self.node.spawn(task_name, async move {
             let report = tokio::select! {
                 biased;
                 () = reply.closed() => None,
-                report = map.unless_closed(map.flush(after(within))) => report,
+                report = map.unless_closed(task(&map)) => report,
             };
             if let Some(report) = report {
                 let _ = reply.send(report);

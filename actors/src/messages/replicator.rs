@@ -16,6 +16,8 @@ messages! {
     "advance" Advance { map: u64 },
     /// From a handle: wait until the holders and the file have this node's writes.
     "flush" Flush { map: u64, within: Duration, reply: Reply<FlushReport> },
+    /// From a handle: read every reachable holder.
+    "refresh" Refresh { map: u64, within: Duration, reply: Reply<FlushReport> },
     /// From a handle: hand the map over, and free it.
     "close" Close { map: u64, within: Duration, reply: Reply<FlushReport> },
     /// From a leave: hand all maps over. The reply names those that are lost.

@@ -141,6 +141,12 @@ impl Replica {
         report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
     }
 
+    pub(crate) async fn refresh(&self, within: Duration) -> FlushReport {
+        let report =
+            request(self.node(), |reply| ToReplicator::Refresh { map: self.number, within, reply }).await;
+        report.unwrap_or(FlushReport::empty(SyncState::Unsynced))
+    }
+
     pub(crate) async fn close(&self, within: Duration) -> FlushReport {
         let report =
             request(self.node(), |reply| ToReplicator::Close { map: self.number, within, reply }).await;

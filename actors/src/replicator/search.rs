@@ -275,7 +275,7 @@ impl Replication {
     }
 
     /// Pulls from a member that may not be a holder. The member stays unasked unless it answers.
-    async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
+    pub(super) async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
         let result = tokio::select! {
             biased;
             result = self.pull(id) => result,

@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::time::Duration;
 
 use memberlist_protocol::sync::lww_map::LwwMap;
 use serde::Serialize;
@@ -10,7 +11,7 @@ use super::encoding::{self, Shareable, decode, encode, encode_readable};
 use super::replication::replication_methods;
 use super::watch::MapEvents;
 use crate::replicator::Replica;
-use crate::types::ShareError;
+use crate::types::{FlushReport, ShareError};
 
 /// A map that is replicated to all nodes that open it: see
 /// [`Cluster::shared_map_with`](crate::Cluster::shared_map_with). Clones refer to the same map.
@@ -127,6 +128,13 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     #[doc(alias = "subscribe")]
     pub fn events(&self) -> MapEvents<K> {
         MapEvents::new(self.replica.clone())
+    }
+
+    /// Fetches the writes of every reachable holder, for the services crate. In the report, `confirmed` lists the
+    /// holders that were read.
+    #[doc(hidden)]
+    pub async fn refresh(&self, within: Duration) -> FlushReport {
+        self.replica.refresh(within).await
     }
 }
 
