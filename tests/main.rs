@@ -20,6 +20,8 @@ mod observability;
 mod overload;
 #[cfg(feature = "full")]
 mod partitions;
+#[cfg(feature = "full")]
+mod scheduled_jobs;
 mod service_registry;
 mod supervision;
 #[cfg(feature = "full")]

@@ -1,9 +1,10 @@
 //! Jobs: futures of the application that run on the node that holds their name.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,7 @@ use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::join_gate::refusal;
 use crate::keyed::panic_text;
+use crate::registration::Registration;
 use crate::services::Services;
 use crate::state::now;
 
@@ -44,13 +46,15 @@ impl Services {
     /// [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job whose thread hangs keeps the name.
     /// [`Numbered::while_claimed`](crate::Numbered::while_claimed) has neither limitation.
     ///
+    /// Use this for endless work, such as a consumer of a queue. For work at fixed times or intervals, use
+    /// [`schedule`](Services::schedule), because each new holder of the name calls this job again.
+    ///
     /// ```
-    /// # use {actix_memberlist_services::{RegisterError, Services}, std::time::Duration};
-    /// # async fn sweep() {}
+    /// # use actix_memberlist_services::{RegisterError, Services};
+    /// # async fn forward_next_event() {}
     /// # async fn example(services: Services) -> Result<(), RegisterError> {
-    /// services.while_claimed("cron", async || loop {
-    ///     sweep().await;
-    ///     actix::clock::sleep(Duration::from_secs(60)).await;
+    /// services.while_claimed("outbox", async || loop {
+    ///     forward_next_event().await;
     /// }).await
     /// # }
     /// ```
@@ -64,22 +68,44 @@ impl Services {
     ) -> Result<T, RegisterError> {
         let (mut runs, mut delay) = (JobRuns::new(&self.inner, name)?, Duration::ZERO);
         loop {
-            let mut interrupted = self.inner.jobs.interruption.subscribe();
-            let (key, serve) = ((name.into(), JOB.into()), Arc::new(|_: &Cluster, _| Ok(None)));
-            let claim = self.wait_for(key, Arc::new(|| true), serve, std::mem::take(&mut delay)).await?;
+            let mut leave = self.inner.jobs.leave.subscribe();
+            let claim = self.wait_for_job(name, std::mem::take(&mut delay)).await?;
             // A leave waits until this is dropped, which happens after the job is dropped.
             let _running = self.inner.jobs.running.subscribe();
             tokio::select! {
                 biased;
-                ended = claim.ended() => if ended == Ended::Unknown {
-                    return Err(Stopped.into());
-                },
-                _ = interrupted.changed() => {}
-                outcome = self.while_up_to_date(runs.run(async { job().await })) => match outcome {
-                    Ok(result) => return Ok(result),
-                    Err(backoff) => delay = backoff,
+                _ = leave.changed() => {}
+                outcome = self.while_held(&claim, runs.run(async { job().await })) => match outcome? {
+                    Some(Ok(result)) => return Ok(result),
+                    Some(Err(backoff)) => delay = backoff,
+                    None => {}
                 },
             }
+        }
+    }
+
+    /// Stands by for the name of a job, after `delay`, until this node has claimed it.
+    pub(crate) async fn wait_for_job(
+        &self,
+        name: &str,
+        delay: Duration,
+    ) -> Result<Registration, RegisterError> {
+        let (key, serve) = ((name.into(), JOB.into()), Arc::new(|_: &Cluster, _| Ok(None)));
+        self.wait_for(key, Arc::new(|| true), serve, delay).await
+    }
+
+    /// Runs a job while a claim is valid. Returns `None` if the job was dropped first.
+    pub(crate) async fn while_held<T>(
+        &self,
+        claim: &Registration,
+        job: impl Future<Output = T>,
+    ) -> Result<Option<T>, Stopped> {
+        let mut refusal = self.inner.jobs.refusal.subscribe();
+        tokio::select! {
+            biased;
+            ended = claim.ended() => if ended == Ended::Unknown { Err(Stopped) } else { Ok(None) },
+            _ = refusal.changed() => Ok(None),
+            result = self.while_up_to_date(job) => Ok(Some(result)),
         }
     }
 
@@ -99,23 +125,35 @@ impl Services {
     }
 }
 
-/// Stops the jobs of a node that do not use a register.
+/// A leave of this node.
+#[derive(Clone)]
+pub(crate) struct Leave {
+    node: NodeId,
+    /// When the node stops waiting for its jobs.
+    pub(crate) deadline: Instant,
+    /// When the leave counts as cancelled, if the node is still the same member.
+    cancelled_at: Instant,
+}
+
+/// The jobs of a node. Numbered jobs of `while_claimed` are not included, because their hosts stop them.
 #[derive(Default)]
 pub(crate) struct Jobs {
-    /// Each change drops the running jobs. The value is the instance that leaves, and the time at which its leave counts
-    /// as cancelled.
-    interruption: watch::Sender<Option<(NodeId, Instant)>>,
-    /// Each running job holds a receiver.
-    running: watch::Sender<()>,
+    /// The latest leave.
+    pub(crate) leave: watch::Sender<Option<Leave>>,
+    /// Each change drops the jobs that hold a claim.
+    refusal: watch::Sender<()>,
+    /// Each job that a leave waits for holds a receiver.
+    pub(crate) running: watch::Sender<()>,
+    /// The names of the scheduled jobs.
+    scheduled: Mutex<BTreeSet<Arc<str>>>,
 }
 
 impl Jobs {
-    /// Stops all jobs, and waits until they have been dropped.
-    pub(crate) async fn stop_for_leave(&self, node: NodeId, leave: BeforeLeave) {
-        let cancelled_at =
-            leave.deadline + leave.deadline.saturating_duration_since(now()) + Duration::from_secs(1);
-        self.interruption.send_replace(Some((node.clone(), cancelled_at)));
-        if timeout_at(leave.deadline.into(), self.running.closed()).await.is_err() {
+    /// Stops all jobs, and waits until they have ended.
+    pub(crate) async fn stop_for_leave(&self, node: NodeId, BeforeLeave { deadline, .. }: BeforeLeave) {
+        let cancelled_at = deadline + deadline.saturating_duration_since(now()) + Duration::from_secs(1);
+        self.leave.send_replace(Some(Leave { node: node.clone(), deadline, cancelled_at }));
+        if timeout_at(deadline.into(), self.running.closed()).await.is_err() {
             let (node, jobs) = (node.name(), self.running.receiver_count());
             tracing::warn!(
                 node,
@@ -127,24 +165,26 @@ impl Jobs {
 
     /// Stops the jobs that started while no seed was reachable, once a seed refuses this node.
     pub(crate) fn stop_if_refused(&self, node: &Cluster) {
-        if !self.running.is_closed() && refusal(&node.join_state()).is_some() {
-            self.interruption.send_modify(|_| {});
+        if !self.refusal.is_closed() && refusal(&node.join_state()).is_some() {
+            self.refusal.send_replace(());
         }
     }
 
     pub(crate) fn is_leaving(&self, node: &Cluster) -> bool {
-        let leave = self.interruption.borrow();
-        leave
-            .as_ref()
-            .is_some_and(|(id, cancelled_at)| *id == node.view().local().id && now() < *cancelled_at)
+        let leave = self.leave.borrow();
+        leave.as_ref().is_some_and(|leave| leave.node == node.view().local().id && now() < leave.cancelled_at)
+    }
+
+    pub(crate) fn scheduled(&self) -> MutexGuard<'_, BTreeSet<Arc<str>>> {
+        self.scheduled.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Counts the runs of one job, and catches their panics.
+/// Runs a job of `while_claimed`, and backs off after its panics.
 pub(crate) struct JobRuns {
     node: NodeId,
     name: Box<str>,
-    metrics: Arc<Mutex<JobMetrics>>,
+    metrics: RunCounter,
     backoff: Backoff,
 }
 
@@ -152,24 +192,40 @@ impl JobRuns {
     pub(crate) fn new(inner: &Inner, name: &str) -> Result<Self, RegisterError> {
         check_name(name).map_err(|why| RegisterError::text(name, why))?;
         let node = inner.node.upgrade().ok_or(Stopped)?;
-        let metrics = node.job_metrics(name);
-        for event in ["started", "finished", "interrupted", "panicked"] {
-            metrics.lock().unwrap_or_else(PoisonError::into_inner).events.entry(event).or_default();
-        }
+        let metrics = RunCounter::new(&node, name);
         let backoff = Backoff::new(PANIC_BACKOFF.0, PANIC_BACKOFF.1);
         Ok(Self { node: node.view().local().id.clone(), name: name.into(), metrics, backoff })
     }
 
     /// Runs the job once. After a panic, returns the delay before the node may stand by again.
     pub(crate) async fn run<T>(&mut self, job: impl Future<Output = T>) -> Result<T, Duration> {
-        let (mut run, began) = (CountedRun::start(&self.metrics), now());
-        let outcome = AssertUnwindSafe(job).catch_unwind().await;
-        run.end = if outcome.is_ok() { "finished" } else { "panicked" };
-        outcome.map_err(|panic| {
-            let (error, retry_in) = (panic_text(panic), self.backoff.after_failure(now() - began));
+        let began = now();
+        self.metrics.run(job).await.map_err(|error| {
+            let retry_in = self.backoff.after_failure(now() - began);
             tracing::error!(node = self.node.name(), name = &*self.name, error, ?retry_in, "job panicked");
             retry_in
         })
+    }
+}
+
+/// Counts the runs of one job, and catches their panics.
+pub(crate) struct RunCounter(Arc<Mutex<JobMetrics>>);
+
+impl RunCounter {
+    pub(crate) fn new(node: &Cluster, name: &str) -> Self {
+        let metrics = node.job_metrics(name);
+        for event in ["started", "finished", "interrupted", "panicked"] {
+            metrics.lock().unwrap_or_else(PoisonError::into_inner).events.entry(event).or_default();
+        }
+        Self(metrics)
+    }
+
+    /// Runs the job once. An error describes its panic.
+    pub(crate) async fn run<T>(&self, job: impl Future<Output = T>) -> Result<T, String> {
+        let mut run = CountedRun::start(&self.0);
+        let outcome = AssertUnwindSafe(job).catch_unwind().await;
+        run.end = if outcome.is_ok() { "finished" } else { "panicked" };
+        outcome.map_err(panic_text)
     }
 }
 

@@ -14,7 +14,7 @@ use super::activation::Limits;
 use super::actor::{ActorHooks, Begin, HandOver, Start, begin};
 use super::address::Keyed;
 use super::clock::MAX_DURATION;
-use super::host::{self, RequestType, Settings};
+use super::host::{self, OnLeave, RequestType, Settings};
 use super::hosts::Hosting;
 use super::key::Key;
 use super::messages::HandedState;
@@ -226,6 +226,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             served,
             state_types,
             resumes_after_move,
+            on_leave: OnLeave::HandOver,
             body: Box::new(move |activation| Box::pin(hooks.clone().body(activation))),
         };
         let host = host::start(&inner, settings)?;

@@ -54,6 +54,14 @@ mod supervisor;
 /// The longest time between two advances.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
+/// The reaction of a host to a leave of its node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnLeave {
+    HandOver,
+    /// The host keeps its lease until its owner stops it, so that a scheduled job can finish its run.
+    KeepLease,
+}
+
 pub(super) struct Settings {
     pub(super) name: Arc<str>,
     pub(super) hosting: Hosting,
@@ -62,6 +70,7 @@ pub(super) struct Settings {
     pub(super) served: Vec<RequestType>,
     pub(super) state_types: Rc<StateTypes>,
     pub(super) resumes_after_move: bool,
+    pub(super) on_leave: OnLeave,
     /// Creates the work of each activation.
     pub(super) body: Box<dyn Fn(Rc<Activation>) -> Body>,
 }
@@ -112,11 +121,14 @@ impl Host {
     fn new(
         HostSetup { inner, settings, reporter, stop }: &HostSetup,
     ) -> Result<(Context<Self>, Self), RegisterError> {
-        let Settings { name, hosting, numbering, served, .. } = &**settings;
+        let Settings { name, hosting, numbering, served, on_leave, .. } = &**settings;
         let mut ctx = Context::new();
         let (addr, mut handlers) = (ctx.address(), Vec::new());
         let entry =
             Registration::enter(inner, hosting.record(name), Arc::new(|| true), None, |node, number| {
+                if *on_leave == OnLeave::HandOver {
+                    node.before_leave(addr.clone().recipient());
+                }
                 handlers = Self::serve(node, number, &addr, served)?;
                 Ok(None)
             })?;
@@ -177,7 +189,6 @@ impl Host {
         host: &Addr<Self>,
         served: &[RequestType],
     ) -> Result<Vec<Subscription>, Stopped> {
-        node.before_leave(host.clone().recipient());
         let requests = served.iter().map(|served| (served.serve)(node, number, host));
         requests.chain(handoff::serve(node, number, host)).collect()
     }

@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::activation::{Activation, Limits};
 use super::clock::MAX_DURATION;
-use super::host::{self, HostHandle, Settings};
+use super::host::{self, HostHandle, OnLeave, Settings};
 use super::hosts::Hosting;
 use super::key::Term;
 use super::numbered::Numbered;
@@ -28,11 +28,59 @@ struct Turn {
 }
 
 /// The host of a job, which gives the name back when this is dropped.
-struct Candidate(HostHandle);
+pub(crate) struct Candidate {
+    host: HostHandle,
+    turns: mpsc::UnboundedReceiver<Turn>,
+}
+
+impl Candidate {
+    /// Starts to stand by for a job.
+    pub(crate) fn start(numbered: &Numbered, name: &str, on_leave: OnLeave) -> Result<Self, RegisterError> {
+        let (sender, turns) = mpsc::unbounded_channel();
+        let settings = Settings {
+            name: name.into(),
+            hosting: Hosting::Job,
+            numbering: Some(numbered.numbering.clone()),
+            // The job ends as soon as its caller polls it. Until then it does not run either.
+            limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
+            served: Vec::new(),
+            state_types: Rc::default(),
+            resumes_after_move: false,
+            on_leave,
+            body: Box::new(move |activation| Box::pin(offer_turn(activation, sender.clone()))),
+        };
+        Ok(Self { host: host::start(&numbered.inner, settings)?, turns })
+    }
+
+    /// Waits for this node's next turn, and runs the job during it. Returns `None` if the turn ended first.
+    pub(crate) async fn take_turn<T>(
+        &mut self,
+        job: impl AsyncFnOnce(Term) -> T,
+    ) -> Result<Option<T>, Stopped> {
+        let mut turn = self.turns.recv().await.ok_or(Stopped)?;
+        let activation = &turn.activation;
+        let Some(term) = activation.term else { return Ok(None) };
+        let mut run = pin!(async { job(term).await });
+        let outcome = poll_fn(|cx| {
+            if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin() {
+                return Poll::Ready(None);
+            }
+            run.as_mut().poll(cx).map(Some)
+        });
+        Ok(outcome.await)
+    }
+
+    /// Gives the name back, and waits until a successor no longer has to wait for this node's lease.
+    pub(crate) async fn resign(self) {
+        let host = self.host.clone();
+        drop(self);
+        host.ended().await;
+    }
+}
 
 impl Drop for Candidate {
     fn drop(&mut self) {
-        self.0.request_stop();
+        self.host.request_stop();
     }
 }
 
@@ -45,12 +93,11 @@ impl Numbered {
     /// Panics, joins and leaves are handled as without a register. If the job's thread hangs for a lease, the job moves.
     ///
     /// ```
-    /// # use {actix_memberlist_services::{MemoryRegister, RegisterError, Services, Term}, std::time::Duration};
-    /// # async fn sweep(_: Term) {}
+    /// # use actix_memberlist_services::{MemoryRegister, RegisterError, Services, Term};
+    /// # async fn forward_next_event(_: Term) {}
     /// # async fn example(services: Services, register: MemoryRegister) -> Result<(), RegisterError> {
-    /// services.numbered(register).while_claimed("cron", async |term| loop {
-    ///     sweep(term).await;
-    ///     actix::clock::sleep(Duration::from_secs(60)).await;
+    /// services.numbered(register).while_claimed("outbox", async |term| loop {
+    ///     forward_next_event(term).await;
     /// }).await
     /// # }
     /// ```
@@ -66,49 +113,18 @@ impl Numbered {
         mut job: impl AsyncFnMut(Term) -> T,
     ) -> Result<T, RegisterError> {
         let mut runs = JobRuns::new(&self.inner, name)?;
+        let mut candidate = Candidate::start(self, name, OnLeave::HandOver)?;
         loop {
-            match self.stand_by_until_done(name, &mut runs, &mut job).await? {
-                Ok(result) => return Ok(result),
-                Err(backoff) => tokio::time::sleep(backoff).await,
-            }
-        }
-    }
-
-    /// Runs the job in each of this node's turns, until it returns or panics. After a panic, returns the backoff.
-    async fn stand_by_until_done<T>(
-        &self,
-        name: &str,
-        runs: &mut JobRuns,
-        job: &mut impl AsyncFnMut(Term) -> T,
-    ) -> Result<Result<T, Duration>, RegisterError> {
-        let (sender, mut turns) = mpsc::unbounded_channel();
-        let settings = Settings {
-            name: name.into(),
-            hosting: Hosting::Job,
-            numbering: Some(self.numbering.clone()),
-            // The job ends as soon as its caller polls it. Until then it does not run either.
-            limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
-            served: Vec::new(),
-            state_types: Rc::default(),
-            resumes_after_move: false,
-            body: Box::new(move |activation| Box::pin(offer_turn(activation, sender.clone()))),
-        };
-        let _candidate = Candidate(host::start(&self.inner, settings)?);
-        while let Some(mut turn) = turns.recv().await {
-            let activation = &turn.activation;
-            let Some(term) = activation.term else { continue };
-            let mut run = pin!(runs.run(async { job(term).await }));
-            let outcome = poll_fn(|cx| {
-                if pin!(&mut turn.is_over).poll(cx).is_ready() || !activation.may_begin() {
-                    return Poll::Ready(None);
+            match candidate.take_turn(async |term| runs.run(async { job(term).await }).await).await? {
+                Some(Ok(result)) => return Ok(result),
+                Some(Err(backoff)) => {
+                    drop(candidate);
+                    tokio::time::sleep(backoff).await;
+                    candidate = Candidate::start(self, name, OnLeave::HandOver)?;
                 }
-                run.as_mut().poll(cx).map(Some)
-            });
-            if let Some(outcome) = outcome.await {
-                return Ok(outcome);
+                None => {}
             }
         }
-        Err(Stopped.into())
     }
 }
 

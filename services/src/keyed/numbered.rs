@@ -30,8 +30,8 @@ const MIN_LEASE: Duration = Duration::from_millis(500);
 /// writes of an older one.
 #[derive(Clone)]
 pub struct Numbered {
-    pub(super) inner: Arc<Inner>,
-    pub(super) numbering: Numbering,
+    pub(crate) inner: Arc<Inner>,
+    pub(crate) numbering: Numbering,
 }
 
 impl fmt::Debug for Numbered {

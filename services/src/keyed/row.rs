@@ -15,7 +15,7 @@ use crate::register::{Register, RegisterFailure};
 const FORMAT: u8 = 1;
 
 /// A [`Register`] of any type.
-pub(super) trait DynRegister {
+pub(crate) trait DynRegister {
     fn read<'a>(&'a self, name: &'a str) -> Call<'a, (u64, Vec<u8>)>;
     fn compare_and_swap<'a>(&'a self, name: &'a str, number: u64, value: Vec<u8>) -> Call<'a, bool>;
 }
@@ -34,9 +34,9 @@ impl<R: Register> DynRegister for R {
 
 /// A register, and the length of leases.
 #[derive(Clone)]
-pub(super) struct Numbering {
-    pub(super) register: Rc<dyn DynRegister>,
-    pub(super) lease: Duration,
+pub(crate) struct Numbering {
+    pub(crate) register: Rc<dyn DynRegister>,
+    pub(crate) lease: Duration,
 }
 
 /// The number and the placement that a call has found or written. `None` if another host has written

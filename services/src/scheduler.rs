@@ -1,0 +1,31 @@
+//! Scheduled jobs: one run for each occurrence of a [`Schedule`](crate::Schedule), on one replica.
+//!
+//! A job combines two existing mechanisms. The claim of `while_claimed` selects the replica that runs it, and a shared
+//! map or a row of the register holds its record.
+//!
+//! ```text
+//!  task:    stand by ──► claim ──► turn ──► resign          ends with a leave, a stop or a lost claim
+//!                                   │
+//!  turn:    read all holders ──► load the record ──► plan ──► wait
+//!                                   ▲                  ├────► save a skip, a failure or a new schedule
+//!                                   └──────────────────┴────► save the start, run the job, save the result
+//! ```
+//!
+//! `record` and `plan` are rules without I/O or a clock. `turn` applies them while this replica holds the claim, and
+//! `task` supervises the job from its start to its end.
+
+mod builder;
+mod candidate;
+mod job;
+mod monitor;
+mod plan;
+mod record;
+mod run;
+mod store;
+mod task;
+mod time;
+mod turn;
+
+pub use self::builder::{JobError, ScheduleBuilder};
+pub use self::run::{JobResult, Run};
+pub use self::task::ScheduledJob;

@@ -1,0 +1,218 @@
+//! Sets a scheduled job up.
+
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix::System;
+use actix_memberlist::{MapOptions, ShareError, Stopped};
+
+use super::candidate::Mode;
+use super::plan::Policy;
+use super::run::{JobResult, Run};
+use super::store::{MAX_JOB_NAME, MapStore, RowStore, Store};
+use super::task::{self, ScheduledJob};
+use crate::entry::check_name;
+use crate::keyed::{Numbered, Term};
+use crate::schedule::{Schedule, ScheduleError};
+use crate::services::Services;
+
+const DEFAULT_POLICY: Policy = Policy { retries: 10, catch_up: 1 };
+
+/// Each decision walks through this many occurrences at most.
+const MAX_CATCH_UP: u32 = 1000;
+
+/// The reason why a job could not be scheduled.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum JobError {
+    /// The name is not valid.
+    #[error("invalid job name {0:?}: use 1 to {MAX_JOB_NAME} bytes, without `*` or control characters")]
+    Name(String),
+    /// This node already schedules a job of that name.
+    #[error("this node already schedules a job named {0:?}: stop that job first, or choose another name")]
+    AlreadyScheduled(String),
+    /// The interval is too short or too long.
+    #[error(transparent)]
+    Schedule(#[from] ScheduleError),
+    /// The shared map of the job's record cannot be opened, for example because its file is locked.
+    #[error("cannot open the job's record: {0}")]
+    Record(ShareError),
+    /// The calling thread has no actix system.
+    #[error("scheduled jobs need an actix system: use #[actix::main], or actix::System::new() on a thread")]
+    NoActixSystem,
+    /// The node has stopped.
+    #[error(transparent)]
+    Stopped(#[from] Stopped),
+}
+
+/// The settings of a job, apart from the place of its record.
+#[derive(Debug)]
+pub(super) struct Settings {
+    pub(super) name: Arc<str>,
+    pub(super) schedule: Schedule,
+    pub(super) policy: Policy,
+    pub(super) overdue_after: Option<Duration>,
+}
+
+impl Settings {
+    fn check(&self) -> Result<(), JobError> {
+        if self.name.len() > MAX_JOB_NAME || check_name(&self.name).is_err() {
+            return Err(JobError::Name(self.name.chars().take(2 * MAX_JOB_NAME).collect()));
+        }
+        self.schedule.check()?;
+        System::try_current().map(drop).ok_or(JobError::NoActixSystem)
+    }
+}
+
+/// A scheduled job that has not been started: see [`Services::schedule`] and [`Numbered::schedule`].
+#[must_use = "the job is not scheduled until `run` is called"]
+pub struct ScheduleBuilder<S> {
+    services: S,
+    settings: Settings,
+    record_options: MapOptions,
+}
+
+impl<S> fmt::Debug for ScheduleBuilder<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ScheduleBuilder").field(&self.settings).finish()
+    }
+}
+
+impl Services {
+    /// Schedules a job that runs once for each occurrence, on one of the replicas that make this call.
+    ///
+    /// Execution is at least once: a run that fails, or that a crash or a deploy cuts off, is repeated. Each side of a
+    /// partition may run the job, which [`Numbered::schedule`] prevents. The
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/scheduled-jobs.md) lists all
+    /// guarantees.
+    ///
+    /// ```
+    /// # use actix_memberlist_services::{Schedule, Services};
+    /// # async fn bill(_: std::time::SystemTime) -> std::io::Result<()> { Ok(()) }
+    /// # fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
+    /// let nightly = Schedule::cron("0 3 * * *")?.in_zone("Europe/Berlin")?;
+    /// services.schedule("billing", nightly).run(async |run| bill(run.scheduled_for()).await)?.detach();
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[doc(alias = "cron", alias = "periodic", alias = "scheduler")]
+    pub fn schedule(&self, name: &str, schedule: Schedule) -> ScheduleBuilder<Self> {
+        ScheduleBuilder::new(self.clone(), name, schedule)
+    }
+}
+
+impl Numbered {
+    /// Schedules a job like [`Services::schedule`], with its record in the register. The job runs on one replica even
+    /// in a partition, its record survives a stop of all replicas, and each run gets a fencing token.
+    ///
+    /// ```
+    /// # use actix_memberlist_services::{MemoryRegister, Schedule, Services, Term};
+    /// # async fn bill(_: std::time::SystemTime, _: Term) -> std::io::Result<()> { Ok(()) }
+    /// # fn example(services: Services, register: MemoryRegister) -> Result<(), Box<dyn std::error::Error>> {
+    /// services
+    ///     .numbered(register)
+    ///     .schedule("billing", Schedule::cron("@daily")?)
+    ///     .run(async |run, term| bill(run.scheduled_for(), term).await)?
+    ///     .detach();
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn schedule(&self, name: &str, schedule: Schedule) -> ScheduleBuilder<Self> {
+        ScheduleBuilder::new(self.clone(), name, schedule)
+    }
+}
+
+impl<S> ScheduleBuilder<S> {
+    fn new(services: S, name: &str, schedule: Schedule) -> Self {
+        let settings = Settings { name: name.into(), schedule, policy: DEFAULT_POLICY, overdue_after: None };
+        Self { services, settings, record_options: MapOptions::new() }
+    }
+
+    /// Sets how often an occurrence is retried after an error, a panic or a crash. The default is 10. The delay starts
+    /// at one second, or a tenth of the period if that is shorter, and doubles up to five minutes. Retries end when the
+    /// next occurrence is due.
+    pub fn retries(mut self, retries: u32) -> Self {
+        self.settings.policy.retries = retries;
+        self
+    }
+
+    /// Sets how many missed occurrences are run after downtime or an overrun. These are the latest ones, and all
+    /// earlier ones are skipped. The default is 1, and values above 1,000 count as 1,000.
+    #[doc(alias = "misfire", alias = "backfill")]
+    pub fn catch_up(mut self, occurrences: u32) -> Self {
+        self.settings.policy.catch_up = occurrences.min(MAX_CATCH_UP);
+        self
+    }
+
+    /// Sets how long after an occurrence the job counts as overdue if no run has succeeded. This only affects metrics,
+    /// alerts and `doctor`. The default is the period, limited to between 1 and 15 minutes, plus twice the duration of
+    /// the last successful run.
+    pub fn overdue_after(mut self, allowance: Duration) -> Self {
+        self.settings.overdue_after = Some(allowance);
+        self
+    }
+}
+
+impl ScheduleBuilder<Services> {
+    /// Keeps the job's record in a file, so that it survives a stop of all replicas. The directory must exist, and each
+    /// replica needs its own file for each job. This opens the record, which waits for up to ten seconds for the join.
+    ///
+    /// # Errors
+    /// [`JobError::Record`] if the file is damaged, locked or not writable, and the errors of `run`.
+    pub async fn persist(self, path: impl Into<PathBuf>) -> Result<Self, JobError> {
+        self.persist_with(MapOptions::new().persist(path)).await
+    }
+
+    /// Opens the record like [`persist`](Self::persist), with the options of its shared map. Tests in virtual time use
+    /// this with `MapOptions::persist_in_memory`. Do not set a TTL, because the record would expire.
+    ///
+    /// # Errors
+    /// The same errors as [`persist`](Self::persist).
+    pub async fn persist_with(self, options: MapOptions) -> Result<Self, JobError> {
+        self.settings.check()?;
+        let store = MapStore::new(&self.services.inner, &self.settings.name, options.clone());
+        store.open().await.map_err(JobError::Record)?;
+        Ok(Self { record_options: options, ..self })
+    }
+
+    /// Starts the schedule on this replica, and returns immediately. The job runs on the calling thread, so move
+    /// blocking work to `spawn_blocking`.
+    ///
+    /// # Errors
+    /// [`JobError`] if the name or the interval is invalid, the name is already scheduled on this node, the thread has
+    /// no actix system, or the node has stopped.
+    pub fn run<R: JobResult>(
+        self,
+        mut job: impl AsyncFnMut(Run) -> R + 'static,
+    ) -> Result<ScheduledJob, JobError> {
+        self.settings.check()?;
+        let store = Store::Map(MapStore::new(&self.services.inner, &self.settings.name, self.record_options));
+        task::start(self.settings, Mode::Claim(self.services), store, async move |run, _| {
+            job(run).await.into_result()
+        })
+    }
+}
+
+impl ScheduleBuilder<Numbered> {
+    /// Starts the schedule on this replica, and returns immediately. While the register fails, no run starts, and the
+    /// log gives the reason.
+    ///
+    /// The job runs on the calling thread. Move blocking work to `spawn_blocking`, because a blocked thread loses its
+    /// lease.
+    ///
+    /// # Errors
+    /// [`JobError`] if the name or the interval is invalid, the name is already scheduled on this node, the thread has
+    /// no actix system, or the node has stopped.
+    pub fn run<R: JobResult>(
+        self,
+        mut job: impl AsyncFnMut(Run, Term) -> R + 'static,
+    ) -> Result<ScheduledJob, JobError> {
+        self.settings.check()?;
+        let store = Store::Row(RowStore::new(self.services.numbering.clone(), &self.settings.name));
+        task::start(self.settings, Mode::Lease(self.services), store, async move |run, term| {
+            job(run, term.ok_or("the run has no fencing token")?).await.into_result()
+        })
+    }
+}

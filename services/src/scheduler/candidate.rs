@@ -1,0 +1,63 @@
+//! Selects the replica that runs a scheduled job, in the same way as `while_claimed`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::error::RegisterError;
+use crate::inner::Inner;
+use crate::keyed::{self, Numbered, OnLeave, Term};
+use crate::services::Services;
+
+pub(super) enum Mode {
+    /// A claim in the registry.
+    Claim(Services),
+    /// A lease in the register.
+    Lease(Numbered),
+}
+
+impl Mode {
+    pub(super) fn inner(&self) -> &Arc<Inner> {
+        match self {
+            Self::Claim(services) => &services.inner,
+            Self::Lease(numbered) => &numbered.inner,
+        }
+    }
+
+    pub(super) fn stand_by<'m>(&'m self, name: &'m str) -> Result<Candidate<'m>, RegisterError> {
+        Ok(match self {
+            Self::Claim(services) => Candidate::Claim { services, name },
+            Self::Lease(numbered) => {
+                Candidate::Lease(keyed::Candidate::start(numbered, name, OnLeave::KeepLease)?)
+            }
+        })
+    }
+}
+
+/// This replica while it stands by for a job, or holds it.
+pub(super) enum Candidate<'m> {
+    Claim { services: &'m Services, name: &'m str },
+    Lease(keyed::Candidate),
+}
+
+impl Candidate<'_> {
+    /// Waits until this replica holds the job, and then runs `turn`. Returns `None` if it lost the job first.
+    pub(super) async fn take_turn<T>(
+        &mut self,
+        turn: impl AsyncFnOnce(Option<Term>) -> T,
+    ) -> Result<Option<T>, RegisterError> {
+        match self {
+            Self::Claim { services, name } => {
+                let claim = services.wait_for_job(name, Duration::ZERO).await?;
+                Ok(services.while_held(&claim, turn(None)).await?)
+            }
+            Self::Lease(candidate) => Ok(candidate.take_turn(async |term| turn(Some(term)).await).await?),
+        }
+    }
+
+    /// Waits until a successor can take over without delay. A claim has already ended with its turn.
+    pub(super) async fn resign(self) {
+        if let Self::Lease(candidate) = self {
+            candidate.resign().await;
+        }
+    }
+}

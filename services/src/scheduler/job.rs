@@ -1,0 +1,123 @@
+//! The state of a scheduled job on one replica, whether it holds the job or stands by.
+
+use std::borrow::Cow;
+use std::cell::{Cell, RefCell};
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use actix_memberlist::{Cluster, Stopped, WeakCluster};
+
+use super::builder::Settings;
+use super::monitor::Monitor;
+use super::record::Record;
+use super::store::{Store, Version};
+use super::time::{Millis, millis};
+use crate::job::RunCounter;
+use crate::schedule::Schedule;
+use crate::state::now;
+
+/// The longest time between two reads of the record. It is well below the default allowance of an overdue job.
+pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_secs(15);
+const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
+
+pub(super) struct Job {
+    pub(super) node: WeakCluster,
+    pub(super) settings: Settings,
+    /// The schedule as the record stores it.
+    pub(super) schedule_text: String,
+    pub(super) store: Store,
+    pub(super) monitor: Monitor,
+    pub(super) runs: RunCounter,
+    pub(super) scheduled_at: Instant,
+    /// The result of this replica's last run, until the store has it. It outlives a lost lease, so that a short outage
+    /// of the register does not repeat a complete run.
+    pub(super) unsaved: RefCell<Option<Record>>,
+    pub(super) has_seen_record: Cell<bool>,
+    /// Whether this replica has the claim or the lease.
+    pub(super) is_holder: Cell<bool>,
+    /// Whether the last takeover found writes that this node's clock defers.
+    pub(super) has_deferred_writes: Cell<bool>,
+}
+
+impl Job {
+    pub(super) fn new(node: &Cluster, settings: Settings, store: Store) -> Self {
+        let job = Self {
+            node: node.downgrade(),
+            schedule_text: settings.schedule.to_string(),
+            store,
+            monitor: Monitor::new(node, &settings),
+            runs: RunCounter::new(node, &settings.name),
+            scheduled_at: now(),
+            unsaved: RefCell::default(),
+            has_seen_record: Cell::new(false),
+            is_holder: Cell::new(false),
+            has_deferred_writes: Cell::new(false),
+            settings,
+        };
+        // The job must become overdue even if its record can never be read.
+        job.show(&Record::new(job.schedule_text.clone(), wall_clock(node)));
+        job
+    }
+
+    pub(super) fn running_node(&self) -> Result<Cluster, Stopped> {
+        self.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)
+    }
+
+    pub(super) fn now(&self) -> Result<Millis, Stopped> {
+        Ok(wall_clock(&self.running_node()?))
+    }
+
+    /// Returns the record's schedule, which differs from this replica's while a deploy changes it.
+    pub(super) fn schedule_in_force(&self, record: &Record) -> Cow<'_, Schedule> {
+        let other = (record.schedule != self.schedule_text).then(|| record.schedule.parse().ok()).flatten();
+        other.map_or(Cow::Borrowed(&self.settings.schedule), Cow::Owned)
+    }
+
+    pub(super) fn show(&self, record: &Record) {
+        self.monitor.show(record, &self.schedule_in_force(record));
+    }
+
+    /// Saves the result of the last run if necessary, and returns the current record. Logs why it returns `None`.
+    pub(super) async fn sync(&self) -> Option<(Version, Option<Record>)> {
+        let (version, record) =
+            self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;
+        if let Some(record) = &record {
+            self.has_seen_record.set(true);
+            self.show(record);
+        }
+        let now = self.now().ok()?;
+        let is_ahead = record.as_ref().is_some_and(|record| record.is_ahead(now));
+        self.monitor.set_record_ahead(is_ahead || self.has_deferred_writes.get(), record.as_ref(), now);
+        Some((version, record))
+    }
+
+    async fn save_result_and_load(&self) -> Result<(Version, Option<Record>), String> {
+        loop {
+            let (version, stored) = self.store.load().await?;
+            let Some(result) = self.unsaved.borrow().clone() else { return Ok((version, stored)) };
+            let merged =
+                stored.clone().into_iter().fold(result.clone(), |result, stored| stored.merge(result));
+            if stored.as_ref() == Some(&merged) || self.store.save(version, &merged).await? {
+                self.unsaved.borrow_mut().take_if(|unsaved| *unsaved == result);
+            }
+        }
+    }
+
+    /// Keeps the metrics of a standby replica current, until the node stops.
+    pub(super) async fn follow_record(&self) -> Stopped {
+        let interval = self.settings.overdue_after.map_or(MAX_READ_INTERVAL, |allowance| allowance / 4);
+        while self.running_node().is_ok() {
+            if self.has_deferred_writes.get() {
+                self.has_deferred_writes.set(self.store.read_holders().await.is_ahead);
+            }
+            if !self.is_holder.get() {
+                self.sync().await;
+            }
+            self.store.changed(interval.clamp(MIN_READ_INTERVAL, MAX_READ_INTERVAL)).await;
+        }
+        Stopped
+    }
+}
+
+fn wall_clock(node: &Cluster) -> Millis {
+    millis(node.now().duration_since(UNIX_EPOCH).unwrap_or_default())
+}

@@ -1,0 +1,141 @@
+//! The metrics and log lines of a scheduled job.
+
+use std::cell::Cell;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::metrics::ScheduleMetrics;
+use actix_memberlist::{Cluster, NodeId};
+
+use super::builder::Settings;
+use super::plan::{Skip, SkipReason};
+use super::record::{Occurrence, Record};
+use super::time::{MINUTE, Millis, display, millis, system_time};
+use crate::schedule::Schedule;
+use crate::state::now;
+
+/// The limits of the default time from an occurrence until the job is overdue, apart from the job's duration.
+const MIN_ALLOWANCE: Millis = MINUTE;
+const MAX_ALLOWANCE: Millis = 15 * MINUTE;
+
+/// The minimum time between two warnings that the record is unavailable.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy)]
+pub(super) enum Failure {
+    Error,
+    Panic,
+    /// The run has ended without a result.
+    Lost,
+}
+
+impl Failure {
+    fn label(self) -> &'static str {
+        match self {
+            Self::Error => "error",
+            Self::Panic => "panic",
+            Self::Lost => "lost",
+        }
+    }
+}
+
+/// Logs an event with the names of the node and the job.
+macro_rules! log {
+    ($monitor:expr, $level:ident, $($fields:tt)+) => {
+        tracing::$level!(node = $monitor.node.name(), name = &*$monitor.name, $($fields)+)
+    };
+}
+
+pub(super) use log;
+
+pub(super) struct Monitor {
+    pub(super) node: NodeId,
+    pub(super) name: Arc<str>,
+    overdue_after: Option<Duration>,
+    metrics: Arc<Mutex<ScheduleMetrics>>,
+    last_store_warning: Cell<Option<Instant>>,
+}
+
+impl Monitor {
+    pub(super) fn new(node: &Cluster, settings: &Settings) -> Self {
+        let monitor = Self {
+            node: node.view().local().id.clone(),
+            name: settings.name.clone(),
+            overdue_after: settings.overdue_after,
+            metrics: node.schedule_metrics(&settings.name),
+            last_store_warning: Cell::new(None),
+        };
+        // Prometheus only sees the increase of a counter that existed before.
+        for failure in [Failure::Error, Failure::Panic, Failure::Lost] {
+            monitor.metrics().failures.entry(failure.label()).or_default();
+        }
+        for reason in SkipReason::ALL {
+            monitor.metrics().skipped.entry(reason.label()).or_default();
+        }
+        monitor
+    }
+
+    fn metrics(&self) -> MutexGuard<'_, ScheduleMetrics> {
+        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Updates the gauges from the record and its schedule.
+    pub(super) fn show(&self, record: &Record, schedule: &Schedule) {
+        let success = record.last_success;
+        let duration = success.map_or(0, |success| success.duration);
+        let awaited = schedule.after(success.map_or(0, |success| success.occurrence).max(record.since));
+        let overdue_at = awaited.map(|awaited| {
+            let period = schedule.after(awaited).map_or(MAX_ALLOWANCE, |next| next - awaited);
+            let default =
+                period.clamp(MIN_ALLOWANCE, MAX_ALLOWANCE).saturating_add(duration.saturating_mul(2));
+            awaited.saturating_add(self.overdue_after.map_or(default, millis))
+        });
+        let next = schedule.after(record.handled_until());
+        let mut metrics = self.metrics();
+        metrics.last_success = success.map(|success| system_time(success.ended));
+        metrics.last_duration = Duration::from_millis(duration);
+        metrics.next_occurrence = next.map(system_time);
+        metrics.overdue_at = overdue_at.map(system_time);
+    }
+
+    /// Withdraws the gauges that would raise alerts for a job that is no longer scheduled.
+    pub(super) fn clear(&self) {
+        let mut metrics = self.metrics();
+        (metrics.next_occurrence, metrics.overdue_at, metrics.is_record_ahead) = (None, None, false);
+    }
+
+    pub(super) fn set_record_ahead(&self, is_ahead: bool, record: Option<&Record>, now: Millis) {
+        let was_ahead = std::mem::replace(&mut self.metrics().is_record_ahead, is_ahead);
+        if is_ahead && !was_ahead {
+            let record = record.filter(|record| record.is_ahead(now));
+            let record = record.map(|record| tracing::field::display(display(record.handled_until())));
+            log!(
+                self,
+                warn,
+                record,
+                clock = %display(now),
+                "the record of a scheduled job is more than an hour ahead of this node's clock; check the clocks"
+            );
+        }
+    }
+
+    pub(super) fn failed(&self, occurrence: Occurrence, failure: Failure, error: &str) {
+        *self.metrics().failures.entry(failure.label()).or_default() += 1;
+        let (scheduled_for, attempt) = (display(occurrence.time), occurrence.attempts);
+        log!(self, error, %scheduled_for, attempt, error, "run of a scheduled job failed");
+    }
+
+    pub(super) fn skipped(&self, Skip { reason, count, first, last }: Skip) {
+        let reason = reason.label();
+        *self.metrics().skipped.entry(reason).or_default() += count;
+        let (first, last) = (display(first), display(last));
+        log!(self, warn, reason, count, %first, %last, "occurrences of a scheduled job were skipped");
+    }
+
+    pub(super) fn store_failed(&self, error: &str) {
+        if self.last_store_warning.get().is_none_or(|last| now() >= last + WARNING_INTERVAL) {
+            self.last_store_warning.set(Some(now()));
+            log!(self, warn, error, "cannot read or write the record of a scheduled job, so no run starts");
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Decides the next step of a scheduled job from its record and the time.
+
+use super::record::{MAX_CLOCK_SKEW, Occurrence, Record, State};
+use super::time::{MINUTE, Millis, SECOND};
+use crate::schedule::Schedule;
+
+/// The longest delay with which occurrences still count as postponed by a hand-over, and not as missed.
+const MAX_HAND_OVER: Millis = MINUTE;
+
+/// In a quick deploy, the successor may have started a moment after the hand-over began.
+const START_SLACK: Millis = 5 * SECOND;
+
+const FIRST_BACKOFF: Millis = SECOND;
+const MAX_BACKOFF: Millis = 5 * MINUTE;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Policy {
+    pub(super) retries: u32,
+    pub(super) catch_up: u32,
+}
+
+/// The times on this replica's clock that a decision depends on.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Times {
+    pub(super) now: Millis,
+    /// When this replica scheduled the job.
+    pub(super) scheduled: Millis,
+    /// When this replica took the job over.
+    pub(super) took_over: Millis,
+}
+
+impl Times {
+    /// The start of a schedule that comes into force with this replica's takeover.
+    pub(super) fn fresh_since(self) -> Millis {
+        self.scheduled.max(self.took_over.saturating_sub(MAX_HAND_OVER))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum SkipReason {
+    Downtime,
+    Overrun,
+    Failures,
+}
+
+impl SkipReason {
+    pub(super) const ALL: [Self; 3] = [Self::Downtime, Self::Overrun, Self::Failures];
+
+    pub(super) fn label(self) -> &'static str {
+        match self {
+            Self::Downtime => "downtime",
+            Self::Overrun => "overrun",
+            Self::Failures => "failures",
+        }
+    }
+}
+
+/// Occurrences that never get a complete run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Skip {
+    pub(super) reason: SkipReason,
+    pub(super) count: u64,
+    pub(super) first: Millis,
+    pub(super) last: Millis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    WaitUntil(Millis),
+    /// A retry has a `deadline`, so that it does not delay the next occurrence.
+    Run {
+        occurrence: Millis,
+        deadline: Option<Millis>,
+    },
+    Skip(Skip),
+    /// The record shows a run that has ended without a result.
+    RecordLostRun,
+    /// The record was reset by a clock that was behind, and the occurrences up to this time had been handled before.
+    Resume(Millis),
+    /// The previous schedule has no occurrence left, and this replica's schedule applies after this time.
+    ChangeSchedule(Millis),
+}
+
+/// The schedule of the record, and whether this replica has a different one.
+#[derive(Clone, Copy)]
+pub(super) struct InForce<'s> {
+    pub(super) schedule: &'s Schedule,
+    pub(super) is_replaced: bool,
+}
+
+pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, times: Times) -> Step {
+    let next = in_force.schedule.after(record.handled_until()).unwrap_or(Millis::MAX);
+    match record.latest {
+        Some(Occurrence { state: State::Running, .. }) => Step::RecordLostRun,
+        Some(latest @ Occurrence { state: State::Unfinished, .. }) => repeat(latest, next, policy, times.now),
+        // Without the fixed limit, a job that is always due would keep its old schedule.
+        _ if in_force.is_replaced && next > times.took_over => {
+            Step::ChangeSchedule(times.fresh_since().max(record.handled_until()))
+        }
+        _ if next > times.now => Step::WaitUntil(next),
+        _ => run_or_skip(record, in_force.schedule, next, policy, times),
+    }
+}
+
+/// Plans another run of an unfinished occurrence.
+fn repeat(latest: Occurrence, next: Millis, policy: Policy, now: Millis) -> Step {
+    let occurrence = latest.time;
+    let (due, deadline) = match latest.failures {
+        // A deploy must not lose an occurrence, even if that delays the next one.
+        0 => (occurrence, None),
+        failures => {
+            // The clock that recorded the failure may be ahead, which must not postpone the retry for long.
+            let failed_at = if latest.ended > now.saturating_add(MAX_BACKOFF) { 0 } else { latest.ended };
+            let due = failed_at.saturating_add(backoff(failures, next - occurrence)).max(occurrence);
+            if failures > policy.retries || next <= due.max(now) {
+                let reason = SkipReason::Failures;
+                return Step::Skip(Skip { reason, count: 1, first: occurrence, last: occurrence });
+            }
+            (due, Some(next))
+        }
+    };
+    if now < due { Step::WaitUntil(due) } else { Step::Run { occurrence, deadline } }
+}
+
+/// The first delay is at most a tenth of the period, so that frequent jobs are retried too.
+fn backoff(failures: u32, period: Millis) -> Millis {
+    FIRST_BACKOFF.min(period / 10).saturating_mul(2u64.saturating_pow(failures - 1)).min(MAX_BACKOFF)
+}
+
+/// Plans the oldest occurrence that is due, which is `next`.
+fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Policy, times: Times) -> Step {
+    let Times { now, scheduled, .. } = times;
+    let run = Step::Run { occurrence: next, deadline: None };
+    let has_overrun = record.latest.is_some_and(|latest| {
+        latest.duration >= next - latest.time && now.saturating_sub(latest.ended) <= MAX_HAND_OVER
+    });
+    let is_postponed = now - next <= MAX_HAND_OVER && scheduled.saturating_sub(next) <= START_SLACK;
+    if is_postponed && !has_overrun {
+        return run;
+    }
+    let handled_until = record.handled_until();
+    if let Some(jump) = record.jump
+        && handled_until < jump.from
+        && jump.from.saturating_sub(now) <= MAX_CLOCK_SKEW
+        && now - next > MAX_CLOCK_SKEW
+    {
+        return Step::Resume(jump.from);
+    }
+    let Some(last) = schedule.nth_latest(handled_until, now, policy.catch_up + 1) else { return run };
+    let reason = if has_overrun { SkipReason::Overrun } else { SkipReason::Downtime };
+    Step::Skip(Skip { reason, count: schedule.count(handled_until, last), first: next, last })
+}

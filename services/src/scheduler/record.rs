@@ -1,0 +1,188 @@
+//! The record of a scheduled job, which tells a successor what has been done.
+//!
+//! It is stored as JSON in the register and in map files. Later releases may only add fields with defaults.
+
+use std::cmp::Reverse;
+
+use serde::{Deserialize, Serialize};
+
+use super::time::{DAY, HOUR, Millis};
+use crate::keyed::Term;
+
+/// A record that is further ahead of the local clock than this is reported. Shared maps have the same limit.
+pub(super) const MAX_CLOCK_SKEW: Millis = HOUR;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) created: Millis,
+    /// The schedule that is in force, as text.
+    pub(super) schedule: String,
+    /// That schedule applies to the occurrences after this time.
+    pub(super) since: Millis,
+    /// How often `since` has been changed.
+    pub(super) revision: u32,
+    /// The highest occurrence that was started or skipped.
+    pub(super) latest: Option<Occurrence>,
+    /// The highest occurrence that was completed.
+    pub(super) last_success: Option<Success>,
+    pub(super) jump: Option<Jump>,
+    /// The fencing token of the last writer, with a register.
+    pub(super) term: Option<Term>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Occurrence {
+    pub(super) time: Millis,
+    pub(super) state: State,
+    /// The runs that were started.
+    pub(super) attempts: u32,
+    /// The runs that have failed. A run that a leave has interrupted is not one of them.
+    pub(super) failures: u32,
+    /// When the last run ended, and how long it took.
+    pub(super) ended: Millis,
+    pub(super) duration: Millis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum State {
+    Running,
+    /// The last run failed or was interrupted.
+    Unfinished,
+    Skipped,
+    Completed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct Success {
+    pub(super) occurrence: Millis,
+    pub(super) ended: Millis,
+    pub(super) duration: Millis,
+}
+
+/// The last time that the record moved by more than [`MAX_CLOCK_SKEW`] without running the occurrences in between. If
+/// the cause was a wrong clock, a correct clock resumes at `from`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Jump {
+    pub(super) from: Millis,
+    pub(super) to: Millis,
+}
+
+/// The end of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Completed,
+    Failed,
+    Interrupted,
+}
+
+impl Occurrence {
+    pub(super) fn new(time: Millis, state: State) -> Self {
+        Self { time, state, attempts: 0, failures: 0, ended: 0, duration: 0 }
+    }
+
+    /// Orders occurrences by time, and then by how far they have progressed.
+    fn progress(self) -> impl Ord {
+        let Self { time, state, attempts, .. } = self;
+        (time, state == State::Completed, state == State::Skipped, attempts, state == State::Unfinished)
+    }
+}
+
+impl Record {
+    pub(super) fn new(schedule: String, created: Millis) -> Self {
+        Self {
+            created,
+            schedule,
+            since: created,
+            revision: 0,
+            latest: None,
+            last_success: None,
+            jump: None,
+            term: None,
+        }
+    }
+
+    /// Combines two records by their occurrences. The times at which they were written do not matter.
+    pub(super) fn merge(self, other: Self) -> Self {
+        let rank =
+            |record: &Self| (record.latest.map(Occurrence::progress), record.revision, Reverse(record.since));
+        let (created, last_success, term) = (
+            self.created.min(other.created),
+            self.last_success.max(other.last_success),
+            self.term.max(other.term),
+        );
+        Self { created, last_success, term, ..if rank(&other) > rank(&self) { other } else { self } }
+    }
+
+    /// No occurrence up to this time is started for the first time any more.
+    pub(super) fn handled_until(&self) -> Millis {
+        self.latest.map_or(self.since, |latest| latest.time.max(self.since))
+    }
+
+    /// Records the start of a run.
+    pub(super) fn start(&mut self, time: Millis) -> Occurrence {
+        let earlier = self.latest.filter(|latest| latest.time == time);
+        let earlier = earlier.unwrap_or(Occurrence::new(time, State::Running));
+        *self.latest.insert(Occurrence {
+            state: State::Running,
+            attempts: earlier.attempts.saturating_add(1),
+            ..earlier
+        })
+    }
+
+    /// Records the end of the run that was started last.
+    pub(super) fn end(&mut self, outcome: Outcome, ended: Millis, duration: Millis) {
+        let Some(latest) = &mut self.latest else { return };
+        *latest = Occurrence { state: State::Unfinished, ended, duration, ..*latest };
+        match outcome {
+            Outcome::Completed => {
+                latest.state = State::Completed;
+                self.last_success = Some(Success { occurrence: latest.time, ended, duration });
+            }
+            Outcome::Failed => latest.failures = latest.failures.saturating_add(1),
+            Outcome::Interrupted => {}
+        }
+    }
+
+    /// Records that the occurrences up to `time` get no further run.
+    pub(super) fn skip_until(&mut self, time: Millis) {
+        let from = self.handled_until();
+        if time.saturating_sub(from) > MAX_CLOCK_SKEW {
+            self.jump = Some(Jump { from, to: time });
+        }
+        let latest = self.latest.filter(|latest| latest.time == time);
+        self.latest = Some(Occurrence {
+            state: State::Skipped,
+            ..latest.unwrap_or(Occurrence::new(time, State::Skipped))
+        });
+    }
+
+    pub(super) fn set_since(&mut self, since: Millis) {
+        (self.since, self.revision) = (since, self.revision.saturating_add(1));
+    }
+
+    /// Returns true if either the record or the clock that shows `now` is wrong.
+    pub(super) fn is_ahead(&self, now: Millis) -> bool {
+        self.handled_until().saturating_sub(now) > MAX_CLOCK_SKEW
+    }
+
+    /// Moves a record that is ahead back to the present. Returns `None` if it is more likely that the clock is behind,
+    /// because occurrences would then be repeated. `fresh_since` applies if the last correct occurrence is unknown.
+    pub(super) fn reset(&self, now: Millis, fresh_since: Millis) -> Option<Self> {
+        let from = self.handled_until();
+        let since = match self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
+            Some(jump) => jump.from,
+            None if from.saturating_sub(now) > if now < self.created { DAY } else { 30 * DAY } => fresh_since,
+            None => return None,
+        };
+        let mut record = Self {
+            created: self.created.min(since),
+            latest: None,
+            last_success: self.last_success.filter(|success| success.occurrence <= since),
+            jump: Some(Jump { from, to: since }),
+            ..self.clone()
+        };
+        record.set_since(since);
+        Some(record)
+    }
+}

@@ -1,0 +1,136 @@
+//! A job's record in a shared map.
+//!
+//! The last write to a key wins, by the clock of its writer. Each writer therefore has its own key, and readers merge
+//! all values by occurrence.
+
+use std::cell::RefCell;
+use std::future::pending;
+use std::time::Duration;
+
+use actix_memberlist::{
+    Cluster, Json, MapOptions, MissingReason, SendError, ShareError, SharedMap, WeakCluster,
+};
+use tokio::time::sleep;
+
+use super::{Holders, PREFIX};
+use crate::inner::Inner;
+use crate::scheduler::record::Record;
+use crate::state::now;
+
+/// How long a write waits for the other holders, and for the file.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long a takeover waits for holders that do not answer.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Reading starts again after this time, so that it stops waiting for a holder that has become unreachable.
+const READ_ROUND: Duration = Duration::from_millis(2500);
+const READ_BACKOFF: Duration = Duration::from_millis(200);
+
+/// The name and the run of the node that wrote a value.
+type Writer = (String, u64);
+
+type Records = SharedMap<Writer, Json<Record>>;
+
+pub(in crate::scheduler) struct MapStore {
+    node: WeakCluster,
+    name: String,
+    options: MapOptions,
+    map: RefCell<Option<Records>>,
+}
+
+impl MapStore {
+    pub(in crate::scheduler) fn new(inner: &Inner, job: &str, options: MapOptions) -> Self {
+        Self { node: inner.node.clone(), name: format!("{PREFIX}{job}"), options, map: RefCell::default() }
+    }
+
+    fn node(&self) -> Result<Cluster, ShareError> {
+        Ok(self.node.upgrade().ok_or(SendError::Stopped)?)
+    }
+
+    pub(in crate::scheduler) async fn open(&self) -> Result<Records, ShareError> {
+        if let Some(map) = self.map.borrow().clone() {
+            return Ok(map);
+        }
+        let map: Records = self.node()?.shared_map_with(&self.name, self.options.clone()).await?;
+        Ok(self.map.borrow_mut().insert(map).clone())
+    }
+
+    pub(super) async fn read_holders(&self) -> Holders {
+        let map = match self.open().await {
+            Ok(map) => map,
+            Err(error) => return Holders { is_ahead: false, problem: Some(error.to_string()) },
+        };
+        let deadline = now() + READ_TIMEOUT;
+        loop {
+            let report = map.refresh(READ_ROUND).await;
+            let (deferred, silent): (Vec<_>, Vec<_>) =
+                report.missing.iter().partition(|(_, reason)| *reason == MissingReason::Deferred);
+            let is_ahead = !deferred.is_empty();
+            let is_unsynced = !report.sync_state.is_synced() && !is_ahead;
+            let problem = match silent.first() {
+                Some((holder, _)) => Some(format!("{} has not answered", holder.name())),
+                None => is_unsynced.then(|| "this node has not reached the other replicas".to_owned()),
+            };
+            let is_alone = self.node().map_or(true, |node| node.view().alive_count() <= 1);
+            if problem.is_none() || is_alone || now() >= deadline {
+                return Holders { is_ahead, problem };
+            }
+            sleep(READ_BACKOFF).await;
+        }
+    }
+
+    pub(super) async fn load(&self) -> Result<Option<Record>, ShareError> {
+        Ok(self.open().await?.to_vec().into_iter().map(|(_, record)| record.0).reduce(Record::merge))
+    }
+
+    pub(super) async fn save(&self, record: &Record) -> Result<(), ShareError> {
+        let map = self.open().await?;
+        self.insert(&map, record)?;
+        // Until the holders have the new value, they need the old ones. A failed flush is retried by the map.
+        if map.flush(FLUSH_TIMEOUT).await.is_complete() {
+            let view = self.node()?.view();
+            for (writer @ (name, run), old) in &map.to_vec() {
+                let is_present =
+                    view.get(name).is_some_and(|member| member.id.run() == *run && member.state.is_present());
+                if !is_present && record.clone().merge(old.0.clone()) == *record {
+                    map.remove(writer)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn replace(&self, record: &Record) -> Result<(), ShareError> {
+        let map = self.open().await?;
+        map.clear()?;
+        self.insert(&map, record)?;
+        map.flush(FLUSH_TIMEOUT).await;
+        Ok(())
+    }
+
+    fn insert(&self, map: &Records, record: &Record) -> Result<(), ShareError> {
+        let id = self.node()?.view().local().id.clone();
+        map.insert((id.name().to_owned(), id.run()), Json(record.clone())).inspect_err(|error| {
+            // An earlier job of the same name was closing the map. The next call opens it again.
+            if matches!(error, ShareError::Closed) {
+                self.map.take();
+            }
+        })
+    }
+
+    pub(super) async fn changed(&self) {
+        let watcher = self.map.borrow().as_ref().map(Records::watch);
+        let Some(mut watcher) = watcher else { return pending().await };
+        if watcher.changed().await.is_err() {
+            self.map.take();
+            pending().await
+        }
+    }
+
+    pub(super) async fn close(&self) {
+        if let Some(map) = self.map.take() {
+            map.close(FLUSH_TIMEOUT).await;
+        }
+    }
+}

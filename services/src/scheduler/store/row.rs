@@ -1,0 +1,48 @@
+//! A job's record in a row of the register. The placement has another row, so runs do not disturb the lease.
+
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt;
+use tokio::time::timeout;
+
+use super::{PREFIX, Version};
+use crate::keyed::{Numbering, panic_text};
+use crate::register::RegisterFailure;
+use crate::scheduler::record::Record;
+
+pub(in crate::scheduler) struct RowStore {
+    numbering: Numbering,
+    name: String,
+}
+
+impl RowStore {
+    pub(in crate::scheduler) fn new(numbering: Numbering, job: &str) -> Self {
+        Self { numbering, name: format!("{PREFIX}{job}") }
+    }
+
+    pub(super) async fn load(&self) -> Result<(Version, Option<Record>), String> {
+        let (number, value) = self.call(self.numbering.register.read(&self.name)).await?;
+        let record = (!value.is_empty()).then(|| serde_json::from_slice(&value)).transpose();
+        let record = record.map_err(|error| {
+            format!("the row {:?} is not a job's record ({error}): delete the row to start again", self.name)
+        })?;
+        Ok((Version(number), record))
+    }
+
+    pub(super) async fn save(&self, Version(number): Version, record: &Record) -> Result<bool, String> {
+        let register = &self.numbering.register;
+        let value = serde_json::to_vec(record).map_err(|error| error.to_string())?;
+        // An earlier call may have written the value although it failed. The term makes the value unique.
+        Ok(self.call(register.compare_and_swap(&self.name, number, value.clone())).await?
+            || self.call(register.read(&self.name)).await?.1 == value)
+    }
+
+    async fn call<T>(&self, call: impl Future<Output = Result<T, RegisterFailure>>) -> Result<T, String> {
+        let limit = self.numbering.lease;
+        match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
+            Ok(Ok(result)) => result.map_err(|error| error.to_string()),
+            Ok(Err(panic)) => Err(panic_text(panic)),
+            Err(_) => Err(format!("the register has not answered within {limit:?}")),
+        }
+    }
+}

@@ -1,0 +1,307 @@
+//! The supervised task of a scheduled job: it stands by, takes its turns, and ends them for a leave or a stop.
+
+use std::fmt;
+use std::future::pending;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use actix_memberlist::{Cluster, Stopped};
+use futures_util::FutureExt;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::builder::{JobError, Settings};
+use super::candidate::{Candidate, Mode};
+use super::job::Job;
+use super::monitor::log;
+use super::run::{Stop, StopSignal};
+use super::store::Store;
+use super::turn::{Turn, TurnEnd, Work, until};
+use crate::backoff::Backoff;
+use crate::error::RegisterError;
+use crate::inner::Inner;
+use crate::job::Leave;
+use crate::keyed::panic_text;
+use crate::state::now;
+
+/// The first and the longest delay before the task starts again after a failure.
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
+
+/// The first and the longest time for which the job is left to replicas whose clocks agree with its record.
+const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+
+/// If this replica gets the job within this time of standing by again, no other replica has kept it.
+const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
+
+/// The most time of a leave that is reserved for saving the record and resigning.
+const MAX_CLEANUP_TIME: Duration = Duration::from_secs(2);
+
+const LEAVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The handle of a scheduled job on this replica.
+///
+/// Dropping the handle unschedules the job here. A run in progress is dropped at its next `await`, and another replica
+/// repeats it. Call [`detach`](Self::detach) to keep the job for as long as the node runs.
+#[must_use = "dropping the handle unschedules the job; call `detach` to keep it"]
+pub struct ScheduledJob {
+    name: Arc<str>,
+    inner: Weak<Inner>,
+    stop: watch::Sender<Option<Stop>>,
+    is_detached: bool,
+}
+
+impl ScheduledJob {
+    /// Keeps the job scheduled until the node stops. [`Cluster::leave`] hands it over.
+    pub fn detach(mut self) {
+        self.is_detached = true;
+    }
+
+    /// Unschedules the job on this replica. This requests a stop, and waits for the end of a run in progress, without a
+    /// time limit. Cancelling this future drops the run.
+    pub async fn stop(self) {
+        self.stop.send_replace(Some(Stop { deadline: None }));
+        self.stop.closed().await;
+    }
+}
+
+impl Drop for ScheduledJob {
+    fn drop(&mut self) {
+        if !self.is_detached {
+            self.inner.upgrade().inspect(|inner| _ = inner.jobs.scheduled().remove(&self.name));
+            self.stop.send_replace(Some(Stop { deadline: Some(now()) }));
+        }
+    }
+}
+
+impl fmt::Debug for ScheduledJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ScheduledJob").field(&self.name).finish()
+    }
+}
+
+pub(super) fn start(
+    settings: Settings,
+    mode: Mode,
+    store: Store,
+    work: impl Work + 'static,
+) -> Result<ScheduledJob, JobError> {
+    let (inner, name) = (mode.inner(), settings.name.clone());
+    let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
+    if !inner.jobs.scheduled().insert(name.clone()) {
+        return Err(JobError::AlreadyScheduled(name.to_string()));
+    }
+    let (stop, unscheduled) = watch::channel(None);
+    let handle = ScheduledJob { name, inner: Arc::downgrade(inner), stop, is_detached: false };
+    let task = Task { job: Job::new(&node, settings, store), mode, unscheduled };
+    #[expect(clippy::disallowed_methods, reason = "this task catches its own panics")]
+    actix::spawn(task.supervise(work));
+    Ok(handle)
+}
+
+struct Task {
+    job: Job,
+    mode: Mode,
+    /// The requests of the handle. The sender is gone if the job is detached.
+    unscheduled: StopSignal,
+}
+
+/// The reason why the task has to start again, or to end.
+enum Fault {
+    NodeStopped,
+    Other(String),
+}
+
+impl From<Stopped> for Fault {
+    fn from(_: Stopped) -> Self {
+        Self::NodeStopped
+    }
+}
+
+impl From<RegisterError> for Fault {
+    fn from(error: RegisterError) -> Self {
+        if matches!(error, RegisterError::Stopped(_)) {
+            Self::NodeStopped
+        } else {
+            Self::Other(error.to_string())
+        }
+    }
+}
+
+impl Task {
+    async fn supervise(self, mut work: impl Work) {
+        let mut backoff = Backoff::new(RESTART_BACKOFF.0, RESTART_BACKOFF.1);
+        while !self.is_unscheduled() {
+            let began = now();
+            let run = async {
+                tokio::select! {
+                    biased;
+                    result = self.run(&mut work) => result,
+                    stopped = self.job.follow_record() => Err(stopped.into()),
+                }
+            };
+            let cause = match AssertUnwindSafe(run).catch_unwind().await {
+                Ok(Ok(()) | Err(Fault::NodeStopped)) => break,
+                _ if self.job.running_node().is_err() => break,
+                Ok(Err(Fault::Other(cause))) => cause,
+                Err(panic) => panic_text(panic),
+            };
+            let delay = backoff.after_failure(now() - began);
+            // The log subscriber may be what panics.
+            let _ = std::panic::catch_unwind(AssertUnwindSafe(|| {
+                log!(
+                    self.job.monitor,
+                    error,
+                    cause,
+                    ?delay,
+                    "cannot stand by for a scheduled job; trying again"
+                );
+            }));
+            self.unless_unscheduled(sleep(delay)).await;
+        }
+        // A new job of the same name uses the same metrics and the same map.
+        let is_replaced = self.unscheduled.borrow().is_some_and(|stop| stop.deadline.is_some())
+            && self.mode.inner().jobs.scheduled().contains(&self.job.settings.name);
+        if self.is_unscheduled() && !is_replaced {
+            self.job.monitor.clear();
+            self.job.store.close().await;
+        }
+    }
+
+    /// Stands by and takes turns until the job is unscheduled.
+    async fn run(&self, work: &mut impl Work) -> Result<(), Fault> {
+        let jobs = &self.mode.inner().jobs;
+        self.unless_unscheduled(self.job.store.open()).await.transpose().map_err(Fault::Other)?;
+        let (mut offer_time, mut has_offered) = (Backoff::new(OFFER_TIME.0, OFFER_TIME.1), false);
+        while !self.is_unscheduled() {
+            // These come before the check, so that no leave is missed.
+            let (leave, running) = (jobs.leave.subscribe(), jobs.running.subscribe());
+            if jobs.is_leaving(&self.job.running_node()?) {
+                drop(running);
+                sleep(LEAVE_CHECK_INTERVAL).await;
+                continue;
+            }
+            let (began, stop) = (now(), watch::Sender::new(None));
+            let end = tokio::select! {
+                biased;
+                () = self.forward_stops(leave, &stop) => self.report_timeout(),
+                end = self.stand_by(stop.subscribe(), has_offered, work) => end?,
+            };
+            drop(running);
+            has_offered = end == TurnEnd::ClockDisagrees;
+            if has_offered {
+                self.unless_unscheduled(sleep(offer_time.after_failure(now() - began))).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes turns until one ends by itself, or a stop is requested. Then resigns.
+    async fn stand_by(
+        &self,
+        stop: StopSignal,
+        has_offered: bool,
+        work: &mut impl Work,
+    ) -> Result<TurnEnd, Fault> {
+        let (mut candidate, began) = (self.mode.stand_by(&self.job.settings.name)?, now());
+        let end = loop {
+            let is_last_resort = || has_offered && now() < began + UNCONTESTED_TIME;
+            if let Some(end) = self.take_turn(&mut candidate, &stop, is_last_resort, work).await? {
+                break end;
+            }
+            log!(self.job.monitor, warn, "this node has lost a scheduled job; a run in progress was dropped");
+        };
+        if self.job.unsaved.borrow().is_some() {
+            let _ = timeout(MAX_CLEANUP_TIME, self.job.sync()).await;
+        }
+        candidate.resign().await;
+        Ok(end)
+    }
+
+    /// Returns `None` if this replica got the job and lost it again.
+    async fn take_turn(
+        &self,
+        candidate: &mut Candidate<'_>,
+        stop: &StopSignal,
+        is_last_resort: impl FnOnce() -> bool,
+        work: &mut impl Work,
+    ) -> Result<Option<TurnEnd>, Fault> {
+        let stopped_as_standby = async {
+            let _ = stop.clone().wait_for(Option::is_some).await;
+            // A holder ends its turn itself.
+            if self.job.is_holder.get() {
+                pending().await
+            }
+        };
+        let turn = candidate.take_turn(async |term| {
+            Turn::begin(&self.job, term, stop.clone(), is_last_resort()).run(work).await
+        });
+        tokio::select! {
+            biased;
+            () = stopped_as_standby => Ok(Some(TurnEnd::Stopped)),
+            end = turn => Ok(end?.transpose()?),
+        }
+    }
+
+    /// Turns a leave and the requests of the handle into a stop request. Returns when the time for stopping is over.
+    async fn forward_stops(
+        &self,
+        mut leave: watch::Receiver<Option<Leave>>,
+        stop: &watch::Sender<Option<Stop>>,
+    ) {
+        let (mut unscheduled, mut limits) = (self.unscheduled.clone(), None);
+        loop {
+            let requested = tokio::select! {
+                biased;
+                () = until(limits.map(|limits: StopLimits| limits.end)) => return,
+                Ok(()) = leave.changed() => leave.borrow().as_ref().map(|leave| StopLimits::of_leave(leave.deadline)),
+                Ok(()) = unscheduled.changed() => {
+                    let deadline = unscheduled.borrow().and_then(|stop| stop.deadline);
+                    deadline.map(|run| StopLimits { run, end: run + MAX_CLEANUP_TIME })
+                }
+            };
+            limits = limits.into_iter().chain(requested).min();
+            stop.send_replace(Some(Stop { deadline: limits.map(|limits| limits.run) }));
+        }
+    }
+
+    fn report_timeout(&self) -> TurnEnd {
+        if self.job.unsaved.borrow().is_some() {
+            log!(
+                self.job.monitor,
+                warn,
+                "stopping before the result of a scheduled job is saved; it may be repeated"
+            );
+        }
+        TurnEnd::Stopped
+    }
+
+    fn is_unscheduled(&self) -> bool {
+        self.unscheduled.borrow().is_some()
+    }
+
+    async fn unless_unscheduled<T>(&self, task: impl Future<Output = T>) -> Option<T> {
+        let mut unscheduled = self.unscheduled.clone();
+        tokio::select! {
+            biased;
+            true = unscheduled.wait_for(Option::is_some).map(|stop| stop.is_ok()) => None,
+            result = task => Some(result),
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct StopLimits {
+    /// When a run is dropped.
+    run: Instant,
+    /// When saving and resigning are abandoned.
+    end: Instant,
+}
+
+impl StopLimits {
+    fn of_leave(deadline: Instant) -> Self {
+        let cleanup = (deadline.saturating_duration_since(now()) / 5).min(MAX_CLEANUP_TIME);
+        // The node must see the end of the job before its own timer expires.
+        Self { run: deadline - cleanup, end: deadline - cleanup / 10 }
+    }
+}

@@ -1,0 +1,299 @@
+//! A turn: the time during which this replica holds a scheduled job.
+
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use actix_memberlist::Stopped;
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until};
+
+use super::job::{Job, MAX_READ_INTERVAL};
+use super::monitor::{Failure, log};
+use super::plan::{InForce, Step, Times, next_step};
+use super::record::{Outcome, Record};
+use super::run::{Run, Stop, StopSignal};
+use super::store::Version;
+use super::time::{Millis, display, millis, system_time};
+use crate::backoff::Backoff;
+use crate::keyed::Term;
+use crate::state::now;
+
+/// Timers do not follow a wall clock that is set, so a wait reads the clock this often.
+const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The first and the longest delay after a failed call of the store.
+const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
+
+/// The application's job. An error is a text for the log.
+pub(super) trait Work: AsyncFnMut(Run, Option<Term>) -> Result<(), String> {}
+
+impl<F: AsyncFnMut(Run, Option<Term>) -> Result<(), String>> Work for F {}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum TurnEnd {
+    /// A stop was requested, and the record is saved.
+    Stopped,
+    /// The record is far ahead of this node's clock, so a replica with another clock should take over.
+    ClockDisagrees,
+}
+
+pub(super) struct Turn<'j> {
+    job: &'j Job,
+    term: Option<Term>,
+    stop: StopSignal,
+    began: Instant,
+    /// Whether the other replicas have been offered the job because of the clocks, and none has kept it.
+    is_last_resort: bool,
+}
+
+impl<'j> Turn<'j> {
+    pub(super) fn begin(job: &'j Job, term: Option<Term>, stop: StopSignal, is_last_resort: bool) -> Self {
+        job.is_holder.set(true);
+        Self { job, term, stop, began: now(), is_last_resort }
+    }
+
+    pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
+        let job = self.job;
+        let Some(holders) = self.unless_stopped(job.store.read_holders()).await else {
+            return Ok(TurnEnd::Stopped);
+        };
+        if let Some(cause) = holders.problem {
+            log!(
+                job.monitor,
+                warn,
+                cause,
+                "taking a scheduled job over with a record that may be incomplete"
+            );
+        }
+        job.has_deferred_writes.set(holders.is_ahead);
+        log!(job.monitor, info, schedule = job.schedule_text, "this node now runs a scheduled job");
+
+        let mut must_offer = holders.is_ahead && !self.is_last_resort;
+        let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
+        while self.stop.borrow().is_none() || job.unsaved.borrow().is_some() {
+            let Some((version, record)) = job.sync().await else {
+                job.running_node()?;
+                sleep(backoff.after_failure(Duration::ZERO)).await;
+                continue;
+            };
+            backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
+            let times = self.times()?;
+            let is_ahead = record.as_ref().is_some_and(|record| record.is_ahead(times.now));
+            must_offer |= is_ahead && !self.is_last_resort;
+            // If the clock becomes wrong again later, the other replicas get a new offer.
+            self.is_last_resort &= is_ahead;
+            match record {
+                _ if self.stop.borrow().is_some() => {}
+                _ if std::mem::take(&mut must_offer) && job.running_node()?.view().alive_count() > 1 => {
+                    return Ok(TurnEnd::ClockDisagrees);
+                }
+                None => self.create(version, times).await,
+                Some(record) if record.term > self.term => self.wait_as_former_holder(&record).await,
+                Some(record) => {
+                    match is_ahead.then(|| record.reset(times.now, times.fresh_since())).flatten() {
+                        Some(reset) => self.reset(version, reset).await,
+                        None => self.take_step(version, record, times, work).await?,
+                    }
+                }
+            }
+        }
+        Ok(TurnEnd::Stopped)
+    }
+
+    /// Derives earlier times from the present, so that they are right after the clock has been corrected.
+    fn times(&self) -> Result<Times, Stopped> {
+        let wall_clock = self.job.now()?;
+        let at = |instant| wall_clock.saturating_sub(millis(now().saturating_duration_since(instant)));
+        Ok(Times { now: wall_clock, scheduled: at(self.job.scheduled_at), took_over: at(self.began) })
+    }
+
+    async fn create(&self, version: Version, times: Times) {
+        // If there has been a record, its occurrences may have run since this replica scheduled the job.
+        let had_record = self.job.has_seen_record.get() || self.job.has_deferred_writes.get();
+        let created = if had_record { times.now } else { times.scheduled };
+        self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
+    }
+
+    /// The clocks of a paused virtual machine stand still, so a replica can outlive its lease without noticing.
+    async fn wait_as_former_holder(&self, record: &Record) {
+        let term = record.term.map(u64::from).unwrap_or_default();
+        self.job.monitor.store_failed(&format!("the record belongs to the later term {term}"));
+        self.unless_stopped(sleep(CLOCK_INTERVAL)).await;
+    }
+
+    async fn reset(&self, version: Version, record: Record) {
+        let (job, since) = (self.job, display(record.since));
+        match job.store.replace(version, &Record { term: self.term, ..record }).await {
+            Ok(true) => {
+                log!(job.monitor, warn, %since, "reset the record of a scheduled job, which was in the future")
+            }
+            Ok(false) => {}
+            Err(error) => {
+                job.monitor.store_failed(&error);
+                self.unless_stopped(sleep(STORE_BACKOFF.1)).await;
+            }
+        }
+    }
+
+    async fn take_step(
+        &self,
+        version: Version,
+        mut record: Record,
+        times: Times,
+        work: &mut impl Work,
+    ) -> Result<(), Stopped> {
+        let job = self.job;
+        let schedule = job.schedule_in_force(&record);
+        let in_force = InForce { schedule: &schedule, is_replaced: record.schedule != job.schedule_text };
+        match next_step(&record, in_force, job.settings.policy, times) {
+            Step::WaitUntil(time) => {
+                let wake = async {
+                    tokio::select! {
+                        biased;
+                        () = self.clock_reaches(time) => {}
+                        () = job.store.changed(MAX_READ_INTERVAL) => {}
+                    }
+                };
+                self.unless_stopped(wake).await;
+            }
+            Step::Run { occurrence, deadline } => {
+                self.attempt(version, record, occurrence, deadline, work).await?
+            }
+            Step::Skip(skip) => {
+                record.skip_until(skip.last);
+                if self.save(version, &mut record).await {
+                    job.monitor.skipped(skip);
+                }
+            }
+            Step::RecordLostRun => {
+                record.end(Outcome::Failed, times.now, 0);
+                if let (true, Some(latest)) = (self.save(version, &mut record).await, record.latest) {
+                    job.monitor.failed(latest, Failure::Lost, "its replica crashed or lost the job");
+                }
+            }
+            Step::Resume(since) => {
+                record.set_since(since);
+                self.save(version, &mut record).await;
+            }
+            Step::ChangeSchedule(since) => {
+                let old = std::mem::replace(&mut record.schedule, job.schedule_text.clone());
+                record.set_since(since);
+                if self.save(version, &mut record).await {
+                    log!(job.monitor, info, old, new = record.schedule, "the schedule of a job has changed");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the start of a run, runs the job, and leaves the result for the next [`Job::sync`].
+    async fn attempt(
+        &self,
+        version: Version,
+        mut record: Record,
+        time: Millis,
+        deadline: Option<Millis>,
+        work: &mut impl Work,
+    ) -> Result<(), Stopped> {
+        let job = self.job;
+        let occurrence = record.start(time);
+        if !self.save(version, &mut record).await {
+            return Ok(());
+        }
+        job.show(&record);
+        let (scheduled_for, attempt) = (display(time), occurrence.attempts);
+        log!(job.monitor, debug, %scheduled_for, attempt, "run of a scheduled job started");
+
+        let (began, stop) = (now(), watch::Sender::new(*self.stop.borrow()));
+        let run = Run {
+            scheduled_for: system_time(time),
+            attempt,
+            previous_success: record.last_success.map(|success| system_time(success.occurrence)),
+            stop: stop.subscribe(),
+        };
+        let result = tokio::select! {
+            biased;
+            result = job.runs.run(async { work(run, self.term).await }) => match result {
+                Ok(Ok(())) => Ok(Outcome::Completed),
+                Ok(Err(_)) if stop.borrow().is_some() => Ok(Outcome::Interrupted),
+                Ok(Err(error)) => Err((Failure::Error, error)),
+                Err(panic) => Err((Failure::Panic, panic)),
+            },
+            () = self.pass_on_stop(&stop) => Ok(Outcome::Interrupted),
+            () = self.clock_reaches(deadline.unwrap_or(Millis::MAX)), if deadline.is_some() => {
+                Err((Failure::Lost, "the retry was cancelled, because the next occurrence is due".to_owned()))
+            }
+        };
+
+        let duration = now() - began;
+        record.end(*result.as_ref().unwrap_or(&Outcome::Failed), job.now()?, millis(duration));
+        job.unsaved.replace(Some(record));
+        match result {
+            Ok(Outcome::Completed) => {
+                log!(job.monitor, debug, %scheduled_for, attempt, ?duration, "run of a scheduled job completed");
+            }
+            Ok(_) => {
+                log!(job.monitor, info, %scheduled_for, "run of a scheduled job was stopped; its successor repeats it");
+            }
+            Err((failure, error)) => job.monitor.failed(occurrence, failure, &error),
+        }
+        Ok(())
+    }
+
+    /// Shows a stop request to the run, and returns when the run must be dropped. The run has its own signal, so that
+    /// threads which it has started also see its end.
+    async fn pass_on_stop(&self, run: &watch::Sender<Option<Stop>>) {
+        let mut signal = self.stop.clone();
+        loop {
+            let stop = *signal.borrow_and_update();
+            run.send_replace(stop);
+            let deadline = stop.and_then(|stop| stop.deadline);
+            tokio::select! {
+                biased;
+                Ok(()) = signal.changed() => {}
+                () = until(deadline) => return,
+            }
+        }
+    }
+
+    /// Saves a record, and repeats that while the store fails. Returns false if another replica has written first.
+    async fn save(&self, version: Version, record: &mut Record) -> bool {
+        record.term = self.term;
+        let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
+        loop {
+            match self.job.store.save(version, record).await {
+                Ok(is_saved) => return is_saved,
+                Err(error) => self.job.monitor.store_failed(&error),
+            }
+            sleep(backoff.after_failure(Duration::ZERO)).await;
+        }
+    }
+
+    async fn clock_reaches(&self, time: Millis) {
+        while let Some(remaining) = self.job.now().ok().filter(|now| *now < time).map(|now| time - now) {
+            sleep(Duration::from_millis(remaining).min(CLOCK_INTERVAL)).await;
+        }
+    }
+
+    async fn unless_stopped<T>(&self, task: impl Future<Output = T>) -> Option<T> {
+        let mut stop = self.stop.clone();
+        tokio::select! {
+            biased;
+            _ = stop.wait_for(Option::is_some) => None,
+            result = task => Some(result),
+        }
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.job.is_holder.set(false);
+    }
+}
+
+pub(super) async fn until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline.into()).await,
+        None => pending().await,
+    }
+}

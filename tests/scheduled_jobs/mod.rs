@@ -1,0 +1,1 @@
+//! Scheduled jobs, with and without a register.
