@@ -7,5 +7,5 @@ mod jobs;
 mod ledger;
 mod lifecycle;
 mod moves;
-mod register;
+pub(crate) mod register;
 mod storage;

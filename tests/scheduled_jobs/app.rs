@@ -1,0 +1,203 @@
+//! An application with one scheduled job whose behaviour a test controls.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::panic::resume_unwind;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use actix_memberlist::Cluster;
+use actix_memberlist::metrics::ScheduleMetrics;
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist_services::{
+    MemoryRegister, Run, Schedule, ScheduleBuilder, ScheduledJob, Services, Term,
+};
+use memberlist_tests::log::Log;
+use memberlist_tests::secs;
+use tokio::time::sleep;
+
+use crate::keyed_actors::register::FaultyRegister;
+
+pub const JOB: &str = "billing";
+pub const MINUTE: Duration = Duration::from_secs(60);
+pub const HOUR: Duration = Duration::from_secs(3600);
+pub const DAY: Duration = Duration::from_secs(86_400);
+
+/// One call of the job.
+#[derive(Clone, Debug)]
+pub struct Attempt {
+    pub node: String,
+    pub scheduled_for: SystemTime,
+    pub number: u32,
+    pub previous_success: Option<SystemTime>,
+    /// The start on the replica's clock.
+    pub started: SystemTime,
+    pub term: Option<Term>,
+    pub is_complete: bool,
+}
+
+/// The state outside the replicas.
+pub struct App {
+    /// All replicas reach the register in the same way.
+    pub register: Option<FaultyRegister>,
+    pub schedule: RefCell<Schedule>,
+    pub retries: Cell<Option<u32>>,
+    pub catch_up: Cell<Option<u32>>,
+    pub work: Cell<Duration>,
+    /// The number of further runs that end with an error, and with a panic.
+    pub errors: Cell<u32>,
+    pub panics: Cell<u32>,
+    pub obeys_stop: Cell<bool>,
+    pub attempts: RefCell<Vec<Attempt>>,
+}
+
+/// Runs a test without a register, and then with one.
+pub fn in_both_modes(schedule: Schedule, test: impl AsyncFn(TestCluster, Rc<App>, Log)) {
+    for has_register in [false, true] {
+        println!("with a register: {has_register}");
+        in_mode(has_register, schedule.clone(), &test);
+    }
+}
+
+pub fn in_mode(has_register: bool, schedule: Schedule, test: impl AsyncFnOnce(TestCluster, Rc<App>, Log)) {
+    let app = Rc::new(App {
+        register: has_register.then(|| FaultyRegister::new(&MemoryRegister::default())),
+        schedule: RefCell::new(schedule),
+        retries: Cell::default(),
+        catch_up: Cell::default(),
+        work: Cell::new(secs(1)),
+        errors: Cell::default(),
+        panics: Cell::default(),
+        obeys_stop: Cell::default(),
+        attempts: RefCell::default(),
+    });
+    Log::during(|log| {
+        TestCluster::run(1, async |cluster| {
+            // Every test starts ten seconds after midnight.
+            cluster.advance_clocks(next_multiple(cluster.now(), DAY) + secs(10));
+            test(cluster, app, log).await;
+        });
+    });
+}
+
+/// Returns the time until the next multiple of `period`.
+fn next_multiple(now: SystemTime, period: Duration) -> Duration {
+    let now = now.duration_since(UNIX_EPOCH).unwrap();
+    period - Duration::from_nanos((now.as_nanos() % period.as_nanos()) as u64)
+}
+
+impl App {
+    /// Returns the application of a replica.
+    pub fn release(self: &Rc<Self>) -> impl AsyncFn(Cluster) + 'static + use<> {
+        let app = self.clone();
+        async move |node| app.schedule_on(node).await.detach()
+    }
+
+    pub async fn schedule_on(self: &Rc<Self>, node: Cluster) -> ScheduledJob {
+        let (services, schedule) = (Services::start(&node).await.unwrap(), self.schedule.borrow().clone());
+        let app = self.clone();
+        match self.register.clone() {
+            None => self
+                .configure(services.schedule(JOB, schedule))
+                .run(async move |run| app.run(&node, run, None).await),
+            Some(register) => self
+                .configure(services.numbered(register).schedule(JOB, schedule))
+                .run(async move |run, term| app.run(&node, run, Some(term)).await),
+        }
+        .unwrap()
+    }
+
+    pub fn configure<S>(&self, mut builder: ScheduleBuilder<S>) -> ScheduleBuilder<S> {
+        if let Some(retries) = self.retries.get() {
+            builder = builder.retries(retries);
+        }
+        match self.catch_up.get() {
+            Some(occurrences) => builder.catch_up(occurrences),
+            None => builder,
+        }
+    }
+
+    pub async fn run(&self, node: &Cluster, run: Run, term: Option<Term>) -> Result<(), &'static str> {
+        let index = self.attempts.borrow().len();
+        self.attempts.borrow_mut().push(Attempt {
+            node: node.view().local().name().to_owned(),
+            scheduled_for: run.scheduled_for(),
+            number: run.attempt(),
+            previous_success: run.previous_success(),
+            started: node.now(),
+            term,
+            is_complete: false,
+        });
+        tokio::select! {
+            biased;
+            () = run.stop_requested(), if self.obeys_stop.get() => return Err("stopped"),
+            () = sleep(self.work.get()) => {}
+        }
+        let take_one = |count: &Cell<u32>| count.replace(count.get().saturating_sub(1)) > 0;
+        if take_one(&self.panics) {
+            resume_unwind(Box::new("the job has a bug"));
+        }
+        if take_one(&self.errors) {
+            return Err("the database is down");
+        }
+        self.attempts.borrow_mut()[index].is_complete = true;
+        Ok(())
+    }
+
+    pub fn attempts(&self) -> Vec<Attempt> {
+        self.attempts.borrow().clone()
+    }
+
+    /// Returns each attempt's occurrence in seconds after `origin`, and whether the attempt was complete.
+    pub fn history(&self, origin: SystemTime) -> Vec<(u64, bool)> {
+        let seconds = |attempt: &Attempt| attempt.scheduled_for.duration_since(origin).unwrap().as_secs();
+        self.attempts.borrow().iter().map(|attempt| (seconds(attempt), attempt.is_complete)).collect()
+    }
+
+    /// Returns the number of the replica that has started the last attempt.
+    pub fn runner(&self, cluster: &TestCluster) -> usize {
+        let name = self.attempts.borrow().last().unwrap().node.clone();
+        cluster.replicas().iter().position(|replica| replica.node().view().local().name() == name).unwrap()
+    }
+}
+
+/// Returns the midnight before the start of a test. Call this first.
+pub fn midnight(cluster: &TestCluster) -> SystemTime {
+    cluster.now() + next_multiple(cluster.now(), DAY) - DAY
+}
+
+pub async fn sleep_until(cluster: &TestCluster, time: SystemTime) {
+    sleep(time.duration_since(cluster.now()).unwrap()).await;
+}
+
+/// Sets all clocks to half a minute before `time`, and waits for the rest.
+pub async fn skip_to(cluster: &TestCluster, time: SystemTime) {
+    cluster.advance_clocks(time.duration_since(cluster.now()).unwrap() - secs(30));
+    sleep_until(cluster, time).await;
+}
+
+pub fn metrics(cluster: &TestCluster, replica: usize) -> ScheduleMetrics {
+    cluster.node(replica).metrics().schedules[JOB].clone()
+}
+
+pub fn skipped(cluster: &TestCluster) -> Vec<(&'static str, u64)> {
+    total(cluster, |metrics| metrics.skipped)
+}
+
+pub fn failures(cluster: &TestCluster) -> Vec<(&'static str, u64)> {
+    total(cluster, |metrics| metrics.failures)
+}
+
+/// Adds up counters over all replicas that have ever run, and leaves out zeros.
+fn total(
+    cluster: &TestCluster,
+    counters: fn(ScheduleMetrics) -> BTreeMap<&'static str, u64>,
+) -> Vec<(&'static str, u64)> {
+    let mut totals = BTreeMap::new();
+    for replica in cluster.all_replicas() {
+        for (reason, count) in replica.node().metrics().schedules.remove(JOB).into_iter().flat_map(counters) {
+            *totals.entry(reason).or_default() += count;
+        }
+    }
+    totals.into_iter().filter(|(_, count)| *count > 0).collect()
+}

@@ -1,0 +1,258 @@
+//! A job that moves to another replica: in a deploy, after a crash, after downtime, and when the register fails.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+use actix_memberlist::store::MemoryStore;
+use actix_memberlist::testing::Deploy;
+use actix_memberlist::testing::memory::Link;
+use actix_memberlist::{Cluster, MapOptions};
+use actix_memberlist_services::{Register, Schedule, Services};
+use memberlist_tests::secs;
+use tokio::time::sleep;
+
+use super::app::{
+    DAY, HOUR, JOB, MINUTE, failures, in_both_modes, in_mode, metrics, midnight, skip_to, skipped,
+    sleep_until,
+};
+use crate::keyed_actors::register::Way;
+
+#[test]
+fn leave_waits_for_a_run_that_is_longer_than_the_lease() {
+    in_both_modes(Schedule::every(MINUTE), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(secs(20));
+        cluster.start(2, app.release()).await;
+        sleep_until(&cluster, origin + secs(61)).await;
+        let report = cluster.terminate(app.runner(&cluster), secs(30)).await;
+        assert!(report.announced && report.lost_maps.is_empty(), "{report:?}");
+        assert!(cluster.now() < origin + secs(81), "the leave ends with the run");
+
+        sleep_until(&cluster, origin + secs(150)).await;
+        assert_eq!(app.history(origin), [(60, true), (120, true)]);
+    });
+}
+
+#[test]
+fn successor_repeats_an_interrupted_run_even_without_retries() {
+    for obeys_stop in [false, true] {
+        in_both_modes(Schedule::every(MINUTE * 2), async |cluster, app, _| {
+            let origin = midnight(&cluster);
+            app.work.set(secs(40));
+            app.retries.set(Some(0));
+            app.obeys_stop.set(obeys_stop);
+            cluster.start(2, app.release()).await;
+            sleep_until(&cluster, origin + secs(121)).await;
+            cluster.terminate(app.runner(&cluster), secs(10)).await;
+            sleep_until(&cluster, origin + secs(200)).await;
+
+            assert_eq!(app.history(origin), [(120, false), (120, true)]);
+            let [first, second] = &app.attempts()[..] else { unreachable!() };
+            assert_eq!(second.started < origin + secs(124), obeys_stop, "{second:?}");
+            assert_eq!((second.number, second.term > first.term), (2, app.register.is_some()));
+            assert_eq!((failures(&cluster), skipped(&cluster)), (vec![], vec![]));
+        });
+    }
+}
+
+#[test]
+fn job_that_crashes_each_replica_is_retried_only_up_to_the_limit() {
+    in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(HOUR / 2);
+        app.retries.set(Some(1));
+        cluster.start(5, app.release()).await;
+        skip_to(&cluster, origin + HOUR).await;
+        for _ in 0..2 {
+            sleep(secs(30)).await;
+            cluster.kill(app.runner(&cluster)).await;
+        }
+        sleep(MINUTE).await;
+        assert_eq!(app.history(origin), [(3600, false), (3600, false)]);
+        assert_eq!((failures(&cluster), skipped(&cluster)), (vec![("lost", 2)], vec![("failures", 1)]));
+    });
+}
+
+#[test]
+fn downtime_is_followed_by_the_configured_number_of_catch_up_runs() {
+    for (catch_up, hours) in [(None, vec![1, 5]), (Some(0), vec![1]), (Some(3), vec![1, 3, 4, 5])] {
+        in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
+            let origin = midnight(&cluster);
+            app.catch_up.set(catch_up);
+            let (file, persisted) = (MemoryStore::default(), app.clone());
+            let release = Rc::new(async move |node: Cluster| {
+                let app = persisted.clone();
+                if app.register.is_some() {
+                    return app.schedule_on(node).await.detach();
+                }
+                let services = Services::start(&node).await.unwrap();
+                let builder = app.configure(services.schedule(JOB, Schedule::every(HOUR)));
+                let builder = builder.persist_with(MapOptions::new().persist_in_memory(file.clone())).await;
+                builder.unwrap().run(async move |run| app.run(&node, run, None).await).unwrap().detach();
+            });
+            let again = release.clone();
+            cluster.start(1, async move |node| release(node).await).await;
+            skip_to(&cluster, origin + HOUR + secs(10)).await;
+            cluster.kill(0).await;
+            skip_to(&cluster, origin + HOUR * 5 + MINUTE * 10).await;
+            cluster.start(1, async move |node| again(node).await).await;
+            sleep(MINUTE).await;
+
+            let expected: Vec<_> = hours.iter().map(|hour| (hour * 3600, true)).collect();
+            assert_eq!(app.history(origin), expected);
+            assert_eq!(skipped(&cluster), [("downtime", 5 - hours.len() as u64)]);
+        });
+    }
+}
+
+#[test]
+fn last_replica_reports_a_record_that_is_not_persisted() {
+    in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {
+        cluster.start(1, app.release()).await;
+        sleep(secs(10)).await;
+        assert_eq!(cluster.terminate(0, secs(5)).await.lost_maps, ["schedule/billing"]);
+    });
+}
+
+#[test]
+fn successor_reads_the_holder_that_has_the_result() {
+    in_mode(false, Schedule::every(MINUTE), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        for _ in 0..3 {
+            cluster.start(1, app.release()).await;
+            sleep(secs(5)).await;
+        }
+        // The newest replica is the next in line, and misses the writes of the oldest.
+        sleep_until(&cluster, origin + secs(59)).await;
+        cluster.partition(&[0], &[2]);
+        sleep_until(&cluster, origin + secs(64)).await;
+        assert_eq!((app.runner(&cluster), metrics(&cluster, 2).last_success), (0, None));
+        cluster.kill(0).await;
+        sleep_until(&cluster, origin + secs(130)).await;
+        assert_eq!((app.history(origin), app.runner(&cluster)), (vec![(60, true), (120, true)], 1));
+    });
+}
+
+#[test]
+fn replica_that_could_ask_nobody_catches_up_once_it_has_the_record() {
+    in_mode(false, Schedule::every(HOUR), async |cluster, app, log| {
+        let origin = midnight(&cluster);
+        cluster.start(1, app.release()).await;
+        skip_to(&cluster, origin + HOUR + secs(10)).await;
+        // The only holder keeps its record, but runs nothing.
+        let blocked = cluster.block(0, secs(400));
+        let newcomer = async {
+            skip_to(&cluster, origin + HOUR * 3 + MINUTE * 10).await;
+            let holder = cluster.replica(0).addr();
+            cluster.network().set_inward(holder, Some(Link { refuse: true, ..Link::default() }));
+            let heal = async {
+                sleep(MINUTE).await;
+                assert_eq!(log.with("a record that may be incomplete").len(), 1);
+                assert_eq!(app.history(origin), [(3600, true)]);
+                cluster.network().set_inward(holder, None);
+            };
+            tokio::join!(cluster.start(1, app.release()), heal);
+            sleep(MINUTE).await;
+            cluster.kill(0).await;
+            sleep(MINUTE).await;
+        };
+        tokio::join!(blocked, newcomer);
+        assert_eq!(app.history(origin), [(3600, true), (10_800, true)]);
+        assert_eq!(skipped(&cluster), [("downtime", 1)]);
+    });
+}
+
+#[test]
+fn changed_schedule_starts_with_its_next_occurrence() {
+    in_both_modes(Schedule::cron("0 3 * * *").unwrap(), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        cluster.start(2, app.release()).await;
+        skip_to(&cluster, origin + HOUR * 3 + secs(10)).await;
+        skip_to(&cluster, origin + HOUR * 12).await;
+        app.schedule.replace(Schedule::cron("0 4 * * *").unwrap());
+        cluster.rolling_deploy(app.release()).await;
+        sleep(secs(10)).await;
+        skip_to(&cluster, origin + DAY + HOUR * 3 + secs(10)).await;
+        skip_to(&cluster, origin + DAY + HOUR * 4 + secs(10)).await;
+        assert_eq!(app.history(origin), [(3 * 3600, true), (28 * 3600, true)]);
+        assert_eq!(skipped(&cluster), []);
+    });
+}
+
+#[test]
+fn changed_schedule_first_finishes_the_interrupted_run_of_the_old_one() {
+    in_both_modes(Schedule::cron("1 0 * * *").unwrap(), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(MINUTE);
+        cluster.start(2, app.release()).await;
+        sleep_until(&cluster, origin + secs(61)).await;
+        app.schedule.replace(Schedule::cron("5 0 * * *").unwrap());
+        let mut deploy = Deploy::default();
+        (deploy.grace_period, deploy.batch_size) = (secs(5), usize::MAX);
+        cluster.deploy(&deploy, app.release()).await;
+        sleep_until(&cluster, origin + secs(400)).await;
+        assert_eq!(app.history(origin), [(60, false), (60, true), (300, true)]);
+    });
+}
+
+#[test]
+fn record_does_not_grow_with_deploys() {
+    in_mode(false, Schedule::every(secs(1)), async |cluster, app, _| {
+        app.work.set(secs(0));
+        cluster.start(2, app.release()).await;
+        let mut deploy = Deploy::default();
+        deploy.ready_delay = secs(3);
+        for _ in 0..10 {
+            cluster.deploy(&deploy, app.release()).await;
+        }
+        sleep(secs(5)).await;
+        assert_eq!(cluster.node(0).metrics().maps["schedule/billing"].entries, 1);
+    });
+}
+
+#[test]
+fn result_survives_a_short_outage_of_the_register() {
+    in_mode(true, Schedule::every(MINUTE), async |cluster, app, log| {
+        let (origin, way) = (midnight(&cluster), app.register.as_ref().unwrap().way.clone());
+        cluster.start(1, app.release()).await;
+        sleep_until(&cluster, origin + secs(60) + secs(1) / 2).await;
+        way.set(Way::Refused);
+        sleep(secs(20)).await;
+        way.set(Way::Good);
+        sleep_until(&cluster, origin + secs(130)).await;
+        assert_eq!((app.history(origin), failures(&cluster)), (vec![(60, true), (120, true)], vec![]));
+        assert_eq!(log.with("cannot read or write the record").len(), 1);
+    });
+}
+
+#[test]
+fn write_with_an_unknown_outcome_costs_no_run() {
+    in_mode(true, Schedule::every(MINUTE), async |cluster, app, _| {
+        let (origin, way): (_, Rc<Cell<Way>>) =
+            (midnight(&cluster), app.register.as_ref().unwrap().way.clone());
+        app.retries.set(Some(0));
+        cluster.start(2, app.release()).await;
+        sleep_until(&cluster, origin + secs(59)).await;
+        way.set(Way::Doubtful);
+        sleep(secs(3) / 2).await;
+        way.set(Way::Good);
+        sleep(secs(10)).await;
+        assert_eq!((app.history(origin), failures(&cluster)), (vec![(60, true)], vec![]));
+    });
+}
+
+#[test]
+fn unreadable_row_is_reported_and_left_unchanged() {
+    in_mode(true, Schedule::every(MINUTE), async |cluster, app, log| {
+        let register = app.register.clone().unwrap();
+        register.compare_and_swap("schedule/billing", 0, b"other data".to_vec()).await.unwrap();
+        cluster.start(1, app.release()).await;
+        sleep(secs(150)).await;
+        assert!(app.attempts().is_empty() && !metrics(&cluster, 0).overdue.is_zero());
+        assert!(!log.with("delete the row to start again").is_empty());
+
+        assert!(register.compare_and_swap("schedule/billing", 1, Vec::new()).await.unwrap());
+        sleep(secs(10)).await;
+        assert_eq!(app.attempts().len(), 1);
+    });
+}
