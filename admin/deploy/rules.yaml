@@ -105,3 +105,24 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot keep what it needs after a restart"
           runbook: "memberlist monitor, then look at the disk"
+      - alert: MemberlistJobOverdue
+        # Every replica exports this gauge from the shared record. The label `name` is the scheduled job.
+        expr: max by (job, name) (memberlist_schedule_overdue_seconds) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled job {{ $labels.name }} of {{ $labels.job }} is overdue by {{ $value | humanizeDuration }}"
+          runbook: "memberlist doctor, then read the log of the replica that runs the job"
+      - alert: MemberlistJobSkipped
+        # Not increase(): a replica counts downtime at startup, so the first sample is already above zero. A counter
+        # that is new or was reset counts in full. last_over_time keeps a failed scrape from making a counter look new.
+        expr: |
+          sum by (job, name, reason) (
+            {__name__=~"memberlist_schedule_skipped(_total)?"}
+            - last_over_time({__name__=~"memberlist_schedule_skipped(_total)?"}[10m] offset 3m) >= 0
+            or {__name__=~"memberlist_schedule_skipped(_total)?"}
+          ) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The scheduled job {{ $labels.name }} of {{ $labels.job }} skipped occurrences because of {{ $labels.reason }}: {{ $value }}"
+          runbook: "read the job's log, and repeat the skipped work if it is needed"

@@ -242,3 +242,50 @@ tests:
               summary: h1 cannot keep what it needs after a restart
               runbook: memberlist monitor, then look at the disk
     promql_expr_test: [*one_alert, *is_over]
+
+  - name: an overdue job has one alert for all of its replicas
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h1", name="billing"}', values: "0x4 30+60x9 0x30" }
+      - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h2", name="billing"}', values: "0x4 29+60x9 0x30" }
+      # This replica no longer schedules the job.
+      - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h3", name="billing"}', values: "0x40" }
+      - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h1", name="sweep"}', values: "0x5 5 0x30" }
+      - { series: 'memberlist_schedule_overdue_seconds{job="x", instance="h4", name="billing"}', values: "0x40" }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MemberlistJobOverdue
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: billing }
+            exp_annotations:
+              summary: The scheduled job billing of m is overdue by 1m 30s
+              runbook: memberlist doctor, then read the log of the replica that runs the job
+    promql_expr_test: [*one_alert, *is_over]
+
+  - name: skipped occurrences are reported once, also from a new or restarted replica
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_schedule_skipped_total{job="m", instance="h1", name="billing", reason="overrun"}', values: "7x9 8x30" }
+      - { series: 'memberlist_schedule_skipped_total{job="m", instance="h2", name="billing", reason="overrun"}', values: "0x9 2x30" }
+      - { series: 'memberlist_schedule_skipped{job="x", instance="h3", name="new", reason="downtime"}', values: "_x10 4x30" }
+      - { series: 'memberlist_schedule_skipped_total{job="m", instance="h4", name="restarted", reason="downtime"}', values: "9x7 stale _ 2x30" }
+      # A failed scrape, and a restart without skipped occurrences.
+      - { series: 'memberlist_schedule_skipped_total{job="m", instance="h5", name="sweep", reason="failures"}', values: "5x7 stale 5x30" }
+      - { series: 'memberlist_schedule_skipped_total{job="m", instance="h6", name="sweep", reason="failures"}', values: "5x9 0x30" }
+    alert_rule_test:
+      - eval_time: 11m
+        alertname: MemberlistJobSkipped
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: billing, reason: overrun }
+            exp_annotations:
+              summary: "The scheduled job billing of m skipped occurrences because of overrun: 3"
+              runbook: &repeat_skipped read the job's log, and repeat the skipped work if it is needed
+          - exp_labels: { severity: warning, job: x, name: new, reason: downtime }
+            exp_annotations:
+              summary: "The scheduled job new of x skipped occurrences because of downtime: 4"
+              runbook: *repeat_skipped
+          - exp_labels: { severity: warning, job: m, name: restarted, reason: downtime }
+            exp_annotations:
+              summary: "The scheduled job restarted of m skipped occurrences because of downtime: 2"
+              runbook: *repeat_skipped
+      - { eval_time: 13m, alertname: MemberlistJobSkipped, exp_alerts: [] }

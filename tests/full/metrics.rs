@@ -1,7 +1,7 @@
 //! Metrics: what a node counts, and under which names.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use actix_memberlist::metrics::{Kind, Reporter, Sample, TABLE, Value, histograms};
 use actix_memberlist::{Broadcast, Config, MemberState, Metrics};
@@ -125,6 +125,43 @@ fn map_gauges_have_their_values_until_the_map_is_closed() {
     let with_values: Vec<_> =
         scrape(&Metrics::default()).into_iter().filter(|line| !line.ends_with(" NaN")).collect();
     assert_eq!(with_values, ["save_failures 10"]);
+}
+
+#[test]
+fn schedule_metrics_are_exported_only_while_they_have_a_value() {
+    with_cluster(24, Config::lan(), 1, async |world| {
+        let node = &world.nodes[0];
+        let ((recorder, handle), reporter) = (prometheus(), Reporter::new(&[]));
+        let assert_scrape = |expected: &[&str]| {
+            metrics::with_local_recorder(&recorder, || reporter.record(&node.metrics()));
+            let text = handle.render();
+            let lines = text.lines().filter_map(|line| line.strip_prefix("memberlist_schedule_"));
+            assert_eq!(lines.collect::<BTreeSet<_>>(), expected.iter().copied().collect());
+        };
+        let job = node.schedule_metrics("billing");
+        assert_scrape(&[r#"overdue_seconds{name="billing"} 0"#, r#"record_ahead{name="billing"} 0"#]);
+        {
+            let mut job = job.lock().expect("not poisoned");
+            (job.last_success, job.last_duration) = (Some(UNIX_EPOCH + secs(100)), ms(1500));
+            job.next_occurrence = Some(UNIX_EPOCH + secs(200));
+            (job.overdue_at, job.is_record_ahead) = (Some(node.now() + secs(10)), true);
+            (job.failures, job.skipped) = ([("panic", 2)].into(), [("overrun", 3)].into());
+        }
+        sleep(secs(40)).await;
+        let mut expected = [
+            r#"next_occurrence_timestamp_seconds{name="billing"} 200"#,
+            r#"last_success_timestamp_seconds{name="billing"} 100"#,
+            r#"last_duration_seconds{name="billing"} 1.5"#,
+            r#"overdue_seconds{name="billing"} 30"#,
+            r#"failures{name="billing",reason="panic"} 2"#,
+            r#"skipped{name="billing",reason="overrun"} 3"#,
+            r#"record_ahead{name="billing"} 1"#,
+        ];
+        assert_scrape(&expected);
+        job.lock().expect("not poisoned").next_occurrence = None;
+        expected[0] = r#"next_occurrence_timestamp_seconds{name="billing"} NaN"#;
+        assert_scrape(&expected);
+    });
 }
 
 /// The third scrape of a node within ten seconds, and the metrics that were recorded for it.
@@ -252,12 +289,15 @@ fn metrics_have_values_of_their_kind_with_their_labels() {
         let mut metrics = metrics(&world, 0);
         // These nodes have no certificates.
         assert_eq!(metrics.certificate_expiry, None);
-        metrics.certificate_expiry = Some(std::time::SystemTime::UNIX_EPOCH);
+        metrics.certificate_expiry = Some(UNIX_EPOCH);
         // They host no keyed actors or jobs either.
         let keyed = metrics.keyed.entry("cart".into()).or_default();
         (keyed.slots, keyed.events, keyed.lost_states) =
             ([("open", 1)].into(), [("moved", 1)].into(), [("panic", 1)].into());
         metrics.jobs.entry("sweep".into()).or_default().events.insert("started", 1);
+        let job = metrics.schedules.entry("billing".into()).or_default();
+        (job.last_success, job.next_occurrence) = (Some(UNIX_EPOCH), Some(UNIX_EPOCH));
+        (job.failures, job.skipped) = ([("error", 1)].into(), [("overrun", 1)].into());
         metrics.maps.entry("sessions".into()).or_default();
         let samples = metrics.samples();
         for Sample { name, labels, value, .. } in &samples {

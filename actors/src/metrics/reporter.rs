@@ -29,18 +29,26 @@ pub struct Reporter {
     reported: Mutex<BTreeMap<(&'static str, Vec<Label>), Reported>>,
     /// The shared maps that were open at the previous call.
     open_maps: Mutex<Vec<Name>>,
+    /// The scheduled jobs that had a next occurrence at the previous call.
+    pending_jobs: Mutex<Vec<Name>>,
 }
 
 impl Reporter {
     /// A reporter that gives the metrics these labels besides their own. Nodes of one process need some that tell them apart.
     pub fn new(labels: &[(&str, &str)]) -> Self {
-        Self { labels: facade::labels(labels), reported: Mutex::default(), open_maps: Mutex::default() }
+        Self {
+            labels: facade::labels(labels),
+            reported: Mutex::default(),
+            open_maps: Mutex::default(),
+            pending_jobs: Mutex::default(),
+        }
     }
 
     /// Sets all metrics in the recorder to these values, as [`Metrics::record`] does. Call it when they are wanted.
     ///
     /// The facade cannot remove a series, so the gauges of a shared map that was closed are set to NaN, once. An exporter
-    /// with an idle timeout then drops them.
+    /// with an idle timeout then drops them. The same applies to the next occurrence of a scheduled job that no longer
+    /// has one.
     pub fn record(&self, metrics: &Metrics) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         metrics.record_in(&self.labels, |name, labels, now| {
@@ -52,14 +60,20 @@ impl Reporter {
         let mut open_maps = self.open_maps.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = std::mem::replace(&mut *open_maps, metrics.maps.keys().cloned().collect());
         for name in previous.iter().filter(|name| !metrics.maps.contains_key(*name)) {
-            self.clear_map_gauges(name);
+            self.clear_gauges("memberlist_map_", name);
+        }
+        let pending = metrics.schedules.iter().filter(|(_, job)| job.next_occurrence.is_some());
+        let mut pending_jobs = self.pending_jobs.lock().unwrap_or_else(PoisonError::into_inner);
+        let previous = std::mem::replace(&mut *pending_jobs, pending.map(|(name, _)| name.clone()).collect());
+        for name in previous.iter().filter(|name| !pending_jobs.contains(name)) {
+            self.clear_gauges("memberlist_schedule_next_occurrence_", name);
         }
     }
 
-    fn clear_map_gauges(&self, name: &Name) {
+    fn clear_gauges(&self, prefix: &str, name: &Name) {
         let labels = [&self.labels[..], &[Label::new("name", name.text())]].concat();
         for metric in TABLE {
-            if metric.kind == Kind::Gauge && metric.name.starts_with("memberlist_map_") {
+            if metric.kind == Kind::Gauge && metric.name.starts_with(prefix) {
                 gauge!(metric.name, labels.clone()).set(f64::NAN);
             }
         }

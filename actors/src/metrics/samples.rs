@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use memberlist_protocol::membership::Name;
 
@@ -105,11 +105,25 @@ impl ToSamples for u64 {
     }
 }
 
-/// A time is a number of seconds since 1970, and has no sample if there is none.
-impl ToSamples for Option<SystemTime> {
+/// A duration is a gauge in seconds.
+impl ToSamples for Duration {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
-        if let Some(since) = self.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()) {
-            Value::Gauge(since.as_secs_f64()).export(row, labels, samples);
+        Value::Gauge(self.as_secs_f64()).export(row, labels, samples);
+    }
+}
+
+/// A time is a number of seconds since 1970.
+impl ToSamples for SystemTime {
+    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        self.duration_since(Self::UNIX_EPOCH).ok().export(row, labels, samples);
+    }
+}
+
+/// `None` has no sample.
+impl<T: ToSamples> ToSamples for Option<T> {
+    fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
+        if let Some(value) = self {
+            value.export(row, labels, samples);
         }
     }
 }

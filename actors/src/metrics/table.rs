@@ -403,6 +403,20 @@ metrics_table! {
     = part(&metrics.jobs, |job| job.running);
     { Counter "memberlist_job_events" "" ["name", "event"] "starts and ends of a job" }
     = part(&metrics.jobs, |job| &job.events);
+    { Gauge "memberlist_schedule_last_success_timestamp_seconds" "seconds" ["name"] "Unix time at which the last successful run of a scheduled job ended" }
+    = part(&metrics.schedules, |job| job.last_success);
+    { Gauge "memberlist_schedule_last_duration_seconds" "seconds" ["name"] "duration of the last successful run of a scheduled job" }
+    = part(&metrics.schedules, |job| job.last_success.map(|_| job.last_duration));
+    { Gauge "memberlist_schedule_next_occurrence_timestamp_seconds" "seconds" ["name"] "Unix time of the next occurrence of a scheduled job" }
+    = part(&metrics.schedules, |job| job.next_occurrence);
+    { Gauge "memberlist_schedule_overdue_seconds" "seconds" ["name"] "how long a scheduled job has been overdue" }
+    = part(&metrics.schedules, |job| job.overdue);
+    { Counter "memberlist_schedule_failures" "" ["name", "reason"] "failed runs of a scheduled job" }
+    = part(&metrics.schedules, |job| &job.failures);
+    { Counter "memberlist_schedule_skipped" "" ["name", "reason"] "skipped occurrences of a scheduled job" }
+    = part(&metrics.schedules, |job| &job.skipped);
+    { Gauge "memberlist_schedule_record_ahead" "" ["name"] "1 while the record of a scheduled job is over an hour ahead of this node's clock" }
+    = part(&metrics.schedules, |job| u64::from(job.is_record_ahead));
     {
         Gauge "memberlist_map_entries" "" ["name"] "live entries of a shared map"
         Gauge "memberlist_map_tombstones" "" ["name"] "removed keys that a shared map remembers"
