@@ -13,6 +13,7 @@ use crate::state::AdminState;
 mod causes;
 pub(crate) mod finding;
 mod gone;
+mod jobs;
 pub(crate) mod lately;
 mod maps;
 pub(crate) mod own;
@@ -54,7 +55,7 @@ pub(crate) async fn all(admin: &AdminState) -> Vec<Value> {
     }
     let of_each =
         known.iter().flat_map(|(name, report)| report.findings.iter().map(|found| (name.as_str(), found)));
-    found.extend(causes::joined(of_each));
+    found.extend(jobs::prefer_failures(causes::joined(of_each)));
     // A node that others answer is not alone. If it is alone, it reports all others as gone, which
     // means nothing.
     let is_heard = known.len() > 1;

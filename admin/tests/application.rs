@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::mpsc;
+use std::time::Duration;
 
 use actix_memberlist::{Cluster, MapOptions};
 use actix_memberlist_admin::{Access, Admin};
@@ -113,6 +114,30 @@ fn doctor_and_metrics_show_a_full_map_until_it_is_closed() {
     let (_, metrics) = command(addr, TOKEN, &["metrics"]);
     assert!(metrics.contains("memberlist_map_budget_bytes{name=\"sessions\"} 100000\n"), "{metrics}");
     assert!(!metrics.contains("name=\"closed\""), "{metrics}");
+}
+
+#[test]
+fn doctor_status_and_metrics_show_an_overdue_job() {
+    let addr = serve_beside(async |node| {
+        let job = node.schedule_metrics("billing");
+        let mut job = job.lock().unwrap();
+        job.overdue_at = Some(node.now() - Duration::from_secs(7200));
+        (job.skipped, job.is_record_ahead) = ([("downtime", 4)].into(), true);
+    });
+    let (_, findings) = command(addr, TOKEN, &["doctor"]);
+    let has = |about, text| findings.lines().any(|line| line.starts_with(about) && line.contains(text));
+    assert!(has("job_overdue", "\"billing\" is overdue by 2h"), "{findings}");
+    assert!(has("job_record_ahead", "check the clocks"), "{findings}");
+    let (code, status) = command(addr, TOKEN, &["status"]);
+    assert!(code != 0 && status.contains("is overdue"), "{code}: {status}");
+    // The alert rules rely on these names.
+    let (_, metrics) = command(addr, TOKEN, &["metrics"]);
+    for series in [
+        "memberlist_schedule_overdue_seconds{name=\"billing\"} 7",
+        "memberlist_schedule_skipped_total{name=\"billing\",reason=\"downtime\"} 4\n",
+    ] {
+        assert!(metrics.contains(series), "{series} in\n{metrics}");
+    }
 }
 
 #[test]

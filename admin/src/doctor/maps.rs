@@ -5,13 +5,10 @@ use std::collections::BTreeMap;
 use actix_memberlist::Name;
 use actix_memberlist::metrics::MapMetrics;
 
-use super::finding::{Finding, finding, named};
+use super::finding::{Finding, for_each_name, named};
 
 /// The share of its budget from which a map is reported, in percent.
 const NEARLY_FULL: u64 = 80;
-
-/// The maximum number of maps that a node reports with one kind of finding. Maps that share a budget fill up together.
-const MAX_MAPS: usize = 5;
 
 /// Returns the problem of a map and the remedy, or `None` if the map does not have this problem.
 type Check = fn(&MapMetrics) -> Option<String>;
@@ -25,16 +22,7 @@ const CHECKS: [(&str, Check); 5] = [
 ];
 
 pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
-    let mut found = Vec::new();
-    for (about, check) in CHECKS {
-        let mut problems = maps.iter().filter_map(|(name, map)| Some(format!("{name:?} {}", check(map)?)));
-        found.extend(problems.by_ref().take(MAX_MAPS).map(|text| finding(about, text)));
-        let more = problems.count();
-        if more > 0 {
-            found.push(finding(about, format!("the same applies to {more} more; see `memberlist metrics`")));
-        }
-    }
-    found
+    CHECKS.into_iter().flat_map(|(about, check)| for_each_name(about, maps, check)).collect()
 }
 
 fn save_failure(map: &MapMetrics) -> Option<String> {

@@ -13,7 +13,7 @@ use super::finding::{Finding, finding};
 use super::lately::{Counted, LATELY};
 use super::paths::Over;
 use super::reach::{Loss, Reach};
-use super::{causes, maps};
+use super::{causes, jobs, maps};
 use crate::logs::LogLine;
 use crate::state::AdminState;
 
@@ -144,7 +144,9 @@ pub(crate) fn of_itself(admin: &AdminState) -> Vec<Finding> {
     }
     let refused = node.refused_peers().into_iter().filter(|peer| peer.last.elapsed() < LATELY);
     found.extend(refused.take(REFUSED).map(|peer| finding("refused", peer.to_string())));
-    found.extend(maps::findings(&node.metrics().maps));
+    let metrics = node.metrics();
+    found.extend(jobs::findings(&metrics.schedules, node.now()));
+    found.extend(maps::findings(&metrics.maps));
     found.extend(of_log(admin, state == JoinState::Joined));
     found.extend(node.certificate_warning().map(|warning| finding("certificate", warning)));
     found

@@ -1,0 +1,136 @@
+//! The findings of a node about its scheduled jobs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use actix_memberlist::Name;
+use actix_memberlist::metrics::ScheduleMetrics;
+
+use super::finding::{Finding, for_each_name};
+
+const OVERDUE: &str = "job_overdue";
+
+// `prefer_failures` looks for these phrases in the findings of other nodes.
+const IS_OVERDUE: &str = "is overdue by";
+const NO_FAILURES: &str = "no run has failed on this node";
+
+pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) -> Vec<Finding> {
+    let mut found = for_each_name(OVERDUE, jobs, |job| overdue(job, now));
+    found.extend(for_each_name("job_record_ahead", jobs, record_ahead));
+    found
+}
+
+/// Every replica reports an overdue job, but only a replica that ran the job has failures. If there is such a
+/// replica, this removes the findings of the replicas without failures, so that the operator reads the right log.
+pub(super) fn prefer_failures(mut found: Vec<(String, Finding)>) -> Vec<(String, Finding)> {
+    let overdue_job = |finding: &Finding| {
+        let (name, details) = finding.text.rsplit_once(IS_OVERDUE).filter(|_| finding.about == OVERDUE)?;
+        Some((name.to_owned(), !details.contains(NO_FAILURES)))
+    };
+    let jobs = found.iter().filter_map(|(_, finding)| overdue_job(finding));
+    let failing: BTreeSet<_> = jobs.filter_map(|(name, has_failures)| has_failures.then_some(name)).collect();
+    found.retain(|(_, finding)| {
+        overdue_job(finding).is_none_or(|(name, has_failures)| has_failures || !failing.contains(&name))
+    });
+    found
+}
+
+fn overdue(job: &ScheduleMetrics, now: SystemTime) -> Option<String> {
+    if job.overdue.is_zero() {
+        return None;
+    }
+    let last_success = match job.last_success.map(|time| now.duration_since(time)) {
+        Some(Ok(age)) => format!("last succeeded {} ago", in_seconds(age)),
+        Some(Err(_)) => "its last success is dated in the future".to_owned(),
+        None => "has no recorded success".to_owned(),
+    };
+    let failures = job.failures.iter().filter(|(_, count)| **count > 0);
+    let failures: Vec<_> = failures.map(|(reason, count)| format!("{count} {reason}")).collect();
+    let (failures, remedy) = if failures.is_empty() {
+        (NO_FAILURES.to_owned(), "look for")
+    } else {
+        (format!("failed runs on this node: {}", failures.join(", ")), "read this node's log, then look for")
+    };
+    Some(format!(
+        "{IS_OVERDUE} {} and {last_success}; {failures}; {remedy} a run that hangs, a blocked thread or an \
+         unreachable register",
+        in_seconds(job.overdue)
+    ))
+}
+
+fn record_ahead(job: &ScheduleMetrics) -> Option<String> {
+    let text = "has a record that is more than an hour ahead of this node's clock: check the clocks of this node \
+                and of the replicas that ran the job";
+    job.is_record_ahead.then(|| text.to_owned())
+}
+
+fn in_seconds(duration: Duration) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs(duration.as_secs().max(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::causes::joined;
+    use super::*;
+
+    fn time(seconds: u64) -> SystemTime {
+        SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
+    }
+
+    /// Returns the findings about a healthy job after `change`, at second 10,000.
+    fn found(name: &str, change: impl FnOnce(&mut ScheduleMetrics)) -> Vec<Finding> {
+        let mut job = ScheduleMetrics::default();
+        change(&mut job);
+        findings(&[(name.into(), job)].into(), time(10_000))
+    }
+
+    fn late(name: &str, seconds: u64, errors: u64) -> Finding {
+        let overdue = Duration::from_secs(seconds);
+        found(name, |job| (job.overdue, job.failures) = (overdue, [("error", errors)].into())).remove(0)
+    }
+
+    #[test]
+    fn overdue_job_is_reported_with_its_last_success_and_failures() {
+        let found = found("billing", |job| {
+            (job.overdue, job.last_success) = (Duration::from_millis(90_500), Some(time(2_800)));
+            job.failures = [("error", 3), ("lost", 0), ("panic", 1)].into();
+        });
+        let expected = "\"billing\" is overdue by 1m 30s and last succeeded 2h ago; failed runs on this node: \
+                        3 error, 1 panic; read this node's log";
+        assert!(
+            matches!(&found[..], [one] if one.about == "job_overdue" && one.text.starts_with(expected)),
+            "{found:?}"
+        );
+        assert!(late("billing", 1, 0).text.contains("has no recorded success; no run has failed"));
+    }
+
+    #[test]
+    fn past_failures_of_a_job_that_is_on_time_are_not_reported() {
+        assert_eq!(found("billing", |job| job.failures = [("error", 3)].into()), []);
+    }
+
+    #[test]
+    fn record_in_the_future_points_to_the_clocks() {
+        let found = found("billing", |job| {
+            (job.is_record_ahead, job.last_success) = (true, Some(time(20_000)));
+            job.overdue = Duration::from_millis(1);
+        });
+        let [overdue, ahead] = &found[..] else { panic!("{found:?}") };
+        assert!(overdue.text.contains("by 1s and its last success is dated in the future"), "{overdue:?}");
+        assert!(ahead.about == "job_record_ahead" && ahead.text.contains("check the clocks"), "{ahead:?}");
+    }
+
+    #[test]
+    fn each_job_is_reported_once_and_at_the_replica_with_failures() {
+        let all = [
+            ("n1", late("billing", 59, 0)),
+            ("n1", late("sweep", 59, 0)),
+            ("n2", late("billing", 61, 2)),
+            ("n2", late("sweep", 61, 0)),
+        ];
+        let found = prefer_failures(joined(all.iter().map(|(node, finding)| (*node, finding))));
+        let [(_, sweep), (node, billing)] = &found[..] else { panic!("{found:?}") };
+        assert!(sweep.text.starts_with("\"sweep\"") && sweep.text.ends_with("(also at n2)"), "{sweep:?}");
+        assert_eq!((node.as_str(), billing), ("n2", &all[2].1));
+    }
+}
