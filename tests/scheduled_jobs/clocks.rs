@@ -39,7 +39,7 @@ fn replica_that_is_far_behind_passes_the_job_on() {
             assert_eq!(app.history(origin), [(60, true), (120, true), (180, true), (240, true)]);
             let reports: Vec<_> =
                 (0..3).filter(|replica| metrics(&cluster, *replica).is_record_ahead).collect();
-            assert_eq!((reports, log.with("check the clocks").len()), (vec![late], 1));
+            assert_eq!((reports, log.with("far ahead of this node's clock").len()), (vec![late], 1));
         });
     }
 }
@@ -54,13 +54,9 @@ fn replica_that_starts_far_behind_does_not_take_the_job_for_new() {
         cluster.set_clock(1, cluster.now() - HOUR * 2);
         app.schedule_on(cluster.node(1)).await.detach();
         sleep_until(&cluster, origin + secs(70)).await;
-        cluster.start(1, app.release()).await;
-        sleep(secs(15)).await;
-        // The late replica is the only one left for a moment, and is then the next in line.
-        cluster.terminate(2, secs(5)).await;
-        cluster.terminate(0, secs(5)).await;
+        assert_eq!(cluster.terminate(0, secs(5)).await.lost_maps, [""; 0]);
         sleep_until(&cluster, origin + secs(130)).await;
-        assert_eq!(app.attempts().len(), 1, "{:?}", app.attempts());
+        assert_eq!((app.history(origin), metrics(&cluster, 0).is_record_ahead), (vec![(60, true)], true));
     });
 }
 
@@ -101,7 +97,7 @@ fn record_from_a_clock_that_was_ahead_does_not_suppress_runs() {
             sleep_until(&cluster, origin + secs(250)).await;
 
             assert_eq!(app.history(origin)[2..], [(120, true), (180, true), (240, true)]);
-            assert!(!log.with("check the clocks").is_empty());
+            assert!(!log.with("far ahead of this node's clock").is_empty());
             assert_eq!(log.with("which was in the future").len(), 1);
             assert!((0..cluster.replicas().len()).all(|replica| !metrics(&cluster, replica).is_record_ahead));
         });

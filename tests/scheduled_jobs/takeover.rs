@@ -144,12 +144,16 @@ fn replica_that_could_ask_nobody_catches_up_once_it_has_the_record() {
         let newcomer = async {
             skip_to(&cluster, origin + HOUR * 3 + MINUTE * 10).await;
             let holder = cluster.replica(0).addr();
-            cluster.network().set_inward(holder, Some(Link { refuse: true, ..Link::default() }));
+            let set_links = |link: Option<Link>| {
+                cluster.network().set_inward(holder, link.clone());
+                cluster.network().set_outward(holder, link);
+            };
+            set_links(Some(Link { refuse: true, ..Link::default() }));
             let heal = async {
                 sleep(MINUTE).await;
                 assert_eq!(log.with("a record that may be incomplete").len(), 1);
                 assert_eq!(app.history(origin), [(3600, true)]);
-                cluster.network().set_inward(holder, None);
+                set_links(None);
             };
             tokio::join!(cluster.start(1, app.release()), heal);
             sleep(MINUTE).await;

@@ -29,6 +29,7 @@ pub struct MapOptions {
     pub(super) budget: Budget,
     pub(super) file: Option<File>,
     pub(super) allows_other_types: bool,
+    pub(super) accepts_future_writes: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +50,13 @@ pub(super) enum File {
 impl MapOptions {
     /// Returns the defaults: no TTL, a budget of 80 MiB, no file, and an error for incompatible types.
     pub fn new() -> Self {
-        Self { ttl: None, budget: Budget::Own(DEFAULT_MAX_BYTES), file: None, allows_other_types: false }
+        Self {
+            ttl: None,
+            budget: Budget::Own(DEFAULT_MAX_BYTES),
+            file: None,
+            allows_other_types: false,
+            accepts_future_writes: false,
+        }
     }
 
     /// The behaviour of the calls without options.
@@ -88,6 +95,13 @@ impl MapOptions {
     /// lost when the last of those holders stops.
     pub fn allow_other_types(self) -> Self {
         Self { allows_other_types: true, ..self }
+    }
+
+    /// Accepts writes from clocks that are far ahead, instead of deferring them. The services crate uses this for
+    /// values that it merges by their contents, and that a node with a late clock must see.
+    #[doc(hidden)]
+    pub fn accept_future_writes(self) -> Self {
+        Self { accepts_future_writes: true, ..self }
     }
 
     pub(crate) fn check(&self) -> Result<(), ShareError> {

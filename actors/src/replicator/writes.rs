@@ -101,6 +101,7 @@ impl Replica {
     /// Merges a peer's writes. Writes from the future are deferred, unless the peer `vouches` for them or the key is
     /// known. A removal therefore reaches even a node whose own clock is behind.
     pub(super) fn merge(&self, writes: Vec<Write>, vouches: bool) -> Merged {
+        let vouches = vouches || self.options.accepts_future_writes;
         let mut merged = Merged::default();
         self.update(|contents, now| {
             for write in writes {

@@ -31,8 +31,9 @@ const WARNINGS: usize = 20;
 const REFUSED: usize = 10;
 
 /// Log lines with these words are left out: refused peers, pauses, blocked paths, full or
-/// differing maps and the certificate are findings of their own while they last.
-const OF_FINDINGS: [&str; 10] = [
+/// differing maps, records of jobs and the certificate are findings of their own while they last.
+const OF_FINDINGS: [&str; 11] = [
+    "the record of a scheduled job is far ahead",
     "has reached 80 % of its budget",
     "copies of a shared value have differed",
     "packet dropped",

@@ -34,8 +34,6 @@ pub(super) struct Job {
     pub(super) has_seen_record: Cell<bool>,
     /// Whether this replica has the claim or the lease.
     pub(super) is_holder: Cell<bool>,
-    /// Whether the last takeover found writes that this node's clock defers.
-    pub(super) has_deferred_writes: Cell<bool>,
 }
 
 impl Job {
@@ -50,7 +48,6 @@ impl Job {
             unsaved: RefCell::default(),
             has_seen_record: Cell::new(false),
             is_holder: Cell::new(false),
-            has_deferred_writes: Cell::new(false),
             settings,
         };
         // The job must become overdue even if its record can never be read.
@@ -83,10 +80,8 @@ impl Job {
         if let Some(record) = &record {
             self.has_seen_record.set(true);
             self.show(record);
+            self.monitor.compare_clock(record, self.now().ok()?);
         }
-        let now = self.now().ok()?;
-        let is_ahead = record.as_ref().is_some_and(|record| record.is_ahead(now));
-        self.monitor.set_record_ahead(is_ahead || self.has_deferred_writes.get(), record.as_ref(), now);
         Some((version, record))
     }
 
@@ -106,9 +101,6 @@ impl Job {
     pub(super) async fn follow_record(&self) -> Stopped {
         let interval = self.settings.overdue_after.map_or(MAX_READ_INTERVAL, |allowance| allowance / 4);
         while self.running_node().is_ok() {
-            if self.has_deferred_writes.get() {
-                self.has_deferred_writes.set(self.store.read_holders().await.is_ahead);
-            }
             if !self.is_holder.get() {
                 self.sync().await;
             }

@@ -104,18 +104,12 @@ impl Monitor {
         (metrics.next_occurrence, metrics.overdue_at, metrics.is_record_ahead) = (None, None, false);
     }
 
-    pub(super) fn set_record_ahead(&self, is_ahead: bool, record: Option<&Record>, now: Millis) {
+    pub(super) fn compare_clock(&self, record: &Record, now: Millis) {
+        let is_ahead = record.is_ahead(now);
         let was_ahead = std::mem::replace(&mut self.metrics().is_record_ahead, is_ahead);
         if is_ahead && !was_ahead {
-            let record = record.filter(|record| record.is_ahead(now));
-            let record = record.map(|record| tracing::field::display(display(record.handled_until())));
-            log!(
-                self,
-                warn,
-                record,
-                clock = %display(now),
-                "the record of a scheduled job is more than an hour ahead of this node's clock; check the clocks"
-            );
+            let (record, clock) = (display(record.handled_until()), display(now));
+            log!(self, warn, %record, %clock, "the record of a scheduled job is far ahead of this node's clock");
         }
     }
 

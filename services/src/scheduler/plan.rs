@@ -29,13 +29,6 @@ pub(super) struct Times {
     pub(super) took_over: Millis,
 }
 
-impl Times {
-    /// The start of a schedule that comes into force with this replica's takeover.
-    pub(super) fn fresh_since(self) -> Millis {
-        self.scheduled.max(self.took_over.saturating_sub(MAX_HAND_OVER))
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SkipReason {
     Downtime,
@@ -95,7 +88,8 @@ pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, 
         Some(latest @ Occurrence { state: State::Unfinished, .. }) => repeat(latest, next, policy, times.now),
         // Without the fixed limit, a job that is always due would keep its old schedule.
         _ if in_force.is_replaced && next > times.took_over => {
-            Step::ChangeSchedule(times.fresh_since().max(record.handled_until()))
+            let hand_over_began = times.scheduled.max(times.took_over.saturating_sub(MAX_HAND_OVER));
+            Step::ChangeSchedule(hand_over_began.max(record.handled_until()))
         }
         _ if next > times.now => Step::WaitUntil(next),
         _ => run_or_skip(record, in_force.schedule, next, policy, times),
@@ -149,4 +143,63 @@ fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Polic
     let Some(last) = schedule.nth_latest(handled_until, now, policy.catch_up + 1) else { return run };
     let reason = if has_overrun { SkipReason::Overrun } else { SkipReason::Downtime };
     Step::Skip(Skip { reason, count: schedule.count(handled_until, last), first: next, last })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use rand::rngs::Xoshiro256PlusPlus;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::scheduler::record::{Jump, Outcome};
+
+    fn step(record: &Record, scheduled: Millis, now: Millis) -> Step {
+        let schedule = &Schedule::every(Duration::from_secs(10));
+        let (in_force, policy) =
+            (InForce { schedule, is_replaced: false }, Policy { retries: 3, catch_up: 1 });
+        next_step(record, in_force, policy, Times { now, scheduled, took_over: now })
+    }
+
+    #[test]
+    fn hand_over_postpones_occurrences_and_downtime_skips_them() {
+        let record = Record::new(String::new(), 0);
+        let skip =
+            |count, last| Step::Skip(Skip { reason: SkipReason::Downtime, count, first: 10_000, last });
+        assert_eq!(step(&record, 0, 9_999), Step::WaitUntil(10_000));
+        assert_eq!(step(&record, 15_000, 70_000), Step::Run { occurrence: 10_000, deadline: None });
+        assert_eq!(step(&record, 15_001, 35_000), skip(2, 20_000));
+        assert_eq!(step(&record, 0, 70_001), skip(6, 60_000));
+    }
+
+    #[test]
+    fn backoff_doubles_from_a_tenth_of_the_period_up_to_five_minutes() {
+        assert_eq!(
+            [1, 2, 9, 10, u32::MAX].map(|n| backoff(n, MINUTE)),
+            [1000, 2000, 256_000, 300_000, 300_000]
+        );
+        assert_eq!([1, 2].map(|n| backoff(n, SECOND)), [100, 200]);
+    }
+
+    /// Operators can edit the row in a register.
+    #[test]
+    fn no_record_causes_a_panic_or_an_early_run() {
+        let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
+        let mut draw = || [0, 1, 10_000, 65_000, 1 << 40, 1 << 50, Millis::MAX][rng.random_range(0..7)];
+        for _ in 0..20_000 {
+            let mut record = Record::new(String::new(), draw());
+            record.jump = Some(Jump { from: draw(), to: draw() });
+            record.start(draw());
+            let outcome = [Outcome::Completed, Outcome::Failed, Outcome::Interrupted][(draw() % 3) as usize];
+            record.end(outcome, draw(), draw());
+            let now = draw().min(1 << 50);
+            let record = record.reset(now).filter(|_| record.is_ahead(now)).unwrap_or(record);
+            match step(&record, draw(), now) {
+                Step::Run { occurrence, .. } => assert!(occurrence <= now, "{record:?} at {now}"),
+                Step::WaitUntil(time) => assert!(time > now, "{record:?} at {now}"),
+                _ => {}
+            }
+        }
+    }
 }

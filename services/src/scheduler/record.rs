@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::time::{DAY, HOUR, Millis};
 use crate::keyed::Term;
 
-/// A record that is further ahead of the local clock than this is reported. Shared maps have the same limit.
+/// A record that is further ahead of the local clock than this is reported.
 pub(super) const MAX_CLOCK_SKEW: Millis = HOUR;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,12 +167,14 @@ impl Record {
     }
 
     /// Moves a record that is ahead back to the present. Returns `None` if it is more likely that the clock is behind,
-    /// because occurrences would then be repeated. `fresh_since` applies if the last correct occurrence is unknown.
-    pub(super) fn reset(&self, now: Millis, fresh_since: Millis) -> Option<Self> {
+    /// because occurrences would then be repeated.
+    pub(super) fn reset(&self, now: Millis) -> Option<Self> {
         let from = self.handled_until();
+        // The record has runs for the time after its creation, which makes a late clock the likelier cause.
+        let max_lateness = if now < self.created { DAY } else { 30 * DAY };
         let since = match self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
             Some(jump) => jump.from,
-            None if from.saturating_sub(now) > if now < self.created { DAY } else { 30 * DAY } => fresh_since,
+            None if from.saturating_sub(now) > max_lateness => now,
             None => return None,
         };
         let mut record = Self {
@@ -184,5 +186,64 @@ impl Record {
         };
         record.set_since(since);
         Some(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(created: Millis, runs: &[(Millis, Option<Outcome>)]) -> Record {
+        let mut record = Record::new("@every 1s".into(), created);
+        for (time, outcome) in runs {
+            record.start(*time);
+            outcome.inspect(|outcome| record.end(*outcome, time + 5, 5));
+        }
+        record
+    }
+
+    #[test]
+    fn merge_prefers_the_record_that_has_progressed_further_in_either_order() {
+        let (failed, completed) = (Some(Outcome::Failed), Some(Outcome::Completed));
+        let mut skipped = record(0, &[(1000, failed), (1000, failed)]);
+        skipped.skip_until(1000);
+        let ascending = [
+            record(9000, &[]),
+            record(0, &[]),
+            record(0, &[(1000, None)]),
+            record(0, &[(1000, failed)]),
+            record(0, &[(1000, failed), (1000, None)]),
+            skipped,
+            record(0, &[(1000, completed)]),
+            record(0, &[(1000, completed), (2000, None)]),
+        ];
+        for (index, higher) in ascending.iter().enumerate() {
+            for lower in &ascending[..=index] {
+                assert_eq!(lower.clone().merge(higher.clone()), *higher);
+                assert_eq!(higher.clone().merge(lower.clone()), *higher);
+            }
+        }
+    }
+
+    #[test]
+    fn merge_keeps_the_earliest_creation_and_the_highest_success() {
+        let merged = record(0, &[(1000, Some(Outcome::Completed))]).merge(record(1500, &[(2000, None)]));
+        assert_eq!((merged.created, merged.last_success.unwrap().occurrence), (0, 1000));
+        assert_eq!(merged.handled_until(), 2000);
+    }
+
+    #[test]
+    fn stored_format_is_stable_and_ignores_unknown_fields() {
+        let stored = r#"{"created":0,"schedule":"@every 1s","since":0,"revision":0,
+            "latest":{"time":7200000,"state":"unfinished","attempts":1,"failures":1,"ended":7200005,"duration":5},
+            "last_success":{"occurrence":1000,"ended":1005,"duration":5},"jump":{"from":1000,"to":7199000},"term":7}"#
+            .replace("\n            ", "");
+        let mut record = record(0, &[(1000, Some(Outcome::Completed))]);
+        record.skip_until(7_199_000);
+        record.start(7_200_000);
+        record.end(Outcome::Failed, 7_200_005, 5);
+        record.term = Term::try_from(7).ok();
+        assert_eq!(serde_json::to_string(&record).unwrap(), stored);
+        assert_eq!(serde_json::from_str::<Record>(&stored.replacen('{', r#"{"new":1,"#, 1)).unwrap(), record);
     }
 }

@@ -22,15 +22,6 @@ pub(super) const MAX_JOB_NAME: usize = 64 - PREFIX.len();
 #[derive(Clone, Copy, Default)]
 pub(super) struct Version(u64);
 
-/// The result of reading the other holders of a record.
-#[derive(Default)]
-pub(super) struct Holders {
-    /// A holder's writes are too far ahead of this node's clock to be accepted.
-    pub(super) is_ahead: bool,
-    /// Why the record may be incomplete.
-    pub(super) problem: Option<String>,
-}
-
 /// Errors are texts for the log.
 pub(super) enum Store {
     Map(MapStore),
@@ -46,11 +37,11 @@ impl Store {
         }
     }
 
-    /// Fetches what earlier holders of the job have written.
-    pub(super) async fn read_holders(&self) -> Holders {
+    /// Fetches what earlier holders of the job have written. After an error, the record may be incomplete.
+    pub(super) async fn read_holders(&self) -> Result<(), String> {
         match self {
             Self::Map(map) => map.read_holders().await,
-            Self::Row(_) => Holders::default(),
+            Self::Row(_) => Ok(()),
         }
     }
 

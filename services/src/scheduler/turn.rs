@@ -54,10 +54,7 @@ impl<'j> Turn<'j> {
 
     pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
         let job = self.job;
-        let Some(holders) = self.unless_stopped(job.store.read_holders()).await else {
-            return Ok(TurnEnd::Stopped);
-        };
-        if let Some(cause) = holders.problem {
+        if let Some(Err(cause)) = self.unless_stopped(job.store.read_holders()).await {
             log!(
                 job.monitor,
                 warn,
@@ -65,39 +62,41 @@ impl<'j> Turn<'j> {
                 "taking a scheduled job over with a record that may be incomplete"
             );
         }
-        job.has_deferred_writes.set(holders.is_ahead);
         log!(job.monitor, info, schedule = job.schedule_text, "this node now runs a scheduled job");
 
-        let mut must_offer = holders.is_ahead && !self.is_last_resort;
-        let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
-        while self.stop.borrow().is_none() || job.unsaved.borrow().is_some() {
-            let Some((version, record)) = job.sync().await else {
-                job.running_node()?;
-                sleep(backoff.after_failure(Duration::ZERO)).await;
+        while let Some((version, record)) = self.load_unless_stopped().await? {
+            let times = self.times()?;
+            let Some(record) = record else {
+                self.create(version, times).await;
                 continue;
             };
-            backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
-            let times = self.times()?;
-            let is_ahead = record.as_ref().is_some_and(|record| record.is_ahead(times.now));
-            must_offer |= is_ahead && !self.is_last_resort;
-            // If the clock becomes wrong again later, the other replicas get a new offer.
+            let is_ahead = record.is_ahead(times.now);
+            // If a clock becomes wrong again later, the other replicas get a new offer.
             self.is_last_resort &= is_ahead;
-            match record {
-                _ if self.stop.borrow().is_some() => {}
-                _ if std::mem::take(&mut must_offer) && job.running_node()?.view().alive_count() > 1 => {
-                    return Ok(TurnEnd::ClockDisagrees);
-                }
-                None => self.create(version, times).await,
-                Some(record) if record.term > self.term => self.wait_as_former_holder(&record).await,
-                Some(record) => {
-                    match is_ahead.then(|| record.reset(times.now, times.fresh_since())).flatten() {
-                        Some(reset) => self.reset(version, reset).await,
-                        None => self.take_step(version, record, times, work).await?,
-                    }
-                }
+            if record.term > self.term {
+                self.wait_as_former_holder(&record).await;
+            } else if is_ahead && !self.is_last_resort && job.running_node()?.view().alive_count() > 1 {
+                return Ok(TurnEnd::ClockDisagrees);
+            } else if is_ahead && let Some(reset) = record.reset(times.now) {
+                self.reset(version, reset).await;
+            } else {
+                self.take_step(version, record, times, work).await?;
             }
         }
         Ok(TurnEnd::Stopped)
+    }
+
+    /// Loads the record, and repeats that while the store fails. A stop takes effect once the last result is saved.
+    async fn load_unless_stopped(&self) -> Result<Option<(Version, Option<Record>)>, Stopped> {
+        let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
+        while self.stop.borrow().is_none() || self.job.unsaved.borrow().is_some() {
+            if let Some(loaded) = self.job.sync().await {
+                return Ok(self.stop.borrow().is_none().then_some(loaded));
+            }
+            self.job.running_node()?;
+            sleep(backoff.after_failure(Duration::ZERO)).await;
+        }
+        Ok(None)
     }
 
     /// Derives earlier times from the present, so that they are right after the clock has been corrected.
@@ -109,8 +108,7 @@ impl<'j> Turn<'j> {
 
     async fn create(&self, version: Version, times: Times) {
         // If there has been a record, its occurrences may have run since this replica scheduled the job.
-        let had_record = self.job.has_seen_record.get() || self.job.has_deferred_writes.get();
-        let created = if had_record { times.now } else { times.scheduled };
+        let created = if self.job.has_seen_record.get() { times.now } else { times.scheduled };
         self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
     }
 

@@ -7,12 +7,10 @@ use std::cell::RefCell;
 use std::future::pending;
 use std::time::Duration;
 
-use actix_memberlist::{
-    Cluster, Json, MapOptions, MissingReason, SendError, ShareError, SharedMap, WeakCluster,
-};
+use actix_memberlist::{Cluster, Json, MapOptions, SendError, ShareError, SharedMap, WeakCluster};
 use tokio::time::sleep;
 
-use super::{Holders, PREFIX};
+use super::PREFIX;
 use crate::inner::Inner;
 use crate::scheduler::record::Record;
 use crate::state::now;
@@ -41,6 +39,7 @@ pub(in crate::scheduler) struct MapStore {
 
 impl MapStore {
     pub(in crate::scheduler) fn new(inner: &Inner, job: &str, options: MapOptions) -> Self {
+        let options = options.accept_future_writes();
         Self { node: inner.node.clone(), name: format!("{PREFIX}{job}"), options, map: RefCell::default() }
     }
 
@@ -56,25 +55,19 @@ impl MapStore {
         Ok(self.map.borrow_mut().insert(map).clone())
     }
 
-    pub(super) async fn read_holders(&self) -> Holders {
-        let map = match self.open().await {
-            Ok(map) => map,
-            Err(error) => return Holders { is_ahead: false, problem: Some(error.to_string()) },
-        };
+    pub(super) async fn read_holders(&self) -> Result<(), String> {
+        let map = self.open().await.map_err(|error| error.to_string())?;
         let deadline = now() + READ_TIMEOUT;
         loop {
             let report = map.refresh(READ_ROUND).await;
-            let (deferred, silent): (Vec<_>, Vec<_>) =
-                report.missing.iter().partition(|(_, reason)| *reason == MissingReason::Deferred);
-            let is_ahead = !deferred.is_empty();
-            let is_unsynced = !report.sync_state.is_synced() && !is_ahead;
-            let problem = match silent.first() {
-                Some((holder, _)) => Some(format!("{} has not answered", holder.name())),
-                None => is_unsynced.then(|| "this node has not reached the other replicas".to_owned()),
+            let problem = match report.missing.first() {
+                Some((holder, reason)) => format!("{} could not be read: {reason}", holder.name()),
+                None if report.sync_state.is_synced() => return Ok(()),
+                None => "this node has not reached the other replicas".to_owned(),
             };
             let is_alone = self.node().map_or(true, |node| node.view().alive_count() <= 1);
-            if problem.is_none() || is_alone || now() >= deadline {
-                return Holders { is_ahead, problem };
+            if is_alone || now() >= deadline {
+                return Err(problem);
             }
             sleep(READ_BACKOFF).await;
         }
