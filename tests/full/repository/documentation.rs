@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 29] = [
+const DOCUMENTS: [&str; 30] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -39,6 +39,7 @@ const DOCUMENTS: [&str; 29] = [
     "docs/operations.md",
     "docs/protocol.md",
     "docs/raft.md",
+    "docs/scheduled-jobs.md",
     "docs/security.md",
     "docs/shared-values.md",
     "docs/stability.md",

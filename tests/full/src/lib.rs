@@ -35,6 +35,10 @@ pub struct KeyedActors;
 pub struct Deploys;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/scheduled-jobs.md")]
+pub struct ScheduledJobs;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/metrics.md")]
 pub struct Scraping;
 
