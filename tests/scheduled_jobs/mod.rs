@@ -2,5 +2,6 @@
 
 mod app;
 mod clocks;
+mod recipes;
 mod runs;
 mod takeover;
