@@ -5,3 +5,4 @@ mod clocks;
 mod recipes;
 mod runs;
 mod takeover;
+mod year;

@@ -1,0 +1,121 @@
+//! The rules of the simulated year, and the faults that excuse a repeated or an overlapping run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use actix_memberlist::NodeId;
+use actix_memberlist::testing::TestCluster;
+use memberlist_tests::ms;
+use memberlist_tests::run_ledger::{Ending, RunRecord};
+use tokio::time::Instant;
+
+use super::billing::{Billing, NAME, Storage};
+use super::calendar::{NIGHTS, occurrence};
+
+/// The time in which a replica records a completion. A fault within that time interrupts the run.
+const RECORDING_TIME: Duration = ms(10);
+
+/// A time in which one address was cut off from the replicas that ran at its start.
+pub struct Partition {
+    pub start: Instant,
+    /// When all replicas were one cluster again.
+    pub end: Option<Instant>,
+    /// The replicas that stayed connected to each other.
+    pub majority: Vec<NodeId>,
+    pub cuts_register: bool,
+}
+
+impl Partition {
+    /// Returns whether a replica may have been separated from another one at some time between the two instants.
+    fn separates(&self, replicas: [&NodeId; 2], from: Instant, to: Instant) -> bool {
+        self.start <= to
+            && self.end.is_none_or(|end| from <= end)
+            && !replicas.iter().all(|replica| self.majority.contains(replica))
+    }
+}
+
+/// Counter values by their label.
+type Counts = BTreeMap<&'static str, u64>;
+
+#[derive(Default)]
+pub struct Audit {
+    pub crashes: Vec<(NodeId, Instant)>,
+    pub partitions: Vec<Partition>,
+    /// The nights that the plan leaves without a complete run, with the reason that the library must count.
+    pub expected_skips: BTreeMap<usize, &'static str>,
+    /// The counters of the first `ended_replicas` replicas. Reading hundreds of nodes each night would be slow.
+    ended_counts: Counts,
+    ended_replicas: usize,
+}
+
+impl Audit {
+    /// Checks all nights up to this one, whose occurrence must be complete.
+    pub fn check(&mut self, cluster: &TestCluster, billing: &Billing, night: usize) {
+        let ledger = &billing.ledger;
+        ledger.assert_never_early_and_terms_increase();
+        let occurrences: BTreeSet<_> = (0..NIGHTS).map(occurrence).collect();
+        for run in ledger.runs().iter() {
+            assert!(occurrences.contains(&run.occurrence), "not an occurrence: {run:?}");
+        }
+        for (first, second) in ledger.overlaps() {
+            assert!(self.are_on_two_sides(billing, &first, &second), "runs overlap: {:#?}", [first, second]);
+        }
+        for (first, second) in ledger.repeats() {
+            let is_excused =
+                self.was_not_recorded(billing, &first) || self.are_on_two_sides(billing, &first, &second);
+            assert!(is_excused, "a complete run was repeated: {:#?}", [first, second]);
+        }
+
+        let completed = ledger.completed();
+        let missed: Vec<_> = (0..=night).filter(|night| !completed.contains(&occurrence(*night))).collect();
+        assert_eq!(
+            missed,
+            Vec::from_iter(self.expected_skips.keys().copied()),
+            "nights without a complete run"
+        );
+        let counts = self.counts(cluster);
+        let counted = |label| counts.get(label).copied().unwrap_or(0);
+        for reason in ["downtime", "overrun", "failures"] {
+            let expected = self.expected_skips.values().filter(|other| **other == reason).count() as u64;
+            assert_eq!(counted(reason), expected, "the skips for the reason {reason:?}: {counts:?}");
+        }
+        assert_eq!(counted("panic"), ledger.count(Ending::Panicked), "the panics: {counts:?}");
+    }
+
+    fn are_on_two_sides(&self, billing: &Billing, first: &RunRecord, second: &RunRecord) -> bool {
+        let replicas = [&first.replica, &second.replica];
+        billing.storage == Storage::SharedMap
+            && first.replica != second.replica
+            && self
+                .partitions
+                .iter()
+                .any(|partition| partition.separates(replicas, first.start, second.start))
+    }
+
+    /// Returns whether a crash or an unreachable register kept a replica from recording its complete run.
+    fn was_not_recorded(&self, billing: &Billing, run: &RunRecord) -> bool {
+        let Some((end, _)) = run.end else { return false };
+        let deadline = end + RECORDING_TIME;
+        let is_cut_off = |partition: &Partition| {
+            partition.cuts_register && partition.separates([&run.replica; 2], end, deadline)
+        };
+        self.crashes.iter().any(|(victim, time)| *victim == run.replica && *time <= deadline)
+            || billing.storage == Storage::Register && self.partitions.iter().any(is_cut_off)
+    }
+
+    /// Returns the sums of the skip and failure counters of all replicas, including those that have ended.
+    pub fn counts(&mut self, cluster: &TestCluster) -> Counts {
+        let mut counts = self.ended_counts.clone();
+        for (number, replica) in cluster.all_replicas().iter().enumerate().skip(self.ended_replicas) {
+            if let Some(job) = replica.node().metrics().schedules.remove(NAME) {
+                for (label, count) in job.skipped.into_iter().chain(job.failures) {
+                    *counts.entry(label).or_default() += count;
+                }
+            }
+            if number == self.ended_replicas && !replica.node().is_running() {
+                (self.ended_counts, self.ended_replicas) = (counts.clone(), number + 1);
+            }
+        }
+        counts
+    }
+}

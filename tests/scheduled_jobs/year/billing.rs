@@ -1,0 +1,154 @@
+//! The application of the simulated year: one nightly job that a test can make slow or faulty.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::panic::resume_unwind;
+use std::rc::Rc;
+use std::time::{Duration, SystemTime};
+
+use actix_memberlist::store::MemoryStore;
+use actix_memberlist::{Cluster, MapOptions};
+use actix_memberlist_services::{MemoryRegister, Register, RegisterFailure, Run, Schedule, Services, Term};
+use memberlist_tests::campaign::Story;
+use memberlist_tests::ms;
+use memberlist_tests::run_ledger::{Ending, RunLedger};
+use tokio::time::sleep;
+
+pub const NAME: &str = "billing";
+
+/// Where the job keeps its record.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Storage {
+    /// A persisted shared map.
+    SharedMap,
+    Register,
+}
+
+/// How the runs behave from now on.
+#[derive(Default)]
+pub struct Behavior {
+    pub duration: Cell<Duration>,
+    /// Whether a run gives up when a stop is requested.
+    pub obeys_stop: Cell<bool>,
+    /// The number of runs that are still to panic.
+    pub panics: Cell<u32>,
+    /// The occurrences whose runs all return an error.
+    pub failing: RefCell<BTreeSet<SystemTime>>,
+}
+
+/// The state that all replicas share.
+pub struct Billing {
+    pub storage: Storage,
+    pub behavior: Behavior,
+    pub ledger: RunLedger,
+    /// The replicas that cannot reach the register.
+    pub cut_from_register: RefCell<Vec<SocketAddr>>,
+    pub story: Story,
+    register: MemoryRegister,
+    /// Persistent volumes with their latest users, in the order in which they were mounted.
+    disks: RefCell<Vec<(Cluster, MemoryStore)>>,
+}
+
+impl Billing {
+    pub fn new(storage: Storage, is_printed: bool) -> Rc<Self> {
+        Rc::new(Self {
+            storage,
+            behavior: Behavior::default(),
+            ledger: RunLedger::default(),
+            cut_from_register: RefCell::default(),
+            story: Story::new(is_printed),
+            register: MemoryRegister::default(),
+            disks: RefCell::default(),
+        })
+    }
+
+    pub fn app(self: &Rc<Self>) -> impl AsyncFn(Cluster) + use<> {
+        let billing = self.clone();
+        async move |node| {
+            let (services, billing) = (Services::start(&node).await.unwrap(), billing.clone());
+            let schedule = Schedule::cron("30 2 * * *").unwrap().in_zone("Europe/Berlin").unwrap();
+            let job = if billing.storage == Storage::SharedMap {
+                let options = MapOptions::new().persist_in_memory(billing.mount_disk(&node));
+                let builder = services.schedule(NAME, schedule).persist_with(options).await.unwrap();
+                builder.run(async move |run| billing.work(&node, run, None).await)
+            } else {
+                let connection = Connection { billing: billing.clone(), from: node.view().local().addr };
+                let builder = services.numbered(connection).schedule(NAME, schedule);
+                builder.run(async move |run, term| billing.work(&node, run, Some(term)).await)
+            };
+            job.unwrap().detach();
+        }
+    }
+
+    /// Returns the free disk that was mounted last, so that the replicas have their latest files after an outage.
+    fn mount_disk(&self, node: &Cluster) -> MemoryStore {
+        let mut disks = self.disks.borrow_mut();
+        let free = disks.iter().rposition(|(user, _)| !user.is_running());
+        let disk = free.map_or_else(MemoryStore::new, |position| disks.remove(position).1);
+        disks.push((node.clone(), disk.clone()));
+        disk
+    }
+
+    async fn work(&self, node: &Cluster, run: Run, term: Option<Term>) -> Result<(), &'static str> {
+        let Behavior { duration, obeys_stop, panics, failing } = &self.behavior;
+        let active = self.ledger.start(node, run.scheduled_for(), term.map(u64::from));
+        self.story.tell(|| format!("{:?}, attempt {}", self.ledger.active().unwrap(), run.attempt()));
+        tokio::select! {
+            biased;
+            () = sleep(duration.get()) => {}
+            () = run.stop_requested(), if obeys_stop.get() => return Err("a stop was requested"),
+        }
+        if failing.borrow().contains(&run.scheduled_for()) {
+            active.end(Ending::Failed);
+            return Err("the payment provider is down");
+        }
+        if panics.get() > 0 {
+            panics.update(|count| count - 1);
+            active.end(Ending::Panicked);
+            // Unlike `panic!`, this does not print each panic.
+            resume_unwind(Box::new("an invoice has no customer"));
+        }
+        active.end(Ending::Completed);
+        self.story.tell(|| format!("completed on {}", node.view().local().id));
+        Ok(())
+    }
+}
+
+/// One replica's connection to the register.
+struct Connection {
+    billing: Rc<Billing>,
+    from: SocketAddr,
+}
+
+impl Connection {
+    /// Carries a request or a reply. A write whose reply fails has taken effect.
+    async fn transmit(&self) -> Result<(), RegisterFailure> {
+        sleep(ms(1)).await;
+        if self.billing.cut_from_register.borrow().contains(&self.from) {
+            return Err("the register is unreachable".into());
+        }
+        Ok(())
+    }
+}
+
+impl Register for Connection {
+    async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
+        self.transmit().await?;
+        let row = self.billing.register.read(name).await;
+        self.transmit().await?;
+        row
+    }
+
+    async fn compare_and_swap(
+        &self,
+        name: &str,
+        number: u64,
+        value: Vec<u8>,
+    ) -> Result<bool, RegisterFailure> {
+        self.transmit().await?;
+        let is_written = self.billing.register.compare_and_swap(name, number, value).await;
+        self.transmit().await?;
+        is_written
+    }
+}

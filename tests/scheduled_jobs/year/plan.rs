@@ -1,0 +1,128 @@
+//! The faults that a seed draws for each night.
+
+use std::time::Duration;
+
+use memberlist_tests::{ms, secs};
+use rand::RngExt;
+use rand::rngs::Xoshiro256PlusPlus;
+use rand::seq::IndexedRandom;
+
+use super::billing::Storage;
+use super::calendar::{AUTUMN_NIGHT, NIGHTS, SPRING_NIGHT};
+
+/// The largest error of a clock, in seconds. Two clocks differ by less than the hour after which a record is distrusted.
+const MAX_SKEW: i64 = 25 * 60;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Fault {
+    /// A planned deploy, as `TestCluster::random_deploy` draws it.
+    Deploy,
+    /// The replica is replaced after this time.
+    Crash(Victim, Duration),
+    /// This many runs panic.
+    Panics(u32),
+    /// The replica is isolated from its peers, and possibly from the register. The next fault may happen meanwhile.
+    Partition { victim: Victim, duration: Duration, cuts_register: bool },
+    /// The replica's clock is set to this many seconds from the correct time.
+    ClockStep(Victim, i64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Victim {
+    /// The replica that has started the latest run, if it still exists.
+    Runner,
+    Any,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Moment {
+    /// The first fault of a night comes before the occurrence, and the second one right after the first.
+    Immediately,
+    /// After this percentage of a run.
+    DuringRun(u32),
+    /// This long after the end of a run, when its completion may not be recorded yet.
+    AfterRun(Duration),
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Night {
+    /// Whether no replica runs during this night.
+    pub is_outage: bool,
+    /// Whether all runs of this night's occurrence return an error.
+    pub is_failing: bool,
+    pub duration: Duration,
+    pub obeys_stop: bool,
+    /// Whether the clocks are wrong from the evening on.
+    pub has_skew: bool,
+    /// The time from the start of the simulation of this night until the first clock reaches the occurrence.
+    pub lead: Duration,
+    pub faults: Vec<(Moment, Fault)>,
+}
+
+pub fn draw_year(rng: &mut Xoshiro256PlusPlus, storage: Storage) -> Vec<Night> {
+    let mut nights: Vec<_> = (0..NIGHTS).map(|_| draw_night(rng)).collect();
+    for night in [SPRING_NIGHT, AUTUMN_NIGHT] {
+        let faults = [Fault::Deploy, Fault::Crash(Victim::Runner, secs(5))];
+        nights[night].duration = secs(10);
+        nights[night].faults.insert(0, (Moment::DuringRun(50), *faults.choose(rng).unwrap()));
+    }
+    // Each month has one event that costs occurrences. The margin lets the cluster recover in between.
+    for month in 0..12 {
+        let first = 30 * month + rng.random_range(1..24);
+        let length = if month % 2 == 0 { rng.random_range(1..=4) } else { 1 };
+        if [SPRING_NIGHT, AUTUMN_NIGHT].iter().any(|night| (first..=first + length).contains(night)) {
+            continue;
+        }
+        if month % 2 == 0 {
+            nights[first..first + length].fill(Night { is_outage: true, ..Night::default() });
+            continue;
+        }
+        nights[first].is_failing = true;
+        // The skip is counted in the next night. Without a register, each side of a partition would count it.
+        if storage == Storage::SharedMap {
+            nights[first + 1].faults.retain(|(_, fault)| !matches!(fault, Fault::Partition { .. }));
+        }
+    }
+    nights
+}
+
+fn draw_night(rng: &mut Xoshiro256PlusPlus) -> Night {
+    let faults = *[0, 1, 1, 1, 1, 2, 2].choose(rng).unwrap();
+    Night {
+        duration: ms(*[0, 300, 3000, 3000, 8000, 20_000].choose(rng).unwrap()),
+        obeys_stop: rng.random_ratio(1, 4),
+        has_skew: rng.random_ratio(1, 4),
+        lead: ms(rng.random_range(0..15_000)),
+        faults: (0..faults).map(|_| (draw_moment(rng), draw_fault(rng))).collect(),
+        ..Night::default()
+    }
+}
+
+fn draw_moment(rng: &mut Xoshiro256PlusPlus) -> Moment {
+    match rng.random_range(0..6) {
+        0 | 1 => Moment::Immediately,
+        2 => Moment::AfterRun(ms(*[0, 2, 100, 1000].choose(rng).unwrap())),
+        _ => Moment::DuringRun(rng.random_range(0..100)),
+    }
+}
+
+fn draw_fault(rng: &mut Xoshiro256PlusPlus) -> Fault {
+    let victim = if rng.random_ratio(3, 4) { Victim::Runner } else { Victim::Any };
+    match rng.random_range(0..10) {
+        0..4 => Fault::Deploy,
+        4 | 5 => Fault::Crash(victim, ms(rng.random_range(0..10_000))),
+        6 => Fault::Panics(rng.random_range(1..=3)),
+        7 | 8 => Fault::Partition {
+            victim,
+            duration: ms(rng.random_range(1000..60_000)),
+            cuts_register: rng.random(),
+        },
+        _ => Fault::ClockStep(victim, draw_skew(rng)),
+    }
+}
+
+/// Returns the error of a clock, in seconds.
+pub fn draw_skew(rng: &mut Xoshiro256PlusPlus) -> i64 {
+    let limit = *[5, 90, MAX_SKEW].choose(rng).unwrap();
+    rng.random_range(-limit..=limit)
+}
