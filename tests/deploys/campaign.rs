@@ -2,7 +2,8 @@
 //!
 //! A deploy that leaves a successor enough time must lose nothing. In every other deploy, the loss counters must equal
 //! the ledger. No cart ever gets a wrong or an outdated state, each timer fires once, and one job runs at a time.
-//! The rules for shared values are in `values.rs` and `value_ledger.rs`.
+//! The rules for shared values are in `values.rs` and `value_ledger.rs`, and those for a scheduled job in
+//! `schedule_ledger.rs`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -24,6 +25,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
+use super::schedule_ledger::{self, ScheduleLedger};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 use super::values::{self, Values, Version};
 
@@ -140,6 +142,7 @@ struct Outcome {
     excuse: Option<&'static str>,
     lost_states: u64,
     values: values::Outcome,
+    schedule: schedule_ledger::Outcome,
 }
 
 async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
@@ -148,8 +151,10 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     let scenario = Scenario::draw(&mut rng);
     let shop = Shop::new(scenario.is_numbered);
     let values = Values::new(&cluster, is_printed);
+    let schedule = ScheduleLedger::new(&cluster, is_printed);
+    let app = |release, version| values.beside(schedule.beside(shop.app(release)), version);
     cluster.start_bystanders(scenario.bystanders.max(values.plan.bystanders)).await;
-    cluster.start(scenario.replicas, values.beside(shop.app(scenario.releases.0), Version::Old)).await;
+    cluster.start(scenario.replicas, app(scenario.releases.0, Version::Old)).await;
     sleep(secs(3)).await;
     shop.fill(&cluster, KEYS).await;
     values.fill().await;
@@ -158,7 +163,7 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     if rng.random_ratio(1, 25) {
         deploy.batch_size = usize::MAX;
     }
-    story.tell(|| format!("{scenario:?}\n{:?}\n{deploy:?}", values.plan));
+    story.tell(|| format!("{scenario:?}\n{:?}\n{:?}\n{deploy:?}", values.plan, schedule.plan));
     let is_traffic_on = Rc::new(Cell::new(true));
     spawn(send_traffic(cluster.clone(), shop.clone(), scenario.load, is_traffic_on.clone()));
     spawn(values.clone().send_traffic(is_traffic_on.clone()));
@@ -166,6 +171,7 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     if scenario.has_crash {
         let victim = rng.random_range(0..scenario.replicas);
         values.note_crash(&cluster.node(victim));
+        schedule.note_crash(&cluster.node(victim));
         cluster.kill(victim).await;
     }
     if scenario.releases.1 == Release::OtherLimits {
@@ -174,7 +180,8 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     shop.hosting_delay.set(scenario.hosting_delay);
     shop.job_panics.set(scenario.job_panics);
     values.begin_deploy(&deploy);
-    let reports = cluster.deploy(&deploy, values.beside(shop.app(scenario.releases.1), Version::New)).await;
+    schedule.begin_deploy(&deploy);
+    let reports = cluster.deploy(&deploy, app(scenario.releases.1, Version::New)).await;
     story.tell(|| format!("deployed: {reports:?}"));
     sleep(secs(4)).await;
     is_traffic_on.set(false);
@@ -189,9 +196,10 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     assert_eq!(counted_losses(&cluster), lost, "the loss counters differ from the ledger");
     check_reports(&scenario, &deploy, &reports, lost);
     check_requests_and_job(&scenario, &deploy, &shop);
+    let schedule = schedule.audit(&reports);
     values.return_old_disks().await;
     values.run_outage(&deploy).await;
-    Outcome { excuse, lost_states: lost, values: outcome }
+    Outcome { excuse, lost_states: lost, values: outcome, schedule }
 }
 
 fn check_requests_and_job(scenario: &Scenario, deploy: &Deploy, shop: &Shop) {
@@ -232,18 +240,21 @@ fn run_and_print_warnings(seed: u64) -> std::thread::Result<Outcome> {
 fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
     let (seeds, is_printed) = seeds("DEPLOY", SEEDS);
     let (seeds, results) = (Mutex::new(seeds), Mutex::new((Vec::new(), BTreeMap::<_, (u64, u64)>::new())));
-    let complete_flushes = AtomicU64::new(0);
+    let (complete_flushes, interrupted_runs) = (AtomicU64::new(0), AtomicU64::new(0));
     let next_seed = || seeds.lock().unwrap().next();
     let work = || {
         while let Some(seed) = next_seed() {
             let outcome = if is_printed { run_and_print_warnings(seed) } else { run_seed(seed, false) };
             let (failed, summary) = &mut *results.lock().unwrap();
             match outcome {
-                Ok(Outcome { excuse, lost_states, values }) => {
+                Ok(Outcome { excuse, lost_states, values, schedule }) => {
+                    interrupted_runs.fetch_add(schedule.interrupted_runs, Relaxed);
                     complete_flushes.fetch_add(values.complete_flushes, Relaxed);
-                    for (what, excuse, lost) in
-                        [("states", excuse, lost_states), ("values", values.excuse, values.lost_values)]
-                    {
+                    for (what, excuse, lost) in [
+                        ("states", excuse, lost_states),
+                        ("values", values.excuse, values.lost_values),
+                        ("occurrences", schedule.excuse, schedule.missed_occurrences),
+                    ] {
                         let (runs, all_lost) =
                             summary.entry((what, excuse.unwrap_or("planned"))).or_default();
                         (*runs, *all_lost) = (*runs + 1, *all_lost + lost);
@@ -261,5 +272,6 @@ fn planned_deploys_lose_nothing_and_all_other_losses_are_counted() {
     });
     let (failed, summary) = results.into_inner().unwrap();
     println!("runs and losses: {summary:?}\ncomplete flushes: {complete_flushes:?}");
+    println!("interrupted runs of the scheduled job: {interrupted_runs:?}");
     assert!(failed.is_empty(), "DEPLOY_SEED: {failed:?}");
 }

@@ -7,6 +7,7 @@ mod ledger;
 mod load;
 mod missed_gossip;
 mod moves;
+mod schedule_ledger;
 mod shop;
 mod types;
 mod value_ledger;
