@@ -7,4 +7,5 @@ mod accounts;
 mod interop;
 mod mixed_versions;
 mod namespaces;
+mod scheduled_jobs;
 mod situations;
