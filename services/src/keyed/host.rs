@@ -29,7 +29,7 @@ use super::clock;
 use super::hosts::{Hosting, Hosts, offer_record};
 use super::key::StopReason;
 use super::permit::{Basis, Permit};
-use super::placement::{HostId, Rule};
+use super::placement::HostId;
 use super::reporter::Reporter;
 use super::row::Numbering;
 use super::slot::{Loss, Phase, PlacementMode};
@@ -163,7 +163,7 @@ impl Host {
                 (Source::View(ByView::new(now)), PlacementMode::ByView, basis)
             }
         };
-        let rule = if *hosting == Hosting::Job { Rule::Seniority } else { Rule::Hashed };
+        let rule = hosting.rule();
         let hosts_changed = inner.write().host_news(name);
         let host = Self {
             inner: inner.clone(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use actix_memberlist::{Cluster, Peer};
 
-use super::placement::{HostId, MAX_LEASE, Offer};
+use super::placement::{HostId, MAX_LEASE, Offer, Rule};
 use crate::entry::{Entry, HOST, OFFER, Record, Role};
 use crate::state::State;
 
@@ -21,6 +21,10 @@ pub(super) enum Hosting {
 }
 
 impl Hosting {
+    pub(super) fn rule(self) -> Rule {
+        if self == Self::Job { Rule::Seniority } else { Rule::Hashed }
+    }
+
     pub(super) fn label(self) -> &'static str {
         match self {
             Self::ByView => "view",

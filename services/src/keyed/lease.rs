@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::placement::{HostId, Offer, Placement, Seen};
+use super::placement::{HostId, Offer, Placement, Rule, Seen};
 
 /// Others wait this much longer than a lease, since clocks run at different speeds: a fiftieth.
 const DRIFT: u32 = 50;
@@ -51,6 +51,7 @@ pub(super) struct PeerView<'a> {
 /// What a host has read from the register.
 pub(super) struct Lease {
     pub(super) length: Duration,
+    rule: Rule,
     pub(super) number: u64,
     pub(super) placement: Placement,
     /// The end of the lease, if there is one.
@@ -68,9 +69,10 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(length: Duration, now: Instant) -> Self {
+    pub(super) fn new(length: Duration, rule: Rule, now: Instant) -> Self {
         Self {
             length,
+            rule,
             number: 0,
             placement: Placement::default(),
             end: None,
@@ -140,7 +142,7 @@ impl Lease {
 
     /// The placement with the hosts that are ready, if it is the turn of this host to propose it.
     ///
-    /// Listed hosts that see at least half of the list take turns, the oldest first. They also write
+    /// Listed hosts that see at least half of the list take turns, in its order. They also write
     /// the same list again, which shows that they are there. Only if that stops may others propose:
     /// so two sides of a partition that both reach the register do not take the slots from each other.
     pub(super) fn proposal(
@@ -221,7 +223,11 @@ impl Lease {
 
     fn next(&mut self, offers: &[Offer], now: Instant) -> Placement {
         let oldest = self.oldest(now);
-        self.placement.next(self.number + 1, offers, oldest)
+        let mut next = self.placement.next(self.number + 1, offers, oldest);
+        if self.rule == Rule::Seniority {
+            next.prefer_new_hosts(self.number + 1);
+        }
+        next
     }
 }
 
@@ -234,7 +240,7 @@ mod tests {
 
     /// A lease whose first answer, with four hosts, was asked for at `start` and took a second.
     fn granted(start: Instant) -> Lease {
-        let mut lease = Lease::new(SECOND * 5, start);
+        let mut lease = Lease::new(SECOND * 5, Rule::Hashed, start);
         let placement = Placement::default().next(1, &offers(0..4), 0);
         assert_eq!(lease.answered(lease.ask(start), 1, placement, start + SECOND), Renewal::Granted);
         lease
@@ -252,7 +258,7 @@ mod tests {
     fn lower_number_ends_the_lease_unless_it_was_asked_for_before_the_higher_one_was_known() {
         let start = Instant::now();
         let mut lease = granted(start);
-        let early = Lease::new(SECOND * 5, start).ask(start);
+        let early = Lease::new(SECOND * 5, Rule::Hashed, start).ask(start);
         assert_eq!(lease.answered(early, 0, Placement::default(), start + SECOND), Renewal::Late);
         let later = lease.ask(start + SECOND);
         assert_eq!(lease.answered(later, 0, Placement::default(), start + SECOND), Renewal::WentBack);

@@ -79,7 +79,7 @@ impl Rendezvous {
 pub(super) enum Rule {
     /// [`SLOTS`] slots, spread over all hosts: for keyed actors.
     Hashed,
-    /// One slot, for the host that has been listed longest: for a job.
+    /// One slot, for the first host on the list: for a job.
     Seniority,
 }
 
@@ -129,12 +129,12 @@ pub(super) struct OwnershipPeriod {
 pub(super) struct Placement {
     /// The leases of all numbers before this one have ended.
     pub(super) oldest: u64,
-    /// In the order in which they were listed.
+    /// In the order in which they were listed, except that a job's new hosts follow its owner.
     hosts: Vec<Listed>,
 }
 
 impl Placement {
-    /// The hosts that are listed now, in the order in which they were.
+    /// The hosts that are listed now, in the order of the list.
     pub(super) fn listed(&self) -> impl Iterator<Item = &Offer> {
         self.hosts.iter().filter(|listed| listed.until.is_none()).map(|listed| &listed.offer)
     }
@@ -196,6 +196,16 @@ impl Placement {
             has_released: false,
         }));
         Self { oldest, hosts }
+    }
+
+    /// Moves the hosts that were added under `number` directly behind the job's owner, or its last owner. A rolling
+    /// deploy then moves the job once, and not to each replica that is stopped next. No earlier owner changes, and
+    /// version 0.1.2 reads the list in the same way.
+    pub(super) fn prefer_new_hosts(&mut self, number: u64) {
+        let new = self.hosts.iter().filter(|listed| listed.from == number).count();
+        if let Some(owner) = self.hosts.iter().position(|listed| listed.is_at(number - 1)) {
+            self.hosts[owner + 1..].rotate_right(new);
+        }
     }
 
     /// Notes that a host has taken itself off the list, and whether it has stopped all its actors.
@@ -326,8 +336,17 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn job_stays_with_the_host_that_has_been_listed_longest() {
-        let all = Placement::default().next(1, &offers([5]), 0).next(2, &offers(0..9), 0);
-        assert_eq!(all.owners(Rule::Seniority).now(0), Some(&host(5)));
+    fn job_stays_with_its_owner_and_then_moves_to_the_newest_host() {
+        let mut placement = Placement::default();
+        let mut owners = Vec::new();
+        let lists: [&[usize]; 6] = [&[5], &[1, 5], &[1, 5, 7], &[1, 7], &[1, 2, 7], &[1, 2, 3]];
+        for (number, hosts) in (1..).zip(lists) {
+            placement = placement.next(number, &offers(hosts.iter().copied()), 0);
+            placement.prefer_new_hosts(number);
+            owners.push(placement.owners(Rule::Seniority).now(0).cloned());
+        }
+        assert_eq!(owners, [5, 5, 5, 7, 7, 3].map(|owner| Some(host(owner))));
+        let former: Vec<_> = placement.owners(Rule::Seniority).before(0).map(|period| period.host).collect();
+        assert_eq!(former, [5, 5, 5, 7, 7].map(host));
     }
 }

@@ -45,7 +45,7 @@ pub(super) struct ByRegister {
 impl ByRegister {
     pub(super) fn new(numbering: Numbering, hosting: Hosting, name: &str, now: Instant) -> Self {
         Self {
-            lease: Lease::new(numbering.lease, now),
+            lease: Lease::new(numbering.lease, hosting.rule(), now),
             row: Row::new(numbering.register, hosting, name),
             next_read: now,
             peers_number: 0,
