@@ -113,6 +113,14 @@ groups:
         annotations:
           summary: "The scheduled job {{ $labels.name }} of {{ $labels.job }} is overdue by {{ $value | humanizeDuration }}"
           runbook: "memberlist doctor, then read the log of the replica that runs the job"
+      - alert: MemberlistJobRecordAhead
+        # A replica that waits for such a record does not consider the job overdue.
+        expr: max by (job, name) (memberlist_schedule_record_ahead) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The record of the scheduled job {{ $labels.name }} of {{ $labels.job }} is ahead of a replica's clock"
+          runbook: "memberlist doctor, then check the clocks"
       - alert: MemberlistJobSkipped
         # Not increase(): a replica counts downtime at startup, so the first sample is already above zero. A counter
         # that is new or was reset counts in full. last_over_time keeps a failed scrape from making a counter look new.

@@ -262,6 +262,22 @@ tests:
               runbook: memberlist doctor, then read the log of the replica that runs the job
     promql_expr_test: [*one_alert, *is_over]
 
+  - name: a record in the future has one alert for all replicas
+    interval: 1m
+    input_series:
+      - { series: 'memberlist_schedule_record_ahead{job="m", instance="h1", name="billing"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_schedule_record_ahead{job="m", instance="h2", name="billing"}', values: "0x4 1x9 0x30" }
+      - { series: 'memberlist_schedule_record_ahead{job="m", instance="h1", name="sweep"}', values: "0x40" }
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: MemberlistJobRecordAhead
+        exp_alerts:
+          - exp_labels: { severity: warning, job: m, name: billing }
+            exp_annotations:
+              summary: The record of the scheduled job billing of m is ahead of a replica's clock
+              runbook: memberlist doctor, then check the clocks
+    promql_expr_test: [*one_alert, *is_over]
+
   - name: skipped occurrences are reported once, also from a new or restarted replica
     interval: 1m
     input_series:
