@@ -44,6 +44,11 @@ pub(super) enum Problem {
          expression, remove the last field (the year) and write days of the week as names"
     )]
     AwsStyle,
+    #[error(
+        "the day of week is ambiguous, because this looks like a Quartz expression, where 1 is Sunday; write \
+         a name such as `MON` instead of a number"
+    )]
+    QuartzWeekday,
     #[error("`@reboot` is not a time; run the work when the application starts instead")]
     Reboot,
     #[error(

@@ -61,6 +61,7 @@ pub(super) fn canonical_fields(words: &[&str]) -> Result<String, Problem> {
         [_, _, _, _, _] => &[&MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY],
         // AWS has six fields with the year last, and requires `?` in the third or the fifth.
         [_, _, "?", _, _, _] | [_, _, _, _, "?", _] => return Err(Problem::AwsStyle),
+        [_, _, _, "?", _, weekdays] if has_weekday_number(weekdays) => return Err(Problem::QuartzWeekday),
         [_, _, _, _, _, _] => &[&SECOND, &MINUTE, &HOUR, &DAY, &MONTH, &WEEKDAY],
         _ => return Err(Problem::FieldCount(words.len())),
     };
@@ -74,6 +75,11 @@ pub(super) fn canonical_fields(words: &[&str]) -> Result<String, Problem> {
         return Err(Problem::TooLong { len: text.len(), max: MAX_CANONICAL_BYTES });
     }
     Ok(text)
+}
+
+/// Digits after `#` or `/` are not weekdays.
+fn has_weekday_number(field: &str) -> bool {
+    field.split([',', '-']).any(|item| item.starts_with(|c: char| c.is_ascii_digit()))
 }
 
 /// Distinguishes a field, even with values out of range, from the words of a command.

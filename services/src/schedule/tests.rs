@@ -98,6 +98,8 @@ fn errors_name_the_problem_and_the_remedy() {
         ("* * * *", "found 4"),
         ("0 0 12 * * ? 2030", "found 7"),
         ("0 12 * * ? *", "AWS"),
+        ("0 0 12 ? * 2", "Quartz"),
+        ("0 15 10 ? * 6L", "Quartz"),
         ("0 12 ? * MON-FRI *", "AWS"),
         ("@reboot", "when the application starts"),
         ("@dialy", "unknown shortcut"),
