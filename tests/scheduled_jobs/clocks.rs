@@ -6,7 +6,9 @@ use actix_memberlist_services::Schedule;
 use memberlist_tests::secs;
 use tokio::time::sleep;
 
-use super::app::{DAY, HOUR, MINUTE, in_both_modes, metrics, midnight, skip_to, skipped, sleep_until};
+use super::app::{
+    DAY, HOUR, MINUTE, in_both_modes, in_mode, metrics, midnight, skip_to, skipped, sleep_until,
+};
 
 const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
@@ -97,8 +99,9 @@ fn record_from_a_clock_that_was_ahead_does_not_suppress_runs() {
             sleep_until(&cluster, origin + secs(250)).await;
 
             assert_eq!(app.history(origin)[2..], [(120, true), (180, true), (240, true)]);
+            assert_eq!(app.attempts()[2].previous_success, Some(origin + MINUTE));
             assert!(!log.with("far ahead of this node's clock").is_empty());
-            assert_eq!(log.with("which was in the future").len(), 1);
+            assert_eq!(log.with("after a wrong clock").len(), 1);
             assert!((0..cluster.replicas().len()).all(|replica| !metrics(&cluster, replica).is_record_ahead));
         });
     }
@@ -129,5 +132,44 @@ fn corrected_clock_resumes_where_it_was_after_a_year_behind() {
         cluster.set_clock(0, cluster.now());
         sleep_until(&cluster, origin + secs(130)).await;
         assert_eq!((app.history(origin), skipped(&cluster)), (vec![(60, true), (120, true)], vec![]));
+    });
+}
+
+#[test]
+fn crashed_run_is_retried_after_a_boot_with_a_clock_far_behind() {
+    in_mode(true, Schedule::every(DAY), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        cluster.start(1, app.release()).await;
+        skip_to(&cluster, origin + DAY + secs(10)).await;
+        app.work.set(secs(40));
+        skip_to(&cluster, origin + DAY * 2 + secs(10)).await;
+        cluster.kill(0).await;
+        cluster.start(1, async |_| ()).await;
+        cluster.set_clock(0, cluster.now() - YEAR);
+        app.schedule_on(cluster.node(0)).await.detach();
+        sleep(secs(40)).await;
+        cluster.set_clock(0, cluster.now());
+        sleep(MINUTE).await;
+        assert_eq!(app.history(origin), [(86_400, true), (172_800, false), (172_800, true)]);
+        assert_eq!(app.attempts()[2].previous_success, Some(origin + DAY));
+    });
+}
+
+#[test]
+fn downtime_is_counted_after_a_clock_was_ahead() {
+    in_mode(true, Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        cluster.start(1, app.release()).await;
+        skip_to(&cluster, origin + HOUR + secs(10)).await;
+        cluster.set_clock(0, cluster.now() + HOUR * 9);
+        sleep(secs(20)).await;
+        cluster.set_clock(0, cluster.now());
+        sleep(MINUTE).await;
+        cluster.kill(0).await;
+        skip_to(&cluster, origin + HOUR * 9 + MINUTE * 10).await;
+        cluster.start(1, app.release()).await;
+        sleep(MINUTE).await;
+        assert_eq!(app.history(origin).last(), Some(&(9 * 3600, true)));
+        assert_eq!(metrics(&cluster, 0).skipped["downtime"], 7);
     });
 }

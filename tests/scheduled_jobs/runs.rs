@@ -6,7 +6,7 @@ use actix_memberlist::cluster_test;
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist_services::{JobError, Schedule, Services};
 use memberlist_tests::{ms, secs};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::app::{
     HOUR, JOB, MINUTE, failures, in_both_modes, metrics, midnight, skip_to, skipped, sleep_until,
@@ -175,6 +175,15 @@ fn name_can_be_scheduled_again_immediately_after_a_drop() {
         assert_eq!(app.history(origin), [(60, false), (60, true), (120, true)]);
         assert_eq!(metrics(&cluster, 0).next_occurrence, Some(origin + secs(180)));
     });
+}
+
+#[cluster_test]
+async fn error_inside_a_nested_result_is_a_failure(cluster: TestCluster) {
+    cluster.start(1, async |node| Services::start(&node).await.unwrap()).await;
+    let builder = cluster.app::<Services>(0).schedule(JOB, Schedule::every(MINUTE)).retries(0);
+    let _job = builder.run(async |_| timeout(secs(1), async { Err::<(), _>("failed") }).await).unwrap();
+    sleep(MINUTE + secs(5)).await;
+    assert!(metrics(&cluster, 0).last_success.is_none() && metrics(&cluster, 0).failures["error"] > 0);
 }
 
 #[cluster_test]

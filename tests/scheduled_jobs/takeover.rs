@@ -134,35 +134,86 @@ fn successor_reads_the_holder_that_has_the_result() {
 }
 
 #[test]
-fn replica_that_could_ask_nobody_catches_up_once_it_has_the_record() {
-    in_mode(false, Schedule::every(HOUR), async |cluster, app, log| {
+fn replica_that_could_ask_nobody_runs_or_counts_the_missed_occurrences_later() {
+    // In the second case, an occurrence is due before the record arrives.
+    for (start, hour, missed) in [(HOUR * 3 + MINUTE * 10, 3, 1), (HOUR * 4 - secs(45), 4, 2)] {
+        in_mode(false, Schedule::every(HOUR), async |cluster, app, log| {
+            let origin = midnight(&cluster);
+            cluster.start(1, app.release()).await;
+            skip_to(&cluster, origin + HOUR + secs(10)).await;
+            // The only holder keeps its record, but runs nothing.
+            let blocked = cluster.block(0, secs(400));
+            let newcomer = async {
+                skip_to(&cluster, origin + start).await;
+                let holder = cluster.replica(0).addr();
+                let set_links = |link: Option<Link>| {
+                    cluster.network().set_inward(holder, link.clone());
+                    cluster.network().set_outward(holder, link);
+                };
+                set_links(Some(Link { refuse: true, ..Link::default() }));
+                let heal = async {
+                    sleep(MINUTE).await;
+                    assert_eq!(log.with("a record that may be incomplete").len(), 1);
+                    set_links(None);
+                };
+                tokio::join!(cluster.start(1, app.release()), heal);
+                sleep(MINUTE).await;
+                cluster.kill(0).await;
+                sleep(MINUTE).await;
+            };
+            tokio::join!(blocked, newcomer);
+            assert_eq!(app.history(origin), [(3600, true), (hour * 3600, true)]);
+            assert_eq!(skipped(&cluster), [("downtime", missed)]);
+        });
+    }
+}
+
+#[test]
+fn rolling_deploy_interrupts_a_long_run_at_most_twice() {
+    in_both_modes(Schedule::every(HOUR), async |cluster, app, _| {
         let origin = midnight(&cluster);
+        app.work.set(MINUTE * 10);
+        cluster.start(8, app.release()).await;
+        skip_to(&cluster, origin + HOUR + secs(1)).await;
+        let mut deploy = Deploy::default();
+        deploy.ready_delay = secs(10);
+        cluster.deploy(&deploy, app.release()).await;
+        assert!(app.attempts().len() <= 3, "{:?}", app.attempts());
+    });
+}
+
+#[test]
+fn deploys_skip_nothing_although_each_run_takes_most_of_the_period() {
+    in_both_modes(Schedule::every(MINUTE), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(secs(45));
+        cluster.start(1, app.release()).await;
+        sleep_until(&cluster, origin + secs(61)).await;
+        for _ in 0..5 {
+            cluster.rolling_deploy(app.release()).await;
+            sleep(secs(10)).await;
+        }
+        sleep_until(&cluster, origin + MINUTE * 20 - secs(5)).await;
+        let (complete, interrupted): (Vec<_>, Vec<_>) =
+            app.history(origin).into_iter().partition(|run| run.1);
+        assert_eq!(complete, Vec::from_iter((1..20).map(|minute| (minute * 60, true))));
+        assert_eq!((interrupted.len(), skipped(&cluster)), (5, vec![]));
+    });
+}
+
+#[test]
+fn interrupted_run_does_not_hide_the_downtime_after_it() {
+    in_mode(true, Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(secs(20));
         cluster.start(1, app.release()).await;
         skip_to(&cluster, origin + HOUR + secs(10)).await;
-        // The only holder keeps its record, but runs nothing.
-        let blocked = cluster.block(0, secs(400));
-        let newcomer = async {
-            skip_to(&cluster, origin + HOUR * 3 + MINUTE * 10).await;
-            let holder = cluster.replica(0).addr();
-            let set_links = |link: Option<Link>| {
-                cluster.network().set_inward(holder, link.clone());
-                cluster.network().set_outward(holder, link);
-            };
-            set_links(Some(Link { refuse: true, ..Link::default() }));
-            let heal = async {
-                sleep(MINUTE).await;
-                assert_eq!(log.with("a record that may be incomplete").len(), 1);
-                assert_eq!(app.history(origin), [(3600, true)]);
-                set_links(None);
-            };
-            tokio::join!(cluster.start(1, app.release()), heal);
-            sleep(MINUTE).await;
-            cluster.kill(0).await;
-            sleep(MINUTE).await;
-        };
-        tokio::join!(blocked, newcomer);
-        assert_eq!(app.history(origin), [(3600, true), (10_800, true)]);
-        assert_eq!(skipped(&cluster), [("downtime", 1)]);
+        cluster.terminate(0, secs(1)).await;
+        skip_to(&cluster, origin + HOUR * 4 + MINUTE).await;
+        cluster.start(1, app.release()).await;
+        sleep(MINUTE * 2).await;
+        assert_eq!(app.history(origin), [(3600, false), (3600, true), (4 * 3600, true)]);
+        assert_eq!(skipped(&cluster), [("downtime", 2)]);
     });
 }
 

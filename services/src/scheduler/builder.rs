@@ -140,6 +140,8 @@ impl<S> ScheduleBuilder<S> {
 
     /// Sets how many missed occurrences are run after downtime or an overrun. These are the latest ones, and all
     /// earlier ones are skipped. The default is 1, and values above 1,000 count as 1,000.
+    ///
+    /// A delay of up to a minute while a replica stands by is not downtime. All its occurrences are run.
     #[doc(alias = "misfire", alias = "backfill")]
     pub fn catch_up(mut self, occurrences: u32) -> Self {
         self.settings.policy.catch_up = occurrences.min(MAX_CATCH_UP);
@@ -183,6 +185,9 @@ impl ScheduleBuilder<Services> {
     /// # Errors
     /// [`JobError`] if the name or the interval is invalid, the name is already scheduled on this node, the thread has
     /// no actix system, or the node has stopped.
+    ///
+    /// # Panics
+    /// In a task of `tokio::spawn`, as `actix::spawn` does.
     pub fn run<R: JobResult>(
         self,
         mut job: impl AsyncFnMut(Run) -> R + 'static,
@@ -205,6 +210,9 @@ impl ScheduleBuilder<Numbered> {
     /// # Errors
     /// [`JobError`] if the name or the interval is invalid, the name is already scheduled on this node, the thread has
     /// no actix system, or the node has stopped.
+    ///
+    /// # Panics
+    /// In a task of `tokio::spawn`, as `actix::spawn` does.
     pub fn run<R: JobResult>(
         self,
         mut job: impl AsyncFnMut(Run, Term) -> R + 'static,

@@ -89,8 +89,10 @@ impl Job {
         loop {
             let (version, stored) = self.store.load().await?;
             let Some(result) = self.unsaved.borrow().clone() else { return Ok((version, stored)) };
-            let merged =
-                stored.clone().into_iter().fold(result.clone(), |result, stored| stored.merge(result));
+            let merged = match stored.clone() {
+                Some(stored) => Record { gap: stored.gap, ..stored.merge(result.clone()) },
+                None => result.clone(),
+            };
             if stored.as_ref() == Some(&merged) || self.store.save(version, &merged).await? {
                 self.unsaved.borrow_mut().take_if(|unsaved| *unsaved == result);
             }

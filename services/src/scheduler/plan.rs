@@ -1,14 +1,17 @@
 //! Decides the next step of a scheduled job from its record and the time.
 
-use super::record::{MAX_CLOCK_SKEW, Occurrence, Record, State};
+use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::time::{MINUTE, Millis, SECOND};
 use crate::schedule::Schedule;
 
-/// The longest delay with which occurrences still count as postponed by a hand-over, and not as missed.
+/// A longer wait of a due occurrence, with no run in progress, counts as downtime.
 const MAX_HAND_OVER: Millis = MINUTE;
 
 /// In a quick deploy, the successor may have started a moment after the hand-over began.
 const START_SLACK: Millis = 5 * SECOND;
+
+/// A job that falls further behind than this many periods, and more than a minute, cannot keep up.
+const MAX_BACKLOG: u64 = 10;
 
 const FIRST_BACKOFF: Millis = SECOND;
 const MAX_BACKOFF: Millis = 5 * MINUTE;
@@ -27,6 +30,13 @@ pub(super) struct Times {
     pub(super) scheduled: Millis,
     /// When this replica took the job over.
     pub(super) took_over: Millis,
+}
+
+impl Times {
+    /// Returns whether a wait that began at `since` was downtime, and not just a hand-over.
+    fn is_downtime(self, since: Millis) -> bool {
+        self.now.saturating_sub(since) > MAX_HAND_OVER || self.scheduled.saturating_sub(since) > START_SLACK
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,18 +68,24 @@ pub(super) struct Skip {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Attempt {
+    pub(super) occurrence: Millis,
+    /// A retry is cancelled at this time, so that it does not delay the next occurrence.
+    pub(super) deadline: Option<Millis>,
+    pub(super) spans_downtime: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     WaitUntil(Millis),
-    /// A retry has a `deadline`, so that it does not delay the next occurrence.
-    Run {
-        occurrence: Millis,
-        deadline: Option<Millis>,
-    },
+    Run(Attempt),
     Skip(Skip),
+    /// Count the occurrences in the record's gap, if it has any.
+    CloseGap(Option<Skip>),
     /// The record shows a run that has ended without a result.
     RecordLostRun,
-    /// The record was reset by a clock that was behind, and the occurrences up to this time had been handled before.
-    Resume(Millis),
+    /// A clock that was behind has reset the record.
+    Undo(Jump),
     /// The previous schedule has no occurrence left, and this replica's schedule applies after this time.
     ChangeSchedule(Millis),
 }
@@ -82,10 +98,20 @@ pub(super) struct InForce<'s> {
 }
 
 pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, times: Times) -> Step {
+    if let Some(gap) = record.gap {
+        return Step::CloseGap(occurrences_in(gap, in_force.schedule));
+    }
     let next = in_force.schedule.after(record.handled_until()).unwrap_or(Millis::MAX);
+    if let Some(jump) = record.jump
+        && record.handled_until() < jump.from
+        && jump.from.saturating_sub(times.now) <= MAX_CLOCK_SKEW
+        && times.now.saturating_sub(next) > MAX_CLOCK_SKEW
+    {
+        return Step::Undo(jump);
+    }
     match record.latest {
         Some(Occurrence { state: State::Running, .. }) => Step::RecordLostRun,
-        Some(latest @ Occurrence { state: State::Unfinished, .. }) => repeat(latest, next, policy, times.now),
+        Some(latest @ Occurrence { state: State::Unfinished, .. }) => repeat(latest, next, policy, times),
         // Without the fixed limit, a job that is always due would keep its old schedule.
         _ if in_force.is_replaced && next > times.took_over => {
             let hand_over_began = times.scheduled.max(times.took_over.saturating_sub(MAX_HAND_OVER));
@@ -96,9 +122,14 @@ pub(super) fn next_step(record: &Record, in_force: InForce<'_>, policy: Policy, 
     }
 }
 
+fn occurrences_in(Gap { after, until }: Gap, schedule: &Schedule) -> Option<Skip> {
+    let (first, last) = (schedule.after(after)?, schedule.nth_latest(after, until, 1)?);
+    Some(Skip { reason: SkipReason::Downtime, count: schedule.count(after, until), first, last })
+}
+
 /// Plans another run of an unfinished occurrence.
-fn repeat(latest: Occurrence, next: Millis, policy: Policy, now: Millis) -> Step {
-    let occurrence = latest.time;
+fn repeat(latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Step {
+    let (occurrence, now) = (latest.time, times.now);
     let (due, deadline) = match latest.failures {
         // A deploy must not lose an occurrence, even if that delays the next one.
         0 => (occurrence, None),
@@ -113,7 +144,8 @@ fn repeat(latest: Occurrence, next: Millis, policy: Policy, now: Millis) -> Step
             (due, Some(next))
         }
     };
-    if now < due { Step::WaitUntil(due) } else { Step::Run { occurrence, deadline } }
+    let spans_downtime = latest.spans_downtime || times.is_downtime(latest.ended);
+    if now < due { Step::WaitUntil(due) } else { Step::Run(Attempt { occurrence, deadline, spans_downtime }) }
 }
 
 /// The first delay is at most a tenth of the period, so that frequent jobs are retried too.
@@ -123,25 +155,24 @@ fn backoff(failures: u32, period: Millis) -> Millis {
 
 /// Plans the oldest occurrence that is due, which is `next`.
 fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Policy, times: Times) -> Step {
-    let Times { now, scheduled, .. } = times;
-    let run = Step::Run { occurrence: next, deadline: None };
+    let (now, run) =
+        (times.now, Step::Run(Attempt { occurrence: next, deadline: None, spans_downtime: false }));
     let has_overrun = record.latest.is_some_and(|latest| {
         latest.duration >= next - latest.time && now.saturating_sub(latest.ended) <= MAX_HAND_OVER
     });
-    let is_postponed = now - next <= MAX_HAND_OVER && scheduled.saturating_sub(next) <= START_SLACK;
-    if is_postponed && !has_overrun {
+    // The time during which an earlier occurrence was being run and handed over is not downtime.
+    let busy_until = record.latest.filter(|latest| latest.failures == 0 && !latest.spans_downtime);
+    let waiting_since = busy_until.map_or(next, |latest| latest.ended.max(next));
+    let is_far_behind = || now - next > MAX_HAND_OVER && schedule.count(next, now) >= MAX_BACKLOG;
+    let reason = if times.is_downtime(waiting_since) && !has_overrun {
+        SkipReason::Downtime
+    } else if has_overrun || is_far_behind() {
+        SkipReason::Overrun
+    } else {
         return run;
-    }
+    };
     let handled_until = record.handled_until();
-    if let Some(jump) = record.jump
-        && handled_until < jump.from
-        && jump.from.saturating_sub(now) <= MAX_CLOCK_SKEW
-        && now - next > MAX_CLOCK_SKEW
-    {
-        return Step::Resume(jump.from);
-    }
     let Some(last) = schedule.nth_latest(handled_until, now, policy.catch_up + 1) else { return run };
-    let reason = if has_overrun { SkipReason::Overrun } else { SkipReason::Downtime };
     Step::Skip(Skip { reason, count: schedule.count(handled_until, last), first: next, last })
 }
 
@@ -153,7 +184,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::scheduler::record::{Jump, Outcome};
+    use crate::scheduler::record::Outcome;
 
     fn step(record: &Record, scheduled: Millis, now: Millis) -> Step {
         let schedule = &Schedule::every(Duration::from_secs(10));
@@ -162,13 +193,31 @@ mod tests {
         next_step(record, in_force, policy, Times { now, scheduled, took_over: now })
     }
 
+    fn run(occurrence: Millis) -> Step {
+        Step::Run(Attempt { occurrence, deadline: None, spans_downtime: false })
+    }
+
+    #[test]
+    fn backlog_behind_a_repeated_run_is_kept_unless_it_is_long_or_follows_downtime() {
+        let after_repeat = |ended, spans_downtime| {
+            let mut record = Record::new(String::new(), 0);
+            record.start(10_000, spans_downtime);
+            record.end(Outcome::Completed, ended, 8_000);
+            step(&record, 0, ended)
+        };
+        let skip = |reason, count, last| Step::Skip(Skip { reason, count, first: 20_000, last });
+        assert_eq!(after_repeat(119_999, false), run(20_000));
+        assert_eq!(after_repeat(120_000, false), skip(SkipReason::Overrun, 10, 110_000));
+        assert_eq!(after_repeat(90_000, true), skip(SkipReason::Downtime, 7, 80_000));
+    }
+
     #[test]
     fn hand_over_postpones_occurrences_and_downtime_skips_them() {
         let record = Record::new(String::new(), 0);
         let skip =
             |count, last| Step::Skip(Skip { reason: SkipReason::Downtime, count, first: 10_000, last });
         assert_eq!(step(&record, 0, 9_999), Step::WaitUntil(10_000));
-        assert_eq!(step(&record, 15_000, 70_000), Step::Run { occurrence: 10_000, deadline: None });
+        assert_eq!(step(&record, 15_000, 70_000), run(10_000));
         assert_eq!(step(&record, 15_001, 35_000), skip(2, 20_000));
         assert_eq!(step(&record, 0, 70_001), skip(6, 60_000));
     }
@@ -189,14 +238,15 @@ mod tests {
         let mut draw = || [0, 1, 10_000, 65_000, 1 << 40, 1 << 50, Millis::MAX][rng.random_range(0..7)];
         for _ in 0..20_000 {
             let mut record = Record::new(String::new(), draw());
-            record.jump = Some(Jump { from: draw(), to: draw() });
-            record.start(draw());
+            record.skip_until(draw());
+            record.gap = (draw() == 0).then(|| Gap { after: draw(), until: draw() });
+            record.start(draw(), false);
             let outcome = [Outcome::Completed, Outcome::Failed, Outcome::Interrupted][(draw() % 3) as usize];
             record.end(outcome, draw(), draw());
             let now = draw().min(1 << 50);
             let record = record.reset(now).filter(|_| record.is_ahead(now)).unwrap_or(record);
             match step(&record, draw(), now) {
-                Step::Run { occurrence, .. } => assert!(occurrence <= now, "{record:?} at {now}"),
+                Step::Run(Attempt { occurrence, .. }) => assert!(occurrence <= now, "{record:?} at {now}"),
                 Step::WaitUntil(time) => assert!(time > now, "{record:?} at {now}"),
                 _ => {}
             }

@@ -19,13 +19,15 @@ pub(super) struct Record {
     pub(super) schedule: String,
     /// That schedule applies to the occurrences after this time.
     pub(super) since: Millis,
-    /// How often `since` has been changed.
+    /// The number of changes that `latest` does not show.
     pub(super) revision: u32,
     /// The highest occurrence that was started or skipped.
     pub(super) latest: Option<Occurrence>,
     /// The highest occurrence that was completed.
     pub(super) last_success: Option<Success>,
     pub(super) jump: Option<Jump>,
+    /// A period whose occurrences no replica has run or counted yet.
+    pub(super) gap: Option<Gap>,
     /// The fencing token of the last writer, with a register.
     pub(super) term: Option<Term>,
 }
@@ -41,6 +43,8 @@ pub(super) struct Occurrence {
     /// When the last run ended, and how long it took.
     pub(super) ended: Millis,
     pub(super) duration: Millis,
+    /// Whether the job was down between two of the runs.
+    pub(super) spans_downtime: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,12 +64,20 @@ pub(super) struct Success {
     pub(super) duration: Millis,
 }
 
-/// The last time that the record moved by more than [`MAX_CLOCK_SKEW`] without running the occurrences in between. If
-/// the cause was a wrong clock, a correct clock resumes at `from`.
+/// The last time that the record moved forwards or backwards by more than [`MAX_CLOCK_SKEW`], and its state before
+/// that. If the cause was a wrong clock, a replica with a correct clock undoes the jump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Jump {
     pub(super) from: Millis,
     pub(super) to: Millis,
+    latest: Option<Occurrence>,
+    last_success: Option<Success>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Gap {
+    pub(super) after: Millis,
+    pub(super) until: Millis,
 }
 
 /// The end of a run.
@@ -78,7 +90,7 @@ pub(super) enum Outcome {
 
 impl Occurrence {
     pub(super) fn new(time: Millis, state: State) -> Self {
-        Self { time, state, attempts: 0, failures: 0, ended: 0, duration: 0 }
+        Self { time, state, attempts: 0, failures: 0, ended: 0, duration: 0, spans_downtime: false }
     }
 
     /// Orders occurrences by time, and then by how far they have progressed.
@@ -98,20 +110,35 @@ impl Record {
             latest: None,
             last_success: None,
             jump: None,
+            gap: None,
             term: None,
         }
     }
 
+    fn rank(&self) -> impl Ord + use<> {
+        (self.latest.map(Occurrence::progress), self.revision, Reverse(self.since))
+    }
+
+    /// Combines the records of several writers.
+    ///
+    /// A replica that could ask nobody has created its own record. If that record has overtaken an older one, the
+    /// occurrences between the two become a gap.
+    pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
+        let until = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?.created;
+        let after = records.iter().filter(|record| record.created < until).map(Self::handled_until).max();
+        let merged = records.into_iter().reduce(Self::merge)?;
+        let gap = after.filter(|after| *after < until).map(|after| Gap { after, until });
+        Some(Self { gap: gap.or(merged.gap), ..merged })
+    }
+
     /// Combines two records by their occurrences. The times at which they were written do not matter.
     pub(super) fn merge(self, other: Self) -> Self {
-        let rank =
-            |record: &Self| (record.latest.map(Occurrence::progress), record.revision, Reverse(record.since));
         let (created, last_success, term) = (
             self.created.min(other.created),
             self.last_success.max(other.last_success),
             self.term.max(other.term),
         );
-        Self { created, last_success, term, ..if rank(&other) > rank(&self) { other } else { self } }
+        Self { created, last_success, term, ..if other.rank() > self.rank() { other } else { self } }
     }
 
     /// No occurrence up to this time is started for the first time any more.
@@ -120,12 +147,13 @@ impl Record {
     }
 
     /// Records the start of a run.
-    pub(super) fn start(&mut self, time: Millis) -> Occurrence {
+    pub(super) fn start(&mut self, time: Millis, spans_downtime: bool) -> Occurrence {
         let earlier = self.latest.filter(|latest| latest.time == time);
         let earlier = earlier.unwrap_or(Occurrence::new(time, State::Running));
         *self.latest.insert(Occurrence {
             state: State::Running,
             attempts: earlier.attempts.saturating_add(1),
+            spans_downtime,
             ..earlier
         })
     }
@@ -146,9 +174,8 @@ impl Record {
 
     /// Records that the occurrences up to `time` get no further run.
     pub(super) fn skip_until(&mut self, time: Millis) {
-        let from = self.handled_until();
-        if time.saturating_sub(from) > MAX_CLOCK_SKEW {
-            self.jump = Some(Jump { from, to: time });
+        if time.saturating_sub(self.handled_until()) > MAX_CLOCK_SKEW {
+            self.jump = Some(self.jump_to(time));
         }
         let latest = self.latest.filter(|latest| latest.time == time);
         self.latest = Some(Occurrence {
@@ -161,6 +188,21 @@ impl Record {
         (self.since, self.revision) = (since, self.revision.saturating_add(1));
     }
 
+    pub(super) fn clear_gap(&mut self) {
+        (self.gap, self.revision) = (None, self.revision.saturating_add(1));
+    }
+
+    fn jump_to(&self, to: Millis) -> Jump {
+        Jump { from: self.handled_until(), to, latest: self.latest, last_success: self.last_success }
+    }
+
+    /// Returns the record as it was before its jump.
+    pub(super) fn undo(&self, Jump { from, latest, last_success, .. }: Jump) -> Self {
+        let mut record = Self { latest, last_success, jump: None, ..self.clone() };
+        record.set_since(from);
+        record
+    }
+
     /// Returns true if either the record or the clock that shows `now` is wrong.
     pub(super) fn is_ahead(&self, now: Millis) -> bool {
         self.handled_until().saturating_sub(now) > MAX_CLOCK_SKEW
@@ -169,23 +211,17 @@ impl Record {
     /// Moves a record that is ahead back to the present. Returns `None` if it is more likely that the clock is behind,
     /// because occurrences would then be repeated.
     pub(super) fn reset(&self, now: Millis) -> Option<Self> {
-        let from = self.handled_until();
+        if let Some(jump) = self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
+            return Some(self.undo(jump));
+        }
         // The record has runs for the time after its creation, which makes a late clock the likelier cause.
         let max_lateness = if now < self.created { DAY } else { 30 * DAY };
-        let since = match self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
-            Some(jump) => jump.from,
-            None if from.saturating_sub(now) > max_lateness => now,
-            None => return None,
-        };
-        let mut record = Self {
-            created: self.created.min(since),
-            latest: None,
-            last_success: self.last_success.filter(|success| success.occurrence <= since),
-            jump: Some(Jump { from, to: since }),
-            ..self.clone()
-        };
-        record.set_since(since);
-        Some(record)
+        (self.handled_until().saturating_sub(now) > max_lateness).then(|| {
+            let (created, jump) = (self.created.min(now), Some(self.jump_to(now)));
+            let mut record = Self { created, latest: None, last_success: None, jump, ..self.clone() };
+            record.set_since(now);
+            record
+        })
     }
 }
 
@@ -196,7 +232,7 @@ mod tests {
     fn record(created: Millis, runs: &[(Millis, Option<Outcome>)]) -> Record {
         let mut record = Record::new("@every 1s".into(), created);
         for (time, outcome) in runs {
-            record.start(*time);
+            record.start(*time, false);
             outcome.inspect(|outcome| record.end(*outcome, time + 5, 5));
         }
         record
@@ -233,16 +269,30 @@ mod tests {
     }
 
     #[test]
+    fn gap_before_a_newer_record_is_found_until_it_is_cleared() {
+        let old = |last| record(0, &[(last, Some(Outcome::Completed))]);
+        let newer = record(5500, &[(6000, Some(Outcome::Completed))]);
+        let mut merged = Record::merge_all(vec![old(1000), newer.clone(), old(2000)]).unwrap();
+        assert_eq!(merged.gap, Some(Gap { after: 2000, until: 5500 }));
+        merged.clear_gap();
+        assert_eq!(Record::merge_all(vec![old(2000), newer.clone(), merged]).unwrap().gap, None);
+        assert_eq!(Record::merge_all(vec![old(7000), newer]).unwrap().gap, None);
+    }
+
+    #[test]
     fn stored_format_is_stable_and_ignores_unknown_fields() {
         let stored = r#"{"created":0,"schedule":"@every 1s","since":0,"revision":0,
-            "latest":{"time":7200000,"state":"unfinished","attempts":1,"failures":1,"ended":7200005,"duration":5},
-            "last_success":{"occurrence":1000,"ended":1005,"duration":5},"jump":{"from":1000,"to":7199000},"term":7}"#
+            "latest":{"time":7200000,"state":"unfinished","attempts":1,"failures":1,"ended":7200005,"duration":5,
+            "spans_downtime":false},"last_success":{"occurrence":1000,"ended":1005,"duration":5},
+            "jump":{"from":1000,"to":7199000,"latest":{"time":1000,"state":"completed","attempts":1,"failures":0,
+            "ended":1005,"duration":5,"spans_downtime":false},"last_success":{"occurrence":1000,"ended":1005,
+            "duration":5}},"gap":{"after":1,"until":2},"term":7}"#
             .replace("\n            ", "");
         let mut record = record(0, &[(1000, Some(Outcome::Completed))]);
         record.skip_until(7_199_000);
-        record.start(7_200_000);
+        record.start(7_200_000, false);
         record.end(Outcome::Failed, 7_200_005, 5);
-        record.term = Term::try_from(7).ok();
+        (record.gap, record.term) = (Some(Gap { after: 1, until: 2 }), Term::try_from(7).ok());
         assert_eq!(serde_json::to_string(&record).unwrap(), stored);
         assert_eq!(serde_json::from_str::<Record>(&stored.replacen('{', r#"{"new":1,"#, 1)).unwrap(), record);
     }

@@ -58,6 +58,12 @@ impl Run {
 }
 
 /// The return type of a scheduled job: `()`, or a `Result` whose error makes the run fail.
+///
+/// Results can be nested, as those of `tokio::time::timeout` and `spawn_blocking` are. An error at any level counts.
+#[diagnostic::on_unimplemented(
+    message = "a scheduled job must return `()` or `Result<(), E>`, but this job returns `{Self}`",
+    note = "discard the value of a `Result` with `.map(drop)`"
+)]
 pub trait JobResult {
     /// Returns the text of the error, which is logged.
     ///
@@ -72,9 +78,9 @@ impl JobResult for () {
     }
 }
 
-impl<T, E: Display> JobResult for Result<T, E> {
+impl<T: JobResult, E: Display> JobResult for Result<T, E> {
     fn into_result(self) -> Result<(), String> {
         // The alternate form includes the causes of an `anyhow::Error`.
-        self.map(drop).map_err(|error| format!("{error:#}"))
+        self.map_err(|error| format!("{error:#}"))?.into_result()
     }
 }

@@ -9,7 +9,7 @@ use tokio::time::{sleep, sleep_until};
 
 use super::job::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
-use super::plan::{InForce, Step, Times, next_step};
+use super::plan::{Attempt, InForce, Step, Times, next_step};
 use super::record::{Outcome, Record};
 use super::run::{Run, Stop, StopSignal};
 use super::store::Version;
@@ -35,6 +35,22 @@ pub(super) enum TurnEnd {
     Stopped,
     /// The record is far ahead of this node's clock, so a replica with another clock should take over.
     ClockDisagrees,
+}
+
+enum RunEnd {
+    Completed,
+    Stopped(String),
+    Failed(Failure, String),
+}
+
+impl RunEnd {
+    fn outcome(&self) -> Outcome {
+        match self {
+            Self::Completed => Outcome::Completed,
+            Self::Stopped(_) => Outcome::Interrupted,
+            Self::Failed(..) => Outcome::Failed,
+        }
+    }
 }
 
 pub(super) struct Turn<'j> {
@@ -123,7 +139,7 @@ impl<'j> Turn<'j> {
         let (job, since) = (self.job, display(record.since));
         match job.store.replace(version, &Record { term: self.term, ..record }).await {
             Ok(true) => {
-                log!(job.monitor, warn, %since, "reset the record of a scheduled job, which was in the future")
+                log!(job.monitor, warn, %since, "reset the record of a scheduled job after a wrong clock")
             }
             Ok(false) => {}
             Err(error) => {
@@ -154,9 +170,7 @@ impl<'j> Turn<'j> {
                 };
                 self.unless_stopped(wake).await;
             }
-            Step::Run { occurrence, deadline } => {
-                self.attempt(version, record, occurrence, deadline, work).await?
-            }
+            Step::Run(attempt) => self.attempt(version, record, attempt, work).await?,
             Step::Skip(skip) => {
                 record.skip_until(skip.last);
                 if self.save(version, &mut record).await {
@@ -169,10 +183,13 @@ impl<'j> Turn<'j> {
                     job.monitor.failed(latest, Failure::Lost, "its replica crashed or lost the job");
                 }
             }
-            Step::Resume(since) => {
-                record.set_since(since);
-                self.save(version, &mut record).await;
+            Step::CloseGap(skip) => {
+                record.clear_gap();
+                if let (true, Some(skip)) = (self.save(version, &mut record).await, skip) {
+                    job.monitor.skipped(skip);
+                }
             }
+            Step::Undo(jump) => self.reset(version, record.undo(jump)).await,
             Step::ChangeSchedule(since) => {
                 let old = std::mem::replace(&mut record.schedule, job.schedule_text.clone());
                 record.set_since(since);
@@ -189,12 +206,11 @@ impl<'j> Turn<'j> {
         &self,
         version: Version,
         mut record: Record,
-        time: Millis,
-        deadline: Option<Millis>,
+        Attempt { occurrence: time, deadline, spans_downtime }: Attempt,
         work: &mut impl Work,
     ) -> Result<(), Stopped> {
         let job = self.job;
-        let occurrence = record.start(time);
+        let occurrence = record.start(time, spans_downtime);
         if !self.save(version, &mut record).await {
             return Ok(());
         }
@@ -209,31 +225,31 @@ impl<'j> Turn<'j> {
             previous_success: record.last_success.map(|success| system_time(success.occurrence)),
             stop: stop.subscribe(),
         };
-        let result = tokio::select! {
+        let end = tokio::select! {
             biased;
             result = job.runs.run(async { work(run, self.term).await }) => match result {
-                Ok(Ok(())) => Ok(Outcome::Completed),
-                Ok(Err(_)) if stop.borrow().is_some() => Ok(Outcome::Interrupted),
-                Ok(Err(error)) => Err((Failure::Error, error)),
-                Err(panic) => Err((Failure::Panic, panic)),
+                Ok(Ok(())) => RunEnd::Completed,
+                Ok(Err(error)) if stop.borrow().is_some() => RunEnd::Stopped(error),
+                Ok(Err(error)) => RunEnd::Failed(Failure::Error, error),
+                Err(panic) => RunEnd::Failed(Failure::Panic, panic),
             },
-            () = self.pass_on_stop(&stop) => Ok(Outcome::Interrupted),
+            () = self.pass_on_stop(&stop) => RunEnd::Stopped("it did not finish in time".to_owned()),
             () = self.clock_reaches(deadline.unwrap_or(Millis::MAX)), if deadline.is_some() => {
-                Err((Failure::Lost, "the retry was cancelled, because the next occurrence is due".to_owned()))
+                RunEnd::Failed(Failure::Lost, "the retry was cancelled, because the next occurrence is due".to_owned())
             }
         };
 
         let duration = now() - began;
-        record.end(*result.as_ref().unwrap_or(&Outcome::Failed), job.now()?, millis(duration));
+        record.end(end.outcome(), job.now()?, millis(duration));
         job.unsaved.replace(Some(record));
-        match result {
-            Ok(Outcome::Completed) => {
+        match end {
+            RunEnd::Completed => {
                 log!(job.monitor, debug, %scheduled_for, attempt, ?duration, "run of a scheduled job completed");
             }
-            Ok(_) => {
-                log!(job.monitor, info, %scheduled_for, "run of a scheduled job was stopped; its successor repeats it");
+            RunEnd::Stopped(cause) => {
+                log!(job.monitor, info, %scheduled_for, cause, "run of a scheduled job was stopped, and is repeated");
             }
-            Err((failure, error)) => job.monitor.failed(occurrence, failure, &error),
+            RunEnd::Failed(failure, error) => job.monitor.failed(occurrence, failure, &error),
         }
         Ok(())
     }

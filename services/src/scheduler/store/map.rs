@@ -74,7 +74,7 @@ impl MapStore {
     }
 
     pub(super) async fn load(&self) -> Result<Option<Record>, ShareError> {
-        Ok(self.open().await?.to_vec().into_iter().map(|(_, record)| record.0).reduce(Record::merge))
+        Ok(Record::merge_all(self.open().await?.to_vec().into_iter().map(|(_, record)| record.0).collect()))
     }
 
     pub(super) async fn save(&self, record: &Record) -> Result<(), ShareError> {
