@@ -20,6 +20,8 @@ const NAME: &str = "invoices";
 /// The shared map that holds the record of a job without a register.
 const RECORD: &str = "schedule/invoices";
 
+const NO_SUCCESSOR: &str = "no successor";
+
 /// The time in which a replica sends a completion to its peers. A crash within that time causes a repeat.
 const RECORDING_TIME: Duration = ms(50);
 
@@ -39,11 +41,11 @@ pub struct Plan {
 
 impl Plan {
     fn draw(rng: &mut Xoshiro256PlusPlus) -> Self {
-        let period = *[1, 1, 2, 4].choose(rng).unwrap();
+        let period = *[1, 1, 2, 4, 8].choose(rng).unwrap();
         Self {
             has_register: rng.random(),
             period,
-            duration: ms(*[0, 100, 300, 500].choose(rng).unwrap() * period),
+            duration: ms(*[0, 200, 500, 500].choose(rng).unwrap() * period),
             obeys_stop: rng.random_ratio(1, 4),
             scheduling_delay: ms(if rng.random_ratio(1, 4) { rng.random_range(1..3000) } else { 0 }),
         }
@@ -54,7 +56,7 @@ impl Plan {
         // The last holder of a shared map waits for at least an eighth of the grace period.
         let time = deploy.ready_delay + deploy.grace_period / 8 - ms(50);
         if deploy.order != DeployOrder::StartFirst && deploy.batch_size >= replicas {
-            Some("no successor")
+            Some(NO_SUCCESSOR)
         } else {
             (!self.has_register && self.scheduling_delay > time).then_some("the successor schedules too late")
         }
@@ -70,6 +72,8 @@ pub struct ScheduleLedger {
     scheduling_delay: Cell<Duration>,
     /// The start of the deploy. The schedule exists by then, so all later occurrences are due.
     deploy_start: Cell<SystemTime>,
+    /// When the last new replica scheduled the job.
+    last_scheduled: Cell<SystemTime>,
     excuse: Cell<Option<&'static str>>,
     crash: RefCell<Option<(NodeId, Instant)>>,
     story: Story,
@@ -92,6 +96,7 @@ impl ScheduleLedger {
             runs: RunLedger::default(),
             scheduling_delay: Cell::default(),
             deploy_start: Cell::new(cluster.now()),
+            last_scheduled: Cell::new(cluster.now()),
             excuse: Cell::default(),
             crash: RefCell::default(),
             story: Story::new(is_printed),
@@ -121,6 +126,7 @@ impl ScheduleLedger {
     }
 
     fn schedule(self: Rc<Self>, services: &Services, node: Cluster) {
+        self.last_scheduled.set(self.cluster.now());
         let schedule = Schedule::every(secs(self.plan.period));
         let job = if self.plan.has_register {
             let builder = services.numbered(self.register.clone()).schedule(NAME, schedule);
@@ -172,7 +178,13 @@ impl ScheduleLedger {
             assert!(excuse.is_some() && !self.plan.has_register, "a leave reports the record as lost");
             // The successor takes the schedule for a new one, so only the report accounts for the gap.
             assert!(skipped <= missed.len() as u64, "{skipped} skips were counted, for {missed:?}");
+            let end_of_gap = unix_seconds(self.last_scheduled.get());
+            assert!(missed.iter().all(|time| *time <= end_of_gap), "missed after {end_of_gap}: {missed:?}");
         } else {
+            assert!(
+                self.plan.has_register || excuse != Some(NO_SUCCESSOR),
+                "no leave reports the lost record"
+            );
             assert_eq!(skipped, missed.len() as u64, "the skip counters differ from the ledger: {missed:?}");
         }
         let interrupted_runs = self.runs.count(Ending::Interrupted);
