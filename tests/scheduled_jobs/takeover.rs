@@ -134,6 +134,26 @@ fn successor_reads_the_holder_that_has_the_result() {
 }
 
 #[test]
+fn completion_on_the_isolated_side_of_a_partition_is_known_after_the_heal() {
+    in_mode(false, Schedule::every(HOUR), async |cluster, app, _| {
+        let origin = midnight(&cluster);
+        app.work.set(secs(2));
+        cluster.start(3, app.release()).await;
+        skip_to(&cluster, origin + HOUR + secs(1)).await;
+        let runner = app.runner(&cluster);
+        cluster.partition(&[runner], &[(runner + 1) % 3, (runner + 2) % 3]);
+        // The other side repeats the run, and is still busy with it after the heal.
+        app.work.set(HOUR);
+        sleep(secs(40)).await;
+        assert_eq!(app.history(origin), [(3600, true), (3600, false)]);
+        cluster.heal();
+        sleep(secs(40)).await;
+        assert_eq!(app.attempts().len(), 2);
+        assert!(metrics(&cluster, runner).last_success.is_some());
+    });
+}
+
+#[test]
 fn replica_that_could_ask_nobody_runs_or_counts_the_missed_occurrences_later() {
     // In the second case, an occurrence is due before the record arrives.
     for (start, hour, missed) in [(HOUR * 3 + MINUTE * 10, 3, 1), (HOUR * 4 - secs(45), 4, 2)] {

@@ -7,7 +7,9 @@ use std::cell::RefCell;
 use std::future::pending;
 use std::time::Duration;
 
-use actix_memberlist::{Cluster, Json, MapOptions, SendError, ShareError, SharedMap, WeakCluster};
+use actix_memberlist::{
+    Cluster, Json, MapOptions, MemberState, SendError, ShareError, SharedMap, WeakCluster,
+};
 use tokio::time::sleep;
 
 use super::PREFIX;
@@ -84,9 +86,11 @@ impl MapStore {
         if map.flush(FLUSH_TIMEOUT).await.is_complete() {
             let view = self.node()?.view();
             for (writer @ (name, run), old) in &map.to_vec() {
-                let is_present =
-                    view.get(name).is_some_and(|member| member.id.run() == *run && member.state.is_present());
-                if !is_present && record.clone().merge(old.0.clone()) == *record {
+                // A dead member may only be partitioned away, and a removal would erase what it has written since.
+                let may_write = view
+                    .get(name)
+                    .is_some_and(|member| member.id.run() == *run && member.state != MemberState::Left);
+                if !may_write && record.clone().merge(old.0.clone()) == *record {
                     map.remove(writer)?;
                 }
             }
