@@ -1,5 +1,7 @@
 //! Ordinary runs, failures, overruns, and the handle of a job.
 
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::Duration;
 
 use actix_memberlist::cluster_test;
@@ -184,6 +186,35 @@ async fn error_inside_a_nested_result_is_a_failure(cluster: TestCluster) {
     let _job = builder.run(async |_| timeout(secs(1), async { Err::<(), _>("failed") }).await).unwrap();
     sleep(MINUTE + secs(5)).await;
     assert!(metrics(&cluster, 0).last_success.is_none() && metrics(&cluster, 0).failures["error"] > 0);
+}
+
+#[cluster_test]
+async fn maximum_number_of_jobs_survives_a_deploy(cluster: TestCluster) {
+    let runs = Rc::new(RefCell::new(Vec::new()));
+    let release = || {
+        let runs = runs.clone();
+        async move |node| {
+            let services = Services::start(&node).await.unwrap();
+            let schedule = |job: usize| {
+                let (builder, runs) =
+                    (services.schedule(&job.to_string(), Schedule::every(secs(5))), runs.clone());
+                builder.run(async move |run| runs.borrow_mut().push((run.scheduled_for(), job)))
+            };
+            (0..200).for_each(|job| schedule(job).unwrap().detach());
+            assert!(matches!(schedule(200), Err(JobError::TooMany)));
+        }
+    };
+    let first = Schedule::every(secs(5)).next_after(cluster.now() + secs(5)).unwrap();
+    cluster.start(2, release()).await;
+    sleep_until(&cluster, first).await;
+    let reports = cluster.rolling_deploy(release()).await;
+    assert!(reports.iter().all(|report| report.lost_maps.is_empty()), "{reports:?}");
+    sleep_until(&cluster, first + secs(14)).await;
+
+    let mut runs: Vec<_> = runs.take().into_iter().filter(|(time, _)| *time >= first).collect();
+    runs.sort();
+    let expected = [0, 5, 10].into_iter().flat_map(|time| (0..200).map(move |job| (first + secs(time), job)));
+    assert_eq!(runs, Vec::from_iter(expected));
 }
 
 #[cluster_test]

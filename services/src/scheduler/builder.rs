@@ -12,7 +12,7 @@ use super::candidate::Mode;
 use super::plan::Policy;
 use super::run::{JobResult, Run};
 use super::store::{MAX_JOB_NAME, MapStore, RowStore, Store};
-use super::task::{self, ScheduledJob};
+use super::task::{self, MAX_JOBS, ScheduledJob};
 use crate::entry::check_name;
 use crate::keyed::{Numbered, Term};
 use crate::schedule::{Schedule, ScheduleError};
@@ -33,6 +33,11 @@ pub enum JobError {
     /// This node already schedules a job of that name.
     #[error("this node already schedules a job named {0:?}: stop that job first, or choose another name")]
     AlreadyScheduled(String),
+    /// This node already schedules the maximum number of jobs.
+    #[error(
+        "this node already schedules {MAX_JOBS} jobs, the maximum: combine jobs that have the same schedule"
+    )]
+    TooMany,
     /// The interval is too short or too long.
     #[error(transparent)]
     Schedule(#[from] ScheduleError),
@@ -183,8 +188,8 @@ impl ScheduleBuilder<Services> {
     /// blocking work to `spawn_blocking`.
     ///
     /// # Errors
-    /// [`JobError`] if the name or the interval is invalid, the name is already scheduled on this node, the thread has
-    /// no actix system, or the node has stopped.
+    /// [`JobError`] if the name or the interval is invalid, this node already schedules the name or 200 jobs, the
+    /// thread has no actix system, or the node has stopped.
     ///
     /// # Panics
     /// In a task of `tokio::spawn`, as `actix::spawn` does.
@@ -208,8 +213,8 @@ impl ScheduleBuilder<Numbered> {
     /// lease.
     ///
     /// # Errors
-    /// [`JobError`] if the name or the interval is invalid, the name is already scheduled on this node, the thread has
-    /// no actix system, or the node has stopped.
+    /// [`JobError`] if the name or the interval is invalid, this node already schedules the name or 200 jobs, the
+    /// thread has no actix system, or the node has stopped.
     ///
     /// # Panics
     /// In a task of `tokio::spawn`, as `actix::spawn` does.

@@ -25,6 +25,9 @@ use crate::job::Leave;
 use crate::keyed::panic_text;
 use crate::state::now;
 
+/// A node has metrics for 256 names, and 256 shared maps, of which the application needs some.
+pub(super) const MAX_JOBS: usize = 200;
+
 /// The first and the longest delay before the task starts again after a failure.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 
@@ -88,9 +91,11 @@ pub(super) fn start(
 ) -> Result<ScheduledJob, JobError> {
     let (inner, name) = (mode.inner(), settings.name.clone());
     let node = inner.node.upgrade().filter(Cluster::is_running).ok_or(Stopped)?;
-    if !inner.jobs.scheduled().insert(name.clone()) {
-        return Err(JobError::AlreadyScheduled(name.to_string()));
-    }
+    match inner.jobs.scheduled() {
+        names if names.contains(&name) => return Err(JobError::AlreadyScheduled(name.to_string())),
+        names if names.len() >= MAX_JOBS => return Err(JobError::TooMany),
+        mut names => names.insert(name.clone()),
+    };
     let (stop, unscheduled) = watch::channel(None);
     let handle = ScheduledJob { name, inner: Arc::downgrade(inner), stop, is_detached: false };
     let task = Task { job: Job::new(&node, settings, store), mode, unscheduled };
