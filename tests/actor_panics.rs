@@ -459,16 +459,18 @@ impl Stage {
         self.verdict()
     }
 
-    /// Opens, flushes and closes a map with a TTL on the struck node. Each step must succeed despite a panic.
+    /// Opens, flushes, refreshes and closes a map with a TTL on the struck node. Each step must survive a panic.
     async fn use_map(&self, key: u64) -> Result<(), String> {
         let options = MapOptions::new().ttl(ms(300));
-        let open = async |node: &Cluster| node.shared_set_with::<u64>("set", options.clone()).await;
+        let open = async |node: &Cluster| node.shared_map_with::<u64, ()>("map", options.clone()).await;
         let other = answered("open", open(&self.world.nodes[0])).await?.map_err(|error| error.to_string())?;
         let own = answered("open", open(self.struck())).await?.map_err(|error| error.to_string())?;
-        own.insert(key).map_err(|error| error.to_string())?;
+        own.insert(key, ()).map_err(|error| error.to_string())?;
         let report = answered("flush", own.flush(secs(5))).await?;
-        assert!(report.confirmed.len() == 1 && other.contains(&key), "{report:?}");
+        assert!(report.confirmed.len() == 1 && other.contains_key(&key), "{report:?}");
         sleep(ms(500)).await;
+        let report = answered("refresh", own.refresh(secs(5))).await?;
+        assert!(report.is_complete() && report.confirmed.len() == 1, "{report:?}");
         answered("close", own.close(secs(5))).await?;
         assert!(self.struck().metrics().maps.is_empty());
         Ok(())
