@@ -25,7 +25,7 @@ const NO_SUCCESSOR: &str = "no successor";
 /// The time in which a replica sends a completion to its peers. A crash within that time causes a repeat.
 const RECORDING_TIME: Duration = ms(50);
 
-/// What a seed draws for the scheduled job.
+/// The settings of the scheduled job, drawn from a seed.
 #[derive(Debug)]
 pub struct Plan {
     has_register: bool,
@@ -79,7 +79,7 @@ pub struct ScheduleLedger {
     story: Story,
 }
 
-/// What happened to the scheduled job in a deploy.
+/// The outcome of a deploy for the scheduled job.
 pub struct Outcome {
     pub excuse: Option<&'static str>,
     pub missed_occurrences: u64,

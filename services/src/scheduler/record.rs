@@ -121,7 +121,7 @@ impl Record {
 
     /// Combines the records of several writers.
     ///
-    /// A replica that could ask nobody has created its own record. If that record has overtaken an older one, the
+    /// A replica that reached no holder creates its own record. If that record has overtaken an older one, the
     /// occurrences between the two become a gap.
     pub(super) fn merge_all(records: Vec<Self>) -> Option<Self> {
         let until = records.iter().max_by_key(|record| (record.rank(), Reverse(record.created)))?.created;

@@ -37,7 +37,7 @@ const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from
 /// If this replica gets the job within this time of standing by again, no other replica has kept it.
 const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
 
-/// The most time of a leave that is reserved for saving the record and resigning.
+/// The maximum time that a leave reserves for saving the record and resigning.
 const MAX_CLEANUP_TIME: Duration = Duration::from_secs(2);
 
 const LEAVE_CHECK_INTERVAL: Duration = Duration::from_millis(250);

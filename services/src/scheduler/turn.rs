@@ -128,7 +128,7 @@ impl<'j> Turn<'j> {
         self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
     }
 
-    /// The clocks of a paused virtual machine stand still, so a replica can outlive its lease without noticing.
+    /// The clocks of a paused virtual machine stop, so a replica can outlive its lease without noticing.
     async fn wait_as_former_holder(&self, record: &Record) {
         let term = record.term.map(u64::from).unwrap_or_default();
         self.job.monitor.store_failed(&format!("the record belongs to the later term {term}"));

@@ -21,7 +21,7 @@ pub enum Fault {
     Crash(Victim, Duration),
     /// This many runs panic.
     Panics(u32),
-    /// The replica is isolated from its peers, and possibly from the register. The next fault may happen meanwhile.
+    /// The replica is isolated from its peers, and possibly from the register. The next fault may overlap.
     Partition { victim: Victim, duration: Duration, cuts_register: bool },
     /// The replica's clock is set to this many seconds from the correct time.
     ClockStep(Victim, i64),
