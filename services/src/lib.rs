@@ -18,6 +18,8 @@ mod schedule;
 mod scheduler;
 mod service;
 mod services;
+#[cfg(feature = "session")]
+pub mod session;
 mod standby;
 mod state;
 mod stopped_actors;

@@ -1,0 +1,94 @@
+//! A store for [`actix_session`] that replicates sessions to all replicas. Requires the feature `session`.
+//!
+//! ```no_run
+//! use actix_memberlist::Cluster;
+//! use actix_memberlist_services::session::ClusterSessionStore;
+//! use actix_web::{App, HttpServer};
+//!
+//! async fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
+//!     let store = ClusterSessionStore::open(node).await?;
+//!     let server = HttpServer::new(move || App::new().wrap(store.middleware().build()));
+//!     server.bind(("127.0.0.1", 8080))?.run().await?;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Stop the HTTP server before the node leaves, because a node that is leaving refuses writes.
+//!
+//! # Guarantees
+//!
+//! - When `save`, `update` or `delete` returns `Ok`, every reachable replica has the change. A replica is reachable
+//!   unless the failure detector suspects it, or has declared it dead.
+//! - A logout is final. It is recorded in a set of revocations that outlives every session, so no `update` or
+//!   `update_ttl` revives the session, on any replica or after a partition. Such a call returns `Ok` and has no effect,
+//!   as if it had come just before the logout.
+//! - Of two concurrent updates, the later one replaces the whole state. `update_ttl` does not undo a concurrent update,
+//!   unless a partition separates the two for longer than [`SessionOptions::ttl`].
+//! - A session expires after the TTL of its last write, by [`Cluster::now`](actix_memberlist::Cluster::now) on the
+//!   replica that reads it. A TTL of zero or less expires the session immediately. A TTL above [`SessionOptions::ttl`]
+//!   is an error.
+//! - A session key is valid for at most [`SessionOptions::max_lifetime`], however often its TTL is extended.
+//! - If a session expires during a request, `update` saves the state under a new key, as the stores of `actix-session`
+//!   do. `update_ttl` leaves the session expired.
+//! - Replicas store and send only hashes of session keys. Logs, errors and `Debug` contain no key and no state.
+//!
+//! # Failures
+//!
+//! - **Deploy:** no session is lost, provided that one replica runs at all times.
+//! - **Crash:** acknowledged changes survive on the other reachable replicas. Writes wait until the failure detector
+//!   suspects the crashed replica, which usually takes one to three seconds.
+//! - **Partition or pause:** each side continues with its own copy. A login is unknown on the other side, and a session
+//!   that was logged out **remains usable there**, until the copies have merged shortly after the partition heals. If
+//!   all replicas of one side stop before that, the logins and logouts of that side are lost.
+//! - **Stop of all replicas:** all sessions are lost, because the store has no file.
+//! - **Unsynced replica:** every call waits for the copy, and fails after [`SessionOptions::timeout`]. Check
+//!   [`sync_state`](ClusterSessionStore::sync_state) in your readiness probe.
+//! - **Full store:** `save` and `update` fail, and no session is evicted. Revocations have a separate budget, so logouts
+//!   still work. If that budget is exhausted too, `delete` removes the session and fails, because a concurrent update
+//!   could restore the session.
+//!
+//! The middleware turns each error into status 500. After [`SessionError::Unconfirmed`], the change continues to
+//! replicate. The clocks of the replicas must differ by less than an hour, and by much less than the TTL.
+//!
+//! # Renewal
+//!
+//! [`Session::renew`](actix_session::Session::renew) reaches a store as a `delete` and a `save`, which would let a
+//! request in flight carry the state past a logout. This store therefore treats a `save` as a renewal if it directly
+//! follows a `delete` in the same task, and every other `delete` as a logout. A logout also revokes all keys that
+//! concurrent renewals have issued, unless a partition hides it for longer than `max_lifetime`. There are three limits:
+//!
+//! - That second revocation is sent just after `delete` has returned. A renewed key can work until it arrives, and
+//!   remains valid if the replica crashes or leaves at that moment.
+//! - If a logout arrives with a key that was already replaced, the middleware finds no session and does not call the
+//!   store. The new key remains valid.
+//! - If one task handles a logout and then a login without yielding, as a test or HTTP pipelining can, the pair counts
+//!   as a renewal. The old key is revoked all the same.
+//!
+//! # Cookie key
+//!
+//! The first replica derives the cookie key from the cluster key with HKDF-SHA256, and shares the result. Later replicas
+//! adopt that cookie key, so a rotation of the cluster key logs nobody out. The cookie key changes only after all
+//! replicas have stopped.
+//!
+//! Without a cluster key, the cookie key depends only on the store's name and is not secret. Sessions still cannot be
+//! forged, because the cookie holds only a session key with 178 random bits.
+//!
+//! If a replica builds its middleware while it is cut off from its peers, and the cluster key has changed since the
+//! first replica started, its cookie key is wrong. [`sync_state`](ClusterSessionStore::sync_state) then logs an error
+//! and returns `Unsynced` until you restart that replica.
+//!
+//! To manage the key yourself, pass the store and the same key on every replica to
+//! [`SessionMiddleware::builder`](actix_session::SessionMiddleware::builder).
+
+mod confirmation;
+mod cookie_key;
+mod error;
+mod key;
+mod options;
+mod record;
+mod revocations;
+mod store;
+
+pub use self::error::SessionError;
+pub use self::options::SessionOptions;
+pub use self::store::ClusterSessionStore;

@@ -1,0 +1,63 @@
+//! The error of the session store.
+
+use std::fmt;
+use std::time::Duration;
+
+use actix_memberlist::{MissingReason, NodeId, ShareError};
+
+/// The error of a [`ClusterSessionStore`](super::ClusterSessionStore). The methods of `SessionStore` return it inside
+/// an `anyhow::Error`. It never contains a session's key or state.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum SessionError {
+    /// The [`SessionOptions`](super::SessionOptions) are invalid.
+    #[error("invalid session options: {0}")]
+    Options(String),
+    /// One of the store's shared values cannot be opened.
+    #[error("cannot open the session store: {0}")]
+    Open(ShareError),
+    /// The middleware has requested a longer TTL than the store accepts.
+    #[error("the session TTL is too long: {ttl:?} (max {max:?}); raise SessionOptions::ttl")]
+    TtlTooLong {
+        /// The requested TTL.
+        ttl: Duration,
+        /// The TTL of the store.
+        max: Duration,
+    },
+    /// The state of the session is too large.
+    #[error(
+        "the session is too large: {len} bytes (max {max}); store less, or raise SessionOptions::max_session_bytes"
+    )]
+    TooLarge {
+        /// The size of the state as JSON, in bytes.
+        len: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
+    /// This replica cannot store the session, for example because the store is full or the node is leaving.
+    #[error("cannot store the session: {0}")]
+    Write(ShareError),
+    /// This replica cannot record a logout, so a concurrent update may restore the session.
+    #[error("cannot record the logout (its budget is SessionOptions::max_revocation_bytes): {0}")]
+    Revoke(ShareError),
+    /// A reachable replica has not confirmed a change. The change continues to replicate.
+    #[error("replica {replica} has not confirmed the change of a session: {reason}")]
+    Unconfirmed {
+        /// The first replica that has not confirmed the change.
+        replica: NodeId,
+        /// The reason.
+        reason: MissingReason,
+    },
+    /// This replica may lack sessions or logouts.
+    #[error("the session store has not received the sessions of its peers; check that the node has joined")]
+    Unsynced,
+    /// The node has left the cluster or has stopped, so its copy is no longer updated.
+    #[error("the node of the session store has left or stopped; stop the HTTP server before the node leaves")]
+    Stopped,
+}
+
+impl fmt::Debug for SessionError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

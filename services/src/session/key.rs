@@ -1,0 +1,71 @@
+//! The format of session keys, and the hashes that replicas store instead of them.
+//!
+//! A key has 64 alphanumeric characters: its lineage, its creation time, and a secret. A renewal keeps the lineage.
+//! The lineage and the creation time together identify a session in revocations. Neither grants any access.
+
+use std::ops::Range;
+
+use actix_session::storage::{SessionKey, generate_session_key};
+use sha2::{Digest, Sha256};
+
+const LINEAGE_LEN: usize = 20;
+
+/// Microseconds since 1970, in hexadecimal digits.
+const CREATED: Range<usize> = LINEAGE_LEN..LINEAGE_LEN + 14;
+
+const SECRET_LEN: usize = 30;
+
+/// A SHA-256 hash, truncated to 128 bits.
+pub(super) type Hash = [u8; 16];
+
+/// The part of a key that is not secret.
+pub(super) struct SessionId {
+    lineage: String,
+    /// Microseconds since 1970.
+    pub(super) created: u64,
+}
+
+impl SessionId {
+    pub(super) fn random(now: u64) -> Self {
+        Self { lineage: random_text(LINEAGE_LEN), created: now }
+    }
+
+    /// Returns `None` for a key that does not have this store's format.
+    pub(super) fn of(key: &SessionKey) -> Option<Self> {
+        let created = u64::from_str_radix(key.as_ref().get(CREATED)?, 16).ok()?;
+        Some(Self { lineage: key.as_ref().get(..LINEAGE_LEN)?.to_owned(), created })
+    }
+
+    /// Returns the next session of this lineage, which differs from its ancestors even if this clock is behind.
+    pub(super) fn renewed(self, now: u64) -> Self {
+        Self { created: now.max(self.created + 1), ..self }
+    }
+
+    /// Returns a key of this session with a new secret.
+    pub(super) fn issue_key(&self) -> SessionKey {
+        // The conversion fails only for keys of several kilobytes.
+        (self.prefix() + &random_text(SECRET_LEN)).try_into().unwrap_or_else(|_| generate_session_key())
+    }
+
+    pub(super) fn hash(&self) -> Hash {
+        hash(self.prefix())
+    }
+
+    pub(super) fn lineage_hash(&self) -> Hash {
+        hash(&self.lineage)
+    }
+
+    fn prefix(&self) -> String {
+        format!("{}{:0width$x}", self.lineage, self.created, width = CREATED.len())
+    }
+}
+
+pub(super) fn hash(text: impl AsRef<str>) -> Hash {
+    let digest = Sha256::digest(text.as_ref());
+    std::array::from_fn(|index| digest[index])
+}
+
+/// Returns up to 64 alphanumeric characters from a cryptographically secure generator.
+fn random_text(len: usize) -> String {
+    generate_session_key().as_ref().chars().take(len).collect()
+}

@@ -1,0 +1,248 @@
+//! The implementation of `SessionStore`.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use actix_memberlist::{Cluster, Json, SendError, ShareError, SharedSet, SyncState};
+use actix_session::SessionMiddleware;
+use actix_session::config::{BrowserSession, SessionMiddlewareBuilder};
+use actix_session::storage::{LoadError, SaveError, SessionKey, SessionStore, UpdateError};
+use actix_web::cookie::time::Duration as Ttl;
+use tokio::time::timeout;
+
+use super::confirmation::confirm;
+use super::cookie_key::CookieKey;
+use super::key::{self, SessionId};
+use super::record::{Record, Records, SLOTS, Slot, State};
+use super::revocations::{PendingDeletions, Revocation};
+use super::{SessionError, SessionOptions};
+
+/// A [`SessionStore`] that keeps a copy of all sessions on each replica. The [module](super) describes its guarantees
+/// and limits.
+///
+/// Open the store once at startup, and clone it for each worker. Like a [`Cluster`], it keeps the node running.
+#[derive(Clone)]
+pub struct ClusterSessionStore {
+    node: Cluster,
+    options: Arc<SessionOptions>,
+    sessions: Records,
+    revoked: SharedSet<Revocation>,
+    deletions: Arc<PendingDeletions>,
+    cookie_key: Arc<CookieKey>,
+}
+
+impl ClusterSessionStore {
+    /// Opens the store with the default [`SessionOptions`].
+    ///
+    /// # Errors
+    /// The same errors as [`open_with`](Self::open_with).
+    pub async fn open(node: &Cluster) -> Result<Self, SessionError> {
+        Self::open_with(node, SessionOptions::new()).await
+    }
+
+    /// Opens the store. This waits for up to ten seconds until the node has joined and has the sessions of its peers.
+    /// If that fails, the store opens [unsynced](Self::sync_state).
+    ///
+    /// # Errors
+    /// - [`SessionError::Options`] if the options are invalid.
+    /// - [`SessionError::Open`] if the node has stopped, or the name is in use with other types or options.
+    pub async fn open_with(node: &Cluster, options: SessionOptions) -> Result<Self, SessionError> {
+        options.check()?;
+        let revoked_name = format!("{}.revoked", options.name);
+        let (sessions, revoked, cookie_key) = tokio::try_join!(
+            node.shared_map_with(&options.name, options.for_sessions()),
+            node.shared_set_with(&revoked_name, options.for_revocations()),
+            CookieKey::open(node, &options.name, now(node)),
+        )
+        .map_err(SessionError::Open)?;
+        Ok(Self {
+            node: node.clone(),
+            options: Arc::new(options),
+            sessions,
+            deletions: PendingDeletions::new(revoked.clone()),
+            revoked,
+            cookie_key: Arc::new(cookie_key),
+        })
+    }
+
+    /// Returns a builder of the middleware, with the store's TTL and a [cookie key](super#cookie-key) that is equal on
+    /// all replicas. All other settings are the defaults of `actix-session`, so browsers send the cookie only over HTTPS.
+    pub fn middleware(&self) -> SessionMiddlewareBuilder<Self> {
+        let ttl = Ttl::try_from(self.options.ttl).unwrap_or(Ttl::MAX);
+        SessionMiddleware::builder(self.clone(), self.cookie_key.get())
+            .session_lifecycle(BrowserSession::default().state_ttl(ttl))
+    }
+
+    /// Returns whether this replica has the sessions, the revocations and the cookie key of its peers.
+    pub fn sync_state(&self) -> SyncState {
+        let states = [self.sessions.sync_state(), self.revoked.sync_state(), self.cookie_key.sync_state()];
+        [SyncState::Unsynced, SyncState::First]
+            .into_iter()
+            .find(|state| states.contains(state))
+            .unwrap_or(SyncState::Synced)
+    }
+
+    /// An incomplete copy could accept a session that was logged out, or make the middleware replace a valid cookie.
+    async fn wait_until_synced(&self) -> Result<(), SessionError> {
+        if !self.node.is_running() || self.node.view().local().state.is_gone() {
+            return Err(SessionError::Stopped);
+        }
+        if self.sessions.sync_state().is_synced() && self.revoked.sync_state().is_synced() {
+            return Ok(());
+        }
+        let synced = async { tokio::try_join!(self.sessions.synced(), self.revoked.synced()) };
+        let synced = timeout(self.options.timeout, synced).await.map_err(|_| SessionError::Unsynced)?;
+        synced.map(drop).map_err(|_| SessionError::Stopped)
+    }
+
+    /// Returns whether a session was deleted, or has reached its maximum lifetime.
+    fn has_ended(&self, id: &SessionId) -> bool {
+        now(&self.node) >= self.end_of_life(id)
+            || self.revoked.contains(&Revocation::Session(id.hash()))
+            || self.revoked.contains(&Revocation::Lineage(id.lineage_hash()))
+    }
+
+    fn end_of_life(&self, id: &SessionId) -> u64 {
+        id.created.saturating_add(microseconds(self.options.max_lifetime))
+    }
+
+    /// Returns the session of a key, unless the session has expired or ended.
+    fn find(&self, key: &SessionKey) -> Option<(SessionId, Record)> {
+        let (id, record) = (SessionId::of(key)?, Record::read(&self.sessions, key::hash(key))?);
+        (now(&self.node) < record.expires && !self.has_ended(&id)).then_some((id, record))
+    }
+
+    fn check_ttl(&self, ttl: &Ttl) -> Result<Duration, SessionError> {
+        let (ttl, max) = (Duration::try_from(*ttl).unwrap_or_default(), self.options.ttl);
+        if ttl > max { Err(SessionError::TtlTooLong { ttl, max }) } else { Ok(ttl) }
+    }
+
+    fn check_size(&self, state: &State) -> Result<(), SessionError> {
+        let json = serde_json::to_vec(state);
+        let json = json.map_err(|error| SessionError::Write(SendError::Encode(error.to_string()).into()))?;
+        let (len, max) = (json.len(), self.options.max_session_bytes);
+        if len > max { Err(SessionError::TooLarge { len, max }) } else { Ok(()) }
+    }
+
+    fn expiry(&self, id: &SessionId, ttl: Duration) -> u64 {
+        // Otherwise the session would remain valid on a replica whose clock is behind.
+        if ttl.is_zero() {
+            return 0;
+        }
+        // The limit is stored, because a deploy may raise the maximum lifetime after a revocation has expired.
+        now(&self.node).saturating_add(microseconds(ttl)).min(self.end_of_life(id))
+    }
+
+    fn write(&self, key: &SessionKey, slot: Slot, record: Record) -> Result<(), SessionError> {
+        self.sessions.insert((key::hash(key), slot), Json(record)).map_err(SessionError::Write)
+    }
+
+    async fn confirm_sessions(&self) -> Result<(), SessionError> {
+        confirm(&self.node, self.options.timeout, async |within| self.sessions.flush(within).await).await
+    }
+
+    /// Writes the state of a session. Returns `key` if that key is valid or the session has ended, and else a new key.
+    async fn store(
+        &self,
+        id: SessionId,
+        key: Option<SessionKey>,
+        state: State,
+        ttl: &Ttl,
+    ) -> Result<SessionKey, SessionError> {
+        let ttl = self.check_ttl(ttl)?;
+        self.check_size(&state)?;
+        self.wait_until_synced().await?;
+        let now = now(&self.node);
+        let found = key.as_ref().and_then(|key| self.find(key));
+        if self.has_ended(&id) {
+            tracing::debug!("discarding a write to a session that has ended");
+            return Ok(key.unwrap_or_else(|| id.issue_key()));
+        }
+        // A new key keeps the id, so that a revocation that has not arrived yet applies to it too.
+        let (key, written) = match key.zip(found) {
+            Some((key, (_, record))) => (key, record.next_write(now)),
+            None => (id.issue_key(), now),
+        };
+        let expires = self.expiry(&id, ttl);
+        self.write(&key, Slot::Update, Record { state, changed: written, written, expires })?;
+        self.confirm_sessions().await?;
+        Ok(key)
+    }
+
+    async fn extend(&self, key: &SessionKey, ttl: &Ttl) -> Result<(), SessionError> {
+        let ttl = self.check_ttl(ttl)?;
+        self.wait_until_synced().await?;
+        let Some((id, record)) = self.find(key) else { return Ok(()) };
+        let (now, expires) = (now(&self.node), self.expiry(&id, ttl));
+        // Most requests need not wait, because the session stays valid on all replicas while the extension travels.
+        let is_urgent = expires < record.expires
+            || record.expires.saturating_sub(now) < microseconds(self.options.timeout);
+        self.write(key, Slot::Extension, Record { written: record.next_write(now), expires, ..record })?;
+        if is_urgent { self.confirm_sessions().await } else { Ok(()) }
+    }
+
+    async fn revoke(&self, id: &SessionId, key: &SessionKey) -> Result<(), SessionError> {
+        let revoked = self.revoked.insert(Revocation::Session(id.hash()));
+        for entry in SLOTS.map(|slot| (key::hash(key), slot)) {
+            if self.sessions.contains_key(&entry) {
+                // The removal only frees memory, unless the revocation has failed, which is reported below.
+                let _ = self.sessions.remove(&entry);
+            }
+        }
+        revoked.map_err(|error| match error {
+            ShareError::Full { .. } => SessionError::Revoke(error),
+            _ => SessionError::Write(error),
+        })?;
+        confirm(&self.node, self.options.timeout, async |within| self.revoked.flush(within).await).await
+    }
+}
+
+impl SessionStore for ClusterSessionStore {
+    async fn load(&self, key: &SessionKey) -> Result<Option<State>, LoadError> {
+        self.deletions.finish_logout();
+        self.wait_until_synced().await.map_err(|error| LoadError::Other(error.into()))?;
+        Ok(self.find(key).map(|(_, record)| record.state))
+    }
+
+    async fn save(&self, state: State, ttl: &Ttl) -> Result<SessionKey, SaveError> {
+        let now = now(&self.node);
+        let id = self.deletions.take_renewal().map_or_else(|| SessionId::random(now), |old| old.renewed(now));
+        self.store(id, None, state, ttl).await.map_err(|error| SaveError::Other(error.into()))
+    }
+
+    async fn update(&self, key: SessionKey, state: State, ttl: &Ttl) -> Result<SessionKey, UpdateError> {
+        let id = SessionId::of(&key).unwrap_or_else(|| SessionId::random(now(&self.node)));
+        self.store(id, Some(key), state, ttl).await.map_err(|error| UpdateError::Other(error.into()))
+    }
+
+    async fn update_ttl(&self, key: &SessionKey, ttl: &Ttl) -> anyhow::Result<()> {
+        Ok(self.extend(key, ttl).await?)
+    }
+
+    async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
+        // No replica can have a session under a key of another format.
+        let Some(id) = SessionId::of(key) else { return Ok(()) };
+        let result = self.revoke(&id, key).await;
+        self.deletions.add(id);
+        if result.is_err() {
+            self.deletions.finish_logout();
+        }
+        Ok(result?)
+    }
+}
+
+impl fmt::Debug for ClusterSessionStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ClusterSessionStore").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+/// Returns the node's wall-clock time, in microseconds since 1970.
+fn now(node: &Cluster) -> u64 {
+    microseconds(node.now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default())
+}
+
+fn microseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
