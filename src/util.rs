@@ -5,5 +5,7 @@ pub(crate) mod elapsed;
 pub(crate) mod number_window;
 pub mod rate_limit;
 pub(crate) mod reasons;
+#[doc(hidden)]
+pub mod secrets;
 pub mod text;
 pub mod timer_queue;

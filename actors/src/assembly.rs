@@ -2,6 +2,7 @@
 
 pub(crate) mod builder;
 pub(crate) mod end;
+pub(crate) mod environment;
 pub(crate) mod plan;
 pub(crate) mod start;
 mod supervised;

@@ -18,7 +18,7 @@ use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
 use crate::assembly::plan::Plan;
-use crate::assembly::start;
+use crate::assembly::{environment, start};
 use crate::core::store::{FileStore, Store, StorePlace};
 use crate::core::thread;
 use crate::joining::discover::{Discover, SeedSource};
@@ -46,7 +46,7 @@ impl Cluster {
 /// A node that is not started yet. The default is a node of a LAN on `127.0.0.1:7946`.
 #[must_use = "a node runs once it is started"]
 pub struct ClusterBuilder {
-    plan: Plan,
+    pub(super) plan: Plan,
     arbiter: Option<ArbiterHandle>,
 }
 
@@ -85,6 +85,7 @@ impl ClusterBuilder {
             registrations: Vec::new(),
             shared_values: Vec::new(),
             bad_argument: None,
+            is_from_env: false,
         };
         Self { plan, arbiter: None }
     }
@@ -411,7 +412,10 @@ impl ClusterBuilder {
     /// # Errors
     /// [`StartError`]. Nothing is left running or bound then, nor when the future is dropped.
     pub async fn start(self) -> Result<Cluster, StartError> {
-        let advertised = self.plan.check()?;
+        let advertised = self
+            .plan
+            .check()
+            .map_err(|error| if self.plan.is_from_env { environment::name_variable(error) } else { error })?;
         if self.plan.admit.as_ref().is_some_and(|to| !to.connected()) {
             return Err(StartError::ActorStopped("admission".to_owned()));
         }

@@ -60,6 +60,8 @@ pub(crate) struct Plan {
     pub(crate) shared_values: Vec<(&'static str, Attach)>,
     /// The first argument of the builder that could not be read.
     pub(crate) bad_argument: Option<ConfigError>,
+    /// Whether errors should name environment variables.
+    pub(crate) is_from_env: bool,
 }
 
 impl Plan {

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use actix_memberlist::config::{ConfigError, Preset};
-use actix_memberlist::{Config, Key, RestartPolicy, VersionRange};
+use actix_memberlist::{Config, RestartPolicy, VersionRange, without_secrets};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::Spanned;
@@ -198,32 +198,6 @@ fn take_out(table: &mut DeTable<'_>, at: usize) -> Option<String> {
     let name = found?;
     table.remove(name.as_str());
     Some(name)
-}
-
-/// Removes everything from a text that could be a key, since users may write one anywhere by
-/// mistake.
-fn without_secrets(text: &str) -> String {
-    let is_between = |c: char| c.is_whitespace() || "\"'`,:".contains(c);
-    let shown = text.split_inclusive(is_between).map(|piece| {
-        let word = piece.trim_end_matches(is_between);
-        let end = &piece[word.len()..];
-        if may_be_secret(word) { format!("(not shown: it could be a key){end}") } else { piece.to_owned() }
-    });
-    shown.collect()
-}
-
-/// Whether a word is a key, or so similar that it must not be shown: a key that lacks one character
-/// reveals all others.
-fn may_be_secret(word: &str) -> bool {
-    let is_random = |part: &str| {
-        let has = |kind: fn(&char) -> bool| part.chars().any(|c| kind(&c));
-        let is_mixed = has(char::is_ascii_uppercase) && has(char::is_ascii_lowercase);
-        part.len() >= 16
-            && has(char::is_ascii_digit)
-            && (is_mixed || part.chars().all(|c| c.is_ascii_hexdigit()))
-    };
-    let mut parts = word.split(|c: char| !c.is_ascii_alphanumeric() && !"+/=".contains(c));
-    word.parse::<Key>().is_ok() || !word.starts_with('/') && parts.any(is_random)
 }
 
 /// Explains why a setting cannot be read, in the terms of the file and not of serde.

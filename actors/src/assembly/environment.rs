@@ -1,0 +1,248 @@
+//! A builder from the environment variables that the `memberlist agent` command also reads.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fmt::{self, Display};
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use memberlist_protocol::config::address::{BindAddr, Seed};
+use memberlist_protocol::config::{ConfigError, Preset};
+use memberlist_protocol::keyring::Key;
+use memberlist_protocol::membership::check_name;
+use memberlist_protocol::util::secrets::without_secrets;
+use memberlist_protocol::util::text::Shown;
+use zeroize::Zeroizing;
+
+use crate::assembly::builder::ClusterBuilder;
+
+const NAME: &str = "MEMBERLIST_NAME";
+const BIND: &str = "MEMBERLIST_BIND";
+const ADVERTISE: &str = "MEMBERLIST_ADVERTISE";
+const JOIN: &str = "MEMBERLIST_JOIN";
+const LABEL: &str = "MEMBERLIST_LABEL";
+const KEY: &str = "MEMBERLIST_KEY";
+const KEY_FILE: &str = "MEMBERLIST_KEY_FILE";
+const KEYRING_FILE: &str = "MEMBERLIST_KEYRING_FILE";
+const REJOIN_FILE: &str = "MEMBERLIST_REJOIN_FILE";
+const PRESET: &str = "MEMBERLIST_PRESET";
+
+/// Container runtimes set this to a name that is unique among the replicas.
+const HOSTNAME: &str = "HOSTNAME";
+
+const PREFIX: &str = "MEMBERLIST_";
+
+/// The variables by which the CLI finds a node, which may be set beside an application, and the seed of tests.
+const OTHER_SUFFIXES: [&str; 6] = ["NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
+
+/// A key takes less than 100 bytes. The limit stops the reading of a device or of a wrong file.
+const MAX_KEY_FILE_BYTES: u64 = 4096;
+
+const MAX_SHOWN_PATH_CHARS: usize = 300;
+
+impl ClusterBuilder {
+    /// Returns a builder that is configured by environment variables. They have the same names and formats as those
+    /// of the `memberlist agent` command. Later calls of the builder override them, except that `seeds` adds seeds.
+    ///
+    /// | variable | value | default |
+    /// |---|---|---|
+    /// | `MEMBERLIST_NAME` | a name that is unique in the cluster | `HOSTNAME`, which containers have |
+    /// | `MEMBERLIST_BIND` | the [address](Self::bind_addr) for UDP and TCP | `127.0.0.1:7946` |
+    /// | `MEMBERLIST_ADVERTISE` | the [address](Self::advertise_addr) at which peers reach the node | derived from the bound one |
+    /// | `MEMBERLIST_JOIN` | [seeds](Self::seeds), separated by commas or spaces | none |
+    /// | `MEMBERLIST_KEY` | the cluster's [key](Self::key), from `openssl rand -hex 32` | none, which is allowed only on loopback |
+    /// | `MEMBERLIST_KEY_FILE` | a file with that key, which takes precedence | none |
+    /// | `MEMBERLIST_LABEL` | the cluster's [label](Self::label) | empty |
+    /// | `MEMBERLIST_PRESET` | `lan`, `wan` or `local` | `lan` |
+    /// | `MEMBERLIST_KEYRING_FILE` | a [keyring file](Self::keyring_file) | none |
+    /// | `MEMBERLIST_REJOIN_FILE` | a [rejoin file](Self::rejoin_file) | none |
+    ///
+    /// An unknown variable that starts with `MEMBERLIST_` is logged as a warning. That includes the agent's settings
+    /// file, log level and HTTP address, which do not apply to an application.
+    ///
+    /// ```no_run
+    /// use actix_memberlist::ClusterBuilder;
+    ///
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// let node = ClusterBuilder::from_env()?.tag("role", "web").start().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`EnvError`] names every variable that is missing or wrong. Problems that depend on later calls, such as a
+    /// missing key, are errors of [`start`](Self::start), and also name the variable.
+    pub fn from_env() -> Result<Self, EnvError> {
+        Variables::new(std::env::vars_os()).into_builder()
+    }
+}
+
+/// The error of [`ClusterBuilder::from_env`]. Its message has one line for each variable, and never contains a key.
+#[derive(Clone, PartialEq, Eq)]
+pub struct EnvError {
+    problems: Vec<(&'static str, String)>,
+}
+
+impl EnvError {
+    /// Returns the names of the variables that are missing or wrong.
+    pub fn variables(&self) -> impl Iterator<Item = &str> {
+        self.problems.iter().map(|(variable, _)| *variable)
+    }
+}
+
+impl Display for EnvError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines = self.problems.iter().map(|(variable, problem)| format!("{variable}: {problem}"));
+        f.write_str(&lines.collect::<Vec<_>>().join("\n"))
+    }
+}
+
+impl fmt::Debug for EnvError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for EnvError {}
+
+/// Adds the name of the variable to an error of the start.
+pub(super) fn name_variable(error: ConfigError) -> ConfigError {
+    let variable = match error.field {
+        "key" => {
+            let value = "not set, but the node is reachable from other hosts";
+            let limit =
+                "the same key on all nodes, from `openssl rand -hex 32`, or a file in MEMBERLIST_KEY_FILE";
+            return ConfigError::new(KEY, value, limit);
+        }
+        "bind" => BIND,
+        "advertise" => ADVERTISE,
+        "seeds" => JOIN,
+        "label" => LABEL,
+        _ => return error,
+    };
+    ConfigError::new(error.field, error.value, format!("{} (see {variable})", error.limit))
+}
+
+/// The variables that have not been read yet, and the problems of those that have.
+struct Variables {
+    unread: BTreeMap<String, OsString>,
+    problems: Vec<(&'static str, String)>,
+}
+
+impl Variables {
+    fn new(all: impl IntoIterator<Item = (OsString, OsString)>) -> Self {
+        let all = all.into_iter().filter_map(|(name, value)| Some((name.into_string().ok()?, value)));
+        let unread = all.filter(|(name, _)| name.starts_with(PREFIX) || name == HOSTNAME).collect();
+        Self { unread, problems: Vec::new() }
+    }
+
+    fn into_builder(mut self) -> Result<ClusterBuilder, EnvError> {
+        let mut builder = ClusterBuilder::new(self.name().unwrap_or_default());
+        builder.plan.is_from_env = true;
+        if let Some(preset) = self.parse(PRESET, str::parse::<Preset>) {
+            builder = builder.config(preset.into());
+        }
+        builder = self.address(BIND, builder, ClusterBuilder::bind_addr);
+        builder = self.address(ADVERTISE, builder, ClusterBuilder::advertise_addr);
+        if let Some(seeds) = self.parse(JOIN, Seed::list).filter(|seeds| !seeds.is_empty()) {
+            builder = builder.seeds(seeds);
+        }
+        if let Some(label) = self.text(LABEL) {
+            builder = builder.label(label.as_str());
+        }
+        if let Some(key) = self.key() {
+            builder = builder.key(key);
+        }
+        if let Some(path) = self.path(KEYRING_FILE) {
+            builder = builder.keyring_file(path);
+        }
+        if let Some(path) = self.path(REJOIN_FILE) {
+            builder = builder.rejoin_file(path);
+        }
+        for variable in self.unknown() {
+            tracing::warn!(variable, "unknown environment variable is ignored; see ClusterBuilder::from_env");
+        }
+        if self.problems.is_empty() { Ok(builder) } else { Err(EnvError { problems: self.problems }) }
+    }
+
+    fn name(&mut self) -> Option<String> {
+        let Some(variable) = [NAME, HOSTNAME].into_iter().find(|name| self.unread.contains_key(*name)) else {
+            return self.reject(NAME, "not set; give each replica a name that is unique in the cluster");
+        };
+        self.parse(variable, |name| check_name(name).map(|()| name.to_owned()))
+    }
+
+    fn address(
+        &mut self,
+        variable: &'static str,
+        builder: ClusterBuilder,
+        set: fn(ClusterBuilder, BindAddr) -> ClusterBuilder,
+    ) -> ClusterBuilder {
+        let Some(address) = self.parse(variable, str::parse) else { return builder };
+        let mut builder = set(builder, address);
+        // The builder has resolved a host name, and would report a failure only at the start.
+        if let Some(error) = builder.plan.bad_argument.take() {
+            self.reject::<()>(variable, error);
+        }
+        builder
+    }
+
+    fn key(&mut self) -> Option<Key> {
+        if !self.unread.contains_key(KEY_FILE) {
+            return self.parse(KEY, str::parse);
+        }
+        self.unread.remove(KEY);
+        let path = self.path(KEY_FILE)?;
+        read_key(&path).map(Some).unwrap_or_else(|error| {
+            let path = path.to_string_lossy();
+            self.reject(KEY_FILE, format_args!("{}: {error}", Shown(&path, MAX_SHOWN_PATH_CHARS)))
+        })
+    }
+
+    fn path(&mut self, variable: &'static str) -> Option<PathBuf> {
+        match self.unread.remove(variable)? {
+            path if path.is_empty() => self.reject(variable, "empty; set the path of a file, or unset it"),
+            path => Some(path.into()),
+        }
+    }
+
+    fn text(&mut self, variable: &'static str) -> Option<Zeroizing<String>> {
+        match self.unread.remove(variable)?.into_string() {
+            Ok(text) => Some(Zeroizing::new(text)),
+            Err(_) => self.reject(variable, "not valid UTF-8"),
+        }
+    }
+
+    fn parse<T, E: Display>(
+        &mut self,
+        variable: &'static str,
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        parse(&self.text(variable)?).map(Some).unwrap_or_else(|error| self.reject(variable, error))
+    }
+
+    fn reject<T>(&mut self, variable: &'static str, problem: impl Display) -> Option<T> {
+        // A key may have been pasted into any variable.
+        self.problems.push((variable, without_secrets(&problem.to_string())));
+        None
+    }
+
+    /// Returns the remaining variables that are probably mistakes.
+    fn unknown(&self) -> impl Iterator<Item = &str> {
+        self.unread.keys().map(String::as_str).filter(|name| {
+            // Kubernetes adds variables for each Service, whose name may also start with "memberlist".
+            let is_service_link = name.contains("_PORT") || name.ends_with("_SERVICE_HOST");
+            !is_service_link && name.strip_prefix(PREFIX).is_some_and(|rest| !OTHER_SUFFIXES.contains(&rest))
+        })
+    }
+}
+
+fn read_key(path: &Path) -> io::Result<Key> {
+    let mut text = Zeroizing::new(String::new());
+    File::open(path)?.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text)?;
+    text.parse().map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,110 @@
+use memberlist_protocol::config::Config;
+
+use super::*;
+
+const SECRET: &str = "8f1c5be2a97d4e0b6c3f2a1d9e8b7c60";
+
+fn variables(all: &[(&str, &str)]) -> Variables {
+    Variables::new(all.iter().map(|(name, value)| (name.into(), value.into())))
+}
+
+fn builder(all: &[(&str, &str)]) -> Result<ClusterBuilder, EnvError> {
+    variables(all).into_builder()
+}
+
+#[test]
+fn each_variable_reaches_its_setting() {
+    let all = [
+        (NAME, "web-1"),
+        (HOSTNAME, "host"),
+        (BIND, ":7001"),
+        (ADVERTISE, "10.0.0.1"),
+        (JOIN, "10.0.0.2:7001, web.example"),
+        (LABEL, "shop"),
+        (KEY, &format!("{SECRET}\n")),
+        (KEYRING_FILE, "keys"),
+        (REJOIN_FILE, "members"),
+        (PRESET, "WAN"),
+    ];
+    let plan = builder(&all).unwrap().plan;
+    assert_eq!((&*plan.name, &*plan.labels.own), ("web-1", "shop"));
+    assert_eq!(plan.bind.to_string(), "0.0.0.0:7001");
+    assert_eq!(plan.advertise.unwrap().ip().to_string(), "10.0.0.1");
+    assert_eq!(plan.sources[0].fixed(), ["10.0.0.2:7001", "web.example"]);
+    assert_eq!(plan.keyring.unwrap().list(), [SECRET.parse::<Key>().unwrap()]);
+    assert!(plan.keyring_file.is_some() && plan.store.is_some());
+    assert_eq!(*plan.config, Config::wan());
+}
+
+#[test]
+fn name_defaults_to_the_hostname_and_is_otherwise_required() {
+    let plan = builder(&[(HOSTNAME, "pod-1"), (JOIN, "")]).unwrap().plan;
+    assert_eq!((&*plan.name, plan.sources.len()), ("pod-1", 0));
+    assert!(format!("{:?}", builder(&[]).unwrap_err()).starts_with("MEMBERLIST_NAME: not set"));
+}
+
+#[test]
+fn all_wrong_variables_are_reported_together() {
+    let all = [
+        (NAME, "web-1\r"),
+        (PRESET, "fast"),
+        (BIND, "http://0.0.0.0:7946"),
+        (ADVERTISE, ""),
+        (JOIN, "10.0.0.0/8"),
+        (KEY, ""),
+        (KEYRING_FILE, ""),
+        (REJOIN_FILE, ""),
+    ];
+    let error = builder(&all).unwrap_err();
+    assert_eq!(error.variables().collect::<Vec<_>>(), all.map(|(name, _)| name));
+    assert_eq!(error.to_string().lines().count(), all.len(), "{error}");
+    assert!(error.to_string().contains("write 0.0.0.0:7946"), "{error}");
+}
+
+#[test]
+fn key_in_a_wrong_place_is_not_shown() {
+    let (truncated, url) = (&SECRET[1..], format!("http://{SECRET}"));
+    for wrong in [(KEY, truncated), (KEY_FILE, SECRET), (PRESET, SECRET), (BIND, &url), (JOIN, &url)] {
+        let message = builder(&[(NAME, "a"), wrong]).unwrap_err().to_string();
+        assert!(message.starts_with(wrong.0) && !message.contains(&SECRET[8..24]), "{message}");
+    }
+}
+
+#[test]
+fn key_file_takes_precedence_and_names_its_path_if_it_is_wrong() {
+    let path = std::env::temp_dir().join(format!("memberlist-env-key-{}", std::process::id()));
+    let all = [(NAME, "a"), (KEY, "ignored"), (KEY_FILE, path.to_str().unwrap())];
+    std::fs::write(&path, format!("\u{feff}{SECRET}\r\n")).unwrap();
+    let keyring = builder(&all).unwrap().plan.keyring.unwrap();
+    assert_eq!(keyring.list(), [SECRET.parse::<Key>().unwrap()]);
+
+    std::fs::remove_file(&path).unwrap();
+    let message = builder(&all).unwrap_err().to_string();
+    assert!(message.starts_with(KEY_FILE) && message.contains("memberlist-env-key"), "{message}");
+}
+
+#[actix::test]
+async fn errors_of_the_start_name_the_variable() {
+    let long_label = "x".repeat(300);
+    for (wrong, expected) in
+        [((BIND, "10.0.0.1"), KEY), ((ADVERTISE, "0.0.0.0"), ADVERTISE), ((LABEL, &*long_label), LABEL)]
+    {
+        let error = builder(&[(NAME, "a"), wrong]).unwrap().start().await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn only_likely_mistakes_count_as_unknown() {
+    let names = [
+        "MEMBERLIST_SEEDS",
+        "MEMBERLIST_CONFIG",
+        "MEMBERLIST_TOKEN",
+        "MEMBERLIST_SERVICE_HOST",
+        "MEMBERLIST_PORT_7946_UDP",
+        HOSTNAME,
+        "PATH",
+    ];
+    let all = variables(&names.map(|name| (name, "")));
+    assert_eq!(all.unknown().collect::<Vec<_>>(), ["MEMBERLIST_CONFIG", "MEMBERLIST_SEEDS"]);
+}
