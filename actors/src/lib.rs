@@ -8,9 +8,9 @@
 //!
 //! | subject | API |
 //! |---|---|
-//! | start | [`Cluster::builder`], [`ClusterBuilder::start`], [`Config`] |
+//! | start | [`ClusterBuilder::from_env`] or [`Cluster::builder`], [`ClusterBuilder::start`], [`Config`] |
 //! | join, discovery, DNS | [`Cluster::join`], or [`ClusterBuilder::seeds`] with a source of [`discover`]; [`Resolver`] |
-//! | readiness | [`Cluster::ready`], [`Cluster::join_state`] |
+//! | readiness | [`Cluster::readiness`] for a probe, [`Cluster::add_readiness_check`]; [`Cluster::ready`] to wait for members; [`Cluster::join_state`] |
 //! | members | [`Cluster::view`]: a [`View`] of [`Member`]s; [`Cluster::why`]: the accusations against one |
 //! | membership events | [`Cluster::subscribe`] for an actor, [`Cluster::events`] for a stream: [`MemberEvent`]s |
 //! | metadata and tags | [`Cluster::set_meta`], [`Cluster::set_tags`] |
@@ -28,7 +28,7 @@
 //! | round-trip times | [`Cluster::ping`]; [`Cluster::subscribe_pings`]: [`Pinged`] |
 //! | monitoring | [`Cluster::metrics`], [`metrics`]; [`Cluster::subscribe_node`]: [`NodeEvent`]; [`Cluster::health`] |
 //! | restart | [`ClusterBuilder::rejoin_file`] (a snapshot of the members), [`store`]; [`ClusterBuilder::keyring_file`] |
-//! | leave, shutdown | [`Cluster::shutdown_on_signal`], or [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand work over; [`Cluster::force_leave`] for a dead member |
+//! | leave, shutdown | [`GracefulShutdown`], or [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand work over; [`Cluster::force_leave`] for a dead member |
 //! | custom transport | [`ClusterBuilder::network`], [`network`] |
 //! | supervision of own actors | [`supervisor`] |
 //! | tests of deploys and faults | `testing::TestCluster`, with the feature `testing` |
@@ -91,6 +91,7 @@ pub use self::api::shared_types::{
     MapEvents, Shareable, SharedCell, SharedCounter, SharedMap, SharedSet, Watcher,
 };
 pub use self::api::shared_value::{Shared, SharedValue};
+pub use self::api::shutdown::{GracefulShutdown, ShutdownError};
 pub use self::api::subscription::Subscription;
 #[doc(hidden)]
 pub use self::compat::*;
@@ -112,9 +113,11 @@ pub use self::types::events::{
 };
 pub use self::types::join_state::{Condition, JoinState, Joined, Until};
 pub use self::types::questions::{Admit, Export, Merge, SharedState};
+pub use self::types::readiness::{Readiness, ReadinessCheck};
 pub use self::types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
 pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
+pub use crate::assembly::environment::EnvError;
 pub use crate::core::store;
 pub use crate::core::store::{FileStore, Store};
 pub use crate::types::json::Json;
@@ -153,6 +156,8 @@ pub use memberlist_protocol::membership::{
     Accusation, Evidence, Member, MemberState, Name, NodeId, VersionRange, Versions, View,
 };
 pub use memberlist_protocol::restart::RestartPolicy;
+#[doc(hidden)]
+pub use memberlist_protocol::util::secrets::without_secrets;
 pub use memberlist_protocol::wire::Wire;
 #[cfg(feature = "tls")]
 pub use security::tls::{self, Tls};

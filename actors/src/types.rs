@@ -9,6 +9,7 @@ pub(crate) mod message_type;
 pub(crate) mod peer_message;
 pub(crate) mod questions;
 pub(crate) mod readable;
+pub(crate) mod readiness;
 pub(crate) mod replication;
 pub(crate) mod serialize;
 pub(crate) mod upload;

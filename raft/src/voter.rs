@@ -4,7 +4,7 @@
 //! supervisor ── starts, and after a failure starts again ──► session: openraft
 //!     │                                                         ├─ log, machine ──► disk
 //!     └─ server: the actor that takes messages ──► session      ├─ network ──► links
-//!                                                               └─ founding, changes, compaction
+//!                                                               └─ founding, changes, compaction, readiness
 //! ```
 
 use std::collections::BTreeSet;
@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use actix_memberlist::ReadinessCheck;
 use tokio::sync::oneshot;
 
 use crate::group::Group;
@@ -30,6 +31,7 @@ mod machine;
 mod network;
 mod panics;
 mod peer_types;
+mod readiness;
 mod records;
 mod recovery;
 mod rpc;
@@ -80,6 +82,16 @@ pub enum VoterError {
 pub struct Voter {
     stop: oneshot::Sender<()>,
     ended: oneshot::Receiver<()>,
+    readiness: ReadinessCheck,
+}
+
+/// The check passes when the group has a leader, and this voter has a vote and has applied what that leader had. A
+/// rolling deploy then replaces the next voter only when the group can spare it. A spare that the group does not list
+/// only waits for a leader.
+impl From<&Voter> for ReadinessCheck {
+    fn from(voter: &Voter) -> Self {
+        voter.readiness.clone()
+    }
 }
 
 impl Voter {

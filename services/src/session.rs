@@ -7,13 +7,15 @@
 //!
 //! async fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
 //!     let store = ClusterSessionStore::open(node).await?;
+//!     node.add_readiness_check(&store);
 //!     let server = HttpServer::new(move || App::new().wrap(store.middleware().build()));
 //!     server.bind(("127.0.0.1", 8080))?.run().await?;
 //!     Ok(())
 //! }
 //! ```
 //!
-//! Stop the HTTP server before the node leaves, because a node that is leaving refuses writes.
+//! Stop the HTTP server before the node leaves, as [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does, because a
+//! node that is leaving refuses writes.
 //!
 //! # Guarantees
 //!
@@ -41,8 +43,8 @@
 //!   that was logged out **remains usable there**, until the copies have merged shortly after the partition heals. If
 //!   all replicas of one side stop before that, the logins and logouts of that side are lost.
 //! - **Stop of all replicas:** all sessions are lost, because the store has no file.
-//! - **Unsynced replica:** every call waits for the copy, and fails after [`SessionOptions::timeout`]. Check
-//!   [`sync_state`](ClusterSessionStore::sync_state) in your readiness probe.
+//! - **Unsynced replica:** every call waits for the copy, and fails after [`SessionOptions::timeout`]. Pass the
+//!   store to [`Cluster::add_readiness_check`](actix_memberlist::Cluster::add_readiness_check).
 //! - **Full store:** `save` and `update` fail, and no session is evicted. Revocations have a separate budget, so logouts
 //!   still work. If that budget is exhausted too, `delete` removes the session and fails, because a concurrent update
 //!   could restore the session.

@@ -7,8 +7,12 @@ mod ledger;
 mod load;
 mod missed_gossip;
 mod moves;
+#[cfg(feature = "full")]
+mod readiness;
 mod schedule_ledger;
 mod shop;
+#[cfg(feature = "full")]
+mod shutdown;
 mod types;
 mod value_ledger;
 mod values;

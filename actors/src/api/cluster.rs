@@ -32,6 +32,7 @@ use crate::types::errors::ConfigError;
 use crate::types::message_type::MessageType;
 use crate::types::peer_message;
 use crate::types::peer_message::{NoResult, PeerMessage};
+use crate::types::readiness::{Readiness, ReadinessCheck};
 use crate::types::{
     AskError, Condition, JoinError, JoinState, Joined, MemberEvent, SendError, Stopped, UpdateError,
 };
@@ -180,6 +181,42 @@ impl Cluster {
     /// [`NodeEvent::Alone`](crate::NodeEvent::Alone).
     pub fn join_state(&self) -> JoinState {
         self.node().attempts.state(&self.view())
+    }
+
+    /// Returns whether a load balancer should send requests to this replica. It should if the node has
+    /// [joined](JoinState::is_ready), every [check](Self::add_readiness_check) has passed, and no
+    /// [shutdown](crate::GracefulShutdown) or leave has begun.
+    #[doc(alias = "readyz", alias = "probe")]
+    pub fn readiness(&self) -> Readiness {
+        let (state, join_state) = (&self.node().readiness, self.join_state());
+        if !self.is_running() {
+            Readiness::Stopped
+        } else if state.is_ending() {
+            Readiness::ShuttingDown
+        } else if !join_state.is_ready() {
+            Readiness::NotJoined(join_state)
+        } else {
+            let pending = state.run_checks();
+            if pending.is_empty() { Readiness::Ready } else { Readiness::Waiting(pending) }
+        }
+    }
+
+    /// Keeps [`readiness`](Self::readiness) from reporting "ready" until a part of the application has started: a
+    /// shared map is synced, keyed actors have their keys, or a Raft voter has caught up.
+    ///
+    /// A check that has passed once is not run again. Otherwise a fault that all replicas see, such as a lost quorum,
+    /// would take all of them out of the load balancer.
+    ///
+    /// ```
+    /// # use actix_memberlist::{Cluster, MapOptions, ShareError};
+    /// # async fn example(node: Cluster) -> Result<(), ShareError> {
+    /// let flags = node.shared_map_with::<String, bool>("flags", MapOptions::new()).await?;
+    /// node.add_readiness_check(&flags);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn add_readiness_check(&self, check: impl Into<ReadinessCheck>) {
+        self.node().readiness.add(check.into());
     }
 
     /// True until [`shutdown`](Cluster::shutdown), or until the node has given up after too many panics.

@@ -10,6 +10,7 @@ use memberlist_protocol::membership::MemberState;
 use tokio::sync::Notify;
 
 use crate::api::member_states::MemberStates;
+use crate::api::readiness::ReadinessState;
 use crate::core::Latest;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
@@ -37,6 +38,7 @@ pub(crate) struct HandleNode {
     pub(super) network: Arc<dyn Network>,
     /// The actors that are asked before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
+    pub(super) readiness: ReadinessState,
     /// Whether the node has a thread of its own.
     pub(super) own_thread: bool,
     /// The request to stop the node.
@@ -66,6 +68,7 @@ impl HandleNode {
             shared_values: Mutex::default(),
             network,
             before_leave: Mutex::default(),
+            readiness: ReadinessState::default(),
             own_thread,
             stop: Notify::new(),
             done: Latest::new(false),

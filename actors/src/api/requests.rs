@@ -44,11 +44,20 @@ pub struct LeaveReport {
     /// that stays has confirmed its copy, and no file has it. A successor only takes over the values that it has
     /// open, so open them at startup.
     pub lost_maps: Vec<String>,
+    /// True if a graceful shutdown stopped waiting for the server's open requests. Always false for a plain leave.
+    pub requests_abandoned: bool,
 }
 
 impl LeaveReport {
     pub(crate) fn new(announced: bool) -> Self {
-        Self { announced, drained: 0, discarded: 0, lost_states: 0, lost_maps: Vec::new() }
+        Self {
+            announced,
+            drained: 0,
+            discarded: 0,
+            lost_states: 0,
+            lost_maps: Vec::new(),
+            requests_abandoned: false,
+        }
     }
 }
 
@@ -164,6 +173,7 @@ impl HandleNode {
     }
 
     pub(crate) async fn leave(self: &Arc<Self>, within: Duration) -> Result<LeaveReport, Stopped> {
+        let _not_ready = self.readiness.begin_leave();
         let node = self.clone();
         let leave = async move {
             let end = after(within);

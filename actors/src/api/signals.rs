@@ -1,4 +1,4 @@
-//! Graceful shutdown on a signal: the program stops serving requests, then the node leaves the cluster and shuts down.
+//! The signals that end a process, and a shutdown on them for applications without a load balancer.
 
 use std::io;
 use std::time::Duration;
@@ -14,39 +14,47 @@ use crate::types::Stopped;
 /// The share of the time in which requests may end. The rest is for the leave.
 const REQUESTS: f64 = 0.75;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Signal {
+    #[cfg(unix)]
+    Terminate,
+    Interrupt,
+}
+
 /// The signals that end a process: SIGTERM and SIGINT, or Ctrl-C on Windows.
 #[cfg(unix)]
-struct Signals {
+pub(super) struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
 }
 
 #[cfg(unix)]
 impl Signals {
-    fn listen() -> io::Result<Self> {
+    pub(super) fn listen() -> io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    async fn next(&mut self) {
+    pub(super) async fn next(&mut self) -> Signal {
         tokio::select! {
-            _ = self.terminate.recv() => {}
-            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => Signal::Terminate,
+            _ = self.interrupt.recv() => Signal::Interrupt,
         }
     }
 }
 
 #[cfg(windows)]
-struct Signals(tokio::signal::windows::CtrlC);
+pub(super) struct Signals(tokio::signal::windows::CtrlC);
 
 #[cfg(windows)]
 impl Signals {
-    fn listen() -> io::Result<Self> {
+    pub(super) fn listen() -> io::Result<Self> {
         tokio::signal::windows::ctrl_c().map(Self)
     }
 
-    async fn next(&mut self) {
+    pub(super) async fn next(&mut self) -> Signal {
         let _ = self.0.recv().await;
+        Signal::Interrupt
     }
 }
 
@@ -61,13 +69,13 @@ async fn watch(
         Err(error) => return drop(signal.send(Err(error))),
     };
     tokio::select! {
-        () = signals.next() => {}
+        _ = signals.next() => {}
         () = signal.closed() => return,
     }
     drop(signal.send(Ok(())));
     tokio::select! {
         () = sleep(requests) => {}
-        () = signals.next() => {}
+        _ = signals.next() => {}
         () = end.closed() => {}
     }
 }
@@ -76,6 +84,9 @@ impl Cluster {
     /// Shuts a service down gracefully on SIGTERM or SIGINT (Ctrl-C). It calls `stop_serving`, which ends when all
     /// requests are answered; then the node [leaves](Cluster::leave) and [shuts down](Cluster::shutdown). In this
     /// order no change that a request has made is lost: a node that leaves first cannot send it any more.
+    ///
+    /// Behind a load balancer, use [`GracefulShutdown`](crate::GracefulShutdown) instead, which keeps serving until the
+    /// balancer has noticed.
     ///
     /// The shutdown takes at most `within`, of which requests may take three quarters; after that, or at a second signal,
     /// they are abandoned. Once this was polled, signals do not end the process by themselves any more.
@@ -108,14 +119,18 @@ impl Cluster {
             signalled = signalled => signalled.map_err(io::Error::other)??,
             _ = closing.until(|closing| *closing) => return Err(io::Error::other(Stopped)),
         }
+        self.node().readiness.begin_shutdown();
         let deadline = after(within);
-        tokio::select! {
+        let requests_abandoned = tokio::select! {
             biased;
-            _ = stop_serving() => {}
-            _ = ended => tracing::warn!("requests are still open: the node leaves without waiting for them"),
+            _ = stop_serving() => false,
+            _ = ended => true,
+        };
+        if requests_abandoned {
+            tracing::warn!("requests are still open: the node leaves without waiting for them");
         }
         let report = self.leave(deadline.saturating_duration_since(now())).await;
         self.shutdown().await;
-        report.map_err(io::Error::other)
+        report.map(|report| LeaveReport { requests_abandoned, ..report }).map_err(io::Error::other)
     }
 }

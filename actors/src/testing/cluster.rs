@@ -166,8 +166,8 @@ impl TestCluster {
         self.0.configure.replace(Rc::new(configure));
     }
 
-    /// Starts `count` more replicas concurrently, and waits until they are ready: `app` has returned, and the node has
-    /// joined.
+    /// Starts `count` more replicas concurrently, and waits until they are ready: `app` has returned, the node has
+    /// joined, and its [readiness checks](Cluster::add_readiness_check) have passed.
     ///
     /// # Panics
     /// If a node cannot start, if `app` panics, or if a replica is not ready after ten minutes.
@@ -192,7 +192,7 @@ impl TestCluster {
             }
             let (node, _) = self.start_node(&identity, None).await;
             self.0.bystanders.borrow_mut().push(node.clone());
-            replica::wait_until_joined(&node).await;
+            replica::wait_until_ready(&node).await;
         }
     }
 

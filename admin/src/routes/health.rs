@@ -39,23 +39,23 @@ pub(super) async fn livez(admin: Data<AdminState>) -> HttpResponse {
     }
 }
 
-/// The readiness probe: succeeds if the node has joined, or is meant to be alone, and is not
-/// drained.
+/// The readiness probe: succeeds if the node is ready and not drained.
 pub(super) async fn readyz(
     admin: Data<AdminState>,
     access: Data<Access>,
     request: HttpRequest,
 ) -> HttpResponse {
-    let (state, view) = (admin.node.join_state(), admin.node.view());
+    let (readiness, view) = (admin.node.readiness(), admin.node.view());
     let is_drained = view.local().tags().contains_key(DRAIN);
-    let is_ready = state.is_ready() && !is_drained && admin.node.is_running();
+    let is_ready = readiness.is_ready() && !is_drained;
     let mut response = if is_ready { HttpResponse::Ok() } else { HttpResponse::ServiceUnavailable() };
     // The reasons name seeds and keys, so only those with access get them.
     response.body(match (access.check(&request, &admin).is_ok(), is_drained) {
         (false, _) if is_ready => "ready\n".to_owned(),
         (false, _) => "not ready\n".to_owned(),
         (true, true) => "drained\n".to_owned(),
-        (true, false) => format!("{state}\n"),
+        (true, false) if is_ready => format!("{}\n", admin.node.join_state()),
+        (true, false) => format!("{readiness}\n"),
     })
 }
 
@@ -84,7 +84,7 @@ pub(super) async fn info(admin: Data<AdminState>) -> Answer {
     let object = json!({
         "addr": local.addr,
         "state": local.state,
-        "ready": node.join_state().is_ready(),
+        "ready": node.readiness().is_ready(),
         "join": node.join_state().to_string(),
         "members": view.alive_count(),
         "health": node.health(),

@@ -1,6 +1,7 @@
 //! One run of openraft, from the opening of the file to a stop or a failure.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -199,6 +200,13 @@ impl Session {
     /// The id of the group that the log belongs to.
     pub(super) fn group_id(&self) -> Option<u64> {
         self.metrics(|metrics| metrics.membership_config.nodes().next().map(|(_, node)| node.group))
+    }
+
+    /// Returns the names of this node, of the founders, and of the voters in the log.
+    pub(super) fn known_voters(&self) -> Vec<String> {
+        let listed = self.state().seats.into_iter().map(|seat| seat.name);
+        let names: BTreeSet<_> = listed.chain(self.founders.clone()).chain([self.name.clone()]).collect();
+        names.into_iter().collect()
     }
 
     pub(super) fn seats_index(&self) -> u64 {

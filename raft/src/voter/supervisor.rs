@@ -3,8 +3,12 @@
 use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use actix_memberlist::ReadinessCheck;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -12,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::disk::Owner;
 use super::server::{Current, Server};
 use super::session::Session;
-use super::{Voter, VoterBuilder, VoterError, changes, compaction, founding, panics};
+use super::{Voter, VoterBuilder, VoterError, changes, compaction, founding, panics, readiness};
 
 /// The first and the longest pause before a voter that has failed is started again.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
@@ -48,7 +52,12 @@ async fn run(settings: VoterBuilder, owner: Owner, report: oneshot::Sender<Resul
         return drop(report.send(Err(VoterError::Stopped)));
     };
     let ((stop, stopped), (_ends, ended)) = (oneshot::channel(), oneshot::channel());
-    drop(report.send(Ok(Voter { stop, ended })));
+    let is_ready = Arc::new(AtomicBool::new(false));
+    let readiness = ReadinessCheck::new(format!("the Raft voter of {:?}", &*settings.group.name), {
+        let is_ready = is_ready.clone();
+        move || is_ready.load(Relaxed)
+    });
+    drop(report.send(Ok(Voter { stop, ended, readiness })));
     let node_ends = async {
         while settings.group.node().is_ok() {
             sleep(LOOK).await;
@@ -60,7 +69,7 @@ async fn run(settings: VoterBuilder, owner: Owner, report: oneshot::Sender<Resul
             () = node_ends => {}
         }
     };
-    if let Err(why) = panics::catch(supervise(&settings, &owner, session, &current, end)).await {
+    if let Err(why) = panics::catch(supervise(&settings, &owner, session, &current, &is_ready, end)).await {
         tracing::error!(
             group = &*settings.group.name,
             why,
@@ -75,19 +84,21 @@ async fn supervise(
     owner: &Owner,
     mut session: Rc<Session>,
     current: &Current,
+    is_ready: &AtomicBool,
     end: impl Future<Output = ()>,
 ) {
     let (mut end, mut pause) = (pin!(end), FIRST_PAUSE);
     loop {
         let (since, id) = (Instant::now(), session.store.id);
         let failure = tokio::select! {
-            ended = panics::catch(work(&session, settings.log_size)) => Some(ended.unwrap_or_else(|panic| panic)),
+            ended = panics::catch(work(&session, settings.log_size, is_ready)) => Some(ended.unwrap_or_else(|panic| panic)),
             () = &mut end => None,
         };
         if failure.is_none() && settings.group.node().is_ok() {
             session.hand_over(Duration::MAX).await;
         }
         *current.borrow_mut() = Err((id, failure.clone().unwrap_or_else(|| "it has stopped".to_owned())));
+        is_ready.store(false, Relaxed);
         session.close().await;
         let Some(mut why) = failure else { return };
         if since.elapsed() > LONGEST_PAUSE {
@@ -111,7 +122,7 @@ async fn supervise(
 }
 
 /// Does what a voter does besides answering, until openraft ends or one of its tasks panics. Returns the reason.
-async fn work(session: &Session, log_size: usize) -> String {
+async fn work(session: &Session, log_size: usize, is_ready: &AtomicBool) -> String {
     let membership = async {
         founding::found(session).await;
         changes::keep_up(session).await
@@ -121,6 +132,7 @@ async fn work(session: &Session, log_size: usize) -> String {
         why = session.end() => why,
         panic = session.panics.first() => panic,
         never = membership => never,
+        never = readiness::watch(session, is_ready) => never,
         never = compaction::compact(&session.raft, &session.store.log, &session.store.machine, log_size) => never,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use actix_memberlist::ReadinessCheck;
 use actix_memberlist_raft::{REGISTER, Raft, RaftError, Role, Status, Voters};
 use memberlist_tests::campaign::{seeds, spawn};
 use memberlist_tests::{ms, paused, secs};
@@ -70,6 +71,53 @@ fn voter_that_has_lost_its_disk_returns_under_a_new_id() {
         }
         assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));
     });
+}
+
+fn is_ready(group: &Group, i: usize) -> bool {
+    ReadinessCheck::from(group.processes[i].voter.as_ref().unwrap()).passes()
+}
+
+async fn wait_until_ready(group: &Group, i: usize) {
+    let ready = async {
+        while !is_ready(group, i) {
+            sleep(ms(1)).await;
+        }
+    };
+    tokio::time::timeout(secs(120), ready).await.expect("the voter becomes ready");
+}
+
+#[test]
+fn voter_is_not_ready_before_its_group_has_a_leader() {
+    paused(async {
+        let mut group: Group = Group::new(1, 3, 2).await;
+        for i in [0, 1, 3] {
+            group.start_voter(i).await;
+        }
+        sleep(secs(30)).await;
+        assert_eq!([0, 1, 3].map(|i| is_ready(&group, i)), [false; 3]);
+
+        group.start_voter(2).await;
+        for i in 0..4 {
+            wait_until_ready(&group, i).await;
+        }
+    });
+}
+
+#[test]
+fn deploy_with_empty_disks_keeps_the_data_if_it_waits_only_for_readiness() {
+    for seed in 0..5 {
+        paused(async {
+            let mut group = with_spares(seed, 0).await;
+            for i in 0..3 {
+                group.kill(i).await;
+                group.disks[i] = Disk::default();
+                group.restart(i).await;
+                assert!(!is_ready(&group, i));
+                wait_until_ready(&group, i).await;
+            }
+            assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())), "seed {seed}");
+        });
+    }
 }
 
 #[test]

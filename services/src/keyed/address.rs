@@ -5,7 +5,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, to_bytes};
+use actix_memberlist::{
+    AskError, Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, ReadinessCheck, SendError, to_bytes,
+};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -117,6 +119,18 @@ impl Keyed {
             host.request_stop();
             host.ended().await;
         }
+    }
+}
+
+/// On a host, the check passes when the node has taken over its share of the keys. For a handle of [`Services::keys`],
+/// it passes when a host is known.
+impl From<&Keyed> for ReadinessCheck {
+    fn from(keyed: &Keyed) -> Self {
+        let keyed = keyed.clone();
+        Self::new(format!("the keyed actors {:?}", &*keyed.route.name), move || match keyed.stats() {
+            Some(stats) => stats.is_ready,
+            None => keyed.route.owner(0).is_some(),
+        })
     }
 }
 

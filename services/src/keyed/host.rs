@@ -225,6 +225,18 @@ impl Host {
         }
     }
 
+    /// Returns whether this host is in the placement, and waits for no previous owner.
+    fn is_ready(&self) -> bool {
+        let me = &self.slots.me;
+        let is_placed = match &self.source {
+            Source::View(by_view) => !by_view.is_detached && by_view.placement.lists(me),
+            Source::Register(by_register) => {
+                by_register.lease.end.is_some() && by_register.lease.placement.lists(me)
+            }
+        };
+        is_placed && self.leaving.is_none() && self.slots.count(Phase::Waiting) == 0
+    }
+
     fn expire_states(&mut self, now: Instant) {
         let (has_deadline, is_suspended) =
             (self.leaving.as_ref().is_some_and(Leaving::has_deadline), self.is_suspended());
@@ -243,7 +255,7 @@ impl Host {
 
     /// Counts the losses of the slots, and updates the statistics and metrics.
     fn publish(&mut self) {
-        let states = self.held_states();
+        let (states, is_ready) = (self.held_states(), self.is_ready());
         let mut reporter = self.reporter.borrow_mut();
         for slot in self.slots.iter_mut().filter(|slot| !slot.losses.is_empty()) {
             let details = || {
@@ -261,6 +273,7 @@ impl Host {
             keys: self.keys.len(),
             requests: self.keys.load.requests.get(),
             states,
+            is_ready,
             overdue_requests: reporter.stats.overdue_requests + overdue,
             ..reporter.stats
         };
@@ -418,8 +431,15 @@ impl Drop for Host {
         self.keys.abandon_states(Loss::HostStopped, &mut self.reporter.borrow_mut());
         self.publish();
         let mut reporter = self.reporter.borrow_mut();
-        reporter.stats =
-            KeyedStats { open_slots: 0, waiting_slots: 0, keys: 0, requests: 0, states: 0, ..reporter.stats };
+        reporter.stats = KeyedStats {
+            open_slots: 0,
+            waiting_slots: 0,
+            keys: 0,
+            requests: 0,
+            states: 0,
+            is_ready: false,
+            ..reporter.stats
+        };
         reporter.publish();
         reporter.log_losses();
     }

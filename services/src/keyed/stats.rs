@@ -43,6 +43,8 @@ pub struct KeyedStats {
     pub lost_hosts: u64,
     /// How often this host was restarted, because it panicked or its thread hung.
     pub restarts: u64,
+    /// Whether this host takes part in the placement, and has received all slots that it owns.
+    pub is_ready: bool,
 }
 
 /// The figures that a host has published last, for its handles on any thread.

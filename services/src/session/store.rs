@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use actix_memberlist::{Cluster, Json, SendError, ShareError, SharedSet, SyncState};
+use actix_memberlist::{Cluster, Json, ReadinessCheck, SendError, ShareError, SharedSet, SyncState};
 use actix_session::SessionMiddleware;
 use actix_session::config::{BrowserSession, SessionMiddlewareBuilder};
 use actix_session::storage::{LoadError, SaveError, SessionKey, SessionStore, UpdateError};
@@ -229,6 +229,19 @@ impl SessionStore for ClusterSessionStore {
             self.deletions.finish_logout();
         }
         Ok(result?)
+    }
+}
+
+/// The check passes when the store is [synced](ClusterSessionStore::sync_state).
+impl From<&ClusterSessionStore> for ReadinessCheck {
+    fn from(store: &ClusterSessionStore) -> Self {
+        let parts = [Self::from(&store.sessions), Self::from(&store.revoked)];
+        // The node keeps its checks, so a strong reference to the store's handles would keep the node running.
+        let cookie_key = Arc::downgrade(&store.cookie_key);
+        Self::new(format!("the session store {:?}", store.options.name), move || {
+            parts.iter().all(Self::passes)
+                && cookie_key.upgrade().is_none_or(|key| key.sync_state().is_synced())
+        })
     }
 }
 

@@ -79,7 +79,7 @@ impl Replica {
         }))
     }
 
-    /// Runs the application's startup, and waits for the join.
+    /// Runs the application's startup, and waits until the node is ready.
     pub(super) async fn wait_until_ready(&self) {
         let Process { identity: Identity { name, .. }, node, application, tasks, output, .. } = &*self.0;
         match timeout(STARTUP_TIMEOUT, tasks.run(application(node.clone()))).await {
@@ -91,7 +91,7 @@ impl Replica {
                 "the application of {name} has not returned after {STARTUP_TIMEOUT:?}: spawn endless loops as tasks"
             ),
         }
-        wait_until_joined(node).await;
+        wait_until_ready(node).await;
     }
 
     /// Returns the node.
@@ -104,10 +104,10 @@ impl Replica {
         self.0.identity.addr
     }
 
-    /// Returns whether a load balancer would send requests here: the application has returned, the node has joined, and
-    /// the replica is not being stopped.
+    /// Returns whether a load balancer would send requests here: the application has returned, the node is
+    /// [ready](Cluster::readiness), and the replica is not being stopped.
     pub fn is_ready(&self) -> bool {
-        self.0.output.get().is_some() && !self.0.is_ending.get() && self.0.node.join_state().is_ready()
+        self.0.output.get().is_some() && !self.0.is_ending.get() && self.0.node.readiness().is_ready()
     }
 
     /// Returns a clone of the value that the application has returned.
@@ -175,17 +175,13 @@ impl Replica {
     }
 }
 
-pub(super) async fn wait_until_joined(node: &Cluster) {
+pub(super) async fn wait_until_ready(node: &Cluster) {
     let probe = async {
-        while node.is_running() && !node.join_state().is_ready() {
+        while node.is_running() && !node.readiness().is_ready() {
             sleep(READINESS_PROBE_INTERVAL).await;
         }
     };
     if timeout(STARTUP_TIMEOUT, probe).await.is_err() {
-        panic!(
-            "{} has not joined after {STARTUP_TIMEOUT:?}: {:?}",
-            node.view().local().id,
-            node.join_state()
-        );
+        panic!("{} is not ready after {STARTUP_TIMEOUT:?}: {}", node.view().local().id, node.readiness());
     }
 }

@@ -28,7 +28,7 @@ const OFFER_DELAY: Duration = Duration::from_secs(1);
 /// The placements that this host has made of its view. No other node knows their numbers.
 pub(super) struct ByView {
     number: u64,
-    placement: Placement,
+    pub(super) placement: Placement,
     seen: Seen,
     started: Instant,
     /// Until this time, only slots that were handed over are opened.

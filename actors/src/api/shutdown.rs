@@ -1,0 +1,270 @@
+//! The graceful shutdown of a service: report not ready, drain, stop the server, and leave.
+
+use std::future::IntoFuture;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use tokio::sync::oneshot;
+use tokio::time::sleep_until;
+
+use crate::api::cluster::{Cluster, WeakCluster};
+use crate::api::requests::LeaveReport;
+use crate::api::signals::{Signal, Signals};
+use crate::core::{Latest, now, thread};
+use crate::types::Stopped;
+
+/// Kubernetes and most other platforms kill a process 30 s after SIGTERM.
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(25);
+
+const DEFAULT_DRAIN_DELAY: Duration = Duration::from_secs(3);
+
+/// A longer deadline could overflow the clock.
+const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The time for the leave after Ctrl-C has cut the shutdown short.
+const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Shuts a service down so that a deploy causes no client error and loses no state. It works with any server that can
+/// stop on a future, such as actix-web and axum.
+///
+/// 1. [`Cluster::readiness`] reports "shutting down".
+/// 2. The server keeps serving for the [drain delay](Self::drain_delay), while the load balancer notices.
+/// 3. The server stops. Open requests get up to half of the remaining time.
+/// 4. The node [leaves](Cluster::leave) in the rest of the time: jobs finish their runs, and keyed actors and shared
+///    maps are handed over.
+///
+/// One [deadline](Self::deadline) covers all steps.
+///
+/// ```no_run
+/// use actix_memberlist::{ClusterBuilder, GracefulShutdown};
+///
+/// # async fn serve_until(stop: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
+/// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+/// let node = ClusterBuilder::from_env()?.start().await?;
+/// let shutdown = GracefulShutdown::on_signal(&node)?;
+/// // actix-web: HttpServer::new(app).shutdown_signal(shutdown.stop_serving()).bind(address)?.run()
+/// // axum: axum::serve(listener, app).with_graceful_shutdown(shutdown.stop_serving())
+/// let server = serve_until(shutdown.stop_serving());
+/// shutdown.run(server).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// Clones control the same shutdown, and keep the node running.
+#[derive(Clone)]
+#[must_use = "nothing is shut down without `run`"]
+#[doc(alias = "SIGTERM", alias = "drain")]
+pub struct GracefulShutdown {
+    node: Cluster,
+    progress: Arc<Latest<Progress>>,
+    deadline: Duration,
+    drain_delay: Duration,
+    /// Dropping the last clone of this ends the thread that waits for signals.
+    _signal_thread: Option<Arc<oneshot::Sender<()>>>,
+}
+
+#[derive(Default)]
+struct Progress {
+    began: Option<Instant>,
+    is_hurried: bool,
+    should_stop_serving: bool,
+}
+
+/// The error of a [`GracefulShutdown`].
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum ShutdownError {
+    /// The signal handlers could not be installed.
+    #[error("cannot listen for signals: {0}")]
+    Signals(#[source] io::Error),
+    /// The server has failed. The node has still left the cluster.
+    #[error("the server failed: {0}")]
+    Server(#[source] io::Error),
+    /// The node stopped before it could leave, for example after too many panics. The server was stopped too.
+    #[error("the node stopped before it could leave the cluster; its log has the cause")]
+    Stopped,
+}
+
+impl fmt::Debug for ShutdownError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Debug for GracefulShutdown {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { node, deadline, drain_delay, .. } = self;
+        let mut fields = f.debug_struct("GracefulShutdown");
+        fields.field("node", node).field("deadline", deadline).field("drain_delay", drain_delay);
+        fields.finish_non_exhaustive()
+    }
+}
+
+impl GracefulShutdown {
+    /// Returns a shutdown that begins on SIGTERM or SIGINT (Ctrl-C). From this call on, those signals no longer end
+    /// the process. Call it right after the node has started, so that a signal during the startup also leads to a leave.
+    ///
+    /// Ctrl-C during the shutdown skips the waits, and leaves within a second. A repeated SIGTERM has no effect,
+    /// because some process managers send it twice.
+    ///
+    /// # Errors
+    /// [`ShutdownError::Signals`].
+    pub fn on_signal(node: &Cluster) -> Result<Self, ShutdownError> {
+        let shutdown = Self::manual(node);
+        let (node, progress) = (node.downgrade(), shutdown.progress.clone());
+        let ((report, listening), (keep_running, dropped)) = (mpsc::channel(), oneshot::channel());
+        // On its own thread, a signal is noticed even while the application blocks or has no runtime.
+        let listen = async move || match Signals::listen() {
+            Err(error) => drop(report.send(Err(error))),
+            Ok(signals) => {
+                drop(report.send(Ok(())));
+                tokio::select! {
+                    _ = dropped => {}
+                    () = follow_signals(signals, &node, &progress) => {}
+                }
+            }
+        };
+        thread::start("signals", listen)
+            .and_then(|_| listening.recv().map_err(io::Error::other)?)
+            .map_err(ShutdownError::Signals)?;
+        Ok(Self { _signal_thread: Some(Arc::new(keep_running)), ..shutdown })
+    }
+
+    /// Returns a shutdown that ignores signals, and waits for [`begin`](Self::begin).
+    pub fn manual(node: &Cluster) -> Self {
+        Self {
+            node: node.clone(),
+            progress: Arc::new(Latest::new(Progress::default())),
+            deadline: DEFAULT_DEADLINE,
+            drain_delay: DEFAULT_DRAIN_DELAY,
+            _signal_thread: None,
+        }
+    }
+
+    /// Sets the time from the signal until the node has stopped. The default is 25 s. Keep it a few seconds below the
+    /// time after which the platform kills the process, such as `terminationGracePeriodSeconds`.
+    pub fn deadline(self, deadline: Duration) -> Self {
+        Self { deadline: deadline.min(MAX_DEADLINE), ..self }
+    }
+
+    /// Sets how long the server keeps serving after the signal. The default is 3 s. It must be longer than the load
+    /// balancer takes to remove the replica. It is cut to half of the deadline, with a warning.
+    pub fn drain_delay(self, drain_delay: Duration) -> Self {
+        Self { drain_delay, ..self }
+    }
+
+    /// Begins the shutdown, as a signal does. Further calls have no effect.
+    pub fn begin(&self) {
+        begin(&self.node, &self.progress);
+    }
+
+    /// Returns the future to give to the server. It completes when the server must stop accepting connections, or when
+    /// the shutdown and all its clones have been dropped.
+    pub fn stop_serving(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
+        self.until(|progress| progress.should_stop_serving)
+    }
+
+    /// Runs the server until the shutdown begins, performs all steps, and stops the node. If the server ends by itself,
+    /// the node leaves immediately. The future needs tokio's timers.
+    ///
+    /// Every loss is logged, and listed in the report.
+    ///
+    /// # Errors
+    /// [`ShutdownError::Server`] and [`ShutdownError::Stopped`].
+    pub async fn run(
+        &self,
+        server: impl IntoFuture<Output = io::Result<()>>,
+    ) -> Result<LeaveReport, ShutdownError> {
+        let served = self.serve(pin!(server.into_future())).await;
+        let report = self.leave().await;
+        self.node.shutdown().await;
+        let requests_abandoned = served.is_none();
+        served.transpose().map_err(ShutdownError::Server)?;
+        report.map(|report| LeaveReport { requests_abandoned, ..report }).map_err(|_| ShutdownError::Stopped)
+    }
+
+    /// Returns the server's result, or `None` if its requests did not finish in time.
+    async fn serve(
+        &self,
+        mut server: Pin<&mut impl Future<Output = io::Result<()>>>,
+    ) -> Option<io::Result<()>> {
+        let mut closing = self.node.node().closing.follow();
+        tokio::select! {
+            biased;
+            () = self.until(|progress| progress.began.is_some()) => {}
+            _ = closing.until(|closing| *closing) => {}
+            result = &mut server => return Some(result),
+        }
+        let began = begin(&self.node, &self.progress);
+        let drain_delay = self.drain_delay.min(self.deadline / 2);
+        if drain_delay < self.drain_delay {
+            tracing::warn!(?drain_delay, "the drain delay is cut to half of the shutdown deadline");
+        }
+        tokio::select! {
+            biased;
+            result = &mut server => {
+                tracing::warn!("the server ended during the drain delay; give it GracefulShutdown::stop_serving");
+                return Some(result);
+            }
+            () = self.until(|progress| progress.is_hurried) => {}
+            _ = closing.until(|closing| *closing) => {}
+            () = sleep_until((began + drain_delay).into()) => {}
+        }
+        self.progress.modify(|progress| progress.should_stop_serving = true);
+        // After a signal during the startup, the drain delay may have ended long ago.
+        let requests_timeout = (began + self.deadline).saturating_duration_since(now()) / 2;
+        tokio::select! {
+            biased;
+            result = &mut server => return Some(result),
+            () = self.until(|progress| progress.is_hurried) => {}
+            () = sleep_until((now() + requests_timeout).into()) => {}
+        }
+        tracing::warn!("the server has not stopped in time; leaving the cluster with open requests");
+        None
+    }
+
+    async fn leave(&self) -> Result<LeaveReport, Stopped> {
+        let deadline = begin(&self.node, &self.progress) + self.deadline;
+        let remaining = || deadline.saturating_duration_since(now());
+        // Even after the deadline, a late leave is better than none.
+        let minimum = HURRIED_LEAVE_TIMEOUT.min(self.deadline / 4);
+        tokio::select! {
+            biased;
+            () = self.until(|progress| progress.is_hurried) => {}
+            report = self.node.leave(remaining().max(minimum)) => return report,
+        }
+        self.node.leave(remaining().clamp(minimum, HURRIED_LEAVE_TIMEOUT)).await
+    }
+
+    fn until(&self, condition: fn(&Progress) -> bool) -> impl Future<Output = ()> + Send + 'static + use<> {
+        let mut progress = self.progress.follow();
+        async move { _ = progress.until(condition).await }
+    }
+}
+
+/// Begins the shutdown unless it has begun, and returns the time at which it began.
+fn begin(node: &Cluster, progress: &Latest<Progress>) -> Instant {
+    node.node().readiness.begin_shutdown();
+    let (mut began, mut is_first) = (now(), false);
+    progress.modify(|progress| {
+        is_first = progress.began.is_none();
+        began = *progress.began.get_or_insert(began);
+    });
+    if is_first {
+        tracing::info!(node = node.view().local().name(), "graceful shutdown has begun");
+    }
+    began
+}
+
+async fn follow_signals(mut signals: Signals, node: &WeakCluster, progress: &Latest<Progress>) {
+    loop {
+        let signal = signals.next().await;
+        let Some(node) = node.upgrade() else { return };
+        if signal == Signal::Interrupt && progress.borrow().began.is_some() {
+            progress.modify(|progress| progress.is_hurried = true);
+        }
+        begin(&node, progress);
+    }
+}

@@ -1,0 +1,34 @@
+//! Detects when a voter that has started has caught up with its group.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use tokio::time::sleep;
+
+use super::session::Session;
+use crate::status::{Role, Status};
+
+/// Sets `is_ready` once the voter has caught up. Never returns.
+pub(super) async fn watch(session: &Session, is_ready: &AtomicBool) -> String {
+    // The first index that a leader reported. The leader's current index may always be ahead under load.
+    let mut target = None;
+    while !is_ready.load(Relaxed) {
+        sleep(session.timing.lease()).await;
+        let status = Status::gather(&session.group, session.known_voters(), session.timing.absence()).await;
+        let find = |name: &String| status.voters.iter().find(|voter| voter.name == *name);
+        let (Some(leader), Some(own)) = (status.leader.as_ref().and_then(find), find(&session.name)) else {
+            continue;
+        };
+        target = target.or(leader.log.and_then(|log| log.applied));
+        let has_caught_up = match own.role {
+            Role::Leader | Role::Follower => {
+                target.is_some() && own.log.and_then(|log| log.applied) >= target
+            }
+            // The group does not list this name, so it does not depend on this node.
+            Role::Spare => own.lag.is_none(),
+            _ => false,
+        };
+        is_ready.store(has_caught_up, Relaxed);
+    }
+    std::future::pending().await
+}

@@ -1,0 +1,99 @@
+//! `Cluster::readiness` and its checks.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist::{Cluster, JoinState, MapOptions, Readiness, ReadinessCheck, SharedMap, cluster_test};
+use actix_memberlist_services::{Keyed, Services};
+use memberlist_tests::{ms, secs};
+
+use super::shop::{Release, Shop, Work};
+
+#[cluster_test]
+async fn check_delays_readiness_until_it_has_passed_once(cluster: TestCluster) {
+    cluster.start(1, async |_| ()).await;
+    let (node, is_connected) = (cluster.node(0), Arc::new(AtomicBool::new(false)));
+    let flag = is_connected.clone();
+    node.add_readiness_check(ReadinessCheck::new("the database", move || flag.load(Relaxed)));
+    assert_eq!(node.readiness().to_string(), "waiting for the database");
+    assert!(!cluster.replica(0).is_ready());
+
+    for is_up in [true, false] {
+        is_connected.store(is_up, Relaxed);
+        assert_eq!(node.readiness(), Readiness::Ready);
+    }
+}
+
+#[cluster_test]
+async fn node_is_not_ready_during_and_after_a_leave(cluster: TestCluster) {
+    cluster.start(2, async |_| ()).await;
+    let node = cluster.node(0);
+    let (left, during) = tokio::join!(biased; node.leave(secs(5)), async { node.readiness() });
+    assert!(left.unwrap().announced);
+    assert_eq!((during, node.readiness()), (Readiness::ShuttingDown, Readiness::NotJoined(JoinState::Left)));
+
+    node.join(&[&cluster.replica(1).addr().to_string()]).await.unwrap();
+    assert_eq!(node.readiness(), Readiness::Ready);
+    node.shutdown().await;
+    assert_eq!(node.readiness(), Readiness::Stopped);
+}
+
+#[cluster_test]
+async fn map_that_opens_during_a_partition_delays_readiness_until_it_has_the_entries(cluster: TestCluster) {
+    let open = async |node: Cluster| -> SharedMap<u8, u8> {
+        node.shared_map_with("flags", MapOptions::new()).await.unwrap()
+    };
+    cluster.start(2, async |_| ()).await;
+    let original = open(cluster.node(0)).await;
+    original.insert(1, 2).unwrap();
+    cluster.partition(&[0], &[1]);
+    let (node, copy) = (cluster.node(1), open(cluster.node(1)).await);
+    node.add_readiness_check(&copy);
+    assert_eq!(node.readiness().to_string(), r#"waiting for the shared value "flags""#);
+
+    cluster.heal();
+    copy.synced().await.unwrap();
+    assert_eq!((node.readiness(), copy.get(&1)), (Readiness::Ready, Some(2)));
+}
+
+#[cluster_test(seeds = 3)]
+async fn new_host_is_ready_only_when_it_has_received_its_keys(cluster: TestCluster) {
+    let shop = Shop::new(cluster.seed().is_multiple_of(2));
+    let app = || {
+        let app = shop.app(Release::Plain);
+        async move |node: Cluster| {
+            let carts = app(node.clone()).await;
+            node.add_readiness_check(&carts);
+            carts
+        }
+    };
+    cluster.start(2, app()).await;
+    shop.fill(&cluster, 100).await;
+
+    // The old hosts cannot hand a key over while its actor works.
+    let carts = cluster.app::<Keyed>(0);
+    let requests =
+        futures_util::future::join_all((0..100).map(|key| shop.add(&carts, key, Work::Slow(secs(2)))));
+    let third_host = async {
+        cluster.run_for(ms(50)).await;
+        cluster.start(1, app()).await;
+        cluster.app::<Keyed>(2).stats().unwrap()
+    };
+    let (_, stats) = tokio::join!(requests, third_host);
+    assert!(stats.waiting_slots == 0 && stats.open_slots > 200 && stats.states > 10, "{stats:?}");
+}
+
+#[cluster_test]
+async fn node_that_only_asks_is_ready_when_it_knows_a_host(cluster: TestCluster) {
+    cluster.start(1, async |node| Services::start(&node).await.unwrap().keys("cart")).await;
+    let node = cluster.node(0);
+    node.add_readiness_check(&cluster.app::<Keyed>(0));
+    cluster.run_for(secs(30)).await;
+    assert_eq!(node.readiness().to_string(), r#"waiting for the keyed actors "cart""#);
+
+    cluster.start(1, Shop::new(false).app(Release::Plain)).await;
+    cluster.run_for(secs(5)).await;
+    assert_eq!(node.readiness(), Readiness::Ready);
+}

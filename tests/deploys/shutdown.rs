@@ -1,0 +1,135 @@
+//! The order and the time limits of a `GracefulShutdown`.
+
+use std::cell::Cell;
+use std::future::pending;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use actix_memberlist::testing::TestCluster;
+use actix_memberlist::{
+    Cluster, GracefulShutdown, MemberState, Readiness, SharedCell, ShutdownError, cluster_test,
+};
+use actix_memberlist_services::{Schedule, Services};
+use memberlist_tests::{ms, secs};
+use tokio::time::{Instant, sleep};
+
+use super::shop::{Release, Shop, Work};
+
+async fn banner(node: Cluster) -> SharedCell<String> {
+    node.shared_cell("banner").await.unwrap()
+}
+
+/// A server whose last request ends `last_request` after it was told to stop.
+async fn server(shutdown: &GracefulShutdown, last_request: Duration) -> io::Result<()> {
+    shutdown.stop_serving().await;
+    sleep(last_request).await;
+    Ok(())
+}
+
+/// Returns the state of replica 0 in the view of replica 1.
+fn state_of_first(cluster: &TestCluster) -> MemberState {
+    let all = cluster.all_replicas();
+    all[1].node().view().get(all[0].node().view().local().name()).unwrap().state
+}
+
+#[cluster_test]
+async fn server_drains_and_finishes_its_requests_before_the_node_leaves(cluster: TestCluster) {
+    cluster.start(2, banner).await;
+    let (node, banners) = (cluster.node(0), [0, 1].map(|i| cluster.app::<SharedCell<String>>(i)));
+    let shutdown = GracefulShutdown::manual(&node).drain_delay(secs(2));
+    let server = async {
+        sleep(secs(60)).await;
+        assert_eq!(node.readiness(), Readiness::Ready);
+        let began = Instant::now();
+        shutdown.begin();
+        assert_eq!(node.readiness(), Readiness::ShuttingDown);
+        sleep(secs(1)).await;
+        shutdown.begin();
+
+        shutdown.stop_serving().await;
+        assert_eq!(began.elapsed(), secs(2), "a second begin does not restart the delay");
+        sleep(secs(5)).await;
+        assert_eq!(state_of_first(&cluster), MemberState::Alive);
+        banners[0].set("last write".to_owned()).map_err(io::Error::other)
+    };
+    let report = shutdown.run(server).await.unwrap();
+
+    assert!(report.announced && !report.requests_abandoned, "{report:?}");
+    assert_eq!((node.readiness(), state_of_first(&cluster)), (Readiness::Stopped, MemberState::Left));
+    assert_eq!(banners[1].get().as_deref(), Some("last write"));
+}
+
+#[cluster_test]
+async fn deadline_holds_with_a_hung_server_a_hung_actor_and_too_long_a_drain(cluster: TestCluster) {
+    let shop = Shop::new(false);
+    cluster.start(2, shop.app(Release::Plain)).await;
+    shop.fill(&cluster, 20).await;
+    let (carts, began) = (cluster.app(1), Instant::now());
+    let hung_requests = (0..20).map(|key| shop.add(&carts, key, Work::Slow(secs(3600))));
+    cluster
+        .replica(1)
+        .spawn(futures_util::FutureExt::map(futures_util::future::join_all(hung_requests), drop));
+
+    let shutdown = GracefulShutdown::manual(&cluster.node(0)).deadline(secs(10)).drain_delay(secs(60));
+    shutdown.begin();
+    let report = shutdown.run(pending()).await.unwrap();
+
+    assert!(began.elapsed() <= secs(10), "{:?}", began.elapsed());
+    assert!(report.announced && report.requests_abandoned && report.lost_states > 0, "{report:?}");
+    assert_eq!(state_of_first(&cluster), MemberState::Left);
+}
+
+#[cluster_test]
+async fn running_job_finishes_and_keyed_actors_are_handed_over(cluster: TestCluster) {
+    let (shop, runs) = (Shop::new(false), Rc::new(Cell::new((0, 0))));
+    cluster.start(1, shop.app(Release::Plain)).await;
+    let (services, counted) = (Services::start(&cluster.node(0)).await.unwrap(), runs.clone());
+    let job = services.schedule("report", Schedule::every(secs(60))).run(async move |_| {
+        counted.update(|(started, finished)| (started + 1, finished));
+        sleep(secs(10)).await;
+        counted.update(|(started, finished)| (started, finished + 1));
+    });
+    job.unwrap().detach();
+    cluster.start(1, shop.app(Release::Plain)).await;
+    shop.fill(&cluster, 50).await;
+    while runs.get() != (1, 0) {
+        sleep(ms(100)).await;
+    }
+
+    let shutdown = GracefulShutdown::manual(&cluster.node(0));
+    shutdown.begin();
+    let report = shutdown.run(server(&shutdown, secs(1))).await.unwrap();
+    assert_eq!((runs.get(), report.lost_states), ((1, 1), 0));
+    cluster.kill(0).await;
+    assert_eq!(shop.audit(&cluster, 50).await, 0);
+}
+
+#[cluster_test]
+async fn node_leaves_when_the_server_fails(cluster: TestCluster) {
+    cluster.start(2, banner).await;
+    let shutdown = GracefulShutdown::manual(&cluster.node(0));
+    let error = shutdown.run(async { Err(io::Error::other("too many open files")) }).await.unwrap_err();
+    assert_eq!(format!("{error:?}"), "the server failed: too many open files");
+    assert_eq!(state_of_first(&cluster), MemberState::Left);
+}
+
+#[cluster_test]
+async fn server_is_stopped_when_the_node_stops(cluster: TestCluster) {
+    cluster.start(1, banner).await;
+    let (node, has_stopped) = (cluster.node(0), Cell::new(false));
+    let shutdown = GracefulShutdown::manual(&node);
+    let serve = async { server(&shutdown, secs(1)).await.inspect(|()| has_stopped.set(true)) };
+    let (result, ()) = tokio::join!(shutdown.run(serve), node.shutdown());
+    assert!(matches!(result, Err(ShutdownError::Stopped)) && has_stopped.get(), "{result:?}");
+}
+
+#[cluster_test]
+async fn signal_long_before_the_server_starts_still_leads_to_a_leave(cluster: TestCluster) {
+    cluster.start(2, banner).await;
+    let shutdown = GracefulShutdown::manual(&cluster.node(0)).deadline(secs(10));
+    shutdown.begin();
+    sleep(secs(20)).await;
+    assert!(shutdown.run(server(&shutdown, Duration::ZERO)).await.unwrap().announced);
+    assert_eq!(state_of_first(&cluster), MemberState::Left);
+}
