@@ -1,81 +1,58 @@
-//! A web service on plain tokio, with axum: without an actix system, and without actors of its own.
+//! A web service on plain tokio, with axum: a shared set, a readiness probe and a graceful shutdown.
 //!
 //! ```text
-//! NAME=a BIND=127.0.0.1:7001 HTTP=127.0.0.1:8001 cargo run --example axum --features web
-//! NAME=b BIND=127.0.0.1:7002 HTTP=127.0.0.1:8002 SEEDS=127.0.0.1:7001 cargo run --example axum --features web
+//! export MEMBERLIST_JOIN=127.0.0.1:7001,127.0.0.1:7002
+//! MEMBERLIST_NAME=a MEMBERLIST_BIND=127.0.0.1:7001 HTTP_ADDR=127.0.0.1:8001 cargo run --example axum --features web
+//! MEMBERLIST_NAME=b MEMBERLIST_BIND=127.0.0.1:7002 HTTP_ADDR=127.0.0.1:8002 cargo run --example axum --features web
 //! curl -X PUT localhost:8001/words/blue; curl localhost:8002/words; curl localhost:8002/members
 //! ```
 
-#![allow(clippy::disallowed_methods, reason = "tasks of the program, which has no supervisor")]
+use std::env;
+use std::error::Error;
+use std::time::Duration;
 
-use std::{collections::BTreeSet, env, time::Duration};
-
-use actix_memberlist::{Cluster, Replay, Shared, SharedValue};
+use actix_memberlist::{Cluster, ClusterBuilder, GracefulShutdown, MapOptions, SharedSet};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, put};
 use axum::{Json, Router};
-use futures_util::StreamExt;
-use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
 
-/// All words that were added on any node.
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Words(BTreeSet<String>);
+#[derive(Clone)]
+struct App {
+    node: Cluster,
+    words: SharedSet<String>,
+}
 
-impl SharedValue for Words {
-    const KEY: &'static str = "words/1";
-
-    fn merge(&mut self, other: Self) {
-        self.0.extend(other.0);
+async fn add_word(State(app): State<App>, Path(word): Path<String>) -> (StatusCode, String) {
+    match app.words.insert(word) {
+        Ok(()) => (StatusCode::NO_CONTENT, String::new()),
+        Err(error) => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }
 
-async fn say(
-    State(words): State<Shared<Words>>,
-    Path(word): Path<String>,
-) -> Result<StatusCode, (StatusCode, String)> {
-    let said = words.merge(Words(BTreeSet::from([word])));
-    said.map(|()| StatusCode::NO_CONTENT)
-        .map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+async fn readiness(State(app): State<App>) -> StatusCode {
+    if app.node.readiness().is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let var = |name| env::var(name).map_err(|error| format!("{name}: {error}"));
-    let words = Shared::<Words>::default();
-    let node = Cluster::builder(var("NAME")?)
-        .bind_addr(var("BIND")?)
-        .seeds(env::var("SEEDS").unwrap_or_default())
-        .share_value(&words)
-        .start()
-        .await?;
-    let mut events = Box::pin(node.events(Replay::None));
-    let log = async move {
-        while let Some(event) = events.next().await {
-            println!("{event}");
-        }
-    };
+async fn main() -> Result<(), Box<dyn Error>> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let node = ClusterBuilder::from_env()?.start().await?;
+    let shutdown = GracefulShutdown::on_signal(&node)?.drain_delay(Duration::from_secs(1));
+    let words = node.shared_set_with("words", MapOptions::new()).await?;
+    node.add_readiness_check(&words);
 
-    let members = node.clone();
-    let app = Router::new()
-        .route("/members", get(async move || Json(members.view())))
-        .route("/words", get(async |State(words): State<Shared<Words>>| Json(words.read(Words::clone))))
-        .route("/words/{word}", put(say))
-        .with_state(words);
-    let listener = TcpListener::bind(var("HTTP")?).await?;
-    let (view, http) = (node.view(), listener.local_addr()?);
-    println!("{} at {} serves http://{http}", view.local().name(), view.local().addr);
-    let (stop, stopped) = oneshot::channel::<()>();
-    let server = axum::serve(listener, app).with_graceful_shutdown(async { drop(stopped.await) });
-    tokio::spawn(log);
-    let server = tokio::spawn(server.into_future());
-    // On SIGTERM the server ends first, and then the node leaves the cluster.
-    let stop_serving = async move || {
-        drop(stop);
-        server.await
-    };
-    node.shutdown_on_signal(Duration::from_secs(10), stop_serving).await?;
+    let router = Router::new()
+        .route("/readyz", get(readiness))
+        .route("/members", get(async |State(app): State<App>| Json(app.node.view())))
+        .route("/words", get(async |State(app): State<App>| Json(app.words.to_vec())))
+        .route("/words/{word}", put(add_word))
+        .with_state(App { node, words });
+    let listener = TcpListener::bind(env::var("HTTP_ADDR").as_deref().unwrap_or("127.0.0.1:8080")).await?;
+    println!("serving http://{}", listener.local_addr()?);
+
+    let server = axum::serve(listener, router).with_graceful_shutdown(shutdown.stop_serving());
+    shutdown.run(server).await?;
     Ok(())
 }

@@ -1,5 +1,4 @@
-//! Web services with a node in them, as processes: when one is stopped by SIGTERM under load, its
-//! node leaves, and no acknowledged write is lost.
+//! The example `axum` as processes: after SIGTERM under load its node leaves, and no acknowledged write is lost.
 
 use std::{
     collections::BTreeSet,
@@ -41,23 +40,22 @@ struct Service {
 impl Service {
     fn start(program: &Path, name: &str, seeds: &str) -> Self {
         let mut child = Command::new(program)
-            .env("NAME", name)
-            .env("BIND", "127.0.0.1:0")
-            .env("HTTP", "127.0.0.1:0")
-            .env("SEEDS", seeds)
-            .env("CLUSTER_KEY", "000102030405060708090a0b0c0d0e0f")
+            .env("MEMBERLIST_NAME", name)
+            .env("MEMBERLIST_BIND", "127.0.0.1:0")
+            .env("MEMBERLIST_JOIN", seeds)
+            .env("MEMBERLIST_KEY", "000102030405060708090a0b0c0d0e0f")
+            .env("HTTP_ADDR", "127.0.0.1:0")
             .stdout(Stdio::piped())
+            .stderr(Stdio::null())
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        // NAME at ADDR serves http://ADDR
-        let line = lines.find_map(|line| line.ok().filter(|line| line.contains(" serves http://")));
-        let line = line.unwrap_or_else(|| panic!("{name} ends before it serves"));
-        let addr = line.split_whitespace().nth(2).unwrap().to_owned();
-        let http = line.rsplit('/').next().unwrap().to_owned();
+        let http = lines.find_map(|line| Some(line.ok()?.strip_prefix("serving http://")?.to_owned()));
+        let http = http.unwrap_or_else(|| panic!("{name} ends before it serves"));
         // It would block if its output were not read.
         thread::spawn(move || lines.for_each(drop));
-        Self { process: Process(child), addr, http }
+        let own = members(&http).into_iter().find(|member| member["name"] == name).unwrap();
+        Self { process: Process(child), addr: own["addr"].as_str().unwrap().to_owned(), http }
     }
 
     /// Waits until it sees that many members alive.
@@ -66,12 +64,20 @@ impl Service {
     }
 
     fn states(&self) -> Vec<(String, String)> {
-        let (_, body) = http(&self.http, "GET", "/members", "");
-        let view: Value = serde_json::from_str(&body).unwrap_or_else(|error| panic!("{error}: {body}"));
         let text = |value: &Value| value.as_str().unwrap().to_owned();
-        let members = view["members"].as_array().unwrap().iter();
-        members.map(|member| (text(&member["name"]), text(&member["state"]))).collect()
+        members(&self.http).iter().map(|member| (text(&member["name"]), text(&member["state"]))).collect()
     }
+
+    fn has_words(&self, paths: &[String]) -> bool {
+        let words: BTreeSet<String> = serde_json::from_str(&http(&self.http, "GET", "/words", "").1).unwrap();
+        paths.iter().all(|path| words.contains(path.trim_start_matches("words/")))
+    }
+}
+
+fn members(http_addr: &str) -> Vec<Value> {
+    let (_, body) = http(http_addr, "GET", "/members", "");
+    let view: Value = serde_json::from_str(&body).unwrap_or_else(|error| panic!("{error}: {body}"));
+    view["members"].as_array().unwrap().clone()
 }
 
 fn wait(mut done: impl FnMut() -> bool) {
@@ -111,10 +117,9 @@ fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
     acknowledged
 }
 
-/// Stops services of this example under load. `item` is the path of an item, and `has` says whether a
-/// service knows all of these.
-fn stops_are_leaves_and_lose_nothing(example: &str, item: &str, has: impl Fn(&Service, &[String]) -> bool) {
-    let program = programs::example(example);
+#[test]
+fn axum_service_on_plain_tokio_leaves_at_each_stop_and_loses_no_write() {
+    let program = programs::example("axum");
     let a = Service::start(&program, "a", "");
     let b = Service::start(&program, "b", &a.addr);
     a.wait_for_members(2);
@@ -125,7 +130,7 @@ fn stops_are_leaves_and_lose_nothing(example: &str, item: &str, has: impl Fn(&Se
         c.wait_for_members(3);
         let writers: Vec<_> = (0..4)
             .map(|writer| {
-                let (http, path) = (c.http.clone(), format!("{item}{name}"));
+                let (http, path) = (c.http.clone(), format!("words/{name}"));
                 thread::spawn(move || write_until_it_stops(&http, writer, &path))
             })
             .collect();
@@ -140,30 +145,13 @@ fn stops_are_leaves_and_lose_nothing(example: &str, item: &str, has: impl Fn(&Se
         for other in [&a, &b] {
             wait(|| other.states().iter().any(|(known, state)| *known == name && state != "alive"));
             assert!(other.states().contains(&(name.clone(), "left".into())), "{name}: {:?}", other.states());
-            wait(|| has(other, &acknowledged));
+            wait(|| other.has_words(&acknowledged));
         }
     }
     ends.sort();
-    println!("{example}: stops under load took {ends:?}");
+    println!("stops under load took {ends:?}");
     // A server waits half a minute for connections that are not closed.
     assert!(ends[STOPS / 2] < Duration::from_secs(5), "{ends:?}");
-}
-
-#[test]
-fn actix_web_service_leaves_at_each_stop_and_loses_no_write() {
-    stops_are_leaves_and_lose_nothing("service", "items/", |service, names| {
-        let has = |name| http(&service.http, "GET", &format!("/{name}"), "").0.starts_with("http/1.1 200");
-        names.iter().all(has)
-    });
-}
-
-#[test]
-fn axum_service_on_plain_tokio_leaves_at_each_stop_and_loses_no_write() {
-    stops_are_leaves_and_lose_nothing("axum", "words/", |service, names| {
-        let (_, body) = http(&service.http, "GET", "/words", "");
-        let words: BTreeSet<String> = serde_json::from_str(&body).unwrap();
-        names.iter().all(|name| words.contains(name.trim_start_matches("words/")))
-    });
 }
 
 /// Sends this process SIGTERM again and again until `done`, since the node begins to listen for it at

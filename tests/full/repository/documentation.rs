@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 30] = [
+const DOCUMENTS: [&str; 32] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -39,6 +39,7 @@ const DOCUMENTS: [&str; 30] = [
     "docs/operations.md",
     "docs/protocol.md",
     "docs/raft.md",
+    "docs/replacing-redis.md",
     "docs/scheduled-jobs.md",
     "docs/security.md",
     "docs/shared-values.md",
@@ -47,6 +48,7 @@ const DOCUMENTS: [&str; 30] = [
     "docs/testing.md",
     "docs/tour.md",
     "docs/troubleshooting.md",
+    "examples/web_service/README.md",
     "fuzz/README.md",
     "tests/README.md",
     "tests/memberlist-map.md",
@@ -171,6 +173,24 @@ fn the_readme_names_each_example() {
             assert!(README.contains(&row), "{name}");
         }
     }
+}
+
+#[test]
+fn from_env_and_the_guide_have_the_agents_variables() {
+    let variables = |text: &str| -> BTreeSet<String> {
+        let words = text.split(|c: char| !c.is_ascii_uppercase() && c != '_');
+        words
+            .filter_map(|word| word.strip_prefix("MEMBERLIST_"))
+            .filter(|rest| !rest.is_empty())
+            .map(Into::into)
+            .collect()
+    };
+    let [mut agent, library, guide] =
+        ["admin/src/bin/memberlist/settings.rs", "actors/src/assembly/environment.rs", "docs/guide.md"]
+            .map(|path| variables(&read(&root().join(path))));
+    // These configure the agent's own process, and not its node.
+    agent.retain(|name| !["CONFIG", "HTTP", "LOG", "TOKEN"].contains(&name.as_str()));
+    assert_eq!((&library, &guide), (&agent, &agent));
 }
 
 #[test]

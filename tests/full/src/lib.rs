@@ -2,6 +2,7 @@
 
 #[cfg(unix)]
 pub mod agents;
+pub mod balancer;
 pub mod certificates;
 pub mod dns;
 pub mod faulty_proxy;
@@ -17,6 +18,10 @@ pub struct Readme;
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/guide.md")]
 pub struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/replacing-redis.md")]
+pub struct ReplacingRedis;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/messages.md")]

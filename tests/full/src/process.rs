@@ -1,6 +1,6 @@
 //! Child processes of tests, whose output is read line by line, and requests to the web servers in them.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::ops::{Deref, DerefMut};
 use std::process::{Child, ChildStdin, Command, Stdio};
@@ -83,18 +83,42 @@ pub fn read_lines(from: impl Read + Send + 'static, line: impl FnMut(String) -> 
     thread::spawn(move || BufReader::new(from).lines().map_while(Result::ok).all(line));
 }
 
-/// What a web server answers: the status and the headers in lower case, and the body.
+/// The response of a web server.
+#[derive(Debug)]
+pub struct Response {
+    /// The status code.
+    pub status: u16,
+    /// The status line and the headers.
+    pub head: String,
+    /// The body.
+    pub body: String,
+}
+
+/// Sends one request on a new connection. Each line of `headers` must end with CRLF.
+///
+/// # Errors
+///
+/// If the connection fails, or no complete response arrives within a minute.
+pub fn try_http(addr: &str, method: &str, path: &str, headers: &str, body: &str) -> io::Result<Response> {
+    let mut stream = TcpStream::connect(addr)?;
+    stream.set_read_timeout(Some(Duration::from_secs(60)))?;
+    let head = format!("{method} {path} HTTP/1.1\r\nhost: {addr}\r\nconnection: close\r\n{headers}");
+    stream.write_all(format!("{head}content-length: {}\r\n\r\n{body}", body.len()).as_bytes())?;
+    let mut text = String::new();
+    stream.read_to_string(&mut text)?;
+    let response = text.split_once("\r\n\r\n").and_then(|(head, body)| {
+        let status = head.split(' ').nth(1)?.parse().ok()?;
+        Some(Response { status, head: head.to_owned(), body: body.to_owned() })
+    });
+    response.ok_or_else(|| io::Error::other(format!("incomplete response: {text:?}")))
+}
+
+/// Sends one request, and returns the status line with the headers in lower case, and the body.
 ///
 /// # Panics
 ///
-/// If it does not answer within a minute.
+/// If [`try_http`] fails.
 pub fn http(addr: &str, method: &str, path: &str, body: &str) -> (String, String) {
-    let mut stream = TcpStream::connect(addr).expect("it listens");
-    stream.set_read_timeout(Some(Duration::from_secs(60))).expect("a time");
-    let head = format!("{method} {path} HTTP/1.1\r\nhost: {addr}\r\nconnection: close");
-    write!(stream, "{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).expect("it reads");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("it answers");
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head and a body");
-    (head.to_lowercase(), body.to_owned())
+    let response = try_http(addr, method, path, "", body).expect("the server responds");
+    (response.head.to_lowercase(), response.body)
 }

@@ -1,0 +1,92 @@
+//! One keyed actor for each user's cart. A cart survives a deploy, but not a crash of the replica that hosts it.
+
+use std::time::Duration;
+
+use actix::{Actor, Context, Handler, Message, MessageResult};
+use actix_memberlist::{Cluster, Json, PeerMessage};
+use actix_memberlist_services::{Keyed, RegisterError, Services};
+use actix_web::error::ErrorPayloadTooLarge;
+use actix_web::web::{self, Data, Path};
+use actix_web::{Result, get, post};
+use serde::{Deserialize, Serialize};
+
+use crate::shop::{ASK_TIMEOUT, http_error};
+
+/// A cart is dropped after this time without a request.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// The total length of a cart's items. The limit keeps the cart small enough to be handed over.
+const MAX_BYTES: usize = 256 << 10;
+
+/// Adds an item. The result is all items, or `None` if the cart is full.
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Option<Vec<String>>")]
+#[peer_message(kind = "shop.AddItem/1")]
+struct AddItem(String);
+
+#[derive(Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "Vec<String>")]
+#[peer_message(kind = "shop.ListItems/1")]
+struct ListItems;
+
+/// The actor of one user, and also the state that moves with it.
+#[derive(Default, Message, PeerMessage, Serialize, Deserialize)]
+#[rtype(result = "()")]
+#[peer_message(kind = "shop.Cart/1")]
+struct Cart {
+    items: Vec<String>,
+}
+
+impl Actor for Cart {
+    type Context = Context<Self>;
+}
+
+impl Handler<AddItem> for Cart {
+    type Result = Option<Vec<String>>;
+
+    fn handle(&mut self, AddItem(item): AddItem, _: &mut Context<Self>) -> Self::Result {
+        if self.items.iter().map(String::len).sum::<usize>() + item.len() > MAX_BYTES {
+            return None;
+        }
+        self.items.push(item);
+        Some(self.items.clone())
+    }
+}
+
+impl Handler<ListItems> for Cart {
+    type Result = MessageResult<ListItems>;
+
+    fn handle(&mut self, _: ListItems, _: &mut Context<Self>) -> Self::Result {
+        MessageResult(self.items.clone())
+    }
+}
+
+pub(crate) struct Carts(Keyed);
+
+impl Carts {
+    pub(crate) fn start(node: &Cluster, services: &Services) -> Result<Self, RegisterError> {
+        let carts = services
+            .keyed("cart", async |_user| Ok(Cart::default()))
+            .handles::<AddItem>()
+            .handles::<ListItems>()
+            .idle(IDLE_TIMEOUT)
+            // With `Json`, a later release can add fields to the cart.
+            .hand_over(|cart| Json(std::mem::take(cart)), |cart, Json(saved)| *cart = saved)
+            .start()?;
+        node.add_readiness_check(&carts);
+        Ok(Self(carts))
+    }
+}
+
+#[post("/carts/{user}/{item}")]
+pub(crate) async fn add(carts: Data<Carts>, path: Path<(String, String)>) -> Result<web::Json<Vec<String>>> {
+    let (user, item) = path.into_inner();
+    let items = carts.0.at(&user).ask(&AddItem(item), ASK_TIMEOUT).await.map_err(http_error)?;
+    items.map(web::Json).ok_or_else(|| ErrorPayloadTooLarge("the cart is full"))
+}
+
+#[get("/carts/{user}")]
+pub(crate) async fn list(carts: Data<Carts>, user: Path<String>) -> Result<web::Json<Vec<String>>> {
+    let items = carts.0.at(&user).ask(&ListItems, ASK_TIMEOUT).await.map_err(http_error)?;
+    Ok(web::Json(items))
+}

@@ -1,0 +1,108 @@
+# The web service as a Deployment. Build an image named `web-service` that runs it, and create the cluster's key:
+#   kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)"
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: web-service
+spec:
+  replicas: 3
+  strategy:
+    # A successor is ready before a pod stops, so there is always a replica to hand over to.
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  selector:
+    matchLabels: { app: web-service }
+  template:
+    metadata:
+      labels: { app: web-service }
+    spec:
+      # Five seconds more than the shutdown deadline in main.rs. The service drains by itself, so it needs no preStop hook.
+      terminationGracePeriodSeconds: 20
+      # The replicas hold the only copies of the sessions, so one failed host should not take all of them.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: web-service }
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 65532
+        fsGroup: 65532
+        seccompProfile: { type: RuntimeDefault }
+      containers:
+        - name: web-service
+          image: web-service
+          imagePullPolicy: IfNotPresent
+          env:
+            - { name: MEMBERLIST_NAME, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: MEMBERLIST_BIND, valueFrom: { fieldRef: { fieldPath: status.podIP } } }
+            - { name: MEMBERLIST_JOIN, value: "web-service-peers:7946" }
+            - { name: MEMBERLIST_KEY, valueFrom: { secretKeyRef: { name: web-service, key: key } } }
+            # In a cluster with only IPv6, use "[::]:8080".
+            - { name: HTTP_ADDR, value: "0.0.0.0:8080" }
+            - { name: DATA_DIR, value: /data }
+          ports:
+            - { name: http, containerPort: 8080 }
+            - { name: gossip-tcp, containerPort: 7946, protocol: TCP }
+            - { name: gossip-udp, containerPort: 7946, protocol: UDP }
+          # Opening the shared maps can take ten seconds if no peer answers.
+          startupProbe:
+            httpGet: { path: /livez, port: http }
+            periodSeconds: 1
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: { path: /livez, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+          readinessProbe:
+            httpGet: { path: /readyz, port: http }
+            periodSeconds: 1
+            failureThreshold: 2
+          # There is no CPU limit, because a throttled replica answers its peers' probes late.
+          resources:
+            requests: { cpu: 100m, memory: 256Mi }
+            limits: { memory: 512Mi }
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: data, mountPath: /data }
+      volumes:
+        # This volume outlasts restarts of the containers, but not the pod. For flags that must survive the deletion of
+        # all pods, use a StatefulSet with a volume claim for each pod.
+        - { name: data, emptyDir: {} }
+---
+# Clients use this Service. Keep /metrics out of your Ingress, because it names the replicas.
+apiVersion: v1
+kind: Service
+metadata:
+  name: web-service
+spec:
+  selector: { app: web-service }
+  ports:
+    - { name: http, port: 80, targetPort: http }
+---
+# The replicas find each other through the DNS records of this Service.
+apiVersion: v1
+kind: Service
+metadata:
+  name: web-service-peers
+spec:
+  clusterIP: None
+  # A replica must find its peers before it can become ready.
+  publishNotReadyAddresses: true
+  selector: { app: web-service }
+  ports:
+    - { name: gossip-tcp, port: 7946, protocol: TCP }
+    - { name: gossip-udp, port: 7946, protocol: UDP }
+---
+# Draining hosts evicts one replica at a time.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: web-service
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: { app: web-service }

@@ -1,0 +1,42 @@
+//! The service's own environment variables. The library reads those that start with `MEMBERLIST_`.
+
+use std::env::{self, VarError};
+use std::path::PathBuf;
+use std::time::Duration;
+
+pub(crate) struct Settings {
+    pub(crate) http_addr: String,
+    /// Without a directory, the flags do not survive a stop of all replicas.
+    pub(crate) data_dir: Option<PathBuf>,
+    pub(crate) job_period: Duration,
+    pub(crate) job_work: Duration,
+}
+
+impl Settings {
+    pub(crate) fn from_env() -> Result<Self, String> {
+        let job_period = seconds("JOB_PERIOD_SECS")?.unwrap_or(Duration::from_secs(60));
+        if job_period.is_zero() {
+            return Err("JOB_PERIOD_SECS must be more than 0".into());
+        }
+        Ok(Self {
+            http_addr: variable("HTTP_ADDR")?.unwrap_or_else(|| "127.0.0.1:8080".into()),
+            data_dir: variable("DATA_DIR")?.map(PathBuf::from),
+            job_period,
+            job_work: seconds("JOB_WORK_SECS")?.unwrap_or(Duration::from_secs(1)),
+        })
+    }
+}
+
+fn variable(name: &str) -> Result<Option<String>, String> {
+    match env::var(name) {
+        Ok(value) => Ok(Some(value.trim().to_owned()).filter(|value| !value.is_empty())),
+        Err(VarError::NotPresent) => Ok(None),
+        Err(error) => Err(format!("{name}: {error}")),
+    }
+}
+
+fn seconds(name: &str) -> Result<Option<Duration>, String> {
+    let Some(value) = variable(name)? else { return Ok(None) };
+    let duration = value.parse().ok().and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
+    duration.map(Some).ok_or_else(|| format!("{name} must be a number of seconds, but is {value:?}"))
+}

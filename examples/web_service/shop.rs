@@ -1,0 +1,63 @@
+//! The application without its HTTP server, so that tests can run it on a cluster in virtual time.
+
+use std::error::Error;
+use std::time::Duration;
+
+use actix_memberlist::Cluster;
+use actix_memberlist_services::session::ClusterSessionStore;
+use actix_memberlist_services::{KeyedError, NotHandled, Services};
+use actix_web::dev::HttpServiceFactory;
+use actix_web::error::{ErrorServiceUnavailable, ErrorUriTooLong};
+use actix_web::web::{self, Data};
+
+use crate::carts::{self, Carts};
+use crate::flags::{self, Flags};
+use crate::rate_limit::{self, RateLimit};
+use crate::settings::Settings;
+use crate::{job, sessions};
+
+/// Long enough for a request to wait until a crashed replica is declared dead and its keys have moved.
+pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Clone)]
+pub(crate) struct Shop {
+    sessions: ClusterSessionStore,
+    flags: Data<Flags>,
+    rate_limit: Data<RateLimit>,
+    carts: Data<Carts>,
+}
+
+impl Shop {
+    /// Starts every feature. Each of them adds its own readiness check to the node.
+    pub(crate) async fn start(node: &Cluster, settings: &Settings) -> Result<Self, Box<dyn Error>> {
+        let (sessions, flags) =
+            tokio::try_join!(sessions::open(node), Flags::open(node, settings.data_dir.as_deref()))?;
+        let services = Services::start(node).await?;
+        job::schedule(&services, settings.job_period, settings.job_work)?;
+        Ok(Self {
+            sessions,
+            flags: Data::new(flags),
+            rate_limit: Data::new(RateLimit::start(node, &services)?),
+            carts: Data::new(Carts::start(node, &services)?),
+        })
+    }
+
+    pub(crate) fn routes(&self) -> impl HttpServiceFactory + use<> {
+        web::scope("")
+            .app_data(self.flags.clone())
+            .app_data(self.rate_limit.clone())
+            .app_data(self.carts.clone())
+            .service((sessions::log_in, sessions::current_user, sessions::log_out))
+            .service((flags::set, flags::get))
+            .service(rate_limit::limited)
+            .service((carts::add, carts::list))
+            .wrap(sessions::middleware(&self.sessions))
+    }
+}
+
+pub(crate) fn http_error(error: KeyedError) -> actix_web::Error {
+    match error {
+        KeyedError::Never(NotHandled::LongKey(_)) => ErrorUriTooLong(error),
+        _ => ErrorServiceUnavailable(error),
+    }
+}

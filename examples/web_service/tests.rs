@@ -1,0 +1,171 @@
+//! The service's routes on a cluster in virtual time: `cargo test --example web_service --features web-tests`.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use actix_memberlist::testing::{Deploy, TestCluster};
+use actix_memberlist::{Cluster, cluster_test};
+use actix_web::App;
+use actix_web::cookie::Cookie;
+use actix_web::http::{Method, StatusCode};
+use actix_web::test::{TestRequest, call_service, init_service, read_body};
+
+use crate::settings::Settings;
+use crate::shop::Shop;
+
+async fn app(node: Cluster) -> Shop {
+    let settings = Settings {
+        http_addr: String::new(),
+        data_dir: None,
+        job_period: Duration::from_secs(10),
+        job_work: Duration::from_secs(2),
+    };
+    Shop::start(&node, &settings).await.expect("the shop starts")
+}
+
+/// A browser behind a load balancer. Each request goes to the next ready replica.
+struct Client {
+    cluster: TestCluster,
+    requests: Cell<usize>,
+    cookie: RefCell<Option<Cookie<'static>>>,
+}
+
+impl Client {
+    fn new(cluster: &TestCluster) -> Self {
+        Self { cluster: cluster.clone(), requests: Cell::new(0), cookie: RefCell::new(None) }
+    }
+
+    async fn send(&self, method: Method, path: &str, body: &str) -> (StatusCode, String) {
+        let mut request = TestRequest::with_uri(path).method(method).set_payload(body.to_owned());
+        if let Some(cookie) = self.cookie.borrow().clone() {
+            request = request.cookie(cookie);
+        }
+        let mut replicas = self.cluster.replicas();
+        replicas.retain(|replica| replica.is_ready());
+        let number = self.requests.replace(self.requests.get() + 1);
+        let shop: Shop = replicas[number % replicas.len()].app();
+
+        let service = init_service(App::new().service(shop.routes())).await;
+        let response = call_service(&service, request.to_request()).await;
+        if let Some(cookie) = response.response().cookies().next() {
+            self.cookie.replace(Some(cookie.into_owned()));
+        }
+        let status = response.status();
+        (status, String::from_utf8_lossy(&read_body(response).await).into_owned())
+    }
+
+    async fn status(&self, path: &str) -> StatusCode {
+        self.send(Method::GET, path, "").await.0
+    }
+
+    /// Sends a request that must succeed, and returns the response's body.
+    async fn ok(&self, method: Method, path: &str, body: &str) -> String {
+        let (status, body) = self.send(method, path, body).await;
+        assert_eq!(status, StatusCode::OK, "{path}: {body}");
+        body
+    }
+}
+
+#[cluster_test]
+async fn login_and_logout_are_visible_on_every_replica(cluster: TestCluster) {
+    cluster.start(3, app).await;
+    let client = Client::new(&cluster);
+    assert_eq!(client.status("/me").await, StatusCode::UNAUTHORIZED);
+
+    client.ok(Method::POST, "/login/ann", "").await;
+    for _ in 0..3 {
+        assert_eq!(client.ok(Method::GET, "/me", "").await, "ann");
+    }
+
+    let old_cookie = client.cookie.borrow().clone();
+    client.ok(Method::POST, "/logout", "").await;
+    for _ in 0..3 {
+        client.cookie.replace(old_cookie.clone());
+        assert_eq!(client.status("/me").await, StatusCode::UNAUTHORIZED);
+    }
+}
+
+#[cluster_test]
+async fn rate_limit_counts_a_minute_from_the_first_request_across_a_deploy(cluster: TestCluster) {
+    cluster.start(3, app).await;
+    let client = Client::new(&cluster);
+    let window_ends = cluster.now() + Duration::from_secs(60);
+    for request in 0..100 {
+        client.ok(Method::GET, "/limited/ann", "").await;
+        if request == 50 {
+            cluster.rolling_deploy(app).await;
+        }
+    }
+    let remaining = window_ends.duration_since(cluster.now()).expect("the deploy takes less than a minute");
+    cluster.run_for(remaining - Duration::from_secs(1)).await;
+    assert_eq!(client.status("/limited/ann").await, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(client.status("/limited/bob").await, StatusCode::OK);
+
+    cluster.run_for(Duration::from_secs(2)).await;
+    assert_eq!(client.status("/limited/ann").await, StatusCode::OK);
+}
+
+#[cluster_test(seeds = 5)]
+async fn deploys_under_traffic_lose_nothing(cluster: TestCluster) {
+    cluster.start(3, app).await;
+    let client = Client::new(&cluster);
+    client.ok(Method::POST, "/login/ann", "").await;
+    client.ok(Method::PUT, "/flags/theme", "dark").await;
+
+    let is_deploying = Cell::new(true);
+    let deploys = async {
+        let mut all_together = Deploy::default();
+        all_together.batch_size = 3;
+        for deploy in [Deploy::default(), all_together] {
+            for report in cluster.deploy(&deploy, app).await {
+                assert_eq!((report.lost_states, report.lost_maps), (0, Vec::new()));
+            }
+        }
+        is_deploying.set(false);
+    };
+    let traffic = async {
+        let mut items = Vec::new();
+        while is_deploying.get() {
+            items.push(format!("item-{}", items.len()));
+            let cart = client.ok(Method::POST, &format!("/carts/ann/{}", items[items.len() - 1]), "").await;
+            assert_eq!(cart, serde_json::json!(items).to_string());
+            assert_eq!(client.ok(Method::GET, "/me", "").await, "ann");
+            assert_eq!(client.ok(Method::GET, "/flags/theme", "").await, "dark");
+            cluster.run_for(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::join!(deploys, traffic);
+
+    let job = &cluster.node(0).metrics().schedules["report"];
+    assert!(job.last_success.is_some() && job.overdue.is_zero(), "{job:?}");
+}
+
+#[cluster_test]
+async fn sessions_and_flags_survive_two_crashes_in_a_row(cluster: TestCluster) {
+    cluster.start(3, app).await;
+    let client = Client::new(&cluster);
+    client.ok(Method::POST, "/login/ann", "").await;
+    client.ok(Method::PUT, "/flags/theme", "dark").await;
+
+    for _ in 0..2 {
+        cluster.kill(0).await;
+        assert_eq!(client.ok(Method::GET, "/me", "").await, "ann");
+        assert_eq!(client.ok(Method::GET, "/flags/theme", "").await, "dark");
+        cluster.run_for(Duration::from_secs(1)).await;
+        client.ok(Method::POST, "/carts/ann/tea", "").await;
+    }
+}
+
+#[cluster_test]
+async fn wrong_requests_get_client_errors(cluster: TestCluster) {
+    cluster.start(1, app).await;
+    let client = Client::new(&cluster);
+    assert_eq!(client.status("/flags/unknown").await, StatusCode::NOT_FOUND);
+    assert_eq!(client.status(&format!("/carts/{}", "x".repeat(2000))).await, StatusCode::URI_TOO_LONG);
+
+    let add_large_item = format!("/carts/ann/{}", "x".repeat(60_000));
+    for _ in 0..4 {
+        client.ok(Method::POST, &add_large_item, "").await;
+    }
+    assert_eq!(client.send(Method::POST, &add_large_item, "").await.0, StatusCode::PAYLOAD_TOO_LARGE);
+}

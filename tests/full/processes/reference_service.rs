@@ -1,0 +1,122 @@
+//! The example `web_service` as processes behind a load balancer.
+
+mod replicas;
+mod traffic;
+
+use std::process::Command;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+
+use memberlist_full_tests::process::http;
+use memberlist_full_tests::programs;
+
+use self::replicas::{Deployment, KEY, Replica, wait_until};
+use self::traffic::Client;
+
+/// Ends the traffic when it is dropped, so that a failed deploy does not leave the test hanging.
+struct StopTraffic<'a>(&'a AtomicBool);
+
+impl Drop for StopTraffic<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+/// Replaces all replicas three times, and returns the last ones.
+fn deploy_in_three_ways(deployment: &Deployment, replicas: Vec<Replica>) -> Vec<Replica> {
+    // As a StatefulSet does: each replica stops, and starts again with its name, address and disk.
+    let restart = |old: Replica| {
+        let identity = old.identity();
+        old.terminate();
+        deployment.start(&[identity])
+    };
+    let replicas: Vec<_> = replicas.into_iter().flat_map(restart).collect();
+
+    // As a Deployment does: a replica with a new name is ready before an old one stops.
+    let replace = |(old, identity): (Replica, usize)| {
+        let new = deployment.start(&[identity]);
+        old.terminate();
+        new
+    };
+    let replicas: Vec<_> = replicas.into_iter().zip(3..6).flat_map(replace).collect();
+
+    // As a blue-green deploy does: all new replicas start, and then all old ones stop together.
+    let new = deployment.start(&[6, 7, 8]);
+    terminate_all(replicas);
+    new
+}
+
+fn terminate_all(replicas: Vec<Replica>) {
+    thread::scope(|scope| replicas.into_iter().for_each(|replica| drop(scope.spawn(|| replica.terminate()))));
+}
+
+#[test]
+fn deploys_under_traffic_cause_no_error_and_lose_nothing() {
+    let deployment = Deployment::new(1);
+    let replicas = deployment.start(&[0, 1, 2]);
+    wait_until("the first run of the job", || !deployment.finished_jobs().is_empty());
+
+    let is_done = AtomicBool::new(false);
+    let client = Client { addr: deployment.balancer.addr(), is_done: &is_done };
+    let _replicas = thread::scope(|scope| {
+        let _stop = StopTraffic(&is_done);
+        scope.spawn(|| client.use_sessions());
+        scope.spawn(|| client.fill_carts("ann"));
+        scope.spawn(|| client.fill_carts("bob"));
+        scope.spawn(|| client.exceed_rate_limits());
+        scope.spawn(|| client.change_flags());
+        deploy_in_three_ways(&deployment, replicas)
+    });
+
+    let runs = deployment.finished_jobs().len();
+    wait_until("a run of the job on the last replicas", || deployment.finished_jobs().len() > runs);
+    let finished = deployment.finished_jobs();
+    assert!(finished.windows(2).all(|pair| pair[1] == pair[0] + 1), "skipped or repeated runs: {finished:?}");
+    for words in ["ERROR", "were lost", "has not stopped in time"] {
+        assert_eq!(deployment.log_lines_with(words), [""; 0]);
+    }
+}
+
+#[test]
+fn flags_survive_a_stop_and_then_a_crash_of_all_replicas() {
+    let deployment = Deployment::new(2);
+    let mut replicas = deployment.start(&[0, 1, 2]);
+    for (value, stop_all) in [("dark", terminate_all as fn(_)), ("light", drop)] {
+        let (head, _) = http(&replicas[0].http_addr, "PUT", "/flags/theme", value);
+        assert!(head.starts_with("http/1.1 200"), "{head}");
+        stop_all(replicas);
+
+        replicas = deployment.start(&[0, 1, 2]);
+        for replica in &replicas {
+            assert_eq!(http(&replica.http_addr, "GET", "/flags/theme", "").1, value);
+        }
+    }
+}
+
+#[test]
+fn wrong_environment_ends_the_process_with_the_name_of_the_variable() {
+    let short_key = &KEY[1..];
+    for (variable, value) in [
+        ("MEMBERLIST_KEY", short_key),
+        ("MEMBERLIST_NAME", ""),
+        ("MEMBERLIST_BIND", "127.0.0.1:70000"),
+        ("MEMBERLIST_JOIN", "127.0.0.1:port"),
+        ("MEMBERLIST_PRESET", KEY),
+        ("HTTP_ADDR", "8080"),
+        ("DATA_DIR", "/dev/null/data"),
+        ("JOB_PERIOD_SECS", "0"),
+        ("JOB_WORK_SECS", "1s"),
+    ] {
+        let mut command = Command::new(programs::example("web_service"));
+        command.env_clear().env("MEMBERLIST_NAME", "web").env("MEMBERLIST_BIND", "127.0.0.1:0");
+        let output = command.env("HTTP_ADDR", "127.0.0.1:0").env(variable, value).output().unwrap();
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert_eq!(output.status.code(), Some(1), "{variable}: {stderr}");
+        assert!(
+            stderr.lines().any(|line| line.starts_with("Error: ") && line.contains(variable)),
+            "{stderr}"
+        );
+        assert!(!stderr.contains(short_key), "{variable}: {stderr}");
+    }
+}

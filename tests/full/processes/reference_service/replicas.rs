@@ -1,0 +1,144 @@
+//! Starts and stops the replicas, and collects their output.
+
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use memberlist_full_tests::balancer::Balancer;
+use memberlist_full_tests::process::{Process, read_lines, try_http};
+use memberlist_full_tests::programs;
+use memberlist_tests::directory::Directory;
+use nix::sys::signal::Signal;
+
+pub const KEY: &str = "8f1c5be2a97d4e0b6c3f2a1d9e8b7c60";
+
+/// Each identity has a name and a disk. Identities take turns at these many IP addresses, as pods do.
+const HOSTS: usize = 6;
+
+/// Both ports are below the range of ephemeral ports, so they stay free while a replica restarts.
+const GOSSIP_PORT: u16 = 17946;
+const HTTP_PORT: u16 = 18080;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+type Lines = Arc<Mutex<Vec<String>>>;
+
+pub struct Deployment {
+    pub balancer: Balancer,
+    hosts: Vec<String>,
+    disks: Directory,
+    stdout: Lines,
+    log: Lines,
+}
+
+impl Deployment {
+    /// Tests that run concurrently need different numbers, from 1 to 30.
+    pub fn new(number: usize) -> Self {
+        let [.., high, low] = std::process::id().to_be_bytes();
+        let hosts: Vec<_> =
+            (0..HOSTS).map(|host| format!("127.{}.{low}.{}", high | 1, number * 8 + host)).collect();
+        let balancer = Balancer::start(hosts.iter().map(|host| format!("{host}:{HTTP_PORT}")));
+        Self { balancer, hosts, disks: Directory::new(), stdout: Lines::default(), log: Lines::default() }
+    }
+
+    /// Starts replicas concurrently, and waits until the balancer uses them.
+    pub fn start(&self, identities: &[usize]) -> Vec<Replica> {
+        let http_addr = |identity| format!("{}:{HTTP_PORT}", self.hosts[identity % HOSTS]);
+        let is_ready = |identity: &usize| self.balancer.is_ready(&http_addr(*identity));
+        wait_until("the removal of earlier replicas", || !identities.iter().any(is_ready));
+        let start =
+            |&identity| Replica { process: self.spawn(identity), identity, http_addr: http_addr(identity) };
+        let replicas = identities.iter().map(start).collect();
+        wait_until("readiness", || identities.iter().all(is_ready));
+        replicas
+    }
+
+    fn spawn(&self, identity: usize) -> Process {
+        let (name, host) = (format!("web-{identity}"), &self.hosts[identity % HOSTS]);
+        let seeds: Vec<_> = self.hosts.iter().map(|host| format!("{host}:{GOSSIP_PORT}")).collect();
+        let mut command = Command::new(programs::example("web_service"));
+        command
+            .env_clear()
+            .env("MEMBERLIST_NAME", &name)
+            .env("MEMBERLIST_BIND", format!("{host}:{GOSSIP_PORT}"))
+            .env("MEMBERLIST_JOIN", seeds.join(","))
+            .env("MEMBERLIST_KEY", KEY)
+            .env("HTTP_ADDR", format!("{host}:{HTTP_PORT}"))
+            .env("DATA_DIR", self.disks.file(&name))
+            .env("JOB_PERIOD_SECS", "1")
+            .env("JOB_WORK_SECS", "0.6")
+            .env("NO_COLOR", "1")
+            .stderr(Stdio::piped());
+        let (stdout, log) = (self.stdout.clone(), self.log.clone());
+        let mut process = Process::reading(&mut command, move |line| append(&stdout, line));
+        read_lines(process.stderr.take().unwrap(), move |line| append(&log, format!("{name}: {line}")));
+        process
+    }
+
+    /// Returns the scheduled times of the runs that have finished, in ascending order.
+    pub fn finished_jobs(&self) -> Vec<u64> {
+        let time = |line: &String| line.strip_prefix("job finished ").unwrap().parse().unwrap();
+        let mut times: Vec<_> = self.stdout.lock().unwrap().iter().map(time).collect();
+        times.sort_unstable();
+        times
+    }
+
+    pub fn log_lines_with(&self, words: &str) -> Vec<String> {
+        self.log.lock().unwrap().iter().filter(|line| line.contains(words)).cloned().collect()
+    }
+}
+
+impl Drop for Deployment {
+    /// The test harness shows the log if the test has failed.
+    fn drop(&mut self) {
+        eprintln!("{}", self.log_lines_with("").join("\n"));
+    }
+}
+
+fn append(lines: &Lines, line: String) -> bool {
+    lines.lock().unwrap().push(line);
+    true
+}
+
+/// A process, which is killed on drop.
+pub struct Replica {
+    process: Process,
+    identity: usize,
+    pub http_addr: String,
+}
+
+impl Replica {
+    pub fn identity(&self) -> usize {
+        self.identity
+    }
+
+    /// Sends SIGTERM, and checks that the replica reports "not ready", keeps serving, and exits successfully.
+    pub fn terminate(mut self) {
+        let get = |path| try_http(&self.http_addr, "GET", path, "", "").map(|response| response.status).ok();
+        let signalled = Instant::now();
+        self.process.signal(Signal::SIGTERM);
+        wait_until("the probe to fail", || get("/readyz") != Some(200));
+        assert_eq!((get("/readyz"), get("/me")), (Some(503), Some(401)));
+        wait_until("the server to stop", || {
+            get("/readyz").inspect(|status| assert_eq!(*status, 503)).is_none()
+        });
+        assert!(
+            signalled.elapsed() >= Duration::from_secs(1),
+            "it served for only {:?}",
+            signalled.elapsed()
+        );
+        wait_until("the exit", || self.process.try_wait().unwrap().is_some());
+        assert!(self.process.wait().unwrap().success());
+        eprintln!("web-{} exited {:?} after SIGTERM", self.identity, signalled.elapsed());
+    }
+}
+
+pub fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_done() {
+        assert!(Instant::now() < deadline, "timed out waiting for {what}");
+        thread::sleep(POLL_INTERVAL);
+    }
+}
