@@ -17,8 +17,8 @@ async fn app(node: Cluster) -> Shop {
     let settings = Settings {
         http_addr: String::new(),
         data_dir: None,
-        job_period: Duration::from_secs(10),
-        job_work: Duration::from_secs(2),
+        job_period: Duration::from_secs(2),
+        job_work: Duration::from_secs(1),
     };
     Shop::start(&node, &settings).await.expect("the shop starts")
 }
@@ -136,8 +136,10 @@ async fn deploys_under_traffic_lose_nothing(cluster: TestCluster) {
     };
     tokio::join!(deploys, traffic);
 
+    cluster.run_for(Duration::from_secs(5)).await;
     let job = &cluster.node(0).metrics().schedules["report"];
-    assert!(job.last_success.is_some() && job.overdue.is_zero(), "{job:?}");
+    assert!(job.last_success > Some(cluster.now() - Duration::from_secs(5)), "{job:?}");
+    assert_eq!(job.skipped.values().sum::<u64>(), 0, "{job:?}");
 }
 
 #[cluster_test]

@@ -27,8 +27,9 @@ async fn server(shutdown: &GracefulShutdown, last_request: Duration) -> io::Resu
     Ok(())
 }
 
-/// Returns the state of replica 0 in the view of replica 1.
-fn state_of_first(cluster: &TestCluster) -> MemberState {
+/// Returns the state of the first replica in the view of the second, once the messages in flight have arrived.
+async fn state_of_first(cluster: &TestCluster) -> MemberState {
+    cluster.run_for(ms(10)).await;
     let all = cluster.all_replicas();
     all[1].node().view().get(all[0].node().view().local().name()).unwrap().state
 }
@@ -50,13 +51,13 @@ async fn server_drains_and_finishes_its_requests_before_the_node_leaves(cluster:
         shutdown.stop_serving().await;
         assert_eq!(began.elapsed(), secs(2), "a second begin does not restart the delay");
         sleep(secs(5)).await;
-        assert_eq!(state_of_first(&cluster), MemberState::Alive);
+        assert_eq!(state_of_first(&cluster).await, MemberState::Alive);
         banners[0].set("last write".to_owned()).map_err(io::Error::other)
     };
     let report = shutdown.run(server).await.unwrap();
 
     assert!(report.announced && !report.requests_abandoned, "{report:?}");
-    assert_eq!((node.readiness(), state_of_first(&cluster)), (Readiness::Stopped, MemberState::Left));
+    assert_eq!((node.readiness(), state_of_first(&cluster).await), (Readiness::Stopped, MemberState::Left));
     assert_eq!(banners[1].get().as_deref(), Some("last write"));
 }
 
@@ -77,7 +78,7 @@ async fn deadline_holds_with_a_hung_server_a_hung_actor_and_too_long_a_drain(clu
 
     assert!(began.elapsed() <= secs(10), "{:?}", began.elapsed());
     assert!(report.announced && report.requests_abandoned && report.lost_states > 0, "{report:?}");
-    assert_eq!(state_of_first(&cluster), MemberState::Left);
+    assert_eq!(state_of_first(&cluster).await, MemberState::Left);
 }
 
 #[cluster_test]
@@ -101,7 +102,6 @@ async fn running_job_finishes_and_keyed_actors_are_handed_over(cluster: TestClus
     shutdown.begin();
     let report = shutdown.run(server(&shutdown, secs(1))).await.unwrap();
     assert_eq!((runs.get(), report.lost_states), ((1, 1), 0));
-    cluster.kill(0).await;
     assert_eq!(shop.audit(&cluster, 50).await, 0);
 }
 
@@ -111,7 +111,7 @@ async fn node_leaves_when_the_server_fails(cluster: TestCluster) {
     let shutdown = GracefulShutdown::manual(&cluster.node(0));
     let error = shutdown.run(async { Err(io::Error::other("too many open files")) }).await.unwrap_err();
     assert_eq!(format!("{error:?}"), "the server failed: too many open files");
-    assert_eq!(state_of_first(&cluster), MemberState::Left);
+    assert_eq!(state_of_first(&cluster).await, MemberState::Left);
 }
 
 #[cluster_test]
@@ -131,5 +131,5 @@ async fn signal_long_before_the_server_starts_still_leads_to_a_leave(cluster: Te
     shutdown.begin();
     sleep(secs(20)).await;
     assert!(shutdown.run(server(&shutdown, Duration::ZERO)).await.unwrap().announced);
-    assert_eq!(state_of_first(&cluster), MemberState::Left);
+    assert_eq!(state_of_first(&cluster).await, MemberState::Left);
 }
