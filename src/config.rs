@@ -205,7 +205,7 @@ impl Default for Config {
 }
 
 /// The error for a setting that is out of its range.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}; allowed: {limit}")]
 pub struct ConfigError {
     /// The name of the setting, or of the builder's method.
@@ -215,6 +215,8 @@ pub struct ConfigError {
     /// The allowed values.
     pub limit: String,
 }
+
+crate::debug_as_display!(ConfigError);
 
 impl ConfigError {
     /// The error for a `field` that is `value` and should be `limit`.

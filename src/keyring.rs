@@ -195,7 +195,7 @@ impl FromStr for Key {
 }
 
 /// The reason why a key, or an operation with one, is refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
     /// It is not in the ring.
@@ -225,6 +225,8 @@ pub enum KeyError {
     #[error("nothing has changed, because the keyring file cannot be written: {0}")]
     NotKept(io::ErrorKind),
 }
+
+crate::debug_as_display!(KeyError);
 
 /// The keys of a node. The first is the primary one, which encrypts; all of them decrypt.
 #[derive(Clone, Debug, PartialEq, Eq)]

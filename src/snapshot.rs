@@ -114,7 +114,7 @@ impl LabelChange {
 }
 
 /// The reason why a snapshot, or a part of it, is not used.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
     /// A part is missing, or differs from what was written.
@@ -143,6 +143,8 @@ pub enum SnapshotError {
         expected: String,
     },
 }
+
+crate::debug_as_display!(SnapshotError);
 
 impl SnapshotError {
     /// Whether the file may be overwritten, which it may not if it belongs to something else.

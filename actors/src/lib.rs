@@ -148,6 +148,8 @@ pub use joining::resolve::DnsResolver;
 pub use memberlist_protocol::config;
 pub use memberlist_protocol::config::Config;
 pub use memberlist_protocol::config::address::{AddressError, BindAddr, Seed};
+#[doc(hidden)]
+pub use memberlist_protocol::debug_as_display;
 pub use memberlist_protocol::detector::round_trip::ProbeStats;
 pub use memberlist_protocol::keyring::{EncryptionMode, Key, KeyError, KeyId};
 pub use memberlist_protocol::membership::accusation::{AccusationOutcome, MemberAccusations};

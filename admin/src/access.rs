@@ -29,7 +29,7 @@ impl fmt::Debug for Token {
 }
 
 /// The reason why a text is not a valid token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
     /// It can be guessed.
@@ -39,6 +39,8 @@ pub enum TokenError {
     #[error("a token has letters, digits and signs of ASCII alone, and no blanks")]
     Characters,
 }
+
+actix_memberlist::debug_as_display!(TokenError);
 
 impl FromStr for Token {
     type Err = TokenError;

@@ -1,7 +1,7 @@
 //! The error of a request to the voters.
 
 /// The error of a write, a read or a change of the voters. Each variant has the reason in words.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RaftError {
     /// No leader took the request in time. It has no effect, now or later, and can be repeated.
@@ -14,3 +14,5 @@ pub enum RaftError {
     #[error("perhaps done: {0}")]
     Unknown(String),
 }
+
+memberlist_protocol::debug_as_display!(RaftError);

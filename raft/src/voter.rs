@@ -54,7 +54,7 @@ const MAX_VOTERS: usize = 7;
 const LONGEST_MESSAGE: usize = 2 * MAX_COMMAND;
 
 /// The error of a voter's start.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum VoterError {
     /// An invalid setting, of the voter or of its node.
@@ -75,6 +75,8 @@ pub enum VoterError {
     #[error("the node has stopped")]
     Stopped,
 }
+
+memberlist_protocol::debug_as_display!(VoterError);
 
 /// A voter that runs. It is restarted after a failure or a panic. It ends with its node, or when this is dropped.
 #[derive(Debug)]

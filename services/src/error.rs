@@ -7,7 +7,7 @@ use actix_memberlist::{NodeId, Stopped};
 use crate::entry::Entry;
 
 /// An error of a look-up: no actor is registered under that name for that type of messages.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotFound {
     /// Nothing is registered under that name.
     #[error("nothing is registered as {0:?}")]
@@ -24,8 +24,10 @@ pub enum NotFound {
     },
 }
 
+actix_memberlist::debug_as_display!(NotFound);
+
 /// The reason for which an actor was not registered.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegisterError {
     /// The name, the pattern or the label is not valid.
@@ -91,6 +93,8 @@ pub enum RegisterError {
         from: &'static str,
     },
 }
+
+actix_memberlist::debug_as_display!(RegisterError);
 
 impl RegisterError {
     pub(crate) fn text(text: &str, why: &'static str) -> Self {

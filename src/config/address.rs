@@ -57,7 +57,7 @@ impl Display for Address {
 }
 
 /// The error for a text that is no address.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AddressError {
     /// The text.
@@ -83,6 +83,8 @@ impl Display for AddressError {
 }
 
 impl std::error::Error for AddressError {}
+
+crate::debug_as_display!(AddressError);
 
 /// The error before the text is known.
 struct Wrong(&'static str, Option<String>);

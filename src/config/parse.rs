@@ -15,9 +15,11 @@ use crate::util::text::{Shown, list};
 const QUOTED: usize = 80;
 
 /// The error for a text that cannot be read, which shows the right form.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseError(String);
+
+crate::debug_as_display!(ParseError);
 
 impl ParseError {
     pub(crate) fn new(text: &str, why: impl Display) -> Self {

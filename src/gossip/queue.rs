@@ -102,7 +102,7 @@ struct Entry<T, K, B> {
 }
 
 /// A broadcast that no packet has room for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the broadcast has {len} bytes; a packet holds at most {max}")]
 pub struct TooLarge {
     /// Bytes of the broadcast.
@@ -110,6 +110,8 @@ pub struct TooLarge {
     /// Bytes that fit.
     pub max: usize,
 }
+
+crate::debug_as_display!(TooLarge);
 
 /// A transmit-limited queue, bounded in entries and in bytes. `T` is the ticket that the owner gets
 /// back with an entry, `K` the type of names, and `B` that of bodies.

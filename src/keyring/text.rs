@@ -18,7 +18,7 @@ use super::{Key, KeyError, Keys, MAX_KEYS};
 use crate::config::parse::clean;
 
 /// The reason why a keyring file cannot be read. It shows nothing of the text.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {
     /// It is empty.
@@ -42,6 +42,8 @@ pub enum KeysError {
     #[error("key {0} in it cannot be used: {1}")]
     Key(usize, KeyError),
 }
+
+crate::debug_as_display!(KeysError);
 
 /// A text in the file, which is copied only if it has escapes.
 #[derive(Deserialize)]

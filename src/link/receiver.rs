@@ -24,7 +24,7 @@ pub enum Received {
 }
 
 /// A connection that has to end: a later one has replaced it, or a message is missing on it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StaleConnection {
     /// A later connection has taken its place.
     #[error("a later connection has taken its place")]
@@ -33,6 +33,8 @@ pub enum StaleConnection {
     #[error("messages are missing in front of this one")]
     Gap,
 }
+
+crate::debug_as_display!(StaleConnection);
 
 /// An acknowledgement: everything of the lane below `next` has arrived, and was taken but for
 /// `refused`.

@@ -6,14 +6,18 @@ use super::{Carrier, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
 
 /// Backpressure: there is no room for one more message. Retry when others are settled.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too much waits for this peer")]
 pub struct SendBufferFull;
 
+crate::debug_as_display!(SendBufferFull);
+
 /// An acknowledgement of a message that was not sent, or was settled long ago.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("it settles what it was not sent")]
 pub struct InvalidAck;
+
+crate::debug_as_display!(InvalidAck);
 
 /// The outcome of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

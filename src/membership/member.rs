@@ -236,7 +236,7 @@ impl PackedTags {
 }
 
 /// An invalid name, address or metadata.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
     /// No name at all.
@@ -261,6 +261,8 @@ pub enum MemberError {
     #[error("{0} is no address of one host: it must be a unicast address with a port")]
     Address(SocketAddr),
 }
+
+crate::debug_as_display!(MemberError);
 
 /// Checks a name.
 ///

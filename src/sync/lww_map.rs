@@ -123,9 +123,11 @@ impl Write {
 }
 
 /// The refusal of a write by which a map would grow more than it may.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("no room for {0} more bytes")]
 pub struct NoRoom(pub usize);
+
+crate::debug_as_display!(NoRoom);
 
 /// The number of bytes by which a write may grow a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -47,7 +47,7 @@ pub struct MapFile {
 }
 
 /// The reason why bytes cannot be read as a [`MapFile`]. The message never quotes keys or values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MapFileError {
     /// The file is empty, or does not start with the magic bytes.
@@ -60,6 +60,8 @@ pub enum MapFileError {
     #[error("the file is damaged or truncated; restore it from a backup, or remove it")]
     Damaged,
 }
+
+crate::debug_as_display!(MapFileError);
 
 impl MapFile {
     /// Encodes the file.

@@ -54,3 +54,5 @@ reasons! {
         TooLong "too_long": "longer than is accepted",
     }
 }
+
+crate::debug_as_display!(WireError);

@@ -44,9 +44,11 @@ type Config = Configuration<LittleEndian, Varint, Limit<CLAIM>>;
 const CONFIG: Config = config::standard().with_limit::<CLAIM>();
 
 /// The error for a message that does not fit into its room.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message does not fit")]
 pub struct DoesNotFit;
+
+crate::debug_as_display!(DoesNotFit);
 
 #[derive(Clone, Copy, Encode, BorrowDecode)]
 struct WireId<'a> {

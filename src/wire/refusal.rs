@@ -1,7 +1,7 @@
 //! The reasons for which a node refuses another one.
 
 /// The reason for which a node refuses another one.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The labels differ.
@@ -44,6 +44,8 @@ pub enum Refusal {
     #[error("vetoed: {0}")]
     Vetoed(String),
 }
+
+crate::debug_as_display!(Refusal);
 
 impl Refusal {
     /// The code of a refusal that needs no text.

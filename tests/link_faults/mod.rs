@@ -484,7 +484,14 @@ fn messages_over_links_have_one_true_outcome_whatever_fails() {
     });
     assert!(failed.is_empty(), "{} of the seeds {seeds:?} fail:\n{text}", failed.len());
     // Runs without any failure would prove little.
-    for outcome in ["Done", "Never(Busy)", "Never(LinkLost)", "Unknown(LinkLost)", "Unanswered"] {
-        assert!(is_one || totals.contains_key(outcome), "{outcome} never came: {totals:?}");
+    let expected = [
+        Outcome::Done,
+        Outcome::Never(Cause::Busy),
+        Outcome::Never(Cause::LinkLost),
+        Outcome::Unknown(Cause::LinkLost),
+        Outcome::Unanswered,
+    ];
+    for outcome in expected.map(|outcome| format!("{outcome:?}")) {
+        assert!(is_one || totals.contains_key(&outcome), "{outcome} never came: {totals:?}");
     }
 }

@@ -80,7 +80,7 @@ fn upload_without_an_answer_may_have_been_handled() {
         let outcome = to.upload(&Store(7), body).await;
         assert_eq!(*desk.0.borrow(), ["upload 7 begins"]);
         let lost = AskError::NotSent(NotSent::Unknown(Cause::LinkLost));
-        assert_eq!(outcome.map_err(|error| format!("{error:?}")), Err(format!("{lost:?}")));
+        assert_eq!(outcome, Err(lost));
     });
 }
 

@@ -75,9 +75,9 @@ impl Handler<LinkEvent> for Desk {
     fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
         let text = match event {
             LinkEvent::Up { peer, .. } => format!("up {}", peer.name()),
-            LinkEvent::Down { peer, cause } => format!("down {} {cause:?}", peer.name()),
+            LinkEvent::Down { peer, cause } => format!("down {} {cause}", peer.name()),
             LinkEvent::Dropped { peer, lane, count, bytes, cause } => {
-                format!("dropped {} {lane:?} {count} {bytes} {cause:?}", peer.name())
+                format!("dropped {} {lane:?} {count} {bytes} {cause}", peer.name())
             }
             other => format!("{other:?}"),
         };
@@ -236,7 +236,7 @@ fn link_events_tell_what_becomes_of_each_link() {
         let events = events.borrow();
         assert_eq!(events[0], "up n001", "{events:?}");
         assert!(events.iter().any(|e| e.starts_with("down n001")), "{events:?}");
-        assert!(events.iter().any(|e| e == "dropped n001 Ordered 1 5 PeerDead"), "{events:?}");
+        assert!(events.iter().any(|e| e == "dropped n001 Ordered 1 5 the peer is dead"), "{events:?}");
     });
 }
 

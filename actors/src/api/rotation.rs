@@ -33,7 +33,7 @@ const AT_ONCE: usize = 64;
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of a key rotation, or of another change of the whole cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rollout {
     /// The last step that was tried: "install", "use", "remove" of a key; "hear", "say", "hear only" of a label;
@@ -63,6 +63,10 @@ impl std::fmt::Display for Rollout {
         self.failed.iter().try_for_each(|(id, why)| write!(f, "; not at {id}: {why}"))
     }
 }
+
+impl std::error::Error for Rollout {}
+
+memberlist_protocol::debug_as_display!(Rollout);
 
 pub(crate) fn to_key(key: Key) -> Vec<RotationCommand> {
     let id = key.id();

@@ -104,7 +104,7 @@ enum Expect {
 }
 
 /// The error of certificates or keys that cannot be used. It never repeats the contents of a file, which may be a key.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read.
@@ -136,6 +136,8 @@ pub enum TlsError {
     #[error("the others would not accept this node's own certificate: {0}")]
     Own(#[source] Error),
 }
+
+memberlist_protocol::debug_as_display!(TlsError);
 
 impl Tls {
     /// Mutual authentication: both ends of a stream must present a certificate with this name, signed by one of these

@@ -10,7 +10,7 @@ use memberlist_protocol::util::text::Shown;
 pub use memberlist_protocol::wire::state::Refusal;
 
 /// The error of a start. Nothing of the node is left running or bound.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// An invalid setting.
@@ -53,8 +53,10 @@ pub enum StartError {
     Thread(#[source] io::Error),
 }
 
+memberlist_protocol::debug_as_display!(StartError);
+
 /// The error of joining one seed, or all of them.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
     /// There were no seeds.
@@ -112,6 +114,8 @@ pub enum JoinError {
     Stopped,
 }
 
+memberlist_protocol::debug_as_display!(JoinError);
+
 /// The reason why a seed is invalid, with the correct form.
 pub(crate) fn why(seed: &str, reason: &str) -> String {
     match seed.parse::<memberlist_protocol::config::address::Seed>() {
@@ -145,12 +149,14 @@ pub(crate) fn failures(failed: &[(String, JoinError)]) -> String {
 }
 
 /// The node has stopped.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node has stopped")]
 pub struct Stopped;
 
+memberlist_protocol::debug_as_display!(Stopped);
+
 /// The error of a change of this node's own record, or of a dead member's.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateError {
     /// Metadata and tags together are too large, or a ping's payload is. Nothing has changed.
@@ -181,8 +187,10 @@ pub enum UpdateError {
     Stopped,
 }
 
+memberlist_protocol::debug_as_display!(UpdateError);
+
 /// The error of a message that was not queued.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
     /// The queue is full: back-pressure, not a failure. Try again.
@@ -216,6 +224,8 @@ pub enum SendError {
     Stopped,
 }
 
+memberlist_protocol::debug_as_display!(SendError);
+
 impl From<TooLarge> for SendError {
     fn from(TooLarge { len, max }: TooLarge) -> Self {
         Self::TooLarge { len, max }
@@ -223,7 +233,7 @@ impl From<TooLarge> for SendError {
 }
 
 /// The error of sharing a value or changing it. Nothing has changed then.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShareError {
     /// The value might not fit: see [`Shared`](crate::Shared). Or one entry of a map is too large.
@@ -305,8 +315,10 @@ pub enum ShareError {
     Send(#[from] SendError),
 }
 
+memberlist_protocol::debug_as_display!(ShareError);
+
 /// The error of a request without a response.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AskError {
     /// The request was not queued.
@@ -333,8 +345,10 @@ pub enum AskError {
     Target(MemberError),
 }
 
+memberlist_protocol::debug_as_display!(AskError);
+
 /// The error of a message that was queued, but not delivered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSent {
     /// The message was surely not delivered; a broadcast, not to each member.
@@ -345,8 +359,10 @@ pub enum NotSent {
     Unknown(Cause),
 }
 
+memberlist_protocol::debug_as_display!(NotSent);
+
 /// The reason why a message was not delivered.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 #[non_exhaustive]
 pub enum Cause {
     /// A queue was full.
@@ -394,6 +410,8 @@ pub enum Cause {
     #[error("the peer is unreachable: its host is silent")]
     Unreachable,
 }
+
+memberlist_protocol::debug_as_display!(Cause);
 
 #[cfg(test)]
 mod tests {

@@ -63,7 +63,7 @@ impl FlushReport {
 }
 
 /// The reason why a holder lacks a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[non_exhaustive]
 pub enum MissingReason {
     /// The holder has not confirmed the write in time. It may have the write nevertheless.
@@ -85,6 +85,8 @@ pub enum MissingReason {
     #[error("the key or value types are incompatible")]
     OtherTypes,
 }
+
+memberlist_protocol::debug_as_display!(MissingReason);
 
 /// A change of a shared map or set: see [`SharedMap::events`](crate::SharedMap::events).
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -27,7 +27,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 pub(super) struct Knows(u64);
 
 /// The reason why it is not certain that all members know of a registration.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotKnown {
     /// These members have not confirmed it in time. Each may know of it nevertheless, or be dead or
@@ -38,6 +38,8 @@ pub enum NotKnown {
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
+
+actix_memberlist::debug_as_display!(NotKnown);
 
 impl Registration {
     /// Waits until all members know of the registration: those that are alive for this node, and

@@ -5,7 +5,7 @@ use actix_memberlist::{AskError, NodeId};
 use super::key::MAX_KEY;
 
 /// The error of a request to a keyed actor.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyedError {
     /// No actor has begun the request, and none will. It can be repeated.
     #[error("not handled: {0}")]
@@ -15,9 +15,11 @@ pub enum KeyedError {
     Unknown(AskError),
 }
 
+actix_memberlist::debug_as_display!(KeyedError);
+
 /// The reason why a request has surely not been handled. Of a request that was tried several times,
 /// it is that of the last try.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotHandled {
     /// The key is too long, with its length in bytes.
@@ -59,3 +61,5 @@ pub enum NotHandled {
     #[error("the name of the keyed actors is invalid: {0}")]
     InvalidName(&'static str),
 }
+
+actix_memberlist::debug_as_display!(NotHandled);

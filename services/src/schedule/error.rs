@@ -8,13 +8,15 @@ const MAX_QUOTED_CHARS: usize = 80;
 ///
 /// The message quotes the schedule and explains how to correct it. If the input is a whole crontab line, the
 /// message omits the command, because a command may contain a secret.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid schedule {input:?}: {problem}")]
 #[non_exhaustive]
 pub struct ScheduleError {
     input: String,
     problem: Problem,
 }
+
+actix_memberlist::debug_as_display!(ScheduleError);
 
 impl ScheduleError {
     pub(super) fn new(input: &str, problem: Problem) -> Self {

@@ -24,7 +24,7 @@ const DEFAULT_POLICY: Policy = Policy { retries: 10, catch_up: 1 };
 const MAX_CATCH_UP: u32 = 1000;
 
 /// The reason why a job could not be scheduled.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum JobError {
     /// The name is not valid.
@@ -51,6 +51,8 @@ pub enum JobError {
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
+
+actix_memberlist::debug_as_display!(JobError);
 
 /// The settings of a job, apart from the place of its record.
 #[derive(Debug)]

@@ -1,6 +1,5 @@
 //! The error of the session store.
 
-use std::fmt;
 use std::time::Duration;
 
 use actix_memberlist::{MissingReason, NodeId, ShareError};
@@ -56,8 +55,4 @@ pub enum SessionError {
     Stopped,
 }
 
-impl fmt::Debug for SessionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
+actix_memberlist::debug_as_display!(SessionError);

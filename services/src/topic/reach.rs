@@ -26,7 +26,7 @@ pub struct Reach {
 }
 
 /// The reason why a node has missed a message.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Missed {
     /// It was not sent.
     #[error(transparent)]
@@ -35,6 +35,8 @@ pub enum Missed {
     #[error(transparent)]
     NotSent(NotSent),
 }
+
+actix_memberlist::debug_as_display!(Missed);
 
 /// The outcome of a message that had to wait: the deliveries of its pieces, or the error if it was
 /// not sent.

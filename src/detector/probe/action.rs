@@ -133,12 +133,15 @@ pub enum PingFailure {
 pub const MAX_PENDING_PINGS: usize = 1024;
 
 /// [`MAX_PENDING_PINGS`] pings wait already. No ping was sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{MAX_PENDING_PINGS} pings wait for an answer already")]
 pub struct TooManyPings;
 
+crate::debug_as_display!(TooManyPings);
+
 reasons! {
     /// The reason why the failure detector drops a message.
+    #[derive(Debug)]
     ProbeDropReason {
         /// A ping for another node, or for another instance of this one.
         NotForMe "not_for_me",

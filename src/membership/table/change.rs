@@ -15,6 +15,7 @@ use crate::wire::message::{Alive, Message};
 
 reasons! {
     /// The reason for which an update was dropped.
+    #[derive(Debug)]
     UpdateDropReason {
         /// It was known already, or a newer one is.
         Stale "stale",
@@ -54,15 +55,20 @@ reasons! {
 }
 
 /// The reason for which a member was not declared to have left.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ForceLeaveError {
     /// No member has that name.
+    #[error("no member has that name")]
     Unknown,
     /// The member is alive, still has time to refute, or is this node itself.
+    #[error("the member has not been declared dead; stop it, and retry when it is dead")]
     StillAlive,
     /// This node has left, and can declare nothing.
+    #[error("this node has left the cluster; use another node")]
     Leaving,
 }
+
+crate::debug_as_display!(ForceLeaveError);
 
 /// A change of a member, which is reported to the application as an event.
 #[derive(Clone, Debug)]

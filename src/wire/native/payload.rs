@@ -59,7 +59,7 @@ fn read_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeE
 }
 
 /// The reason why a type cannot be read in this format, whatever the bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unreadable {
     /// The type asks what comes next, which bincode does not record.
@@ -73,6 +73,8 @@ pub enum Unreadable {
     )]
     Uneven,
 }
+
+crate::debug_as_display!(Unreadable);
 
 /// Finds out why a value cannot be read from the bytes that it was encoded to. Returns `None` if it
 /// can, or if the format is not the reason.

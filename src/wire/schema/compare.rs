@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use super::{Label, Scalar, Schema, Shape};
 
 /// A difference between what is written and what is read.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Difference {
     /// A field, or a variant, has another place.
@@ -46,6 +46,8 @@ pub enum Difference {
         read: String,
     },
 }
+
+crate::debug_as_display!(Difference);
 
 /// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use actix_memberlist::Config;
 use actix_memberlist::network::memory::Tap;
 use actix_memberlist::network::{Connection, Endpoint, Network};
 use actix_memberlist::tls::TlsUse;
 use actix_memberlist::tls::rustls::ClientConfig;
 use actix_memberlist::tls::rustls::pki_types::ServerName;
+use actix_memberlist::{Config, JoinError};
 use memberlist_full_tests::certificates::{Authority, NAME};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -77,8 +77,7 @@ fn a_dial_of_a_peer_that_accepts_and_stays_silent_times_out() {
         let mute = world.network.bind(addr(9)).await.expect("free");
         let start = Instant::now();
         let joined = world.nodes[0].join(&[&seed(9)]).await;
-        let why = format!("{joined:?}");
-        assert!(why.contains("Timeout"), "{why}");
+        assert_eq!(joined.err(), Some(JoinError::NoneReached(vec![(seed(9), JoinError::Timeout)])));
         assert!(start.elapsed() <= Config::lan().join_timeout, "{:?}", start.elapsed());
         drop(mute);
     });

@@ -13,7 +13,7 @@ use zeroize::{Zeroize, Zeroizing};
 use super::TlsError;
 
 /// A format that is not supported, with the way to convert it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unusable {
     /// A container with certificates and key, protected by a password.
@@ -35,6 +35,8 @@ pub enum Unusable {
     #[error("PEM itself, and no path of a file; `Tls::from_pem` takes it")]
     NoPath,
 }
+
+memberlist_protocol::debug_as_display!(Unusable);
 
 /// All certificates in a file, or in the argument of that name.
 pub(super) fn certificates(from: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {

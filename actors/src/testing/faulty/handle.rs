@@ -82,9 +82,11 @@ impl Default for Faults {
 }
 
 /// The error for a peer that the node's view does not have.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("no member {0} is known here: name it by its address")]
 pub struct NoSuchPeer(pub String);
+
+memberlist_protocol::debug_as_display!(NoSuchPeer);
 
 /// All peers that have no faults of their own, and accepted streams whose peer is not known yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

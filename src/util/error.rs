@@ -1,0 +1,58 @@
+//! The `Debug` output of public errors.
+//!
+//! Rust prints `Debug` when `main` returns an error, and when `unwrap` panics. A derived `Debug` would show only the name
+//! of a variant there.
+
+use std::error::Error;
+use std::{fmt, iter};
+
+/// Implements `Debug` for error types with [`write_with_causes`].
+#[doc(hidden)]
+#[macro_export]
+macro_rules! debug_as_display {
+    ($($error:ty),+ $(,)?) => {$(
+        impl ::std::fmt::Debug for $error {
+            fn fmt(&self, f: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                $crate::util::error::write_with_causes(self, f)
+            }
+        }
+    )+};
+}
+
+/// Writes the message of an error, followed by each of its causes that the text does not contain yet.
+pub fn write_with_causes(error: &dyn Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let mut text = error.to_string();
+    for cause in iter::successors(error.source(), |&cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    f.write_str(&text)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    #[derive(thiserror::Error)]
+    enum Layer {
+        #[error("cannot start")]
+        Omits(#[source] Box<Layer>),
+        #[error("cannot load the settings: {0}")]
+        Repeats(#[source] Box<Layer>),
+        #[error("cannot read the file")]
+        Read(#[source] io::Error),
+    }
+
+    debug_as_display!(Layer);
+
+    #[test]
+    fn debug_prints_the_message_and_each_cause_once() {
+        let read = Layer::Read(io::Error::other("disk failure"));
+        let error = Layer::Omits(Box::new(Layer::Repeats(Box::new(read))));
+        let expected = "cannot start: cannot load the settings: cannot read the file: disk failure";
+        assert_eq!(format!("{error:?}"), expected);
+        assert_eq!(format!("{error:#?}"), expected);
+    }
+}
