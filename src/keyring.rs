@@ -199,30 +199,35 @@ impl FromStr for Key {
 #[non_exhaustive]
 pub enum KeyError {
     /// It is not in the ring.
-    #[error("the key is not in the ring")]
+    #[error("the key is not in the keyring; install it first")]
     Unknown,
     /// It is the primary key: another one has to be used first.
-    #[error("the key is the one in use: use another one first")]
+    #[error("cannot remove the primary key; switch to another key first")]
     IsPrimary,
     /// Another length than 16, 24 or 32 bytes.
-    #[error("a key of {0} bytes; allowed: 16, 24 or 32")]
+    #[error(
+        "invalid key length: {0} bytes (allowed: 16, 24 or 32); generate a key with `openssl rand -hex 32`"
+    )]
     Length(usize),
     /// These are no hexadecimal digits, or an odd number of them.
-    #[error("a key is written in hexadecimal digits, two for each byte")]
+    #[error(
+        "invalid key: expected two hexadecimal digits for each byte; generate a key with `openssl rand -hex 32`"
+    )]
     Hex,
     /// Neither hexadecimal digits nor base64, like a password.
     #[error(
-        "a key is 16, 24 or 32 random bytes in hexadecimal digits or base64, as `openssl rand -hex 32` draws them"
+        "invalid key: expected 16, 24 or 32 random bytes in hexadecimal digits or base64; generate a key with \
+         `openssl rand -hex 32`"
     )]
     Text,
     /// The ring is full, with [`MAX_KEYS`] keys.
-    #[error("the ring holds {MAX_KEYS} keys already")]
+    #[error("the keyring is full (max {MAX_KEYS} keys); remove an unused key first")]
     Full,
     /// Another key of the ring has the same id, which happens once in four thousand million times.
-    #[error("another key of the ring has the same id: draw a new one")]
+    #[error("another key in the keyring has the same id; generate a new key")]
     SameId,
     /// The keyring file cannot be written.
-    #[error("nothing has changed, because the keyring file cannot be written: {0}")]
+    #[error("the keys are unchanged, because the keyring file cannot be written: {0}")]
     NotKept(io::ErrorKind),
 }
 

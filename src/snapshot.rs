@@ -118,16 +118,16 @@ impl LabelChange {
 #[non_exhaustive]
 pub enum SnapshotError {
     /// A part is missing, or differs from what was written.
-    #[error("it is torn or damaged: {0}")]
+    #[error("the rejoin file is truncated or damaged: {0}")]
     Torn(&'static str),
     /// The file is no snapshot.
-    #[error("it is no rejoin file")]
+    #[error("the file is not a rejoin file")]
     Other,
     /// A later version of this library wrote it.
-    #[error("it has version {0}; known: {plain} and {relabelled}", plain = text::VERSION, relabelled = text::RELABELLED)]
+    #[error("the rejoin file has version {0}; known: {plain} and {relabelled}", plain = text::VERSION, relabelled = text::RELABELLED)]
     Version(String),
     /// It is the snapshot of another node.
-    #[error("it is the one of node {found:?}, and this is {expected:?}")]
+    #[error("the rejoin file belongs to node {found:?}, but this node is {expected:?}")]
     Name {
         /// The name in it.
         found: String,
@@ -135,7 +135,7 @@ pub enum SnapshotError {
         expected: String,
     },
     /// It is of another cluster.
-    #[error("it is of the cluster with the label {found:?}, and this one has {expected:?}")]
+    #[error("the rejoin file has the cluster label {found:?}, but this node has {expected:?}")]
     Label {
         /// The label in it.
         found: String,

@@ -33,10 +33,10 @@ impl fmt::Debug for Token {
 #[non_exhaustive]
 pub enum TokenError {
     /// It can be guessed.
-    #[error("a token has {SHORTEST} characters at least, such as those of `memberlist keygen`")]
+    #[error("the token is too short (min {SHORTEST} characters); generate a token with `memberlist keygen`")]
     Short,
     /// No header can carry it.
-    #[error("a token has letters, digits and signs of ASCII alone, and no blanks")]
+    #[error("invalid token: use only printable ASCII characters, without spaces")]
     Characters,
 }
 

@@ -11,7 +11,7 @@ pub enum RaftError {
     #[error("refused: {0}")]
     Refused(String),
     /// The write or change may have taken effect, or may do so later. Repeat it only if twice does no harm.
-    #[error("perhaps done: {0}")]
+    #[error("outcome unknown: {0}")]
     Unknown(String),
 }
 

@@ -39,15 +39,15 @@ pub enum RegisterError {
         why: &'static str,
     },
     /// Another actor has claimed the name.
-    #[error("{0:?} has it")]
+    #[error("the name is already registered: {0:?}")]
     Taken(Arc<Entry>),
     /// This node does not know yet who has the name: the entries of the other nodes are on their
     /// way. Wait until the registry is [ready](crate::Services::ready).
-    #[error("the registry does not have the entries of the other nodes yet")]
+    #[error("the registry has not received the entries of its peers yet; retry later")]
     NotReady,
     /// This node does not see more than half of the members, and the claim was to be made [by
     /// majority](crate::Services::by_majority).
-    #[error("this node does not see more than half of the members")]
+    #[error("this node cannot reach a quorum of the members; retry later")]
     NoMajority,
     /// The registry has no room for one more entry.
     #[error("the registry is full: its {entries} entries take {bytes} of {max} bytes")]
@@ -77,7 +77,8 @@ pub enum RegisterError {
     /// Another node hosts the keyed actors of this name by view and this one would by a register, or
     /// the other way round. Keys would have two actors.
     #[error(
-        "{node} hosts {name:?} under the other promise: all hosts of a name place it by view, or all by a register"
+        "{node} hosts {name:?} with another placement mode; place a name by view on all hosts, or by a register \
+         on all hosts"
     )]
     OtherPromise {
         /// The name.

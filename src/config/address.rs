@@ -78,7 +78,7 @@ impl AddressError {
 
 impl Display for AddressError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\" is no address: {}", Shown(&self.text, QUOTED), self.why())
+        write!(f, "\"{}\" is not a valid address: {}", Shown(&self.text, QUOTED), self.why())
     }
 }
 

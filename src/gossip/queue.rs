@@ -103,7 +103,7 @@ struct Entry<T, K, B> {
 
 /// A broadcast that no packet has room for.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the broadcast has {len} bytes; a packet holds at most {max}")]
+#[error("the broadcast is too large for a packet: {len} bytes (max {max})")]
 pub struct TooLarge {
     /// Bytes of the broadcast.
     pub len: usize,

@@ -22,13 +22,13 @@ use crate::config::parse::clean;
 #[non_exhaustive]
 pub enum KeysError {
     /// It is empty.
-    #[error("it is empty")]
+    #[error("the list of keys is empty")]
     Empty,
     /// It is neither UTF-8 nor UTF-16.
-    #[error("it is no text")]
+    #[error("the list of keys is not UTF-8 text")]
     NoText,
     /// It begins as JSON, but is no list of keys.
-    #[error("it is no list of keys in JSON: see line {line}, column {column}")]
+    #[error("the list of keys is not a JSON array of strings: see line {line}, column {column}")]
     Json {
         /// The line of the error, from 1.
         line: usize,
@@ -36,10 +36,10 @@ pub enum KeysError {
         column: usize,
     },
     /// One of the keys cannot be read.
-    #[error("key {0} in it is written neither in base64 nor in hexadecimal digits")]
+    #[error("key {0} of the list is neither base64 nor hexadecimal")]
     Written(usize),
     /// One of the keys cannot be used.
-    #[error("key {0} in it cannot be used: {1}")]
+    #[error("cannot use key {0} of the list: {1}")]
     Key(usize, KeyError),
 }
 

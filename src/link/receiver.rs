@@ -27,10 +27,10 @@ pub enum Received {
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StaleConnection {
     /// A later connection has taken its place.
-    #[error("a later connection has taken its place")]
+    #[error("a newer connection has replaced this connection")]
     Replaced,
     /// Messages are missing in front of this one.
-    #[error("messages are missing in front of this one")]
+    #[error("earlier messages are missing on this connection")]
     Gap,
 }
 

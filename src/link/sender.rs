@@ -7,14 +7,14 @@ use crate::wire::message::Receipt;
 
 /// Backpressure: there is no room for one more message. Retry when others are settled.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("too much waits for this peer")]
+#[error("the send buffer for this peer is full; retry later")]
 pub struct SendBufferFull;
 
 crate::debug_as_display!(SendBufferFull);
 
 /// An acknowledgement of a message that was not sent, or was settled long ago.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it settles what it was not sent")]
+#[error("the peer has acknowledged messages that were not sent")]
 pub struct InvalidAck;
 
 crate::debug_as_display!(InvalidAck);

@@ -258,7 +258,7 @@ pub enum MemberError {
         len: usize,
     },
     /// An address that is not one host's.
-    #[error("{0} is no address of one host: it must be a unicast address with a port")]
+    #[error("invalid node address {0}: use a unicast address with a port")]
     Address(SocketAddr),
 }
 

@@ -124,7 +124,7 @@ impl Write {
 
 /// The refusal of a write by which a map would grow more than it may.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no room for {0} more bytes")]
+#[error("the map is full: the write needs {0} more bytes")]
 pub struct NoRoom(pub usize);
 
 crate::debug_as_display!(NoRoom);

@@ -45,7 +45,7 @@ const CONFIG: Config = config::standard().with_limit::<CLAIM>();
 
 /// The error for a message that does not fit into its room.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the message does not fit")]
+#[error("the message does not fit into the remaining space")]
 pub struct DoesNotFit;
 
 crate::debug_as_display!(DoesNotFit);

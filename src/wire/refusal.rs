@@ -5,15 +5,13 @@
 #[non_exhaustive]
 pub enum Refusal {
     /// The labels differ.
-    #[error("it belongs to a cluster with another label")]
+    #[error("the peer belongs to a cluster with another label")]
     Label,
     /// The wires differ.
-    #[error("it speaks another wire")]
+    #[error("the peer uses another wire protocol; set the same `wire` on both nodes")]
     Wire,
     /// Neither understands the versions that the other one speaks.
-    #[error(
-        "one does not understand what the other one speaks: compare their versions, and delegate_version"
-    )]
+    #[error("the nodes have incompatible protocol versions; compare their releases and delegate_version")]
     Version,
     /// The keys differ.
     #[error("the two nodes have different keys, or only one of them has any")]
@@ -28,17 +26,17 @@ pub enum Refusal {
     #[error("one of the two addresses is outside the networks that the other node allows")]
     Address,
     /// This is another node, or another instance of it.
-    #[error("another node is there, or another run of it")]
+    #[error("the address belongs to another node, or the peer has restarted")]
     NotMe,
     /// The link has a later connection already, or what the dialling node says about the link
     /// cannot be right.
-    #[error("a later connection has taken its place")]
+    #[error("a newer connection has replaced this connection")]
     Overtaken,
     /// The dialling node is not known as a member.
-    #[error("this node is no member there")]
+    #[error("the peer does not know this node as a member")]
     Stranger,
     /// There is no room for another connection.
-    #[error("it has no room for another one")]
+    #[error("the peer is at capacity; retry later")]
     Crowded,
     /// The application refused.
     #[error("vetoed: {0}")]

@@ -97,7 +97,7 @@ async fn broadcast(log: Log, number: u64) {
                 continue;
             }
             Member::IsTooSmall => format!("at most {small} fit"),
-            Member::IsBusy => "no room".to_owned(),
+            Member::IsBusy => "queue is full".to_owned(),
         };
         assert_eq!(said.len(), 1, "once a minute: {said:?}");
         assert!(said[0].text.contains(&why), "{said:?}");

@@ -55,7 +55,7 @@ fn recipient_of_a_peer_logs_lost_messages_with_kind_peer_and_reason() {
     /// What is done to the peer, the message, and what the log says.
     type Case = (fn(&World), fn() -> Job, &'static str);
     let cases: [Case; 3] = [
-        (|_| {}, || job(1), "not sent: nobody handles it there"),
+        (|_| {}, || job(1), "not sent: the peer has no handler for the message"),
         (|_| {}, large, "at most 1048576 fit"),
         (|world| world.network.unplug(addr(1)), || job(1), "the peer is dead"),
     ];

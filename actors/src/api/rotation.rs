@@ -59,8 +59,8 @@ impl Rollout {
 
 impl std::fmt::Display for Rollout {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:?} holds at {} of {} nodes", self.step, self.acknowledged, self.members)?;
-        self.failed.iter().try_for_each(|(id, why)| write!(f, "; not at {id}: {why}"))
+        write!(f, "the step {:?} was applied on {} of {} nodes", self.step, self.acknowledged, self.members)?;
+        self.failed.iter().try_for_each(|(id, why)| write!(f, "; not on {id}: {why}"))
     }
 }
 

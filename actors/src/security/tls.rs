@@ -112,28 +112,28 @@ pub enum TlsError {
     Read(PathBuf, #[source] io::Error),
     /// A file has no certificate or key in PEM, or a damaged one. For [`Tls::from_pem`] the name of the argument
     /// stands in place of the path.
-    #[error("no good PEM in {0}: {1}")]
+    #[error("invalid PEM in {0}: {1}")]
     Pem(PathBuf, #[source] pki_pem::Error),
     /// A file or value has another format, which is named.
     #[error("cannot use {0}: {1}")]
     Unusable(PathBuf, #[source] Unusable),
     /// The name of the cluster is not a DNS name. Wildcards are not allowed: they would admit every node with a matching name.
-    #[error("{0:?} is no DNS name")]
+    #[error("{0:?} is not a valid DNS name")]
     Name(String),
     /// There is no certificate for this node.
-    #[error("there is no certificate of this node's own")]
+    #[error("this node's TLS certificate is missing; provide a PEM certificate chain")]
     NoCertificate,
     /// There is no trusted authority.
-    #[error("there is no authority to trust")]
+    #[error("no certificate authority is trusted; provide at least one CA certificate")]
     NoAuthority,
     /// An authority's certificate is invalid.
-    #[error("the certificate of an authority is of no use: {0}")]
+    #[error("invalid CA certificate: {0}")]
     Authority(#[source] Error),
     /// The key has an unknown type, or does not match the certificate.
-    #[error("the key does not do for the certificate: {0}")]
+    #[error("cannot use the private key with the certificate: {0}")]
     Key(#[source] Error),
     /// Nodes with these settings would not accept this node's own certificate.
-    #[error("the others would not accept this node's own certificate: {0}")]
+    #[error("peers would reject this node's certificate: {0}")]
     Own(#[source] Error),
 }
 

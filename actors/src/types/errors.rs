@@ -25,7 +25,7 @@ pub enum StartError {
         why: String,
     },
     /// The address could not be bound.
-    #[error("cannot bind {0}: {1}")]
+    #[error("cannot bind {0}: {1}; choose a free port on an address of this host")]
     Bind(SocketAddr, #[source] io::Error),
     /// Never returned: a start needs no actix system.
     #[doc(hidden)]
@@ -36,8 +36,7 @@ pub enum StartError {
     Share(&'static str, #[source] ShareError),
     /// An actor that was given to the builder does not run: the messages or events that it was for.
     #[error(
-        "the actor for {0} has stopped: actors need an actix system that runs, as of #[actix::main], for as long as they \
-         are to be told anything"
+        "the actor for {0} has stopped; start it in an actix system that keeps running, for example with #[actix::main]"
     )]
     ActorStopped(String),
     /// Two types of messages that are to be served have the same [`KIND`](crate::PeerMessage::KIND) and other fields.
@@ -71,7 +70,7 @@ pub enum JoinError {
         reason: &'static str,
     },
     /// A source of seeds returned none.
-    #[error("it gave no seeds: {0}")]
+    #[error("the seed source returned no seeds: {0}")]
     Source(String),
     /// The name could not be resolved.
     #[error("cannot resolve {0}")]
@@ -95,7 +94,7 @@ pub enum JoinError {
     #[error("refused: {0}")]
     Refused(Refusal),
     /// The seed is this node itself.
-    #[error("that is this node itself")]
+    #[error("the seed is this node itself")]
     Oneself,
     /// There was no answer in time.
     #[error("no answer in time")]
@@ -104,10 +103,10 @@ pub enum JoinError {
     #[error("no seed could be joined: {}", failures(.0))]
     NoneReached(Vec<(String, JoinError)>),
     /// The node is overloaded. Try again.
-    #[error("the node is busy")]
+    #[error("the node is overloaded; retry later")]
     Busy,
     /// The request was lost when an actor of the node was restarted. Try again.
-    #[error("lost in a restart of an actor")]
+    #[error("the operation was lost when an internal actor restarted")]
     Lost,
     /// The node has stopped.
     #[error("the node has stopped")]
@@ -160,7 +159,7 @@ memberlist_protocol::debug_as_display!(Stopped);
 #[non_exhaustive]
 pub enum UpdateError {
     /// Metadata and tags together are too large, or a ping's payload is. Nothing has changed.
-    #[error("what is to be said takes {len} bytes; at most {max} are allowed")]
+    #[error("the tags and metadata, or the ping payload, are too large: {len} bytes (max {max})")]
     TooLarge {
         /// Bytes on the wire.
         len: usize,
@@ -168,19 +167,19 @@ pub enum UpdateError {
         max: usize,
     },
     /// The node has left. It can change its record once it has joined again.
-    #[error("the node has left")]
+    #[error("the node has left the cluster; join again first")]
     Left,
     /// There is no member of that name. Nothing has changed.
     #[error("there is no member of that name")]
     Unknown,
     /// The member is alive, may still refute, or is this node itself. Nothing has changed.
-    #[error("the member is not dead")]
+    #[error("the member has not been declared dead; stop it, and retry when it is dead")]
     StillAlive,
     /// The node is overloaded. Nothing has changed; try again.
-    #[error("the node is busy")]
+    #[error("the node is overloaded; retry later")]
     Busy,
     /// The request was lost when an actor of the node was restarted. Nothing has changed; try again.
-    #[error("lost in a restart of an actor")]
+    #[error("the operation was lost when an internal actor restarted")]
     Lost,
     /// The node has stopped.
     #[error("the node has stopped")]
@@ -194,7 +193,7 @@ memberlist_protocol::debug_as_display!(UpdateError);
 #[non_exhaustive]
 pub enum SendError {
     /// The queue is full: back-pressure, not a failure. Try again.
-    #[error("the queue is full")]
+    #[error("the send queue is full; retry later")]
     Full,
     /// The message is larger than ever allowed.
     #[error("the message has {len} bytes; at most {max} fit")]
@@ -205,16 +204,16 @@ pub enum SendError {
         max: usize,
     },
     /// The address is outside the networks of [`Config::cidrs_allowed`](crate::Config::cidrs_allowed).
-    #[error("{0} is outside the networks that are allowed")]
+    #[error("{0} is outside the networks in cidrs_allowed")]
     NotAllowed(SocketAddr),
     /// The message has a type, and the cluster uses HashiCorp's wire ([`Wire`](crate::Wire)), which has none. Send bytes.
-    #[error("{0} is a type of messages, and HashiCorp's wire has bytes alone")]
+    #[error("cannot send the typed message {0} over HashiCorp's wire protocol; send bytes instead")]
     Untyped(&'static str),
     /// The peer is not present any more.
-    #[error("the peer is gone")]
+    #[error("the peer is no longer a member of the cluster")]
     Gone,
     /// This node is leaving the cluster: only what was sent before is still delivered.
-    #[error("the node leaves the cluster")]
+    #[error("this node is leaving the cluster")]
     Leaving,
     /// The message could not be encoded, with the error of its `Serialize`; or no node could decode it, with the reason.
     #[error("the message cannot be encoded: {0}")]
@@ -237,7 +236,7 @@ impl From<TooLarge> for SendError {
 #[non_exhaustive]
 pub enum ShareError {
     /// The value might not fit: see [`Shared`](crate::Shared). Or one entry of a map is too large.
-    #[error("the shared value may take {len} bytes; at most {max} are sent")]
+    #[error("the shared value or its entry is too large: up to {len} bytes (max {max})")]
     TooLarge {
         /// The most bytes that the value and the change may take together.
         len: usize,
@@ -257,10 +256,10 @@ pub enum ShareError {
         tombstones: usize,
     },
     /// The node has that many maps, sets, cells and counters already.
-    #[error("a node shares at most {0} maps, sets, cells and counters")]
+    #[error("too many shared maps, sets, cells and counters (max {0}); close or combine some")]
     TooMany(usize),
     /// The name is empty or too long.
-    #[error("the name of a shared value has 1 to {max} bytes, not {len}")]
+    #[error("invalid name of a shared value: {len} bytes (allowed: 1 to {max})")]
     Name {
         /// Its bytes.
         len: usize,
@@ -269,13 +268,15 @@ pub enum ShareError {
     },
     /// The value is shared by another node, or this node shares another one with the same [`KEY`](crate::SharedValue::KEY),
     /// or with the same name and other types.
-    #[error("this value, or another one of its name, is shared already")]
+    #[error(
+        "this value is already shared, or its name is in use with other types or options; use another name"
+    )]
     Taken,
     /// The change was made inside of [`Shared::read`](crate::Shared::read), which would wait for itself.
     #[error("a shared value cannot change while it is read")]
     Reading,
     /// The thread that merges could not be started.
-    #[error("no thread for the shared value: {0}")]
+    #[error("cannot start the thread of the shared value: {0}")]
     Thread(String),
     /// The holders of the map have incompatible key or value types.
     #[error(
@@ -322,17 +323,17 @@ memberlist_protocol::debug_as_display!(ShareError);
 #[non_exhaustive]
 pub enum AskError {
     /// The request was not queued.
-    #[error("not asked: {0}")]
+    #[error("the request was not sent: {0}")]
     Send(SendError),
     /// The request was queued, but not delivered.
     #[error(transparent)]
     NotSent(NotSent),
     /// There was no response in time. The request may have been handled all the same, or still be: a handler does not begin
     /// after the deadline, but what it has begun goes on.
-    #[error("no answer in time: perhaps it was handled")]
+    #[error("the request timed out; the peer may have handled it")]
     Timeout,
     /// The peer's handler stopped, or panicked, before it answered.
-    #[error("the handler is gone")]
+    #[error("the peer's handler stopped or panicked before it replied")]
     HandlerGone,
     /// The body of an upload failed, with its own error.
     #[error("the body cannot be read: {0}")]
@@ -341,7 +342,7 @@ pub enum AskError {
     #[error("the answer cannot be read: {0}")]
     Reply(String),
     /// No node can have the name or the address. Nothing was sent.
-    #[error("no node can be asked there: {0}")]
+    #[error("invalid target of the request: {0}")]
     Target(MemberError),
 }
 
@@ -355,7 +356,7 @@ pub enum NotSent {
     #[error("not sent: {0}")]
     Never(Cause),
     /// The message may have been delivered.
-    #[error("perhaps not sent: {0}")]
+    #[error("delivery unknown: {0}")]
     Unknown(Cause),
 }
 
@@ -366,15 +367,15 @@ memberlist_protocol::debug_as_display!(NotSent);
 #[non_exhaustive]
 pub enum Cause {
     /// A queue was full.
-    #[error("no room")]
+    #[error("a queue is full")]
     Busy,
     /// The peer has no handler for such messages; or only handlers that need the sender
     /// ([`Cluster::serve_from`](crate::Cluster::serve_from)), and it has had no answer from this node at the address
     /// that the messages come from.
-    #[error("nobody handles it there, or nobody takes it from this address")]
+    #[error("the peer has no handler for the message, or none that accepts it from this address")]
     NoHandler,
     /// The handler there has another type, which the bytes do not fit.
-    #[error("it cannot be read there")]
+    #[error("the peer cannot decode the message; check that both nodes use compatible types")]
     Undecodable,
     /// The peer could not be reached, or the connection broke.
     #[error("the connection to the peer is lost")]
@@ -386,22 +387,22 @@ pub enum Cause {
     #[error("the peer is dead")]
     PeerDead,
     /// Another instance of the peer has taken its place.
-    #[error("another run of the peer is in its place")]
+    #[error("the peer has restarted")]
     Replaced,
     /// The message is larger than the peer allows: its limits are lower than this node's.
-    #[error("the peer takes none of that size")]
+    #[error("the message exceeds the peer's size limit")]
     TooLarge,
     /// The deadline of the message has passed.
-    #[error("its time is over")]
+    #[error("the deadline of the message has passed")]
     Expired,
     /// The network did not take the message.
-    #[error("the network did not take it")]
+    #[error("the network rejected the message")]
     Network,
     /// A newer broadcast has replaced the message.
-    #[error("replaced by a newer one")]
+    #[error("a newer broadcast has replaced the message")]
     Invalidated,
     /// The message was lost when an actor was restarted.
-    #[error("lost in a restart of an actor")]
+    #[error("the operation was lost when an internal actor restarted")]
     Lost,
     /// The node has stopped.
     #[error("the node has stopped")]

@@ -32,7 +32,7 @@ pub(super) struct Knows(u64);
 pub enum NotKnown {
     /// These members have not confirmed it in time. Each may know of it nevertheless, or be dead or
     /// cut off without any node having noticed yet.
-    #[error("{} members have not said that they know of it, among them {}", .0.len(), .0[0])]
+    #[error("{} members have not confirmed the change, including {}", .0.len(), .0[0])]
     Silent(Vec<NodeId>),
     /// The node has stopped.
     #[error(transparent)]

@@ -11,7 +11,7 @@ pub enum KeyedError {
     #[error("not handled: {0}")]
     Never(NotHandled),
     /// An actor may have handled the request. Repeat it only if twice does no harm.
-    #[error("perhaps handled: {0}")]
+    #[error("outcome unknown: {0}")]
     Unknown(AskError),
 }
 
@@ -29,16 +29,16 @@ pub enum NotHandled {
     #[error("no node hosts the actors of this name")]
     NoHost,
     /// The key is on its way to another node, whose former owner has not released it yet.
-    #[error("the key moves to another node")]
+    #[error("the key is moving to another node; retry later")]
     Moving,
     /// The node of the key has no lease, with the reason: it could not read the register in time.
     #[error("the node of the key has no lease: {0}")]
     NoLease(String),
     /// The node of the key has not heard from the others lately, which may have taken the key.
-    #[error("the node of the key is out of touch with the others")]
+    #[error("the key's host has lost contact with its peers; retry later")]
     OutOfTouch,
     /// The actor or its node had too much to do.
-    #[error("the actor or its node has too much to do")]
+    #[error("the actor or its host is overloaded; retry later")]
     Busy,
     /// The actor was still being started.
     #[error("the actor is still being started")]

@@ -134,7 +134,7 @@ pub const MAX_PENDING_PINGS: usize = 1024;
 
 /// [`MAX_PENDING_PINGS`] pings wait already. No ping was sent.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{MAX_PENDING_PINGS} pings wait for an answer already")]
+#[error("too many pings are in flight (max {MAX_PENDING_PINGS}); retry later")]
 pub struct TooManyPings;
 
 crate::debug_as_display!(TooManyPings);

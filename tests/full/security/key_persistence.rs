@@ -420,9 +420,9 @@ fn a_node_does_not_start_with_its_old_key_when_its_file_cannot_be_read() {
         dir.write("words", "my secret\n");
         fs::create_dir(path("directory")).expect("a directory");
         for (name, words) in [
-            ("empty", "it is empty"),
-            ("damaged", "it is no list of keys in JSON: see line 1"),
-            ("words", "key 1 in it is written neither in base64 nor in hexadecimal digits"),
+            ("empty", "the list of keys is empty"),
+            ("damaged", "not a JSON array of strings: see line 1"),
+            ("words", "key 1 of the list is neither base64 nor hexadecimal"),
             ("directory", "cannot be read: not a regular file"),
             ("missing/keyring", "cannot be written: "),
             ("empty/keyring", "cannot be "),

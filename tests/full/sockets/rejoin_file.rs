@@ -253,10 +253,10 @@ fn rejoin_file_of_another_node_or_program_is_left_as_it_is() {
         let record = store.record().expect("it was saved");
         let text = b"root:x:0:0:root:/root:/bin/sh\n".to_vec();
         let strange = [
-            (world.builder(0).label("bank"), record.clone(), "of the cluster with the label"),
-            (world.builder(1).label("shop"), record.clone(), "is the one of node"),
-            (world.builder(0).label("shop"), text, "no rejoin file"),
-            (world.builder(0).label("shop"), vec![0; 1 << 20], "no rejoin file"),
+            (world.builder(0).label("bank"), record.clone(), "has the cluster label"),
+            (world.builder(1).label("shop"), record.clone(), "belongs to node"),
+            (world.builder(0).label("shop"), text, "not a rejoin file"),
+            (world.builder(0).label("shop"), vec![0; 1 << 20], "not a rejoin file"),
         ];
         for (builder, content, words) in strange {
             log.clear();

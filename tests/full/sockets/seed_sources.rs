@@ -142,7 +142,7 @@ fn node_among_its_own_seeds_is_warned_of_once_if_no_other_seed_works() {
     assert!(only.contains("all seeds are") && only.contains("addr=10.0.0.1:7946"), "{only}");
     assert_eq!(said_of_oneself(&[0, 1, 9]), []);
     let [(Level::WARN, beside)] = &said_of_oneself(&[8, 0, 9])[..] else { panic!("not once") };
-    assert!(beside.contains("10.0.0.1:7946: that is this node itself; 10.0.0.9:7946"), "{beside}");
+    assert!(beside.contains("10.0.0.1:7946: the seed is this node itself; 10.0.0.9:7946"), "{beside}");
 }
 
 #[test]

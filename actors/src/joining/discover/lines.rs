@@ -83,7 +83,8 @@ mod tests {
         assert!(read(b"\xff\xfea\0\n\0").unwrap_err().contains("UTF-16"));
         let error = read(b"# ours\nhttp://a\n10.0.0.0/8").unwrap_err();
         assert!(
-            error.starts_with("line 2: \"http://a\" is no address") && error.contains(" and line 3: "),
+            error.starts_with("line 2: \"http://a\" is not a valid address")
+                && error.contains(" and line 3: "),
             "{error}"
         );
         let long = read("a:b\n".repeat(100_000).as_bytes()).unwrap_err();

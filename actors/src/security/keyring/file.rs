@@ -129,8 +129,8 @@ fn read(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Resul
     };
     let keys = Keys::decode(&text).map_err(|error| {
         format!(
-            "is of no use: {error}. Mend it, or put the key that the cluster has now in its place; without it the node \
-             would start with the key of its configuration, which may be an old one"
+            "is invalid: {error}. Repair the file, or replace its contents with the cluster's current key; without the \
+             file, the node would start with its configured key, which may be outdated"
         )
     })?;
     if file.is_open() {

@@ -83,7 +83,7 @@ impl Default for Faults {
 
 /// The error for a peer that the node's view does not have.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no member {0} is known here: name it by its address")]
+#[error("this node knows no member {0}; use the member's address instead")]
 pub struct NoSuchPeer(pub String);
 
 memberlist_protocol::debug_as_display!(NoSuchPeer);
