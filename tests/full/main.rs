@@ -1,5 +1,6 @@
 //! The full test tier: real sockets, threads, files and processes, TLS, and the documentation. See `../README.md`.
 
+mod error_messages;
 mod fault_injection;
 mod hashicorp_wire;
 mod metrics;

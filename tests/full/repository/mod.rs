@@ -2,4 +2,5 @@
 
 mod architecture;
 mod documentation;
+mod error_types;
 mod planted_bugs;
