@@ -1,8 +1,6 @@
 //! The record of deleted sessions, and the distinction between a logout and a renewal.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread::{self, ThreadId};
 
 use actix_memberlist::SharedSet;
 use serde::{Deserialize, Serialize};
@@ -13,34 +11,33 @@ use super::key::{Hash, SessionId};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Revocation {
-    /// A session was deleted, by a logout or a renewal.
+    /// The middleware has deleted a session, for a logout or a renewal.
     Session(Hash),
     /// A session of this lineage was logged out.
     Lineage(Hash),
 }
 
-/// The future of `block_on` has no task id.
-type Caller = (ThreadId, Option<task::Id>);
-
-/// The deletions that may still turn out to be renewals.
+/// The last deletion of one middleware, while it may still turn out to be a renewal.
 ///
-/// To renew a session, the middleware calls `save` in the same poll in which `delete` returns. If the caller yields
-/// first, the deletion was a logout, and the whole lineage is revoked.
-pub(super) struct PendingDeletions {
+/// To renew a session, the middleware calls `save` in the same poll in which `delete` returns. If anything else happens
+/// first, the deletion was a logout, and the whole lineage is revoked. One slot is enough, because a middleware runs on
+/// one thread.
+pub(super) struct PendingDeletion {
     revoked: SharedSet<Revocation>,
-    sessions: Mutex<HashMap<Caller, SessionId>>,
+    /// The future of `block_on` has no task id.
+    slot: Mutex<Option<(Option<task::Id>, SessionId)>>,
 }
 
-impl PendingDeletions {
+impl PendingDeletion {
     pub(super) fn new(revoked: SharedSet<Revocation>) -> Arc<Self> {
-        Arc::new(Self { revoked, sessions: Mutex::default() })
+        Arc::new(Self { revoked, slot: Mutex::default() })
     }
 
     /// Records that `delete` is about to return to the current task.
-    pub(super) fn add(self: &Arc<Self>, session: SessionId) {
+    pub(super) fn set(self: &Arc<Self>, session: SessionId) {
         self.finish_logout();
-        let guard = LogoutGuard { deletions: self.clone(), caller: caller() };
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).insert(guard.caller, session);
+        *self.slot.lock().unwrap_or_else(PoisonError::into_inner) = Some((task::try_id(), session));
+        let guard = LogoutGuard(self.clone());
         // The workers of actix-web are single-threaded, so this task runs only after the caller has yielded.
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn(async move { drop(guard) });
@@ -49,20 +46,14 @@ impl PendingDeletions {
 
     /// Returns the session that the current task is renewing, if any.
     pub(super) fn take_renewal(&self) -> Option<SessionId> {
-        self.take(caller())
+        let mut slot = self.slot.lock().unwrap_or_else(PoisonError::into_inner);
+        slot.take_if(|(task, _)| *task == task::try_id()).map(|(_, session)| session)
     }
 
-    /// Treats a pending deletion of the current task as a logout, because the task has moved on to another request.
+    /// Treats the pending deletion as a logout.
     pub(super) fn finish_logout(&self) {
-        self.revoke_lineage(caller());
-    }
-
-    fn take(&self, caller: Caller) -> Option<SessionId> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).remove(&caller)
-    }
-
-    fn revoke_lineage(&self, caller: Caller) {
-        if let Some(session) = self.take(caller)
+        let pending = self.slot.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some((_, session)) = pending
             && let Err(error) = self.revoked.insert(Revocation::Lineage(session.lineage_hash()))
         {
             tracing::warn!(%error, "a session was logged out, but its concurrent renewals cannot be revoked");
@@ -71,17 +62,10 @@ impl PendingDeletions {
 }
 
 /// Completes a logout on drop, which also happens if the runtime stops first.
-struct LogoutGuard {
-    deletions: Arc<PendingDeletions>,
-    caller: Caller,
-}
+struct LogoutGuard(Arc<PendingDeletion>);
 
 impl Drop for LogoutGuard {
     fn drop(&mut self) {
-        self.deletions.revoke_lineage(self.caller);
+        self.0.finish_logout();
     }
-}
-
-fn caller() -> Caller {
-    (thread::current().id(), task::try_id())
 }

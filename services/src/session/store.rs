@@ -8,6 +8,7 @@ use actix_memberlist::{Cluster, Json, ReadinessCheck, SendError, ShareError, Sha
 use actix_session::SessionMiddleware;
 use actix_session::config::{BrowserSession, SessionMiddlewareBuilder};
 use actix_session::storage::{LoadError, SaveError, SessionKey, SessionStore, UpdateError};
+use actix_web::cookie::Key;
 use actix_web::cookie::time::Duration as Ttl;
 use tokio::time::timeout;
 
@@ -15,7 +16,7 @@ use super::confirmation::confirm;
 use super::cookie_key::CookieKey;
 use super::key::{self, SessionId};
 use super::record::{Record, Records, SLOTS, Slot, State};
-use super::revocations::{PendingDeletions, Revocation};
+use super::revocations::{PendingDeletion, Revocation};
 use super::{SessionError, SessionOptions};
 
 /// A [`SessionStore`] that keeps a copy of all sessions on each replica. The [module](super) describes its guarantees
@@ -28,7 +29,8 @@ pub struct ClusterSessionStore {
     options: Arc<SessionOptions>,
     sessions: Records,
     revoked: SharedSet<Revocation>,
-    deletions: Arc<PendingDeletions>,
+    /// Only the middleware's clone has this. For any other caller, a `save` after a `delete` is an unrelated login.
+    deletion: Option<Arc<PendingDeletion>>,
     cookie_key: Arc<CookieKey>,
 }
 
@@ -60,8 +62,8 @@ impl ClusterSessionStore {
             node: node.clone(),
             options: Arc::new(options),
             sessions,
-            deletions: PendingDeletions::new(revoked.clone()),
             revoked,
+            deletion: None,
             cookie_key: Arc::new(cookie_key),
         })
     }
@@ -69,9 +71,15 @@ impl ClusterSessionStore {
     /// Returns a builder of the middleware, with the store's TTL and a [cookie key](super#cookie-key) that is equal on
     /// all replicas. All other settings are the defaults of `actix-session`, so browsers send the cookie only over HTTPS.
     pub fn middleware(&self) -> SessionMiddlewareBuilder<Self> {
+        self.middleware_with_key(self.cookie_key.get())
+    }
+
+    /// Returns a builder like [`middleware`](Self::middleware), with your own cookie key. Pass the same key on every
+    /// replica.
+    pub fn middleware_with_key(&self, key: Key) -> SessionMiddlewareBuilder<Self> {
         let ttl = Ttl::try_from(self.options.ttl).unwrap_or(Ttl::MAX);
-        SessionMiddleware::builder(self.clone(), self.cookie_key.get())
-            .session_lifecycle(BrowserSession::default().state_ttl(ttl))
+        let store = Self { deletion: Some(PendingDeletion::new(self.revoked.clone())), ..self.clone() };
+        SessionMiddleware::builder(store, key).session_lifecycle(BrowserSession::default().state_ttl(ttl))
     }
 
     /// Returns whether this replica has the sessions, the revocations and the cookie key of its peers.
@@ -182,8 +190,8 @@ impl ClusterSessionStore {
         if is_urgent { self.confirm_sessions().await } else { Ok(()) }
     }
 
-    async fn revoke(&self, id: &SessionId, key: &SessionKey) -> Result<(), SessionError> {
-        let revoked = self.revoked.insert(Revocation::Session(id.hash()));
+    async fn revoke(&self, revocation: Revocation, key: &SessionKey) -> Result<(), SessionError> {
+        let revoked = self.revoked.insert(revocation);
         for entry in SLOTS.map(|slot| (key::hash(key), slot)) {
             if self.sessions.contains_key(&entry) {
                 // The removal only frees memory, unless the revocation has failed, which is reported below.
@@ -200,14 +208,17 @@ impl ClusterSessionStore {
 
 impl SessionStore for ClusterSessionStore {
     async fn load(&self, key: &SessionKey) -> Result<Option<State>, LoadError> {
-        self.deletions.finish_logout();
+        if let Some(deletion) = &self.deletion {
+            deletion.finish_logout();
+        }
         self.wait_until_synced().await.map_err(|error| LoadError::Other(error.into()))?;
         Ok(self.find(key).map(|(_, record)| record.state))
     }
 
     async fn save(&self, state: State, ttl: &Ttl) -> Result<SessionKey, SaveError> {
         let now = now(&self.node);
-        let id = self.deletions.take_renewal().map_or_else(|| SessionId::random(now), |old| old.renewed(now));
+        let renewed = self.deletion.as_ref().and_then(|deletion| deletion.take_renewal());
+        let id = renewed.map_or_else(|| SessionId::random(now), |old| old.renewed(now));
         self.store(id, None, state, ttl).await.map_err(|error| SaveError::Other(error.into()))
     }
 
@@ -223,10 +234,13 @@ impl SessionStore for ClusterSessionStore {
     async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
         // No replica can have a session under a key of another format.
         let Some(id) = SessionId::of(key) else { return Ok(()) };
-        let result = self.revoke(&id, key).await;
-        self.deletions.add(id);
+        let Some(deletion) = &self.deletion else {
+            return Ok(self.revoke(Revocation::Lineage(id.lineage_hash()), key).await?);
+        };
+        let result = self.revoke(Revocation::Session(id.hash()), key).await;
+        deletion.set(id);
         if result.is_err() {
-            self.deletions.finish_logout();
+            deletion.finish_logout();
         }
         Ok(result?)
     }
