@@ -20,7 +20,8 @@
 //! # Guarantees
 //!
 //! - When `save`, `update` or `delete` returns `Ok`, every reachable replica has the change. A replica is reachable
-//!   unless the failure detector suspects it, or has declared it dead.
+//!   unless the failure detector suspects it, or has declared it dead. `update_ttl` waits for the other replicas only if
+//!   it shortens the TTL, or the session expires within [`SessionOptions::timeout`].
 //! - A logout is final. It is recorded in a set of revocations that outlives every session, so no `update` or
 //!   `update_ttl` revives the session, on any replica or after a partition. Such a call returns `Ok` and has no effect,
 //!   as if it had come just before the logout.
@@ -29,7 +30,8 @@
 //! - A session expires after the TTL of its last write, by [`Cluster::now`](actix_memberlist::Cluster::now) on the
 //!   replica that reads it. A TTL of zero or less expires the session immediately. A TTL above [`SessionOptions::ttl`]
 //!   is an error.
-//! - A session key is valid for at most [`SessionOptions::max_lifetime`], however often its TTL is extended.
+//! - A session key is valid for at most [`SessionOptions::max_lifetime`], however often its TTL is extended. After
+//!   that time, the session behaves as if it was logged out.
 //! - If a session expires during a request, `update` saves the state under a new key, as the stores of `actix-session`
 //!   do. `update_ttl` leaves the session expired.
 //! - Replicas store and send only hashes of session keys. Logs, errors and `Debug` contain no key and no state.
@@ -45,9 +47,10 @@
 //! - **Stop of all replicas:** all sessions are lost, because the store has no file.
 //! - **Unsynced replica:** every call waits for the copy, and fails after [`SessionOptions::timeout`]. Pass the
 //!   store to [`Cluster::add_readiness_check`](actix_memberlist::Cluster::add_readiness_check).
-//! - **Full store:** `save` and `update` fail, and no session is evicted. Revocations have a separate budget, so logouts
-//!   still work. If that budget is exhausted too, `delete` removes the session and fails, because a concurrent update
-//!   could restore the session.
+//! - **Full store:** writes that need more memory fail, and no session is evicted. An extension of the TTL is skipped
+//!   instead, so users stay logged in until their sessions expire.
+//! - **Full set of revocations:** revocations have a [separate budget](SessionOptions::max_revocation_bytes). If that
+//!   budget is exhausted, `delete` removes the session and fails, because a concurrent update could restore the session.
 //!
 //! The middleware turns each error into status 500. After [`SessionError::Unconfirmed`], the change continues to
 //! replicate. The clocks of the replicas must differ by less than an hour, and by much less than the TTL.
@@ -55,11 +58,14 @@
 //! # Renewal
 //!
 //! [`Session::renew`](actix_session::Session::renew) reaches a store as a `delete` and a `save`, which would let a
-//! request in flight carry the state past a logout. This store therefore treats a `save` as a renewal if it directly
-//! follows a `delete` in the same task, and every other `delete` as a logout. A logout also revokes all keys that
-//! concurrent renewals have issued, unless a partition hides it for longer than `max_lifetime`. There are three limits:
+//! request in flight carry the state past a logout. Inside a middleware from
+//! [`middleware`](ClusterSessionStore::middleware), the store therefore treats a `save` as a renewal if it directly
+//! follows a `delete` in the same task. Every other `delete` is a logout. A logout also revokes all keys that concurrent
+//! renewals have issued, unless a partition hides it for longer than `max_lifetime`. The limits are:
 //!
-//! - That second revocation is sent just after `delete` has returned. A renewed key can work until it arrives, and
+//! - If you pass the store to `SessionMiddleware::builder` yourself, each renewal is a logout and an unrelated login, as
+//!   with Redis. A concurrent logout does not revoke its new key.
+//! - The revocation of renewed keys is sent just after `delete` has returned. Such a key can work until it arrives, and
 //!   remains valid if the replica crashes or leaves at that moment.
 //! - If a logout arrives with a key that was already replaced, the middleware finds no session and does not call the
 //!   store. The new key remains valid.
@@ -79,8 +85,7 @@
 //! first replica started, its cookie key is wrong. [`sync_state`](ClusterSessionStore::sync_state) then logs an error
 //! and returns `Unsynced` until you restart that replica.
 //!
-//! To manage the key yourself, pass the store and the same key on every replica to
-//! [`SessionMiddleware::builder`](actix_session::SessionMiddleware::builder).
+//! To manage the key yourself, use [`middleware_with_key`](ClusterSessionStore::middleware_with_key).
 
 mod confirmation;
 mod cookie_key;

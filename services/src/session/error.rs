@@ -33,7 +33,7 @@ pub enum SessionError {
         /// The limit, in bytes.
         max: usize,
     },
-    /// This replica cannot store the session, for example because the store is full or the node is leaving.
+    /// This replica cannot store the session, for example because the store is full.
     #[error("cannot store the session: {0}")]
     Write(ShareError),
     /// This replica cannot record a logout, so a concurrent update may restore the session.
@@ -50,7 +50,7 @@ pub enum SessionError {
     /// This replica may lack sessions or logouts.
     #[error("the session store has not received the sessions of its peers; check that the node has joined")]
     Unsynced,
-    /// The node has left the cluster or has stopped, so its copy is no longer updated.
+    /// The node is leaving, has left or has stopped.
     #[error("the node of the session store has left or stopped; stop the HTTP server before the node leaves")]
     Stopped,
 }

@@ -1,12 +1,16 @@
 //! The format of session keys, and the hashes that replicas store instead of them.
 //!
-//! A key has 64 alphanumeric characters: its lineage, its creation time, and a secret. A renewal keeps the lineage.
-//! The lineage and the creation time together identify a session in revocations. Neither grants any access.
+//! A key has 64 alphanumeric characters: its lineage, which starts with a marker, its creation time, and a secret. A
+//! renewal keeps the lineage. The lineage and the creation time together identify a session in revocations. Neither
+//! grants any access.
 
 use std::ops::Range;
 
 use actix_session::storage::{SessionKey, generate_session_key};
 use sha2::{Digest, Sha256};
+
+/// Distinguishes this format from other keys, whose characters would be misread as a creation time.
+const MARKER: &str = "m1";
 
 const LINEAGE_LEN: usize = 20;
 
@@ -27,13 +31,14 @@ pub(super) struct SessionId {
 
 impl SessionId {
     pub(super) fn random(now: u64) -> Self {
-        Self { lineage: random_text(LINEAGE_LEN), created: now }
+        Self { lineage: MARKER.to_owned() + &random_text(LINEAGE_LEN - MARKER.len()), created: now }
     }
 
     /// Returns `None` for a key that does not have this store's format.
     pub(super) fn of(key: &SessionKey) -> Option<Self> {
         let created = u64::from_str_radix(key.as_ref().get(CREATED)?, 16).ok()?;
-        Some(Self { lineage: key.as_ref().get(..LINEAGE_LEN)?.to_owned(), created })
+        let lineage = key.as_ref().get(..LINEAGE_LEN).filter(|lineage| lineage.starts_with(MARKER))?;
+        Some(Self { lineage: lineage.to_owned(), created })
     }
 
     /// Returns the next session of this lineage, which differs from its ancestors even if this clock is behind.

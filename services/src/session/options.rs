@@ -74,8 +74,8 @@ impl SessionOptions {
         Self { max_bytes, ..self }
     }
 
-    /// Sets the memory budget of revocations on each replica, in bytes. Default: 80 MiB. A logout adds two revocations,
-    /// and a renewal adds one. Each is kept for the maximum lifetime plus the TTL plus one hour.
+    /// Sets the memory budget of revocations on each replica, in bytes. Default: 80 MiB. A logout through the middleware
+    /// adds two revocations, and a renewal adds one. Each is kept for the maximum lifetime plus the TTL plus one hour.
     pub fn max_revocation_bytes(self, max_revocation_bytes: usize) -> Self {
         Self { max_revocation_bytes, ..self }
     }

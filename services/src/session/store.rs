@@ -143,7 +143,7 @@ impl ClusterSessionStore {
     }
 
     fn write(&self, key: &SessionKey, slot: Slot, record: Record) -> Result<(), SessionError> {
-        self.sessions.insert((key::hash(key), slot), Json(record)).map_err(SessionError::Write)
+        self.sessions.insert((key::hash(key), slot), Json(record)).map_err(write_error)
     }
 
     async fn confirm_sessions(&self) -> Result<(), SessionError> {
@@ -186,8 +186,17 @@ impl ClusterSessionStore {
         // Most requests need not wait, because the session stays valid on all replicas while the extension travels.
         let is_urgent = expires < record.expires
             || record.expires.saturating_sub(now) < microseconds(self.options.timeout);
-        self.write(key, Slot::Extension, Record { written: record.next_write(now), expires, ..record })?;
-        if is_urgent { self.confirm_sessions().await } else { Ok(()) }
+        let is_longer = expires >= record.expires;
+        match self.write(key, Slot::Extension, Record { written: record.next_write(now), expires, ..record })
+        {
+            // An error would fail every request of the users who are logged in.
+            Err(SessionError::Write(ShareError::Full { .. })) if is_longer => {
+                tracing::debug!("skipping the extension of a session because the store is full");
+                Ok(())
+            }
+            Ok(()) if is_urgent => self.confirm_sessions().await,
+            result => result,
+        }
     }
 
     async fn revoke(&self, revocation: Revocation, key: &SessionKey) -> Result<(), SessionError> {
@@ -200,7 +209,7 @@ impl ClusterSessionStore {
         }
         revoked.map_err(|error| match error {
             ShareError::Full { .. } => SessionError::Revoke(error),
-            _ => SessionError::Write(error),
+            _ => write_error(error),
         })?;
         confirm(&self.node, self.options.timeout, async |within| self.revoked.flush(within).await).await
     }
@@ -262,6 +271,13 @@ impl From<&ClusterSessionStore> for ReadinessCheck {
 impl fmt::Debug for ClusterSessionStore {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClusterSessionStore").field("options", &self.options).finish_non_exhaustive()
+    }
+}
+
+fn write_error(error: ShareError) -> SessionError {
+    match error {
+        ShareError::Send(SendError::Leaving | SendError::Stopped) => SessionError::Stopped,
+        _ => SessionError::Write(error),
     }
 }
 
