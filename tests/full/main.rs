@@ -8,5 +8,6 @@ mod metrics;
 mod processes;
 mod repository;
 mod security;
+mod sessions;
 mod sockets;
 mod user_input;

@@ -1,0 +1,48 @@
+//! The cost of an operation does not grow with the number of sessions.
+
+use allocation_counter::measure;
+use futures_util::future::join_all;
+
+use super::*;
+
+const ROUNDS: usize = 200;
+
+/// Returns the bytes that three replicas allocate and send, if they first store `sessions` sessions and half as many
+/// logouts, and then handle `rounds` calls of each method.
+fn total_cost(sessions: usize, rounds: usize) -> (u64, usize) {
+    let mut sent = 0;
+    let allocations = measure(|| {
+        TestCluster::run(1, async |cluster| {
+            let [a, b, c] = start(&cluster).await;
+            for _ in 0..sessions / 100 {
+                let keys = join_all((0..150).map(|_| login(&a, "ann"))).await;
+                join_all(keys[100..].iter().map(|key| async { a.delete(key).await.unwrap() })).await;
+            }
+            let tap = Tap::default();
+            cluster.network().tap(tap.clone());
+            // A tap records only new streams.
+            for (one, other) in [(0, 1), (0, 2), (1, 2)] {
+                cluster.network().reset_streams(cluster.replica(one).addr(), cluster.replica(other).addr());
+            }
+            for _ in 0..rounds {
+                let key = login(&a, "ann").await;
+                assert!(load(&b, &key).await.is_some());
+                update(&b, &key, "bob").await;
+                c.update_ttl(&key, &TTL).await.unwrap();
+                c.delete(&key).await.unwrap();
+            }
+            sent = traffic(&tap).len();
+        });
+    });
+    (allocations.bytes_total, sent)
+}
+
+#[test]
+fn allocations_and_traffic_per_operation_do_not_grow_with_the_number_of_sessions() {
+    let [small, large] = [100, 10_000].map(|sessions| {
+        let ((idle, _), (busy, sent)) = (total_cost(sessions, 0), total_cost(sessions, ROUNDS));
+        (busy - idle, sent)
+    });
+    assert!(small.1 > 500 * ROUNDS, "the traffic is not recorded: {small:?}");
+    assert!(large.0 < small.0 * 3 / 2 && large.1 < small.1 * 3 / 2, "{small:?} grew to {large:?}");
+}
