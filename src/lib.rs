@@ -30,6 +30,7 @@ pub mod restart;
 mod serialize;
 pub mod snapshot;
 pub mod sync;
+pub mod trace_context;
 pub mod util;
 pub mod wire;
 

@@ -166,7 +166,8 @@ impl Wire {
     }
 
     /// Whether a member with those versions understands what version 4 of the native wire has added:
-    /// [fingerprints](tagged_kind) in datagrams and broadcasts, and schemas in uploads and shared states.
+    /// [fingerprints](tagged_kind) in datagrams and broadcasts, schemas in uploads and shared states, and
+    /// [trace contexts](link::TraceFrame) on links.
     pub fn has_version_4(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 4
     }

@@ -108,6 +108,12 @@ fn frames(mut bytes: &[u8]) {
             assert!(out.len() <= link::MAX_AROUND);
             assert_eq!([&out[link::LENGTH..], payload].concat(), body);
         }
+        if let Some(Ok(frame)) = link::TraceFrame::read(body) {
+            let mut written = Vec::new();
+            frame.write(&mut written);
+            assert!(body.starts_with(&written[link::LENGTH..]));
+            assert_eq!(frame.0.to_string().parse(), Ok(frame.0));
+        }
         bytes = rest;
     }
 }

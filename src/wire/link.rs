@@ -9,6 +9,7 @@
 //!         length 5 token(8)                           ping
 //!         length 7 lane number(8) kind until(8) payload    a request with a deadline, by the receiver's clock: version 3
 //!         length 8 kind schema                        the type of the messages of this kind that follow: version 3
+//!         length 9 trace(16) span(8) flags            the trace context of the next message: version 4
 //! back:   length 16 lane number(8) { number(8) receipt }   everything below is taken, except these
 //!         length 17 number(8) lane request(8) how payload  an answer
 //!         length 18 token(8)                          the answer to a ping
@@ -24,11 +25,13 @@ use super::{WireError, take};
 
 mod clock;
 mod handshake;
+mod trace;
 
 pub use self::clock::ClockFrame;
 pub use self::handshake::{
     Answer, Carrier, ConnectionId, Hello, Lane, Limits, ReceivedRange, SentRange, Welcome,
 };
+pub use self::trace::TraceFrame;
 
 old_names!(wire::link);
 

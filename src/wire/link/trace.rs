@@ -1,0 +1,68 @@
+//! The frame that gives the next message on a connection a trace context.
+
+use super::{LENGTH, end};
+use crate::trace_context::TraceContext;
+use crate::wire::WireError;
+
+/// The trace context of the next message. Only peers with [version 4](crate::wire::Wire::has_version_4) receive it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TraceFrame(pub TraceContext);
+
+impl TraceFrame {
+    const TYPE: u8 = 9;
+
+    /// Appends the frame.
+    pub fn write(&self, out: &mut Vec<u8>) {
+        let at = out.len();
+        out.extend_from_slice(&[0; LENGTH]);
+        out.push(Self::TYPE);
+        out.extend_from_slice(&self.0.trace_id());
+        out.extend_from_slice(&self.0.span_id());
+        out.push(self.0.flags());
+        end(at, 0, out);
+    }
+
+    /// Reads a frame without its length. Returns `None` for another type of frame. Bytes after the flags are reserved
+    /// for later versions, and are ignored.
+    pub fn read(bytes: &[u8]) -> Option<Result<Self, WireError>> {
+        bytes.strip_prefix(&[Self::TYPE]).map(Self::read_fields)
+    }
+
+    fn read_fields(bytes: &[u8]) -> Result<Self, WireError> {
+        let (trace_id, rest) = bytes.split_first_chunk().ok_or(WireError::Truncated)?;
+        let (span_id, rest) = rest.split_first_chunk().ok_or(WireError::Truncated)?;
+        let flags = rest.first().ok_or(WireError::Truncated)?;
+        TraceContext::new(*trace_id, *span_id, *flags).map(Self).ok_or(WireError::Malformed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOLDEN: &str = "1a000000090af7651916cd43dd8448eb211c80319cb7ad6b716920333103";
+
+    fn frame() -> TraceFrame {
+        TraceFrame("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-03".parse().unwrap())
+    }
+
+    #[test]
+    fn frame_has_fixed_bytes() {
+        let mut bytes = Vec::new();
+        frame().write(&mut bytes);
+        assert_eq!(hex::encode(&bytes), GOLDEN);
+        assert_eq!(TraceFrame::read(&bytes[LENGTH..]), Some(Ok(frame())));
+        assert_eq!(super::super::read(&bytes[LENGTH..]), Err(WireError::Kind));
+    }
+
+    #[test]
+    fn short_frames_and_zero_ids_are_errors_but_longer_frames_are_read() {
+        let body = hex::decode(GOLDEN).unwrap().split_off(LENGTH);
+        for len in 1..body.len() {
+            assert_eq!(TraceFrame::read(&body[..len]), Some(Err(WireError::Truncated)));
+        }
+        assert_eq!(TraceFrame::read(&[&[9][..], &[0; 25]].concat()), Some(Err(WireError::Malformed)));
+        assert_eq!(TraceFrame::read(&[&body[..], b"more"].concat()), Some(Ok(frame())));
+        assert_eq!((TraceFrame::read(&[]), TraceFrame::read(&body[1..])), (None, None));
+    }
+}
