@@ -21,3 +21,5 @@ pub(crate) mod shared_value;
 pub(crate) mod shutdown;
 pub(crate) mod signals;
 pub(crate) mod subscription;
+pub(crate) mod traced_addr;
+pub(crate) mod traced_response;

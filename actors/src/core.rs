@@ -13,6 +13,7 @@ pub(crate) mod subscribers;
 pub(crate) mod tasks;
 pub(crate) mod thread;
 pub(crate) mod timers;
+pub(crate) mod trace_hook;
 pub(crate) mod user_thread;
 
 pub(crate) use self::clock::{after, now};
@@ -24,6 +25,7 @@ pub(crate) use self::subscribers::{Pump, SubscriberQueue, Subscribing};
 pub(crate) use self::tasks::join_all;
 pub(crate) use self::user_thread::ThreadError;
 
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
@@ -41,6 +43,7 @@ use crate::core::subscribers::Publisher;
 use crate::core::timers::Timers;
 use crate::metrics::{Counters, DropReason};
 use crate::testing::fail_points::Hooks;
+use crate::types::trace_hook::TraceHook;
 use crate::types::{LinkEvent, NodeEvent, Pinged};
 
 /// The core of one node.
@@ -55,6 +58,7 @@ pub(crate) struct Core {
     pub(crate) shared_rng: Mutex<Xoshiro256PlusPlus>,
     /// The entry points of tests.
     pub(crate) hooks: Hooks,
+    pub(crate) trace_hook: Option<AssertUnwindSafe<Box<dyn TraceHook>>>,
     pub(crate) clock: NodeClock,
     /// Time limits for callers.
     pub(crate) timers: Timers,
@@ -88,6 +92,7 @@ impl Core {
             view,
             shared_rng: Mutex::new(shared_rng),
             hooks,
+            trace_hook: None,
             clock: NodeClock::start(),
             timers,
             contact: ContactClock::new(time_of_day),

@@ -27,6 +27,7 @@
 //! | TLS for streams | `ClusterBuilder::tls`, `tls`, with the feature of that name |
 //! | round-trip times | [`Cluster::ping`]; [`Cluster::subscribe_pings`]: [`Pinged`] |
 //! | monitoring | [`Cluster::metrics`], [`metrics`]; [`Cluster::subscribe_node`]: [`NodeEvent`]; [`Cluster::health`] |
+//! | distributed tracing | [`ClusterBuilder::trace_hook`]: [`TraceHook`], [`TraceContext`]; [`TracedAddr`] for actors |
 //! | restart | [`ClusterBuilder::rejoin_file`] (a snapshot of the members), [`store`]; [`ClusterBuilder::keyring_file`] |
 //! | leave, shutdown | [`GracefulShutdown`], or [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand work over; [`Cluster::force_leave`] for a dead member |
 //! | custom transport | [`ClusterBuilder::network`], [`network`] |
@@ -50,8 +51,8 @@
 //! [`supervisor`] restarts an actor that panics. The rules that they follow are in the crate [`memberlist_protocol`],
 //! which knows neither actors nor sockets.
 //!
-//! None of the program's own code runs in the node, except the `Serialize` and `Deserialize` of its [`PeerMessage`]s. The
-//! node sends messages to the program's actors, and its questions to them have a deadline.
+//! None of the program's own code runs in the node, except the `Serialize` and `Deserialize` of its [`PeerMessage`]s and its
+//! [`TraceHook`]. The node sends messages to the program's actors, and its questions to them have a deadline.
 
 mod api;
 mod assembly;
@@ -93,6 +94,9 @@ pub use self::api::shared_types::{
 pub use self::api::shared_value::{Shared, SharedValue};
 pub use self::api::shutdown::{GracefulShutdown, ShutdownError};
 pub use self::api::subscription::Subscription;
+pub use self::api::traced_addr::{TracedAddr, TracedMailbox};
+#[doc(hidden)]
+pub use self::api::traced_response::instrument_response;
 #[doc(hidden)]
 pub use self::compat::*;
 pub use self::core::refused_peers::RefusedPeer;
@@ -125,6 +129,7 @@ pub use crate::types::message_type::MessageType;
 pub use crate::types::peer_message::{
     FromPeer, Lane, NoResult, PeerMessage, Request, decode as from_bytes, encode as to_bytes,
 };
+pub use crate::types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
 pub use crate::types::upload::{Body, Upload};
 /// Implements [`PeerMessage`](trait@PeerMessage).
 ///
@@ -158,6 +163,7 @@ pub use memberlist_protocol::membership::{
     Accusation, Evidence, Member, MemberState, Name, NodeId, VersionRange, Versions, View,
 };
 pub use memberlist_protocol::restart::RestartPolicy;
+pub use memberlist_protocol::trace_context::{TraceContext, TraceContextError};
 #[doc(hidden)]
 pub use memberlist_protocol::util::secrets::without_secrets;
 pub use memberlist_protocol::wire::Wire;

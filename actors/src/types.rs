@@ -3,6 +3,7 @@
 pub(crate) mod display;
 pub(crate) mod errors;
 pub(crate) mod events;
+pub(crate) mod handler_span;
 pub(crate) mod join_state;
 pub(crate) mod json;
 pub(crate) mod message_type;
@@ -12,6 +13,7 @@ pub(crate) mod readable;
 pub(crate) mod readiness;
 pub(crate) mod replication;
 pub(crate) mod serialize;
+pub(crate) mod trace_hook;
 pub(crate) mod upload;
 
 pub(crate) use self::errors::*;

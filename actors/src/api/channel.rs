@@ -12,17 +12,20 @@ use actix::{Actor, ActorContext, ActorState, Addr, Handler, Message, Recipient};
 use futures_core::Stream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
+use tracing::{Instrument, Span};
 
 use crate::messaging::handlers::{Deadline, without_arbiter};
+use crate::types::handler_span::HandlerSpan;
 
 /// The capacity of a channel: that of an actor's mailbox.
-const CAPACITY: usize = 16;
+pub(super) const CAPACITY: usize = 16;
 
 /// An async function as a [`Recipient`], for [`serve`](crate::Cluster::serve),
 /// [`subscribe`](crate::Cluster::subscribe) and all else that takes an actor. Its result is the answer.
 ///
 /// It gets one message after the other, in a task of the caller's runtime. What it captures is cloned for
-/// each call, so share state through an `Arc`. A panic costs only that message.
+/// each call, so share state through an `Arc`. A panic costs only that message. If a message from a peer has a
+/// [span](crate::TraceHook), the call runs inside that span.
 ///
 /// ```
 /// # use actix_memberlist::{Cluster, PeerMessage, Stopped, handler_fn};
@@ -80,8 +83,9 @@ where
                 if letter.is_abandoned() {
                     return;
                 }
-                let Letter { msg, answer, .. } = letter;
-                let result = call(handler, msg).await;
+                let Letter { msg, answer, span, .. } = letter;
+                let span = span.to_span();
+                let result = span.in_scope(|| call(handler, msg)).instrument(span).await;
                 answer.map(|answer| answer.send(result));
             });
             while calls.try_join_next().is_some() {}
@@ -136,17 +140,25 @@ impl<M: Message<Result: Send> + Send + 'static> Receiver<M> {
     }
 
     fn poll_letter(&mut self, cx: &mut Context<'_>) -> Poll<Option<Letter<M>>> {
-        match Pin::new(&mut self.0).poll_next(cx) {
-            Poll::Ready(envelope) => {
-                let mut tray = Tray(None);
-                envelope.into_iter().for_each(|mut envelope| envelope.handle(&mut tray, &mut NoContext));
-                Poll::Ready(tray.0)
-            }
-            Poll::Pending if self.0.connected() => Poll::Pending,
-            // The last sender may have sent a message before it was dropped.
-            Poll::Pending if self.0.is_empty() => Poll::Ready(None),
-            Poll::Pending => self.poll_letter(cx),
+        let mut tray = Tray(None);
+        if let Some(mut envelope) = ready!(poll_envelope(&mut self.0, cx)) {
+            envelope.handle(&mut tray, &mut NoContext);
         }
+        Poll::Ready(tray.0)
+    }
+}
+
+/// Returns the next envelope of a mailbox, or `None` once the mailbox is empty and has no senders.
+pub(super) fn poll_envelope<A: Actor>(
+    mailbox: &mut AddressReceiver<A>,
+    cx: &mut Context<'_>,
+) -> Poll<Option<Envelope<A>>> {
+    match Pin::new(&mut *mailbox).poll_next(cx) {
+        Poll::Ready(envelope) => Poll::Ready(envelope),
+        Poll::Pending if mailbox.connected() => Poll::Pending,
+        // The last sender may have sent a message before it was dropped.
+        Poll::Pending if mailbox.is_empty() => Poll::Ready(None),
+        Poll::Pending => poll_envelope(mailbox, cx),
     }
 }
 
@@ -157,7 +169,11 @@ impl<M: Message<Result: Send> + Send + 'static> Stream for Receiver<M> {
         loop {
             match ready!(without_arbiter(|| self.poll_letter(cx))) {
                 Some(letter) if letter.is_abandoned() => without_arbiter(|| drop(letter)),
-                letter => return Poll::Ready(letter.map(|letter| (letter.msg, Responder(letter.answer)))),
+                letter => {
+                    return Poll::Ready(
+                        letter.map(|letter| (letter.msg, Responder(letter.answer, letter.span))),
+                    );
+                }
             }
         }
     }
@@ -174,9 +190,15 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
 /// The message is under way until this is used or dropped: a node sends no more while 64 messages or one event are.
 /// If it is dropped, a peer that has asked gets [`AskError::HandlerGone`](crate::AskError::HandlerGone); for a message
 /// whose result is `()` dropping it is the answer.
-pub struct Responder<R: 'static>(Option<oneshot::Sender<R>>);
+pub struct Responder<R: 'static>(Option<oneshot::Sender<R>>, HandlerSpan);
 
 impl<R> Responder<R> {
+    /// Returns the span that the [`TraceHook`](crate::TraceHook) created for the message, or a disabled span. A channel
+    /// cannot enter the span for you: pass it to `tracing::Instrument::instrument`.
+    pub fn span(&self) -> Span {
+        self.1.to_span()
+    }
+
     /// Answers. Nothing happens if nobody waits for that.
     pub fn send(mut self, result: R) {
         without_arbiter(|| drop(self.0.take().map(|answer| answer.send(result))));
@@ -206,6 +228,7 @@ struct Letter<M: Message> {
     msg: M,
     answer: Option<oneshot::Sender<M::Result>>,
     deadline: Option<Deadline>,
+    span: HandlerSpan,
 }
 
 impl<M: Message> Letter<M> {
@@ -241,11 +264,12 @@ impl<M: Message + 'static> Handler<M> for Tray<M> {
 }
 
 /// The context and the response of a [`Tray`], which actix asks for and nothing uses.
-struct NoContext;
+pub(super) struct NoContext;
 
 impl<M: Message<Result: Send> + Send + 'static> ToEnvelope<Tray<M>, M> for NoContext {
     fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<Tray<M>> {
-        Envelope::with_proxy(Box::new(Tray(Some(Letter { msg, answer, deadline: Deadline::take() }))))
+        let letter = Letter { msg, answer, deadline: Deadline::take(), span: HandlerSpan::offered() };
+        Envelope::with_proxy(Box::new(Tray(Some(letter))))
     }
 }
 

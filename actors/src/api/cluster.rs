@@ -305,6 +305,18 @@ impl Cluster {
         self.node().metrics()
     }
 
+    /// Returns the trace context that a message would carry if it were sent now. Always `None` without a
+    /// [`trace_hook`](crate::ClusterBuilder::trace_hook).
+    pub fn trace_context(&self) -> Option<crate::TraceContext> {
+        self.node().inject_trace()
+    }
+
+    /// Returns whether the node has a trace hook, so that the services crate can skip tracing.
+    #[doc(hidden)]
+    pub fn has_trace_hook(&self) -> bool {
+        self.node().trace_hook.is_some()
+    }
+
     /// Returns the metrics of the keyed actors of a name, for the services crate to update.
     #[doc(hidden)]
     pub fn keyed_metrics(&self, name: &str) -> Arc<Mutex<KeyedMetrics>> {

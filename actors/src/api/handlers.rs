@@ -8,7 +8,9 @@ use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
 use crate::api::subscription::Subscription;
+use crate::core::trace_hook::SpanLabel;
 use crate::types::peer_message::{FromPeer, PeerMessage, Request};
+use crate::types::trace_hook::SpanRelation;
 use crate::types::upload::Upload;
 use crate::types::{SendError, ShareError, SharedState, Stopped, UserBytes, peer_message};
 
@@ -101,7 +103,8 @@ impl Cluster {
 
     /// Calls a function with the messages of one type that are sent to [`Peer::at`](crate::Peer::at)
     /// that number. This is for libraries that pass messages on: it saves a queue and a mailbox. The
-    /// function runs on the node's thread, where it must not block.
+    /// function runs on the node's thread, where it must not block. If the message has a span, the function runs
+    /// inside that span.
     ///
     /// # Errors
     /// [`Stopped`].
@@ -111,7 +114,21 @@ impl Cluster {
         call: impl FnMut(FromPeer<M>) + Send + 'static,
     ) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
-        self.node().register(Registration::in_place(number, Box::new(call)))
+        self.node().register(Registration::in_place(number, SpanLabel::child(M::KIND, None), Box::new(call)))
+    }
+
+    /// [`serve_in_place`](Self::serve_in_place) for envelopes of the messages of type `kind` on a topic. Their spans
+    /// link to the publisher's span.
+    #[doc(hidden)]
+    pub fn serve_topic_in_place<M: PeerMessage<Result = ()>>(
+        &self,
+        number: u64,
+        (topic, kind): (Arc<str>, &'static str),
+        call: impl FnMut(FromPeer<M>) + Send + 'static,
+    ) -> Result<Subscription, Stopped> {
+        peer_message::check_numbered::<M>();
+        let label = SpanLabel { kind, name: Some(topic), relation: SpanRelation::Link };
+        self.node().register(Registration::in_place(number, label, Box::new(call)))
     }
 
     /// Sends an actor the messages of one type that have a body

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures_core::Stream;
 use memberlist_protocol::link::{Carrier, Lane, Limits};
 use memberlist_protocol::membership::{Member, NodeId};
+use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -34,7 +35,15 @@ pub struct Peer {
     /// The number of the handler that messages go to, and whether short ones may go in datagrams.
     number: u64,
     datagrams: bool,
+    trace: TraceSource,
     pub(super) node: Arc<HandleNode>,
+}
+
+/// Where the messages to a peer get their trace context.
+#[derive(Clone, Copy)]
+enum TraceSource {
+    Hook,
+    Fixed(Option<TraceContext>),
 }
 
 impl std::fmt::Debug for Peer {
@@ -45,7 +54,7 @@ impl std::fmt::Debug for Peer {
 
 impl Peer {
     pub(crate) fn new(id: NodeId, node: Arc<HandleNode>) -> Self {
-        Self { id, number: 0, datagrams: true, node }
+        Self { id, number: 0, datagrams: true, trace: TraceSource::Hook, node }
     }
 
     /// The same member, with messages for the handler that it has registered with that number
@@ -54,6 +63,21 @@ impl Peer {
     #[must_use]
     pub fn at(&self, number: u64) -> Self {
         Self { number, datagrams: false, ..self.clone() }
+    }
+
+    /// Returns the same peer, whose messages carry `context` instead of the context of the current span. Use
+    /// [`Cluster::trace_context`](crate::Cluster::trace_context) to save a context for a message that is sent later,
+    /// or pass `None` to keep messages out of the trace.
+    #[must_use]
+    pub fn with_trace_context(&self, context: Option<TraceContext>) -> Self {
+        Self { trace: TraceSource::Fixed(context), ..self.clone() }
+    }
+
+    fn trace_context(&self) -> Option<TraceContext> {
+        match self.trace {
+            TraceSource::Hook => self.node.inject_trace(),
+            TraceSource::Fixed(context) => context,
+        }
     }
 
     /// The name of the handler of a KIND.
@@ -231,7 +255,7 @@ impl Peer {
     }
 
     fn queue_request<M: PeerMessage>(&self, bytes: Bytes, until: Instant) -> Result<Response, SendError> {
-        self.node.queue_request::<M>(&self.id, self.handler(M::KIND), bytes, until)
+        self.node.queue_request::<M>(&self.id, self.handler(M::KIND), bytes, until, self.trace_context())
     }
 
     /// Sends a message with a body of any length to its handler there
@@ -363,7 +387,9 @@ impl Peer {
     ) -> Result<Sent, SendError> {
         let (reply, report) = oneshot::channel();
         let what = MessageKind::Tell(self.handler(kind));
-        let outbound = OutboundMessage::new(what, bytes, DeliveryReport::One(reply)).of(of);
+        // Handlers of untyped bytes get no span.
+        let trace = of.and_then(|_| self.trace_context());
+        let outbound = OutboundMessage::new(what, bytes, DeliveryReport::One(reply)).of(of).traced(trace);
         self.node.queue_outbound(&self.id, lane, outbound)?;
         Ok(Sent(Outcome::new(report, &self.node)))
     }
@@ -372,7 +398,8 @@ impl Peer {
     pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
         let what = MessageKind::Tell(self.handler(M::KIND));
         let message = OutboundMessage::new(what, peer_message::encode(msg)?, DeliveryReport::Log);
-        self.node.queue_outbound(&self.id, M::LANE, message.of(Some(MessageType::find::<M>)))
+        let message = message.of(Some(MessageType::find::<M>)).traced(self.trace_context());
+        self.node.queue_outbound(&self.id, M::LANE, message)
     }
 
     /// Pings the member, as [`Cluster::ping`](crate::Cluster::ping) does.

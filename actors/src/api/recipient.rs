@@ -3,6 +3,7 @@
 use actix::{Actor, Context, Handler, Recipient, Supervised};
 
 use crate::api::peer::Peer;
+use crate::api::traced_addr::{TracedAddr, TracedMailbox};
 use crate::core::Restarts;
 use crate::messages::ToDelegates;
 use crate::messaging::link::losses;
@@ -15,10 +16,20 @@ use crate::types::{SendError, Stopped};
 const MAILBOX: usize = 1024;
 
 /// The actor that forwards messages to a peer.
-struct Relay(Peer);
+struct Relay {
+    peer: Peer,
+    /// Replaces the plain mailbox if the node has a trace hook.
+    traced: Option<TracedMailbox<Self>>,
+}
 
 impl Actor for Relay {
     type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        if let Some(mailbox) = &self.traced {
+            mailbox.attach(ctx);
+        }
+    }
 }
 
 impl Supervised for Relay {}
@@ -27,7 +38,7 @@ impl<M: PeerMessage<Result = ()>> Handler<M> for Relay {
     type Result = ();
 
     fn handle(&mut self, msg: M, _: &mut Context<Self>) {
-        let Self(peer) = self;
+        let peer = &self.peer;
         // A panic in the user's `Serialize` is reported as the loss of this message.
         let why = match catch(|| peer.forward(&msg)) {
             Ok(Ok(())) => return,
@@ -49,11 +60,13 @@ impl Peer {
     /// [`Stopped`].
     pub fn recipient<M: PeerMessage<Result = ()> + Unpin>(&self) -> Result<Recipient<M>, Stopped> {
         let (sender, receiver) = actix::dev::channel::channel(MAILBOX);
-        let relay = Relay(self.clone());
+        let (addr, traced) =
+            self.node.trace_hook.is_some().then(|| TracedAddr::with_mailbox(MAILBOX)).unzip();
+        let relay = Relay { peer: self.clone(), traced };
         let restarts = Restarts::new(&self.node.core, "recipient");
         let relay = async move { restarts.spawn_actor(relay, receiver) };
         let work = ToDelegates::Work(Box::pin(relay));
         self.node.mailboxes.delegates.insist(work).map_err(|_| Stopped)?;
-        Ok(actix::Addr::new(sender).recipient())
+        Ok(addr.map_or_else(|| actix::Addr::new(sender).recipient(), Recipient::from))
     }
 }

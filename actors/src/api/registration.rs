@@ -9,6 +9,7 @@ use memberlist_protocol::wire::shared_state::MAX_KEY;
 use crate::api::pump;
 use crate::api::pump::Events;
 use crate::core::subscribers::Overflow;
+use crate::core::trace_hook::SpanLabel;
 use crate::core::{Pump, SubscriberQueue, Subscribing};
 use crate::messages::{Sharing, ToDelegates};
 use crate::messaging::handlers::HandlerRegistration;
@@ -139,11 +140,12 @@ impl Registration {
 
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
         at: u64,
+        label: SpanLabel,
         call: Box<dyn FnMut(FromPeer<M>) + Send>,
     ) -> Self {
         peer_message::check::<M>();
         let message = move |_: &Arc<NodeShared>, number| {
-            ToDelegates::Serve(HandlerRegistration::in_place(number, at, call))
+            ToDelegates::Serve(HandlerRegistration::in_place(number, at, label, call))
         };
         let serves = Some((MessageType::of::<M>(), false));
         Self { purpose: M::KIND.to_owned(), serves, connected: Box::new(|| true), message: Box::new(message) }

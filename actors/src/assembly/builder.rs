@@ -30,6 +30,7 @@ use crate::security::keyring::KeyringFile;
 use crate::testing::fail_points::Hooks;
 use crate::testing::process::Process;
 use crate::types::peer_message::{FromPeer, PeerMessage, Request};
+use crate::types::trace_hook::TraceHook;
 use crate::types::upload::Upload;
 use crate::types::{Admit, MemberEvent, NodeEvent, Replay, SharedState, StartError, UserBytes};
 
@@ -79,8 +80,9 @@ impl ClusterBuilder {
             store: None,
             seed: None,
             watchdog: true,
-            of_version_1: false,
+            max_wire_version: None,
             hooks: Hooks::default(),
+            trace_hook: None,
             admit: None,
             registrations: Vec::new(),
             shared_values: Vec::new(),
@@ -236,6 +238,13 @@ impl ClusterBuilder {
     /// The actor that admits or refuses new members; by default all are admitted. See [`Admit`].
     pub fn admit(mut self, to: Recipient<Admit>) -> Self {
         self.plan.admit = Some(to);
+        self
+    }
+
+    /// Enables distributed tracing: messages carry the sender's trace context, and their handlers get a span. Off by
+    /// default. Peers without a hook, including releases up to 0.1.2, handle the same messages without a span.
+    pub fn trace_hook(mut self, hook: impl TraceHook) -> Self {
+        self.plan.trace_hook = Some(Box::new(hook));
         self
     }
 
@@ -401,8 +410,15 @@ impl ClusterBuilder {
 
     /// Starts the node as one of the first release, which understands version 1 of the protocol alone.
     #[cfg(feature = "testing")]
-    pub fn of_version_1(mut self) -> Self {
-        self.plan.of_version_1 = true;
+    pub fn of_version_1(self) -> Self {
+        self.max_wire_version(1)
+    }
+
+    /// Advertises `max` as the highest wire version, so that peers treat the node as an older release.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    pub fn max_wire_version(mut self, max: u8) -> Self {
+        self.plan.max_wire_version = Some(max);
         self
     }
 

@@ -25,6 +25,7 @@ use crate::network::Network;
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
 use crate::testing::fail_points::Hooks;
+use crate::types::trace_hook::TraceHook;
 use crate::types::{Admit, JoinError, ShareError, StartError, why};
 
 /// The function that shares a value once there is a node.
@@ -51,9 +52,10 @@ pub(crate) struct Plan {
     pub(crate) store: Option<StorePlace>,
     pub(crate) seed: Option<u64>,
     pub(crate) watchdog: bool,
-    /// A flag that the node says in a test that it understands version 1 of the protocol alone.
-    pub(crate) of_version_1: bool,
+    /// The highest wire version that the node advertises in a test.
+    pub(crate) max_wire_version: Option<u8>,
     pub(crate) hooks: Hooks,
+    pub(crate) trace_hook: Option<Box<dyn TraceHook>>,
     pub(crate) admit: Option<Recipient<Admit>>,
     pub(crate) registrations: Vec<Registration>,
     /// The values to be shared, by their names.

@@ -118,7 +118,8 @@ pub(crate) async fn start(
     let timers = Timers::new().map_err(StartError::Thread)?;
     let network = plan.network.clone();
     let time_of_day = Box::new(move || network.time_of_day());
-    let core = Core::new(plan.config.clone(), view.clone(), shared_rng, plan.hooks, timers, time_of_day);
+    let mut core = Core::new(plan.config.clone(), view.clone(), shared_rng, plan.hooks, timers, time_of_day);
+    core.trace_hook = plan.trace_hook.map(std::panic::AssertUnwindSafe);
     let shared = Arc::new(NodeShared::new(core, credentials, plan.admit.is_some()));
     // A port that the system has chosen is that of no other node.
     let chosen = bind.port() == 0 && advertised.addr.port() == 0;
@@ -223,8 +224,8 @@ fn local_member(
         wire.own_words(Some(std::mem::take(&mut plan.tags)), Some(std::mem::take(&mut plan.meta)));
     (local.tags, local.meta) = (tags.unwrap_or_default().into(), meta.unwrap_or_default().into());
     local.versions = plan.config.versions();
-    if plan.of_version_1 {
-        local.versions.protocol.max = 1;
+    if let Some(max) = plan.max_wire_version {
+        local.versions.protocol.max = max;
     }
     if wire.has_instances() {
         let since = plan.network.time_of_day().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();

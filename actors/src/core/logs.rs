@@ -97,6 +97,8 @@ log_lines! {
     HandlerBusy WARN "messages that a handler missed"
     HandlerBlocks WARN "blocked threads of actors that handle messages"
     HandlerPanicked WARN "panics of actors that handle messages"
+    TraceHookPanicked WARN "panics of the trace hook"
+    InvalidTrace WARN "invalid trace contexts"
     Undecodable WARN "messages that their handler cannot read"
     BroadcastRefused WARN "broadcasts that members have not taken"
     RecipientLost WARN "messages to Recipients of peers that were lost"

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The table lies outside of Delegates, which fills it, so queues outlive its restarts. The only
-//! user code that runs here is what serde and a message's `Drop` call, and a panic there is caught.
+//! user code that runs here is the trace hook, and what serde and a message's `Drop` call. A panic there is caught.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -19,17 +19,20 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
 use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 use memberlist_protocol::wire::tagged_kind::untag;
 
 use crate::core::Core;
+use crate::core::trace_hook::SpanLabel;
 use crate::messaging::answers::Answer;
 use crate::messaging::link::types::LoggedMismatches;
 use crate::messaging::link::{PausedKinds, ReceivedTypes};
 use crate::messaging::upload_handler::{BegunUpload, UploadRoute};
 use crate::metrics::DropReason;
 use crate::node::NodeLocal;
+use crate::types::handler_span::HandlerSpan;
 use crate::types::message_type::MessageType;
 use crate::types::upload::Body;
 use crate::types::{Sender, UserBytes};
@@ -97,6 +100,7 @@ pub(crate) struct IncomingMessage<'a> {
     pub(crate) paused: Option<&'a PausedKinds>,
     /// The types that the sender has described.
     pub(crate) types: Option<&'a ReceivedTypes>,
+    pub(crate) trace: Option<TraceContext>,
 }
 
 impl<'a> IncomingMessage<'a> {
@@ -111,7 +115,15 @@ impl<'a> IncomingMessage<'a> {
             until: None,
             paused: None,
             types: None,
+            trace: None,
         }
+    }
+
+    /// Creates the span for the handler, if the message has a trace context.
+    #[inline]
+    fn span(&self, core: &Core, label: &SpanLabel) -> HandlerSpan {
+        let extract = |context| core.extract_trace(context, label, self.from, self.answer.is_some());
+        self.trace.map_or(HandlerSpan::NONE, extract)
     }
 }
 
@@ -309,7 +321,7 @@ impl Handlers {
                     bytes: bytes.clone(),
                     reliable: arrived.reliable,
                 };
-                queue.push(HandlerItem { msg, len, answer: None, until: None });
+                queue.push(HandlerItem { msg, len, answer: None, until: None, span: HandlerSpan::NONE });
                 pause_if(queue.is_full(), arrived.paused, HandlerName::of(""));
                 receipt = Receipt::Taken;
             } else {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use memberlist_protocol::link::{Carrier, Lane, Limits};
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::{HandlerName, MAX_NUMBERED_KIND};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -44,7 +45,8 @@ impl NodeShared {
         within: Duration,
     ) -> Result<M::Result, AskError> {
         let (handler, until) = (HandlerName { kind: M::KIND, number: 0 }, after(within).into());
-        let response = self.queue_request::<M>(peer, handler, request, until).map_err(AskError::Send)?;
+        let response =
+            self.queue_request::<M>(peer, handler, request, until, None).map_err(AskError::Send)?;
         self.response::<M>(response, until).await
     }
 
@@ -54,10 +56,11 @@ impl NodeShared {
         handler: HandlerName<'static>,
         bytes: Bytes,
         until: Instant,
+        trace: Option<TraceContext>,
     ) -> Result<Response, SendError> {
         let (reply, response) = oneshot::channel();
         let what = MessageKind::Ask(handler, until.into_std());
-        let request = OutboundMessage::new(what, bytes, DeliveryReport::Ask(Some(reply)));
+        let request = OutboundMessage::new(what, bytes, DeliveryReport::Ask(Some(reply))).traced(trace);
         self.queue_outbound(peer, M::LANE, request.of(Some(MessageType::find::<M>)))?;
         Ok(response)
     }

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use memberlist_protocol::wire::WireError;
-use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, TypeFrame, read};
+use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, TraceFrame, TypeFrame, read};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 
@@ -44,6 +44,11 @@ pub(super) trait LinkEnd {
 
     /// Handles a frame about a type of messages.
     fn type_frame(&mut self, _: TypeFrame<'_>) -> Result<(), StreamError> {
+        Err(WireError::Kind.into())
+    }
+
+    /// Handles the trace context of the next message, which only the receiving end gets.
+    fn trace(&mut self, _: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
@@ -176,6 +181,8 @@ fn handle_later_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), Stream
         end.type_frame(of?)
     } else if let Some(frame) = ClockFrame::read(bytes) {
         end.clock(frame?)
+    } else if let Some(frame) = TraceFrame::read(bytes) {
+        end.trace(frame)
     } else {
         Err(WireError::Kind.into())
     }

@@ -14,15 +14,16 @@ use memberlist_protocol::link::{
     ReceivedRange, StaleConnection,
 };
 use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::HandlerName;
-use memberlist_protocol::wire::link::{AnswerKind, ClockFrame, Frame};
+use memberlist_protocol::wire::link::{AnswerKind, ClockFrame, Frame, TraceFrame};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::{WireError, link as frames};
 use tokio::sync::Notify;
 
 use super::buffers::WriteBuffer;
 use crate::core::inbox::keep_waker;
-use crate::core::{Core, now};
+use crate::core::{Core, LogLine, log, logs, now};
 use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
 use crate::messaging::handlers::{IncomingMessage, Payload};
 use crate::messaging::link::flow_control::PausedKinds;
@@ -57,6 +58,24 @@ pub(super) struct ConnectionPlace {
     pub(super) types: ReceivedTypes,
     /// Whether the peer understands frames about the clock of this node.
     pub(super) reads_clock: bool,
+    /// The trace context of the next message.
+    pub(super) trace: Cell<Option<TraceContext>>,
+}
+
+impl ConnectionPlace {
+    /// Keeps a trace context for the next message. An invalid context is only logged, so that the message is not lost.
+    pub(super) fn set_trace(&self, core: &Core, frame: Result<TraceFrame, WireError>) {
+        if let Err(error) = &frame {
+            let peer = self.from.id().map(|id| tracing::field::display(logs::node(id)));
+            log!(core, LogLine::InvalidTrace, warn, peer, %error, "invalid trace context; message is not traced");
+        }
+        self.trace.set(frame.ok().map(|frame| frame.0));
+    }
+
+    /// Must follow each message, including a duplicate, so that the next message does not get its trace context.
+    pub(super) fn clear_trace(&self) {
+        self.trace.set(None);
+    }
 }
 
 /// Converts a request whose deadline is a time of this node's clock to one with the time that is
@@ -159,8 +178,9 @@ impl Inbound {
         let len = bytes.len();
         let paused = place.can_pause.then_some(&self.paused);
         let (from, name) = (&place.from, HandlerName::read(name));
-        let types = Some(&place.types);
-        let arrived = IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types };
+        let (types, trace) = (Some(&place.types), place.trace.get());
+        let arrived =
+            IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace };
         let receipt = node.handlers.deliver(node, arrived);
         node.counters.lanes[lane as usize].received(len, receipt);
         receipt

@@ -8,7 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use memberlist_protocol::link::{Carrier, Lane, Received};
-use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, LENGTH, MAX_AROUND, TypeFrame};
+use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::link::{
+    ClockFrame, FlowControl, Frame, LENGTH, MAX_AROUND, TraceFrame, TypeFrame,
+};
 use memberlist_protocol::wire::message::{MAX_KIND, PayloadAddress, Receipt, UserBroadcast};
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::{WireError, link as frames, native as codec};
@@ -42,14 +45,18 @@ pub(super) async fn send(
     stream: &mut FramedStream<'_>,
     link: &Link,
     mut types: SentTypes,
+    sends_traces: bool,
 ) -> Result<(), StreamError> {
     let node = stream.node;
     stream.pace = Some(SLOWEST);
     while let Ok(first) = timeout(IDLE, poll_fn(|cx| next(link, &mut types, cx.waker()))).await {
         let (mut waiting, mut ahead, mut unanswered) = (Poll::Ready(first), 0, 0);
-        while let Poll::Ready((number, what, bytes, described)) = waiting {
+        while let Poll::Ready((number, what, bytes, described, trace)) = waiting {
             if let Some(described) = described {
                 stream.write(&[&described[LENGTH..]]).await?;
+            }
+            if sends_traces && let Some(context) = trace {
+                stream.write(&[&encoded(|out| TraceFrame(context).write(out))[LENGTH..]]).await?;
             }
             let (mut out, place) = (Vec::with_capacity(MAX_AROUND), (Lane::Bulk, number));
             what.begin_frame(place, bytes.len(), now(), link.clock().as_ref(), &mut [0; MAX_KIND], &mut out);
@@ -80,8 +87,8 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// A message, with its number, and the frame that describes its type, if that has to go first.
-type Next = (u64, MessageKind, Bytes, Option<Vec<u8>>);
+/// A message with its number, the frame that describes its type if that has to go first, and its trace context.
+type Next = (u64, MessageKind, Bytes, Option<Vec<u8>>, Option<TraceContext>);
 
 /// The next message; without one, the waker is called once there is.
 fn next(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<Next> {
@@ -89,7 +96,7 @@ fn next(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<Next> {
     link.next(Carrier::Bulk, waker, |_, number, message| {
         let mut described = None;
         types.before(message, |of| of.write(described.get_or_insert_default()));
-        found = Some((number, message.what, message.bytes.clone(), described));
+        found = Some((number, message.what, message.bytes.clone(), described, message.trace()));
         false
     });
     found.map_or(Poll::Pending, Poll::Ready)
@@ -108,6 +115,10 @@ pub(super) async fn serve(
     while let Some(bytes) = stream.next_frame_unless_wanted(max, permit).await? {
         if let Some(Ok(TypeFrame::Sent(name, schema))) = TypeFrame::read(&bytes) {
             place.types.describe(name, schema)?;
+            continue;
+        }
+        if let Some(frame) = TraceFrame::read(&bytes) {
+            place.set_trace(node, frame);
             continue;
         }
         let frame = match ClockFrame::read(&bytes).transpose()? {
@@ -136,6 +147,7 @@ pub(super) async fn serve(
             inbound.receive(place, lane, number)?;
             inbound.incoming.borrow_mut().settle(lane, receipt);
         }
+        place.clear_trace();
         let mut answers = Vec::new();
         place.types.send_differing(|of| answers.push(encoded(|out| of.write(out))));
         for kind in inbound.paused.unsent() {

@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use memberlist_protocol::link::{Carrier, Lane};
+use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::link::{FlowControl, TypeFrame};
 use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 use tokio::time::timeout_at;
@@ -93,7 +94,7 @@ impl Loopback<'_> {
     fn turn(&self, waker: &Waker) -> bool {
         // They are handed over later, since a handler's code must not run under the lock of the
         // link.
-        let mut taken: Vec<(Lane, u64, MessageKind, Bytes)> = Vec::new();
+        let mut taken: Vec<(Lane, u64, MessageKind, Bytes, Option<TraceContext>)> = Vec::new();
         self.link.next(self.carrier, waker, |lane, number, message| {
             self.sent.borrow_mut().before(message, |of| {
                 if let TypeFrame::Sent(name, schema) = of {
@@ -101,15 +102,15 @@ impl Loopback<'_> {
                     let _ = self.types.describe(name, schema);
                 }
             });
-            taken.push((lane, number, message.what, message.bytes.clone()));
+            taken.push((lane, number, message.what, message.bytes.clone(), message.trace()));
             taken.len() < TURN
         });
         let any = !taken.is_empty();
         let mut refused = Vec::new();
         for lane in self.carrier.lanes() {
             let mut next = None;
-            for (_, number, what, bytes) in taken.iter().filter(|(of, ..)| of == lane) {
-                let receipt = self.deliver(*lane, *number, *what, bytes);
+            for (_, number, what, bytes, trace) in taken.iter().filter(|(of, ..)| of == lane) {
+                let receipt = self.deliver(*lane, *number, *what, bytes, *trace);
                 if receipt != Receipt::Taken {
                     refused.push((*number, receipt));
                 }
@@ -138,7 +139,14 @@ impl Loopback<'_> {
         any || self.link.is_ended()
     }
 
-    fn deliver(&self, lane: Lane, number: u64, what: MessageKind, bytes: &Bytes) -> Receipt {
+    fn deliver(
+        &self,
+        lane: Lane,
+        number: u64,
+        what: MessageKind,
+        bytes: &Bytes,
+        trace: Option<TraceContext>,
+    ) -> Receipt {
         let (name, answer, until) = match what {
             MessageKind::Tell(name) => (name, None, None),
             MessageKind::Ask(name, until) => {
@@ -151,7 +159,8 @@ impl Loopback<'_> {
         let (from, len, bytes) = (&self.from, bytes.len(), Payload::Own(bytes.clone()));
         let paused = Some(&self.inbound.paused);
         let types = Some(&self.types);
-        let arrived = IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types };
+        let arrived =
+            IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace };
         let receipt = self.node.handlers.deliver(self.node, arrived);
         self.node.counters.lanes[lane as usize].received(len, receipt);
         receipt

@@ -8,7 +8,7 @@ use std::task::Context;
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::link::{Carrier, Limits};
-use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, TypeFrame, begin};
+use memberlist_protocol::wire::link::{ClockFrame, FlowControl, Frame, TraceFrame, TypeFrame, begin};
 use memberlist_protocol::wire::message::MAX_KIND;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
@@ -125,15 +125,17 @@ async fn connected(node: &Rc<LinkNode>, link: &Arc<Link>, ending: &mut Ending) -
     ending.up = Some(at);
     up(&node.counters.links_up);
     let types = SentTypes::new(node.config.wire.has_version_3(member.versions));
+    let sends_traces = node.both_have_version_4(&member);
     match carrier {
         Carrier::Main => {
             // An answer, or an ack of as many refusals as are kept.
             let max = node.config.max_message_size.max(MAX_WELCOME) + frames::MAX_AROUND;
             let long = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + frames::MAX_AROUND;
-            let mut sending_end = SendingEnd::new(node, link, member.addr, hello.answers, types);
+            let mut sending_end =
+                SendingEnd::new(node, link, member.addr, hello.answers, types, sends_traces);
             connection::run(&node.counters, stream.channel(), &mut sending_end, long, max).await
         }
-        Carrier::Bulk => large_messages::send(&mut stream, link, types).await,
+        Carrier::Bulk => large_messages::send(&mut stream, link, types, sends_traces).await,
     }
 }
 
@@ -160,12 +162,21 @@ struct SendingEnd<'a> {
     pauses_end: Option<Instant>,
     /// The types that the peer knows.
     types: SentTypes,
+    /// Whether the peer understands trace contexts.
+    sends_traces: bool,
     /// A copy of the link's estimate, since each write would have to lock the link.
     clock: Option<PeerClock>,
 }
 
 impl<'a> SendingEnd<'a> {
-    fn new(node: &'a Rc<LinkNode>, link: &'a Link, addr: SocketAddr, answers: u64, types: SentTypes) -> Self {
+    fn new(
+        node: &'a Rc<LinkNode>,
+        link: &'a Link,
+        addr: SocketAddr,
+        answers: u64,
+        types: SentTypes,
+        sends_traces: bool,
+    ) -> Self {
         Self {
             node,
             link,
@@ -180,6 +191,7 @@ impl<'a> SendingEnd<'a> {
             idle: None,
             pauses_end: None,
             types,
+            sends_traces,
             clock: link.clock(),
         }
     }
@@ -277,6 +289,11 @@ impl LinkEnd for SendingEnd<'_> {
         let (clock, types, mut room) = (self.clock.as_ref(), &mut self.types, [0; MAX_KIND]);
         self.link.next(Carrier::Main, cx.waker(), |lane, number, message| {
             types.before(message, |of| of.write(out.frames()));
+            if self.sends_traces
+                && let Some(context) = message.trace()
+            {
+                TraceFrame(context).write(out.frames());
+            }
             let (bytes, place) = (&message.bytes, (lane, number));
             out.push(bytes, |out| message.what.begin_frame(place, bytes.len(), at, clock, &mut room, out));
             !out.is_full()

@@ -16,11 +16,14 @@ use crate::streams::{FramedStream, StreamError};
 use crate::types::{LinkEvent, Sender};
 use memberlist_protocol::link::{Carrier, Hello, Limits, Received, Welcome};
 use memberlist_protocol::membership::{Member, MemberState};
-use memberlist_protocol::wire::link::{ClockFrame, Frame, LENGTH, MAX_AROUND, MessageKind, TypeFrame};
+use memberlist_protocol::wire::link::{
+    ClockFrame, Frame, LENGTH, MAX_AROUND, MessageKind, TraceFrame, TypeFrame,
+};
 use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::schema::MAX_SCHEMA;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::{WireError, link as frames, native as codec};
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -156,7 +159,14 @@ async fn admit(
     // The state of the link is kept from here on, although the welcome is not written yet.
     Ok((
         Opened::new(inbound, node.core.clone()),
-        ConnectionPlace { at: hello.place(), from, can_pause, reads_clock, types: ReceivedTypes::default() },
+        ConnectionPlace {
+            at: hello.place(),
+            from,
+            can_pause,
+            reads_clock,
+            types: ReceivedTypes::default(),
+            trace: Cell::new(None),
+        },
         welcome,
     ))
 }
@@ -188,6 +198,7 @@ impl LinkEnd for ReceivingEnd<'_> {
                     // The welcome has told the peer what has arrived, so this is no retry.
                     self.node.counters.drop(WireError::Replayed);
                 }
+                self.place.clear_trace();
                 if can_wait {
                     self.ack_due.get_or_insert_with(|| Instant::now() + DELAY);
                 } else {
@@ -212,6 +223,11 @@ impl LinkEnd for ReceivingEnd<'_> {
             TypeFrame::Sent(name, schema) => Ok(self.place.types.describe(name, schema)?),
             _ => Err(WireError::Kind.into()),
         }
+    }
+
+    fn trace(&mut self, frame: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
+        self.place.set_trace(self.node, frame);
+        Ok(())
     }
 
     fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {

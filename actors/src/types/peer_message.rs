@@ -14,6 +14,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::supervisor::catch;
+use crate::types::handler_span::HandlerSpan;
 use crate::types::message_type::MessageType;
 use crate::types::{SendError, readable};
 
@@ -100,6 +101,14 @@ pub struct Request<M> {
     pub deadline: Option<Instant>,
     /// The message.
     pub msg: M,
+    pub(crate) span: HandlerSpan,
+}
+
+impl<M> Request<M> {
+    /// Returns the span that the [`TraceHook`](crate::TraceHook) created for this message, or a disabled span.
+    pub fn span(&self) -> tracing::Span {
+        self.span.to_span()
+    }
 }
 
 impl<M: PeerMessage> Message for Request<M> {

@@ -28,6 +28,7 @@ use crate::core::{Core, LogLine, Subject, log, now};
 use crate::messaging::answers::{Answer, HandlerResult};
 use crate::metrics::DropReason;
 use crate::supervisor::catch;
+use crate::types::handler_span::HandlerSpan;
 
 /// The words of the log for a handler.
 #[derive(Clone)]
@@ -51,6 +52,8 @@ struct Request {
     len: usize,
     answer: Option<Answer>,
     until: Option<Instant>,
+    /// Keeps the span open until the handler has returned its result.
+    _span: HandlerSpan,
 }
 
 /// The pump of one handler.
@@ -169,12 +172,13 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
                 let _ = catch(|| drop(item.msg));
                 continue;
             }
-            let HandlerItem { msg, len, answer, until } = item;
+            let HandlerItem { msg, len, answer, until, span } = item;
             let Self { to, core, window, bytes, .. } = self;
             let places = slots.get_or_insert_with(|| shared.lock());
-            if let Some((request, result)) =
-                window.push(places, to, msg, until, Request { len, answer, until })
-            {
+            let offer = span.offer();
+            let ended = window.push(places, to, msg, until, Request { len, answer, until, _span: span });
+            drop(offer);
+            if let Some((request, result)) = ended {
                 slots = None;
                 *bytes -= request.len;
                 failed |= result.is_err();

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::core::inbox::keep_waker;
 use crate::messaging::answers::Answer;
 use crate::supervisor::catch;
+use crate::types::handler_span::HandlerSpan;
 
 /// The messages that wait for one handler before its senders have to pause, or are refused if they
 /// cannot.
@@ -106,6 +107,7 @@ pub(super) struct HandlerItem<T> {
     pub(super) answer: Option<Answer>,
     /// The time until which the sender waits for the result.
     pub(super) until: Option<Instant>,
+    pub(super) span: HandlerSpan,
 }
 
 struct HandlerQueueState<T> {

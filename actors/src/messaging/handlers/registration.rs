@@ -14,8 +14,10 @@ use super::route::{Route, is_alike, to_function, to_queue};
 use super::{Handlers, UploadRoute};
 use crate::core::Core;
 use crate::core::tasks::LocalTask;
+use crate::core::trace_hook::SpanLabel;
 use crate::messages::ToDelegates;
 use crate::node::NodeLocal;
+use crate::types::handler_span::HandlerSpan;
 use crate::types::message_type::MessageType;
 use crate::types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
 use crate::types::upload::Upload;
@@ -49,14 +51,14 @@ impl HandlerRegistration {
         name: Option<Arc<str>>,
         to: Recipient<M>,
     ) -> Self {
-        Self::queued(number, at, name, to, |_, _| Some(|msg| msg))
+        Self::queued(number, at, name, to, |_, _| Some(|msg, _: &HandlerSpan| msg))
     }
 
     /// The same, which gets the messages with their senders.
     pub(crate) fn from_peer<M: PeerMessage>(number: u64, at: u64, to: Recipient<FromPeer<M>>) -> Self {
         Self::queued(number, at, None, to, |from, _| {
             let from = from.id()?.clone();
-            Some(|msg| FromPeer { from, msg })
+            Some(|msg, _: &HandlerSpan| FromPeer { from, msg })
         })
     }
 
@@ -64,7 +66,7 @@ impl HandlerRegistration {
     pub(crate) fn maybe_from_peer<M: PeerMessage>(number: u64, to: Recipient<MaybeFromPeer<M>>) -> Self {
         Self::queued(number, 0, None, to, |from, _| {
             let from = from.id().cloned();
-            Some(|msg| MaybeFromPeer { from, msg })
+            Some(|msg, _: &HandlerSpan| MaybeFromPeer { from, msg })
         })
     }
 
@@ -72,7 +74,7 @@ impl HandlerRegistration {
     pub(crate) fn requests<M: PeerMessage>(number: u64, at: u64, to: Recipient<Request<M>>) -> Self {
         Self::queued(number, at, None, to, |from, deadline| {
             let from = from.id()?.clone();
-            Some(move |msg| Request { from, deadline, msg })
+            Some(move |msg, span: &HandlerSpan| Request { from, deadline, msg, span: span.clone() })
         })
     }
 
@@ -80,12 +82,12 @@ impl HandlerRegistration {
     where
         M: PeerMessage,
         T: Handled,
-        W: FnOnce(M) -> T + 'static,
+        W: FnOnce(M, &HandlerSpan) -> T + 'static,
     {
         let of = MessageType::of::<M>();
         Self(Box::new(move |handlers, core| {
             let queue = HandlerQueue::new(to, handlers.excess(core));
-            let deliver = to_queue(queue.clone(), wrap);
+            let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
             let at = HandlerName { kind: M::KIND, number: at };
             if !handlers.add(core, Route { number, name: at, of, queue: Some(queue.clone()), deliver }) {
                 return None;
@@ -99,12 +101,13 @@ impl HandlerRegistration {
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
         number: u64,
         at: u64,
+        label: SpanLabel,
         call: Box<dyn FnMut(FromPeer<M>) + Send>,
     ) -> Self {
         let of = MessageType::of::<M>();
         Self(Box::new(move |handlers, core| {
             let name = HandlerName { kind: M::KIND, number: at };
-            let deliver = to_function(RefCell::new(call));
+            let deliver = to_function(RefCell::new(call), label);
             handlers.add(core, Route { number, name, of, queue: None, deliver });
             None
         }))

@@ -13,11 +13,13 @@ use super::queue::{Handled, HandlerItem, HandlerQueue, MessageQueue};
 use super::registration::Wrap;
 use super::window::is_late;
 use crate::core::logs::Subject;
+use crate::core::trace_hook::SpanLabel;
 use crate::core::{Core, LogLine, log, logs, now};
 use crate::messaging::answers::{Answer, HandlerResult};
 use crate::messaging::link::PausedKinds;
 use crate::metrics::DropReason;
 use crate::supervisor::catch;
+use crate::types::handler_span::HandlerSpan;
 use crate::types::message_type::MessageType;
 use crate::types::peer_message::{FromPeer, PeerMessage};
 use crate::types::{Sender, readable};
@@ -44,11 +46,11 @@ impl Route {
 }
 
 /// The way into the queue of a handler that takes `M` as `wrap` wraps it.
-pub(super) fn to_queue<M, T, W>(queue: Rc<HandlerQueue<T>>, wrap: Wrap<W>) -> Box<Deliver>
+pub(super) fn to_queue<M, T, W>(queue: Rc<HandlerQueue<T>>, wrap: Wrap<W>, label: SpanLabel) -> Box<Deliver>
 where
     M: PeerMessage,
     T: Handled,
-    W: FnOnce(M) -> T + 'static,
+    W: FnOnce(M, &HandlerSpan) -> T + 'static,
 {
     Box::new(move |route, core, arrived| {
         let Some(wrap) = wrap(arrived.from, arrived.until) else { return unserved(core, arrived) };
@@ -58,10 +60,14 @@ where
             busy(core);
             return refused(arrived.answer, Receipt::Busy);
         }
-        let Some(msg) = read(core, &route.of, arrived.from, &arrived.bytes, wrap) else {
+        let wrap = |msg| {
+            let span = arrived.span(core, &label);
+            (wrap(msg, &span), span)
+        };
+        let Some((msg, span)) = read(core, &route.of, arrived.from, &arrived.bytes, wrap) else {
             return refused(arrived.answer, Receipt::Undecodable);
         };
-        queue.push(HandlerItem { msg, len, answer: arrived.answer, until: arrived.until });
+        queue.push(HandlerItem { msg, len, answer: arrived.answer, until: arrived.until, span });
         pause_if(queue.is_full(), arrived.paused, route.name);
         Receipt::Taken
     })
@@ -70,6 +76,7 @@ where
 /// The way to a function of a library that passes messages on.
 pub(super) fn to_function<M: PeerMessage<Result = ()>>(
     call: RefCell<Box<dyn FnMut(FromPeer<M>) + Send>>,
+    label: SpanLabel,
 ) -> Box<Deliver> {
     Box::new(move |route, core, arrived| {
         let Some(from) = arrived.from.id().cloned() else { return unserved(core, arrived) };
@@ -78,7 +85,11 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
             return refused(arrived.answer, Receipt::Taken);
         }
         // Nothing that it calls delivers another message before it returns.
-        let call = |msg| (call.borrow_mut())(FromPeer { from, msg });
+        let call = |msg| {
+            let span = arrived.span(core, &label);
+            let _guards = (span.get().map(tracing::Span::enter), span.offer());
+            (call.borrow_mut())(FromPeer { from, msg });
+        };
         if read(core, &route.of, arrived.from, &arrived.bytes, call).is_none() {
             return refused(arrived.answer, Receipt::Undecodable);
         }

@@ -5,6 +5,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use memberlist_protocol::config::Config;
 use memberlist_protocol::link::{DeliveryOutcome, Hello, Lane, Limits, ReceivedRange, Welcome};
+use memberlist_protocol::trace_context::TraceContext;
 use memberlist_protocol::wire::handler_name::{HandlerName, NameRoom};
 use memberlist_protocol::wire::link as frames;
 use memberlist_protocol::wire::link::{ClockFrame, Frame};
@@ -62,18 +63,28 @@ pub(crate) struct OutboundMessage {
     pub(super) of: Option<FindType>,
     pub(crate) bytes: Bytes,
     pub(crate) report: DeliveryReport,
+    /// Boxed, so that queues stay small when tracing is off.
+    pub(super) trace: Option<Box<TraceContext>>,
     /// The time at which its kind was paused while it waited, in seconds since its link was made.
     pub(super) paused: Option<u32>,
 }
 
 impl OutboundMessage {
     pub(crate) fn new(what: MessageKind, bytes: Bytes, report: DeliveryReport) -> Self {
-        Self { what, of: None, bytes, report, paused: None }
+        Self { what, of: None, bytes, report, trace: None, paused: None }
     }
 
     /// The same message, with its type.
     pub(crate) fn of(self, of: Option<FindType>) -> Self {
         Self { of, ..self }
+    }
+
+    pub(crate) fn traced(self, trace: Option<TraceContext>) -> Self {
+        Self { trace: trace.map(Box::new), ..self }
+    }
+
+    pub(crate) fn trace(&self) -> Option<TraceContext> {
+        self.trace.as_deref().copied()
     }
 
     pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {

@@ -1,0 +1,202 @@
+//! A second mailbox for an actor, whose messages are handled inside their spans.
+//!
+//! actix has no hook between its mailbox and a handler, and a `Recipient` hides the type of its actor. So a future in
+//! the actor's context empties this mailbox, and calls the handlers itself.
+
+use std::fmt;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context as Task, Poll, ready};
+
+use actix::dev::channel::{AddressReceiver, channel};
+use actix::dev::{Envelope, EnvelopeProxy, MessageResponse, ToEnvelope};
+use actix::{Actor, ActorFuture, Addr, AsyncContext, Context, Handler, Message, Recipient};
+use tokio::sync::oneshot;
+use tracing::Span;
+
+use crate::api::channel::{CAPACITY, NoContext, poll_envelope};
+use crate::api::traced_response::instrument_response;
+use crate::messaging::handlers::Deadline;
+use crate::supervisor::lock;
+use crate::types::handler_span::HandlerSpan;
+
+/// The number of messages after which other tasks get a turn, as in actix's mailbox.
+const MAX_MESSAGES_PER_POLL: usize = 256;
+
+/// The address of an actor whose handlers run inside the `tracing` span of each message.
+///
+/// A message from a peer has the span that the [`TraceHook`](crate::TraceHook) created. A local message has the span
+/// that was current when it was sent. The span is current in `Handler::handle`, in a `ResponseFuture` and in a
+/// `ResponseActFuture`. Other futures do not inherit the span, including those in an `AtomicResponse`, an
+/// `ActorResponse` or a `Response`: call `tracing::Instrument::in_current_span` on them.
+///
+/// Messages to this address are not ordered relative to messages to the actor's plain `Addr`.
+///
+/// ```
+/// # use actix::prelude::*;
+/// # use actix_memberlist::{Cluster, PeerMessage, Stopped, TracedAddr};
+/// # #[derive(Message, PeerMessage, serde::Serialize, serde::Deserialize)]
+/// # #[rtype(result = "()")]
+/// # struct Order;
+/// # struct Shop;
+/// # impl Actor for Shop { type Context = Context<Self>; }
+/// # impl Handler<Order> for Shop { type Result = (); fn handle(&mut self, _: Order, _: &mut Context<Self>) {} }
+/// # fn example(node: &Cluster) -> Result<(), Stopped> {
+/// let shop = TracedAddr::start(Shop);
+/// node.serve(shop.recipient::<Order>())?.detach();
+/// # Ok(())
+/// # }
+/// ```
+pub struct TracedAddr<A: Actor<Context = Context<A>>>(Addr<Proxy<A>>);
+
+impl<A: Actor<Context = Context<A>>> TracedAddr<A> {
+    /// Starts an actor on the current arbiter, as `Actor::start` does.
+    ///
+    /// # Panics
+    /// Outside of an actix system.
+    pub fn start(actor: A) -> Self {
+        let (addr, mailbox) = Self::with_mailbox(CAPACITY);
+        A::create(|ctx| {
+            mailbox.attach(ctx);
+            actor
+        });
+        addr
+    }
+
+    /// Creates an address and its mailbox, for an actor that is started in another way, such as by a supervisor. The
+    /// actor keeps the mailbox, and [attaches](TracedMailbox::attach) it. `capacity` is a number of messages; actix's
+    /// default is 16.
+    pub fn with_mailbox(capacity: usize) -> (Self, TracedMailbox<A>) {
+        let (sender, receiver) = channel(capacity);
+        (Self(Addr::new(sender)), TracedMailbox(Arc::new(Mutex::new(receiver))))
+    }
+
+    /// Returns a `Recipient` for one type of message.
+    pub fn recipient<M>(&self) -> Recipient<M>
+    where
+        A: Handler<M>,
+        M: Message<Result: Send> + Send + 'static,
+    {
+        self.0.clone().recipient()
+    }
+}
+
+impl<A, M> From<TracedAddr<A>> for Recipient<M>
+where
+    A: Actor<Context = Context<A>> + Handler<M>,
+    M: Message<Result: Send> + Send + 'static,
+{
+    fn from(addr: TracedAddr<A>) -> Self {
+        addr.0.recipient()
+    }
+}
+
+impl<A: Actor<Context = Context<A>>> Clone for TracedAddr<A> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<A: Actor<Context = Context<A>>> fmt::Debug for TracedAddr<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TracedAddr").finish_non_exhaustive()
+    }
+}
+
+/// The receiving end of a [`TracedAddr`].
+pub struct TracedMailbox<A: Actor<Context = Context<A>>>(Arc<Mutex<AddressReceiver<Proxy<A>>>>);
+
+impl<A: Actor<Context = Context<A>>> TracedMailbox<A> {
+    /// Makes the actor handle the messages of this mailbox. Call this in `Actor::started`, because a restart removes
+    /// the mailbox from the context.
+    pub fn attach(&self, ctx: &mut Context<A>) {
+        ctx.spawn(Attached { mailbox: Self(self.0.clone()), _addr: ctx.address() });
+    }
+}
+
+impl<A: Actor<Context = Context<A>>> fmt::Debug for TracedMailbox<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TracedMailbox").finish_non_exhaustive()
+    }
+}
+
+/// Calls the handlers until all addresses of the mailbox are dropped.
+struct Attached<A: Actor<Context = Context<A>>> {
+    mailbox: TracedMailbox<A>,
+    /// Supervisors restart an actor only while it has a plain address.
+    _addr: Addr<A>,
+}
+
+impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Attached<A> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, actor: &mut A, ctx: &mut Context<A>, task: &mut Task<'_>) -> Poll<()> {
+        for _ in 0..MAX_MESSAGES_PER_POLL {
+            // The context polls this future again when the wait has ended.
+            if ctx.waiting() {
+                return Poll::Pending;
+            }
+            let Some(mut envelope) = ready!(poll_envelope(&mut lock(&self.mailbox.0), task)) else {
+                return Poll::Ready(());
+            };
+            let mut proxy = Proxy(None);
+            envelope.handle(&mut proxy, &mut NoContext);
+            if let Some(call) = proxy.0 {
+                call(actor, ctx);
+            }
+        }
+        task.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
+
+/// Handles one message.
+type Call<A> = Box<dyn FnOnce(&mut A, &mut Context<A>) + Send>;
+
+/// Poses as the actor of the address, so that this module can pack the envelopes. It never runs.
+struct Proxy<A: Actor<Context = Context<A>>>(Option<Call<A>>);
+
+impl<A: Actor<Context = Context<A>>> Actor for Proxy<A> {
+    type Context = NoContext;
+}
+
+impl<A: Actor<Context = Context<A>>> EnvelopeProxy<Self> for Proxy<A> {
+    fn handle(&mut self, proxy: &mut Self, _: &mut NoContext) {
+        proxy.0 = self.0.take();
+    }
+}
+
+impl<A: Actor<Context = Context<A>> + Handler<M>, M: Message> Handler<M> for Proxy<A> {
+    type Result = NoContext;
+
+    fn handle(&mut self, _: M, _: &mut NoContext) -> NoContext {
+        NoContext
+    }
+}
+
+impl<A: Actor<Context = Context<A>>, M: Message> MessageResponse<Proxy<A>, M> for NoContext {
+    fn handle(self, _: &mut Self, _: Option<oneshot::Sender<M::Result>>) {}
+}
+
+impl<A, M> ToEnvelope<Proxy<A>, M> for NoContext
+where
+    A: Actor<Context = Context<A>> + Handler<M>,
+    M: Message<Result: Send> + Send + 'static,
+{
+    fn pack(msg: M, reply: Option<oneshot::Sender<M::Result>>) -> Envelope<Proxy<A>> {
+        let span = HandlerSpan::offered().get().cloned().unwrap_or_else(Span::current);
+        let deadline = Deadline::take();
+        let call: Call<A> = Box::new(move |actor, ctx| {
+            if reply.as_ref().is_some_and(oneshot::Sender::is_closed)
+                || deadline.is_some_and(Deadline::has_passed)
+            {
+                return;
+            }
+            let _entered = span.enter();
+            let mut response = actor.handle(msg, ctx);
+            instrument_response::<A, M>(&mut response, &span);
+            response.handle(ctx, reply);
+        });
+        Envelope::with_proxy(Box::new(Proxy(Some(call))))
+    }
+}

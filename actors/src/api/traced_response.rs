@@ -1,0 +1,45 @@
+//! Runs the future that an actor's handler returns inside the span of its message.
+
+use std::any::Any;
+use std::future::pending;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use actix::fut::wrap_future;
+use actix::{Actor, ActorFuture, Handler, Message, ResponseActFuture, ResponseFuture};
+use tracing::{Instrument, Span};
+
+/// Makes `span` current whenever a `ResponseFuture` or a `ResponseActFuture` is polled. Other responses are unchanged,
+/// because actix does not expose their futures.
+#[doc(hidden)]
+pub fn instrument_response<A, M>(response: &mut A::Result, span: &Span)
+where
+    A: Handler<M>,
+    M: Message + 'static,
+{
+    if span.is_disabled() {
+        return;
+    }
+    let response: &mut dyn Any = response;
+    if let Some(response) = response.downcast_mut::<ResponseFuture<M::Result>>() {
+        let future = std::mem::replace(response, Box::pin(pending()));
+        *response = Box::pin(future.instrument(span.clone()));
+    } else if let Some(response) = response.downcast_mut::<ResponseActFuture<A, M::Result>>() {
+        let future = std::mem::replace(response, Box::pin(wrap_future(pending())));
+        *response = Box::pin(InSpan { future, span: span.clone() });
+    }
+}
+
+struct InSpan<A: Actor, T> {
+    future: ResponseActFuture<A, T>,
+    span: Span,
+}
+
+impl<A: Actor, T> ActorFuture<A> for InSpan<A, T> {
+    type Output = T;
+
+    fn poll(self: Pin<&mut Self>, actor: &mut A, ctx: &mut A::Context, task: &mut Context<'_>) -> Poll<T> {
+        let Self { future, span } = self.get_mut();
+        span.in_scope(|| future.as_mut().poll(actor, ctx, task))
+    }
+}

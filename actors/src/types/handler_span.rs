@@ -1,0 +1,70 @@
+//! The span of a received message, and its way into the mailbox of the handler.
+//!
+//! `Recipient::send` has no parameter for a span. It packs the envelope on the calling thread, so the library's own
+//! mailboxes read the span from a thread-local.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+
+use tracing::Span;
+
+thread_local! {
+    static OFFERED: RefCell<HandlerSpan> = const { RefCell::new(HandlerSpan::NONE) };
+}
+
+/// An optional span. It takes one word in the queues, and does not remove `UnwindSafe` from the public types.
+#[derive(Clone)]
+pub(crate) struct HandlerSpan(Option<Arc<AssertUnwindSafe<Span>>>);
+
+impl HandlerSpan {
+    pub(crate) const NONE: Self = Self(None);
+
+    pub(crate) fn new(span: Span) -> Self {
+        Self((!span.is_disabled()).then(|| Arc::new(AssertUnwindSafe(span))))
+    }
+
+    /// Returns the span of the message that this thread is putting into a mailbox.
+    pub(crate) fn offered() -> Self {
+        OFFERED.try_with(|offered| offered.borrow().clone()).unwrap_or(Self::NONE)
+    }
+
+    pub(crate) fn get(&self) -> Option<&Span> {
+        self.0.as_deref().map(|span| &span.0)
+    }
+
+    pub(crate) fn to_span(&self) -> Span {
+        self.get().cloned().unwrap_or_else(Span::none)
+    }
+
+    /// Makes this span the result of [`offered`](Self::offered) until the guard is dropped.
+    #[inline]
+    pub(crate) fn offer(&self) -> Option<Offer> {
+        self.0.is_some().then(|| Offer(OFFERED.replace(self.clone())))
+    }
+}
+
+/// Restores the span that was offered before.
+pub(crate) struct Offer(HandlerSpan);
+
+impl Drop for Offer {
+    fn drop(&mut self) {
+        OFFERED.replace(std::mem::replace(&mut self.0, HandlerSpan::NONE));
+    }
+}
+
+impl fmt::Debug for HandlerSpan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.get().fmt(f)
+    }
+}
+
+/// Spans do not affect the equality of requests.
+impl PartialEq for HandlerSpan {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for HandlerSpan {}

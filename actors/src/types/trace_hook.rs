@@ -1,0 +1,55 @@
+//! The hook that connects a node to the application's distributed tracing.
+
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::trace_context::TraceContext;
+use tracing::Span;
+
+/// Converts between `tracing` spans and the [`TraceContext`] that messages carry. Install it with
+/// [`ClusterBuilder::trace_hook`](crate::ClusterBuilder::trace_hook). The manual's page `docs/tracing.md` has an
+/// implementation for OpenTelemetry.
+///
+/// Functions from [`handler_fn`](crate::handler_fn) and keyed actors run inside the span. An ordinary actor needs a
+/// [`TracedAddr`](crate::TracedAddr) for that.
+///
+/// Neither method may block. If a method panics, the node logs the panic and delivers the message without a trace.
+#[doc(alias = "propagator", alias = "opentelemetry")]
+pub trait TraceHook: Send + Sync + 'static {
+    /// Returns the context of the current span, or `None` outside of a trace. Called by the sender of each message.
+    fn inject(&self) -> Option<TraceContext>;
+
+    /// Creates the span in which a message is handled. Called on the node's thread for each message that has a context.
+    ///
+    /// Create the span with `parent: None`, so that it does not inherit a span of that thread.
+    /// The span includes the time that the message waits for its handler.
+    fn extract(&self, trace: &IncomingTrace<'_>) -> Span;
+}
+
+/// Describes a received message that has a trace context.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct IncomingTrace<'a> {
+    /// The context of the sender's span.
+    pub context: TraceContext,
+    /// How the new span relates to the sender's span.
+    pub relation: SpanRelation,
+    /// The [`KIND`](crate::PeerMessage::KIND) of the message.
+    pub kind: &'static str,
+    /// The name of the topic or of the registered actor, if the message was sent to one.
+    pub name: Option<&'a str>,
+    /// Whether the sender waits for a response.
+    pub is_request: bool,
+    /// The sending node, unless its address could not be verified.
+    pub from: Option<&'a NodeId>,
+    /// The receiving node.
+    pub node: &'a NodeId,
+}
+
+/// The relation of a handler's span to the sender's span.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SpanRelation {
+    /// The span continues the sender's trace.
+    Child,
+    /// The span starts a new trace and links to the sender's span. Used for sampled messages of topics. An unsampled
+    /// message of a topic is a `Child`, because a new trace would lose the sampling decision.
+    Link,
+}
