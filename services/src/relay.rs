@@ -13,8 +13,9 @@ use actix::dev::channel::{AddressReceiver, channel};
 use actix::dev::{MessageResponse, OneshotSender};
 use actix::fut::wrap_future;
 use actix::prelude::*;
-use actix_memberlist::{AskError, NodeId, PeerMessage, Stopped};
+use actix_memberlist::{AskError, NodeId, PeerMessage, Stopped, TracedAddr, TracedMailbox};
 use tokio::time::Instant;
+use tracing::{Instrument, Span};
 
 use crate::error::NotFound;
 use crate::inner::Inner;
@@ -40,9 +41,10 @@ where
         kind: M::KIND,
         last: Mutex::default(),
     };
-    let relay = Relay { services: services.clone(), within, losses: Arc::new(losses) };
+    let (addr, traced) = node.has_trace_hook().then(|| TracedAddr::with_mailbox(MAILBOX)).unzip();
+    let relay = Relay { services: services.clone(), within, losses: Arc::new(losses), traced };
     node.spawn(async move { spawn_relay(relay, receiver) })?;
-    Ok(Addr::new(sender).recipient())
+    Ok(addr.map_or_else(|| Addr::new(sender).recipient(), Recipient::from))
 }
 
 /// Runs a relay until its last address is dropped. A supervisor would hold an address, and so keep the relay alive.
@@ -65,10 +67,18 @@ struct Relay {
     services: Arc<Inner>,
     within: Duration,
     losses: Arc<Losses>,
+    /// Replaces the plain mailbox if the node has a trace hook.
+    traced: Option<TracedMailbox<Self>>,
 }
 
 impl Actor for Relay {
     type Context = Context<Self>;
+
+    fn started(&mut self, ctx: &mut Context<Self>) {
+        if let Some(mailbox) = &self.traced {
+            mailbox.attach(ctx);
+        }
+    }
 }
 
 impl Supervised for Relay {}
@@ -126,7 +136,7 @@ where
         let first = AssertUnwindSafe(|| queued.as_mut().poll(&mut Task::from_waker(Waker::noop())));
         match catch_unwind(first) {
             Ok(Poll::Ready(())) => {}
-            Ok(Poll::Pending) => ctx.wait(wrap_future(queued)),
+            Ok(Poll::Pending) => ctx.wait(wrap_future(queued.instrument(Span::current()))),
             Err(_) => known.log("was not sent", &"its Serialize has panicked"),
         }
     }

@@ -15,13 +15,14 @@ use std::time::Duration;
 
 use actix::dev::{ContextFut, MessageResponse};
 use actix::prelude::*;
-use actix_memberlist::{PeerMessage, from_bytes};
+use actix_memberlist::{PeerMessage, from_bytes, instrument_response};
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 use tokio::time::timeout_at;
+use tracing::Span;
 
 use super::activation::{Activation, catch};
 use super::clock;
@@ -44,7 +45,8 @@ pub(super) type Start<A> =
     Box<dyn Fn(Key, Option<Term>) -> LocalBoxFuture<'static, Result<A, Box<dyn Error>>>>;
 
 /// Has an actor begin a message of one type. The future is its outcome.
-pub(super) type Begin<A> = fn(&mut A, &mut Context<A>, &LocalSet, &[u8]) -> LocalBoxFuture<'static, Outcome>;
+pub(super) type Begin<A> =
+    fn(&mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> LocalBoxFuture<'static, Outcome>;
 
 /// Takes the state out of an actor, for its successor.
 type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
@@ -72,6 +74,7 @@ pub(super) fn begin<A, M>(
     ctx: &mut Context<A>,
     tasks: &LocalSet,
     body: &[u8],
+    span: Option<Box<Span>>,
 ) -> LocalBoxFuture<'static, Outcome>
 where
     A: Actor<Context = Context<A>> + Handler<M>,
@@ -81,15 +84,23 @@ where
         return Box::pin(std::future::ready(Outcome::Refused(Refusal::Undecodable)));
     };
     let (sender, result) = oneshot::channel();
-    let response = actor.handle(msg, ctx);
+    let in_span = span.as_deref().map(Span::enter);
+    let mut response = actor.handle(msg, ctx);
+    if let Some(span) = &span {
+        instrument_response::<A, M>(&mut response, span);
+    }
     // actix spawns a `ResponseFuture` as a task, which elsewhere would outlive the actor and its lease.
     let entered = tasks.enter();
     response.handle(ctx, Some(sender));
-    drop(entered);
-    Box::pin(result.map(|result| match result.map(encode) {
-        Ok(Ok(bytes)) => Outcome::Done(bytes),
-        Ok(Err(why)) => Outcome::Unsendable(why),
-        Err(_) => Outcome::Interrupted,
+    drop((entered, in_span));
+    Box::pin(result.map(|result| {
+        // The span stays open until the result exists, whatever type of response the handler has.
+        drop(span);
+        match result.map(encode) {
+            Ok(Ok(bytes)) => Outcome::Done(bytes),
+            Ok(Err(why)) => Outcome::Unsendable(why),
+            Err(_) => Outcome::Interrupted,
+        }
     }))
 }
 
@@ -244,11 +255,13 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
 
 impl<A: Actor<Context = Context<A>>> Pump<A> {
     fn begin(&self, envelope: Envelope, actor: &mut A, ctx: &mut Context<A>, cx: &mut Task<'_>) {
-        let (Envelope { handler, body, deadline, mut caller, .. }, activation) = (envelope, &self.activation);
+        let (Envelope { handler, body, deadline, mut caller, span, .. }, activation) =
+            (envelope, &self.activation);
         caller.has_begun = true;
         activation.has_begun.set(true);
         activation.last_active.set(clock::now());
-        let mut outcome = self.hooks.handlers[handler](actor, ctx, &self.unanswered.tasks.borrow(), &body);
+        let mut outcome =
+            self.hooks.handlers[handler](actor, ctx, &self.unanswered.tasks.borrow(), &body, span);
         match outcome.poll_unpin(cx) {
             Poll::Ready(outcome) => caller.send(outcome),
             Poll::Pending => {

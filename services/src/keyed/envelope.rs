@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
+use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
 
@@ -62,6 +63,8 @@ pub(super) struct Envelope {
     pub(super) expires: Instant,
     pub(super) deadline: Instant,
     pub(super) caller: Caller,
+    /// Boxed, so that queues stay small when tracing is off.
+    pub(super) span: Option<Box<Span>>,
 }
 
 /// The requests that wait for the actor of a key. The queue outlives the actor.

@@ -138,15 +138,17 @@ impl Served {
         }
         let (mut bytes, mut pieces) = (0, Vec::new());
         for piece in state.recent.from(next) {
-            pieces.push((piece.number, piece.ends, piece.bytes.clone()));
+            // Messages from before the subscription are not traced, whether the publisher or a hub has kept them.
+            let trace = piece.trace.as_deref().copied().filter(|_| piece.number >= state.to[at].live);
+            pieces.push((piece.number, piece.ends, piece.bytes.clone(), trace));
             bytes += piece.bytes.len();
             if piece.ends && (pieces.len() >= COUNT || bytes >= BYTES) {
                 break;
             }
         }
         let (mut sent, mut is_full) = (Vec::new(), false);
-        for (number, ends, bytes) in pieces {
-            let Ok(piece) = state.send(node, at, bytes) else {
+        for (number, ends, bytes, trace) in pieces {
+            let Ok(piece) = state.send(node, at, bytes, trace) else {
                 is_full = true;
                 break;
             };

@@ -45,7 +45,7 @@ pub(super) fn join<M: PeerMessage + Sync>(
     let registration = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
         let apply = move |keeps: FromPeer<KeepsLast>| told.lock().kept.apply(keeps.from, keeps.msg);
         keepers = Some(node.serve_in_place(number, apply)?);
-        node.serve_in_place(number, move |m| hub.spread(m)).map(Some)
+        node.serve_topic_in_place(number, key.clone(), move |m| hub.spread(m)).map(Some)
     })?;
     hubs.open.insert(key, OpenHub { subscribers, number: registration.number(), _keepers: keepers });
     registration.detach();

@@ -84,7 +84,7 @@ impl Kept {
         };
         known.next = known.next.max(at.number.saturating_add(1));
         if let Some(message) = message {
-            known.messages.push(at.number, Instant::now(), vec![message]);
+            known.messages.push(at.number, Instant::now(), vec![message], None);
             known.messages.trim();
         }
     }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent};
+use actix_memberlist::{Cause, Cluster, NodeId, NotSent, Peer, PeerMessage, SendError, Sent, TraceContext};
 use bytes::{Bytes, BytesMut};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -40,9 +40,11 @@ pub(super) struct PublisherState {
     /// When the last warning about that was logged for any topic. `None` once it was logged for
     /// this one.
     warned: Option<Arc<Mutex<Option<Instant>>>>,
-    /// Sends an encoded [`Publication`] of the topic's type.
-    send: fn(&Peer, Bytes) -> Result<Sent, SendError>,
+    send: SendEncoded,
 }
+
+/// Sends an encoded [`Publication`] of the topic's type.
+type SendEncoded = fn(&Peer, Bytes) -> Result<Sent, SendError>;
 
 /// The state of a hub that lacks messages. Until it is up to date, new messages for it wait, in
 /// their order.
@@ -118,11 +120,24 @@ impl Destination {
         Ok(())
     }
 
+    /// Sends the hub a message, or a piece of one.
+    fn send(
+        &mut self,
+        node: &Cluster,
+        send: SendEncoded,
+        bytes: Bytes,
+        trace: Option<TraceContext>,
+    ) -> Result<Sent, SendError> {
+        let peer = self.peer(node)?;
+        if trace.is_some() { send(&peer.with_trace_context(trace), bytes) } else { send(peer, bytes) }
+    }
+
     fn peer(&mut self, node: &Cluster) -> Result<&Peer, SendError> {
         if self.peer.is_none() {
             let is_own = node.view().local().id == self.node;
             let peer = if is_own { Some(node.loopback()) } else { node.peer(&self.node) };
-            self.peer = peer.map(|peer| peer.at(self.hub));
+            // Notices are not traced, and a message has the context of its `publish` call.
+            self.peer = peer.map(|peer| peer.at(self.hub).with_trace_context(None));
         }
         self.peer.as_ref().ok_or(SendError::Gone)
     }
@@ -145,8 +160,14 @@ impl PublisherState {
     }
 
     /// Sends a hub a message, or a piece of one.
-    pub(super) fn send(&mut self, node: &Cluster, to: usize, bytes: Bytes) -> Result<Sent, SendError> {
-        (self.send)(self.to[to].peer(node)?, bytes)
+    pub(super) fn send(
+        &mut self,
+        node: &Cluster,
+        to: usize,
+        bytes: Bytes,
+        trace: Option<TraceContext>,
+    ) -> Result<Sent, SendError> {
+        self.to[to].send(node, self.send, bytes, trace)
     }
 
     /// Sets the first message of a hub: `live`, or before it those that are kept for new
@@ -264,6 +285,7 @@ impl Publisher {
     }
 
     pub(super) fn publish(&self, node: &Cluster, message: &Bytes) -> Result<Published, SendError> {
+        let trace = node.trace_context();
         let mut guard = self.lock();
         let state = &mut *guard;
         let kept = state.recent.kept();
@@ -286,9 +308,11 @@ impl Publisher {
             let mut ready = to.send_keeps_last(node, at.epoch, kept);
             for (i, piece) in pieces.iter().enumerate() {
                 let ready = std::mem::replace(&mut ready, Ok(()));
-                match ready.and_then(|()| (state.send)(to.peer(node)?, piece.clone())) {
+                let ends = i + 1 == pieces.len();
+                // Subscribers get the message in the span of its last piece.
+                match ready.and_then(|()| to.send(node, state.send, piece.clone(), trace.filter(|_| ends))) {
                     Ok(sent) => {
-                        let delivery = Delivery::Sent { sent, ends: i + 1 == pieces.len() };
+                        let delivery = Delivery::Sent { sent, ends };
                         deliveries.push_back((to.node.clone(), delivery));
                     }
                     Err(error) => {
@@ -302,7 +326,7 @@ impl Publisher {
         }
         let now = Instant::now();
         state.number = at.number;
-        state.recent.push(at.number, now, pieces);
+        state.recent.push(at.number, now, pieces, trace);
         state.warn(now);
         let first = state.recent.first().unwrap_or(at.number + 1);
         state.to.iter_mut().filter_map(|to| to.behind.as_mut()).for_each(|behind| behind.give_up(first));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
+use actix_memberlist::TraceContext;
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -36,6 +37,8 @@ pub(super) struct Piece {
     /// Whether it is the last one of its message.
     pub(super) ends: bool,
     pub(super) bytes: Bytes,
+    /// The publisher's trace context, on the last piece of a message.
+    pub(super) trace: Option<Box<TraceContext>>,
 }
 
 /// The last messages of a topic.
@@ -72,11 +75,12 @@ impl Recent {
     }
 
     /// Adds the next message, and drops old ones beyond the limits.
-    pub(super) fn push(&mut self, number: u64, at: Instant, pieces: Vec<Bytes>) {
+    pub(super) fn push(&mut self, number: u64, at: Instant, pieces: Vec<Bytes>, trace: Option<TraceContext>) {
         let last = pieces.len().saturating_sub(1);
         for (i, bytes) in pieces.into_iter().enumerate() {
             self.count(|all| all + bytes.len() + AROUND);
-            self.pieces.push_back(Piece { number, at, ends: i == last, bytes });
+            let trace = trace.filter(|_| i == last).map(Box::new);
+            self.pieces.push_back(Piece { number, at, ends: i == last, bytes, trace });
         }
         while self.pieces.len() > COUNT && self.has_several() || self.bytes > BYTES && self.has_several() {
             self.drop_first();
@@ -201,7 +205,7 @@ mod tests {
         let at = |n: u64| start + Duration::from_millis(n);
         assert_eq!(recent.since(Some(start)), 1);
         for n in 1..=100_000 {
-            recent.push(n, at(n), message(1));
+            recent.push(n, at(n), message(1), None);
         }
         assert_eq!(recent.first(), Some(100_001 - COUNT as u64));
         for n in (1..=100_001).step_by(7) {
@@ -222,13 +226,13 @@ mod tests {
         let mut all: Vec<_> = (0..40).map(|_| Recent::new(total.clone())).collect();
         for n in 1..=100 {
             for recent in &mut all {
-                recent.push(n, now, vec![vec![0; 50_000].into(), vec![0; 50_000].into()]);
+                recent.push(n, now, vec![vec![0; 50_000].into(), vec![0; 50_000].into()], None);
                 assert!(recent.bytes <= BYTES && total.load(Relaxed) <= TOTAL);
                 assert!(recent.from(0).next().is_none_or(|piece| !piece.ends), "whole messages go");
             }
         }
         all.truncate(1);
-        all[0].push(101, now, message(10 << 20));
+        all[0].push(101, now, message(10 << 20), None);
         assert_eq!(all[0].first(), Some(101), "a single one may be longer");
         drop(all);
         assert_eq!(total.load(Relaxed), 0);

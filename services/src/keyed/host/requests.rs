@@ -10,6 +10,7 @@ use actix_memberlist::{
 use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout_at;
+use tracing::Span;
 
 use super::{Host, Source};
 use crate::error::RegisterError;
@@ -54,16 +55,19 @@ struct Incoming {
     key: Arc<str>,
     ticket: u64,
     body: Bytes,
+    span: Option<Box<Span>>,
 }
 
 impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
     type Result = ResponseFuture<Reply<M::Result>>;
 
     fn handle(&mut self, request: Request<Deliver<M>>, ctx: &mut Context<Self>) -> Self::Result {
+        // Only the handler enters the span. The start of the actor and the host's own work are not part of the trace.
+        let span = Some(request.span()).filter(|span| !span.is_disabled()).map(Box::new);
         let Request { from, deadline, msg: Deliver { key, ticket, body, .. }, .. } = request;
         let deadline = deadline.unwrap_or_else(|| now() + NO_DEADLINE);
         let (respond, response) = oneshot::channel();
-        self.receive(Incoming { from, deadline, kind: M::KIND, key, ticket, body }, respond, ctx);
+        self.receive(Incoming { from, deadline, kind: M::KIND, key, ticket, body, span }, respond, ctx);
         Box::pin(async { Reply { outcome: response.await.ok(), of: None } })
     }
 }
@@ -77,7 +81,7 @@ impl Host {
             Ok(handler) => handler,
             Err(why) => return drop(respond.send(Outcome::Refused(why))),
         };
-        let Incoming { from, deadline, key, ticket, body, .. } = request;
+        let Incoming { from, deadline, key, ticket, body, span, .. } = request;
         let load = self.keys.load.clone();
         let send: Box<dyn FnOnce(Outcome)> = if load.held.get() < MAX_HELD {
             load.held.update(|held| held + 1);
@@ -91,7 +95,7 @@ impl Host {
         };
         let caller = Caller::new(&self.keys.load, key.len() + body.len(), send);
         let expires = deadline - margin(deadline.saturating_duration_since(now()));
-        self.queue(slot, key, Envelope { handler, body, expires, deadline, caller }, ctx);
+        self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
     }
 
     /// By view: whether this node has just met peers, whose hosts may have the states of the slots that are open here.
