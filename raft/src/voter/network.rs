@@ -80,6 +80,8 @@ impl Way {
     /// commit anything.
     async fn peer(&self, within: Duration) -> Result<Peer, Unreachable<Types>> {
         let peer = self.group.peer(&self.name).map_err(|why| self.unreachable(why))?;
+        // openraft's spans last as long as the voter, and would collect every heartbeat into one endless trace.
+        let peer = peer.with_trace_context(None);
         self.peer_types.require(&peer, Part::Command, within).await.map_err(|why| self.unreachable(why))?;
         Ok(peer)
     }
