@@ -20,7 +20,7 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 32] = [
+const DOCUMENTS: [&str; 33] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
@@ -47,6 +47,7 @@ const DOCUMENTS: [&str; 32] = [
     "docs/supervision.md",
     "docs/testing.md",
     "docs/tour.md",
+    "docs/tracing.md",
     "docs/troubleshooting.md",
     "examples/web_service/README.md",
     "fuzz/README.md",

@@ -48,6 +48,10 @@ pub struct ScheduledJobs;
 pub struct Scraping;
 
 #[cfg(doctest)]
+#[doc = include_str!("../../../docs/tracing.md")]
+pub struct Tracing;
+
+#[cfg(doctest)]
 #[doc = include_str!("../../../docs/hashicorp.md")]
 pub struct HashiCorp;
 
