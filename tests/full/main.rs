@@ -10,4 +10,5 @@ mod repository;
 mod security;
 mod sessions;
 mod sockets;
+mod trace_context;
 mod user_input;
