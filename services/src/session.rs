@@ -82,8 +82,8 @@
 //! forged, because the cookie holds only a session key with 178 random bits.
 //!
 //! If a replica builds its middleware while it is cut off from its peers, and the cluster key has changed since the
-//! first replica started, its cookie key is wrong. [`sync_state`](ClusterSessionStore::sync_state) then logs an error
-//! and returns `Unsynced` until you restart that replica.
+//! first replica started, its cookie key is wrong. The replica then logs an error, and
+//! [`sync_state`](ClusterSessionStore::sync_state) returns `Unsynced` until you restart that replica.
 //!
 //! To manage the key yourself, use [`middleware_with_key`](ClusterSessionStore::middleware_with_key).
 

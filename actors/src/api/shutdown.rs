@@ -87,11 +87,7 @@ pub enum ShutdownError {
     Stopped,
 }
 
-impl fmt::Debug for ShutdownError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
+memberlist_protocol::debug_as_display!(ShutdownError);
 
 impl fmt::Debug for GracefulShutdown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

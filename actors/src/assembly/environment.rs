@@ -98,11 +98,7 @@ impl Display for EnvError {
     }
 }
 
-impl fmt::Debug for EnvError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Display::fmt(self, f)
-    }
-}
+memberlist_protocol::debug_as_display!(EnvError);
 
 impl std::error::Error for EnvError {}
 

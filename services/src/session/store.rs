@@ -226,6 +226,8 @@ impl SessionStore for ClusterSessionStore {
 
     async fn save(&self, state: State, ttl: &Ttl) -> Result<SessionKey, SaveError> {
         let now = now(&self.node);
+        // Logs a conflict that has appeared after the readiness check passed.
+        self.cookie_key.sync_state();
         let renewed = self.deletion.as_ref().and_then(|deletion| deletion.take_renewal());
         let id = renewed.map_or_else(|| SessionId::random(now), |old| old.renewed(now));
         self.store(id, None, state, ttl).await.map_err(|error| SaveError::Other(error.into()))
