@@ -68,14 +68,15 @@ impl SessionOptions {
         Self { max_lifetime, ..self }
     }
 
-    /// Sets the memory budget of all sessions on each replica, in bytes. Default: 80 MiB. A session whose TTL was
-    /// extended without a change of its state counts twice.
+    /// Sets the memory budget of all sessions on each replica, in bytes. Default: 80 MiB, which holds about 200,000
+    /// sessions with one short field. A session whose TTL was extended without a change of its state counts twice.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { max_bytes, ..self }
     }
 
     /// Sets the memory budget of revocations on each replica, in bytes. Default: 80 MiB. A logout through the middleware
     /// adds two revocations, and a renewal adds one. Each is kept for the maximum lifetime plus the TTL plus one hour.
+    /// A revocation takes about 225 bytes, so the defaults sustain about 6,000 logouts a day.
     pub fn max_revocation_bytes(self, max_revocation_bytes: usize) -> Self {
         Self { max_revocation_bytes, ..self }
     }
