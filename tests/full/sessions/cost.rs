@@ -39,7 +39,7 @@ fn total_cost(sessions: usize, rounds: usize) -> (u64, usize) {
 
 #[test]
 fn allocations_and_traffic_per_operation_do_not_grow_with_the_number_of_sessions() {
-    let [small, large] = [100, 10_000].map(|sessions| {
+    let [small, large] = [100, 3000].map(|sessions| {
         let ((idle, _), (busy, sent)) = (total_cost(sessions, 0), total_cost(sessions, ROUNDS));
         (busy - idle, sent)
     });

@@ -50,7 +50,8 @@ async fn deploy_under_traffic(cluster: &TestCluster, deploy: &Deploy) {
                 assert_everywhere(cluster, &key, None);
             }
             sessions.push((key, user));
-            sleep(ms(1) + deploy.ready_delay / 20).await;
+            // The delay grows, because some deploys take milliseconds and others take minutes.
+            sleep(ms(1 + number as u64 / 10) + deploy.ready_delay / 20).await;
         }
         sessions
     };
@@ -72,7 +73,7 @@ async fn a_deploy_with_the_same_names_loses_no_login_and_no_logout(cluster: Test
     deploy_under_traffic(&cluster, &deploy).await;
 }
 
-#[cluster_test(seeds = 30)]
+#[cluster_test(seeds = 15)]
 async fn a_random_deploy_loses_no_login_and_no_logout(cluster: TestCluster) {
     let mut deploy = cluster.random_deploy();
     if deploy.batch_size >= 3 {

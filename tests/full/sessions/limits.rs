@@ -39,12 +39,15 @@ async fn a_full_store_refuses_logins_evicts_nobody_and_still_logs_out(cluster: T
 #[cluster_test]
 async fn a_full_store_skips_extensions_instead_of_failing_each_request(cluster: TestCluster) {
     let [a, b] = start_with(&cluster, SessionOptions::new().max_bytes(SMALL_BUDGET)).await;
-    let (keys, _) = fill(&a).await;
-    b.update_ttl(&keys[0], &Ttl::DAY).await.unwrap();
-    assert_everywhere(&cluster, &keys[0], Some("ann"));
+    // The room that remains in a full store is too small for the second entry of this session.
+    let user = "x".repeat(2000);
+    let key = login(&a, &user).await;
+    fill(&a).await;
+    b.update_ttl(&key, &Ttl::DAY).await.unwrap();
+    assert_everywhere(&cluster, &key, Some(&user));
 
     // A shorter TTL must not be skipped silently.
-    let error = b.update_ttl(&keys[0], &Ttl::ZERO).await.unwrap_err();
+    let error = b.update_ttl(&key, &Ttl::ZERO).await.unwrap_err();
     assert!(matches!(error.downcast_ref(), Some(SessionError::Write(ShareError::Full { .. }))), "{error}");
 }
 

@@ -1,8 +1,11 @@
 //! The store behind the middleware of `actix-session`.
 
+use std::rc::Rc;
+
 use actix_memberlist::cluster_test;
 use actix_session::config::{BrowserSession, TtlExtensionPolicy};
 use memberlist_tests::{ms, secs};
+use tokio::task::spawn_local;
 
 use super::browser::{login, request, spawn_request, users, worker};
 use super::*;
@@ -84,17 +87,19 @@ async fn a_login_directly_after_a_logout_in_one_task_works(cluster: TestCluster)
 
 #[cluster_test]
 async fn a_login_beside_the_logout_of_another_user_on_one_worker_is_not_a_renewal(cluster: TestCluster) {
-    // With one replica, no call waits, so the login runs directly after the logout.
     let stores: [_; 1] = start(&cluster).await;
-    let call = std::rc::Rc::new(worker(stores[0].middleware()).await);
+    let call = Rc::new(worker(stores[0].middleware()).await);
     let ann = login(&stores[0], "ann").await;
-    let send = |uri: &'static str, cookie: Option<_>| {
+    let renewal = spawn_request(stores[0].middleware(), "/renew?delay_ms=50", Some(&ann));
+    let logout = spawn_local({
         let call = call.clone();
-        tokio::task::spawn_local(async move { call(uri, cookie.as_ref()).await })
-    };
-    let renewal = send("/renew?delay_ms=50", Some(ann.clone()));
-    let (logout, bob) = (send("/logout", Some(ann)), send("/login?user=bob", None));
-    logout.await.unwrap();
+        async move { call("/logout", Some(&ann)).await }
+    });
+    // This task runs directly after the logout, before the store has revoked the renewals.
+    let bob = spawn_local(async move {
+        logout.await.unwrap();
+        call("/login?user=bob", None).await
+    });
     assert_eq!(users(&stores, &renewal.await.unwrap().cookie.unwrap()).await, "-");
     assert_eq!(users(&stores, &bob.await.unwrap().cookie.unwrap()).await, "bob");
 }
