@@ -95,12 +95,7 @@ fn hex_field<const N: usize>(field: Option<&str>, rule: &'static str) -> Result<
 #[error("invalid traceparent: {0}")]
 pub struct TraceContextError(&'static str);
 
-/// Prints the message, because that is what `main` shows when it returns the error.
-impl fmt::Debug for TraceContextError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
+crate::debug_as_display!(TraceContextError);
 
 #[cfg(test)]
 mod tests {

@@ -20,7 +20,7 @@ async fn app(node: Cluster) -> Shop {
         job_period: Duration::from_secs(2),
         job_work: Duration::from_secs(1),
     };
-    Shop::start(&node, &settings).await.expect("the shop starts")
+    Shop::start(&node, &settings).await.unwrap_or_else(|error| panic!("the shop did not start: {error}"))
 }
 
 /// A browser behind a load balancer. Each request goes to the next ready replica.

@@ -83,7 +83,7 @@ async fn wait_until_ready(group: &Group, i: usize) {
             sleep(ms(1)).await;
         }
     };
-    tokio::time::timeout(secs(120), ready).await.expect("the voter becomes ready");
+    assert!(tokio::time::timeout(secs(120), ready).await.is_ok(), "voter {i} did not become ready");
 }
 
 #[test]

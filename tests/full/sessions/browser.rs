@@ -9,6 +9,7 @@ use actix_web::cookie::Cookie;
 use actix_web::dev::{Service, ServiceResponse};
 use actix_web::http::StatusCode;
 use actix_web::{App, HttpResponse, test, web};
+use memberlist_tests::campaign::spawn;
 use serde::Deserialize;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -81,7 +82,7 @@ pub fn spawn_request(
     cookie: Option<&Cookie<'static>>,
 ) -> JoinHandle<Response> {
     let (uri, cookie) = (uri.to_owned(), cookie.cloned());
-    tokio::task::spawn_local(async move { worker(middleware).await(&uri, cookie.as_ref()).await })
+    spawn(async move { worker(middleware).await(&uri, cookie.as_ref()).await })
 }
 
 pub async fn request(store: &ClusterSessionStore, uri: &str, cookie: &Cookie<'static>) -> Response {

@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use actix_memberlist::cluster_test;
 use actix_session::config::{BrowserSession, TtlExtensionPolicy};
+use memberlist_tests::campaign::spawn;
 use memberlist_tests::{ms, secs};
-use tokio::task::spawn_local;
 
 use super::browser::{login, request, spawn_request, users, worker};
 use super::*;
@@ -91,12 +91,12 @@ async fn a_login_beside_the_logout_of_another_user_on_one_worker_is_not_a_renewa
     let call = Rc::new(worker(stores[0].middleware()).await);
     let ann = login(&stores[0], "ann").await;
     let renewal = spawn_request(stores[0].middleware(), "/renew?delay_ms=50", Some(&ann));
-    let logout = spawn_local({
+    let logout = spawn({
         let call = call.clone();
         async move { call("/logout", Some(&ann)).await }
     });
     // This task runs directly after the logout, before the store has revoked the renewals.
-    let bob = spawn_local(async move {
+    let bob = spawn(async move {
         logout.await.unwrap();
         call("/login?user=bob", None).await
     });

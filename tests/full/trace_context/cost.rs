@@ -92,6 +92,8 @@ fn only_traced_messages_have_extra_allocations() {
         (long - short) as f64 / 1000.0
     };
     let plain = per_request(Tracing::NoHook);
+    // The budget covers both nodes and the in-memory network. It detects an allocation that all three cases share.
+    assert!(plain < 19.5, "{plain} allocations per request");
     assert!((per_request(Tracing::OutsideOfTrace) - plain).abs() < 0.1);
     assert!((per_request(Tracing::InsideOfTrace) - plain - 1.0).abs() < 0.1);
 }

@@ -658,7 +658,8 @@ fn cost_of_a_message_from_its_bytes_to_its_handler() {
                 let desk = Desk::default().start().recipient();
                 let queue = HandlerQueue::new(desk, node.handlers.excess(&node));
                 let (of, name) = (MessageType::of::<Number>(), HandlerName::of(kind));
-                let deliver = route::to_queue::<Number, _, _>(queue.clone(), |_, _| Some(|msg| msg));
+                let label = SpanLabel::child("number", None);
+let deliver = route::to_queue::<Number, _, _>(queue.clone(), |_, _| Some(|msg, _: &HandlerSpan| msg), label);
                 let route = Route { number: 1, name, of, queue: Some(queue), deliver };
                 node.handlers.table.borrow_mut().insert(route);
             }
