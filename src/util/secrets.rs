@@ -23,6 +23,8 @@ fn may_be_secret(word: &str) -> bool {
             && has(char::is_ascii_digit)
             && (is_mixed || part.chars().all(|c| c.is_ascii_hexdigit()))
     };
+    // This is the rest of a URL after its colon, and not a path.
+    let word = word.strip_prefix("//").unwrap_or(word);
     let mut parts = word.split(|c: char| !c.is_ascii_alphanumeric() && !"+/=".contains(c));
     word.parse::<Key>().is_ok() || !word.starts_with('/') && parts.any(is_random)
 }

@@ -58,8 +58,9 @@ impl ClusterBuilder {
     /// | `MEMBERLIST_KEYRING_FILE` | a [keyring file](Self::keyring_file) | none |
     /// | `MEMBERLIST_REJOIN_FILE` | a [rejoin file](Self::rejoin_file) | none |
     ///
-    /// An unknown variable that starts with `MEMBERLIST_` is logged as a warning. That includes the agent's settings
-    /// file, log level and HTTP address, which do not apply to an application.
+    /// A name, label or path with quotes or whitespace at its ends is an error. An unknown variable that starts with
+    /// `MEMBERLIST_` is logged as a warning. That includes the agent's settings file, log level and HTTP address, which
+    /// do not apply to an application.
     ///
     /// ```no_run
     /// use actix_memberlist::ClusterBuilder;
@@ -144,8 +145,8 @@ impl Variables {
         if let Some(seeds) = self.parse(JOIN, Seed::list).filter(|seeds| !seeds.is_empty()) {
             builder = builder.seeds(seeds);
         }
-        if let Some(label) = self.text(LABEL) {
-            builder = builder.label(label.as_str());
+        if let Some(label) = self.parse(LABEL, |label| check_ends(label).map(|()| label.to_owned())) {
+            builder = builder.label(label);
         }
         if let Some(key) = self.key() {
             builder = builder.key(key);
@@ -166,7 +167,10 @@ impl Variables {
         let Some(variable) = [NAME, HOSTNAME].into_iter().find(|name| self.unread.contains_key(*name)) else {
             return self.reject(NAME, "not set; give each replica a name that is unique in the cluster");
         };
-        self.parse(variable, |name| check_name(name).map(|()| name.to_owned()))
+        self.parse(variable, |name| {
+            check_ends(name)?;
+            check_name(name).map(|()| name.to_owned()).map_err(|error| error.to_string())
+        })
     }
 
     fn address(
@@ -197,9 +201,10 @@ impl Variables {
     }
 
     fn path(&mut self, variable: &'static str) -> Option<PathBuf> {
-        match self.unread.remove(variable)? {
-            path if path.is_empty() => self.reject(variable, "empty; set the path of a file, or unset it"),
-            path => Some(path.into()),
+        let path = self.unread.remove(variable)?;
+        match check_path(&path.to_string_lossy()) {
+            Ok(()) => Some(path.into()),
+            Err(problem) => self.reject(variable, problem),
         }
     }
 
@@ -231,6 +236,29 @@ impl Variables {
             let is_service_link = name.contains("_PORT") || name.ends_with("_SERVICE_HOST");
             !is_service_link && name.strip_prefix(PREFIX).is_some_and(|rest| !OTHER_SUFFIXES.contains(&rest))
         })
+    }
+}
+
+/// Names, labels and paths are used literally. A stray character from an env file would split the cluster, or create
+/// a file with a wrong name.
+fn check_ends(value: &str) -> Result<(), &'static str> {
+    if value.trim() != value {
+        Err("begins or ends with a space or a line break; remove it")
+    } else if ['"', '\''].into_iter().any(|quote| value.starts_with(quote) && value.ends_with(quote)) {
+        Err("is enclosed in quotes, which would become part of the value; remove them")
+    } else {
+        Ok(())
+    }
+}
+
+fn check_path(path: &str) -> Result<(), &'static str> {
+    if path.is_empty() {
+        Err("empty; set the path of a file, or unset it")
+    // Many paths are valid base64, so a value with a slash counts as a path.
+    } else if !path.contains('/') && path.parse::<Key>().is_ok() {
+        Err("is a key; set the path of a file, and put the key into MEMBERLIST_KEY")
+    } else {
+        check_ends(path)
     }
 }
 

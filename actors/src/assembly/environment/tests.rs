@@ -62,9 +62,30 @@ fn all_wrong_variables_are_reported_together() {
 }
 
 #[test]
+fn literal_values_with_stray_characters_are_refused() {
+    for variable in [NAME, LABEL, KEY_FILE, KEYRING_FILE, REJOIN_FILE] {
+        for (value, cause) in [("prod\r", "line break"), (" prod", "space"), ("\"prod\"", "quotes")] {
+            let message = builder(&[(HOSTNAME, "a"), (variable, value)]).unwrap_err().to_string();
+            assert!(message.starts_with(variable) && message.contains(cause), "{message}");
+        }
+    }
+    let plan = builder(&[(NAME, "web 1"), (LABEL, ""), (REJOIN_FILE, "/var/lib/memberlist/memberslist1")])
+        .unwrap()
+        .plan;
+    assert_eq!((&*plan.name, &*plan.labels.own), ("web 1", ""));
+}
+
+#[test]
 fn key_in_a_wrong_place_is_not_shown() {
     let (truncated, url) = (&SECRET[1..], format!("http://{SECRET}"));
-    for wrong in [(KEY, truncated), (KEY_FILE, SECRET), (PRESET, SECRET), (BIND, &url), (JOIN, &url)] {
+    for wrong in [
+        (KEY, truncated),
+        (KEY_FILE, SECRET),
+        (KEYRING_FILE, SECRET),
+        (PRESET, SECRET),
+        (BIND, &url),
+        (JOIN, &url),
+    ] {
         let message = builder(&[(NAME, "a"), wrong]).unwrap_err().to_string();
         assert!(message.starts_with(wrong.0) && !message.contains(&SECRET[8..24]), "{message}");
     }
