@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use actix_memberlist::testing::TestCluster;
 use actix_memberlist::{
-    Cluster, GracefulShutdown, MemberState, Readiness, SharedCell, ShutdownError, cluster_test,
+    Cluster, Config, GracefulShutdown, MemberState, Readiness, SharedCell, ShutdownError, cluster_test,
 };
 use actix_memberlist_services::{Schedule, Services};
-use memberlist_tests::{ms, secs};
+use memberlist_tests::{World, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
 use super::shop::{Release, Shop, Work};
@@ -43,8 +43,9 @@ async fn server_drains_and_finishes_its_requests_before_the_node_leaves(cluster:
         sleep(secs(60)).await;
         assert_eq!(node.readiness(), Readiness::Ready);
         let began = Instant::now();
+        assert!(!shutdown.has_begun());
         shutdown.begin();
-        assert_eq!(node.readiness(), Readiness::ShuttingDown);
+        assert_eq!((node.readiness(), shutdown.has_begun()), (Readiness::ShuttingDown, true));
         sleep(secs(1)).await;
         shutdown.begin();
 
@@ -130,6 +131,24 @@ async fn signal_long_before_the_server_starts_still_leads_to_a_leave(cluster: Te
     let shutdown = GracefulShutdown::manual(&cluster.node(0)).deadline(secs(10));
     shutdown.begin();
     sleep(secs(20)).await;
-    assert!(shutdown.run(server(&shutdown, Duration::ZERO)).await.unwrap().announced);
+    let report = shutdown.run(server(&shutdown, ms(10))).await.unwrap();
+    assert!(report.announced && !report.requests_abandoned, "{report:?}");
     assert_eq!(state_of_first(&cluster).await, MemberState::Left);
+}
+
+#[test]
+fn startup_that_waits_for_a_missing_seed_does_not_outlast_the_deadline() {
+    paused(async {
+        let world = World::new(1, Config::lan());
+        let node = world.builder(0).seeds([seed(1)]).start().await.unwrap();
+        let (shutdown, started) = (GracefulShutdown::manual(&node).deadline(secs(3)), Instant::now());
+        let signal = async {
+            sleep(secs(1)).await;
+            shutdown.begin();
+        };
+        let (banner, ()) = tokio::join!(banner(node), signal);
+        assert!(!banner.sync_state().is_synced());
+        shutdown.run(server(&shutdown, Duration::ZERO)).await.unwrap();
+        assert!(started.elapsed() <= secs(1 + 3), "{:?}", started.elapsed());
+    });
 }

@@ -30,7 +30,8 @@ impl Cluster {
     /// takes over the maps that it has open.
     ///
     /// This waits for up to ten seconds until the node has joined and has the entries of the other holders. If that
-    /// fails, the map opens with what has arrived, and [`sync_state`](SharedMap::sync_state) is `Unsynced`.
+    /// fails, the map opens with what has arrived, and [`sync_state`](SharedMap::sync_state) is `Unsynced`. A
+    /// [graceful shutdown](crate::GracefulShutdown) shortens the wait to one second.
     ///
     /// ```
     /// # use std::time::Duration;

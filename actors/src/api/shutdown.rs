@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use tokio::sync::oneshot;
-use tokio::time::sleep_until;
+use tokio::time::{sleep, sleep_until, timeout};
 
 use crate::api::cluster::{Cluster, WeakCluster};
 use crate::api::requests::LeaveReport;
@@ -26,6 +26,9 @@ const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The time for the leave after Ctrl-C has cut the shutdown short.
 const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The time that an idle server needs to stop. The server gets it even after Ctrl-C, or after the deadline.
+const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// Shuts a service down so that a deploy causes no client error and loses no state. It works with any server that can
 /// stop on a future, such as actix-web and axum.
 ///
@@ -35,7 +38,9 @@ const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// 4. The node [leaves](Cluster::leave) in the rest of the time: jobs finish their runs, and keyed actors and shared
 ///    maps are handed over.
 ///
-/// One [deadline](Self::deadline) covers all steps.
+/// One [deadline](Self::deadline) covers all steps. The library never ends the process, so the deadline cannot interrupt
+/// your own code before or after [`run`](Self::run). In particular, tokio keeps `main` from returning while a
+/// `spawn_blocking` task is still running.
 ///
 /// ```no_run
 /// use actix_memberlist::{ClusterBuilder, GracefulShutdown};
@@ -102,7 +107,7 @@ impl GracefulShutdown {
     /// Returns a shutdown that begins on SIGTERM or SIGINT (Ctrl-C). From this call on, those signals no longer end
     /// the process. Call it right after the node has started, so that a signal during the startup also leads to a leave.
     ///
-    /// Ctrl-C during the shutdown skips the waits, and leaves within a second. A repeated SIGTERM has no effect,
+    /// Ctrl-C during the shutdown skips the waits, and leaves in about a second. A repeated SIGTERM has no effect,
     /// because some process managers send it twice.
     ///
     /// # Errors
@@ -154,6 +159,12 @@ impl GracefulShutdown {
     /// Begins the shutdown, as a signal does. Further calls have no effect.
     pub fn begin(&self) {
         begin(&self.node, &self.progress);
+    }
+
+    /// Returns whether the shutdown has begun. From then on, answer HTTP requests with `Connection: close`, so that
+    /// clients move their keep-alive connections to other replicas before the server stops.
+    pub fn has_begun(&self) -> bool {
+        self.progress.borrow().began.is_some()
     }
 
     /// Returns the future to give to the server. It completes when the server must stop accepting connections, or when
@@ -211,11 +222,15 @@ impl GracefulShutdown {
         self.progress.modify(|progress| progress.should_stop_serving = true);
         // After a signal during the startup, the drain delay may have ended long ago.
         let requests_timeout = (began + self.deadline).saturating_duration_since(now()) / 2;
+        let minimum = sleep(MIN_REQUESTS_TIMEOUT.min(self.deadline / 8));
+        let timed_out = async {
+            let _ = timeout(requests_timeout, self.until(|progress| progress.is_hurried)).await;
+            minimum.await;
+        };
         tokio::select! {
             biased;
             result = &mut server => return Some(result),
-            () = self.until(|progress| progress.is_hurried) => {}
-            () = sleep_until((now() + requests_timeout).into()) => {}
+            () = timed_out => {}
         }
         tracing::warn!("the server has not stopped in time; leaving the cluster with open requests");
         None
@@ -243,6 +258,7 @@ impl GracefulShutdown {
 /// Begins the shutdown unless it has begun, and returns the time at which it began.
 fn begin(node: &Cluster, progress: &Latest<Progress>) -> Instant {
     node.node().readiness.begin_shutdown();
+    node.node().replicas.begin_shutdown();
     let (mut began, mut is_first) = (now(), false);
     progress.modify(|progress| {
         is_first = progress.began.is_none();

@@ -41,6 +41,8 @@ pub(super) struct Common {
     pub(super) pooled_tombstones: AtomicUsize,
     /// The number of leaves in progress.
     pub(super) leaves: AtomicUsize,
+    /// Whether a graceful shutdown has begun.
+    pub(super) is_shutting_down: AtomicBool,
 }
 
 /// The state that handles wait for.

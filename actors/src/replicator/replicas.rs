@@ -45,8 +45,14 @@ impl Drop for WritesRefused<'_> {
 
 impl Replicas {
     pub(crate) fn new(node: Arc<NodeShared>, clock: Arc<dyn Network>) -> Self {
-        let common =
-            Common { node, clock, pooled_bytes: 0.into(), pooled_tombstones: 0.into(), leaves: 0.into() };
+        let common = Common {
+            node,
+            clock,
+            pooled_bytes: 0.into(),
+            pooled_tombstones: 0.into(),
+            leaves: 0.into(),
+            is_shutting_down: false.into(),
+        };
         Self { common: Arc::new(common), by_name: Mutex::default() }
     }
 
@@ -109,6 +115,12 @@ impl Replicas {
 
     pub(super) fn all(&self) -> Vec<Arc<Replica>> {
         lock(&self.by_name).values().cloned().collect()
+    }
+
+    /// Shortens the wait of every opening, so that the application's startup does not use up the shutdown's deadline.
+    pub(crate) fn begin_shutdown(&self) {
+        self.common.is_shutting_down.store(true, SeqCst);
+        self.all().iter().for_each(|replica| replica.schedule());
     }
 
     /// Frees a copy and its name.

@@ -74,7 +74,8 @@ pub(super) struct Replication {
 pub(super) struct Search {
     pub(super) job: Job,
     pub(super) searches: u32,
-    pub(super) deadline: Option<Instant>,
+    /// When the opening began to wait for the entries.
+    pub(super) began: Option<Instant>,
     /// Members that may hold the map, and have not answered yet. One of version 0.1.2 is asked again until the given
     /// time.
     pub(super) unasked: BTreeMap<NodeId, Instant>,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::pending;
 use std::rc::Rc;
+use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -27,6 +28,9 @@ use crate::types::{JoinState, ShareError, SyncState};
 
 /// The longest time for which opening waits for the entries.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The same limit during a graceful shutdown. It is not zero, because a request may open a map during the drain delay.
+const SHUTDOWN_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest time for which opening waits for the node to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,8 +70,9 @@ impl Replication {
     pub(super) fn plan_search(self: &Rc<Self>, turn: &mut Turn) {
         let mut search = self.search.borrow_mut();
         if !self.replica.is_open() && self.is_loaded() {
-            let deadline = *search.deadline.get_or_insert(turn.now + OPEN_TIMEOUT);
-            if turn.has_reached(deadline) {
+            let is_shutting_down = self.replica.common.is_shutting_down.load(SeqCst);
+            let open_timeout = if is_shutting_down { SHUTDOWN_OPEN_TIMEOUT } else { OPEN_TIMEOUT };
+            if turn.has_reached(*search.began.get_or_insert(turn.now) + open_timeout) {
                 self.finish_opening(Ok(()));
             }
         }
