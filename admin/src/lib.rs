@@ -3,6 +3,7 @@
 mod access;
 mod admin;
 mod doctor;
+mod drain;
 mod exporter;
 mod history;
 mod hosts;
@@ -15,4 +16,5 @@ mod state;
 
 pub use access::{Access, Token, TokenError, trust_socket};
 pub use admin::Admin;
+pub use drain::drain_connections;
 pub use logs::LogLines;

@@ -15,7 +15,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use actix_memberlist::{ClusterBuilder, GracefulShutdown};
-use actix_memberlist_admin::Admin;
+use actix_memberlist_admin::{Admin, drain_connections};
 use actix_web::{App, HttpServer};
 
 use crate::settings::Settings;
@@ -33,7 +33,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     let shop = Shop::start(&node, &settings).await?;
     let admin = Admin::new(&node)?;
-    let app = move || App::new().service(admin.probes_and_metrics()).service(shop.routes());
+    let app = {
+        let shutdown = shutdown.clone();
+        move || {
+            App::new()
+                .wrap(drain_connections(&shutdown))
+                .service(admin.probes_and_metrics())
+                .service(shop.routes())
+        }
+    };
     let server = HttpServer::new(app)
         .shutdown_signal(shutdown.stop_serving())
         .bind(&settings.http_addr)

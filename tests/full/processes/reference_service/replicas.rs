@@ -1,5 +1,7 @@
 //! Starts and stops the replicas, and collects their output.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -114,13 +116,25 @@ impl Replica {
         self.identity
     }
 
+    fn keeps_connections_alive(&self) -> bool {
+        let mut stream = TcpStream::connect(&self.http_addr).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.write_all(b"GET /me HTTP/1.1\r\nhost: web\r\n\r\n").unwrap();
+        let lines = BufReader::new(stream).lines().map(Result::unwrap);
+        let head: Vec<_> = lines.take_while(|line| !line.is_empty()).collect();
+        assert_eq!(head[0], "HTTP/1.1 401 Unauthorized");
+        !head.iter().any(|line| line == "connection: close")
+    }
+
     /// Sends SIGTERM, and checks that the replica reports "not ready", keeps serving, and exits successfully.
     pub fn terminate(mut self) {
         let get = |path| try_http(&self.http_addr, "GET", path, "", "").map(|response| response.status).ok();
+        assert!(self.keeps_connections_alive());
         let signalled = Instant::now();
         self.process.signal(Signal::SIGTERM);
         wait_until("the probe to fail", || get("/readyz") != Some(200));
         assert_eq!((get("/readyz"), get("/me")), (Some(503), Some(401)));
+        assert!(!self.keeps_connections_alive());
         wait_until("the server to stop", || {
             get("/readyz").inspect(|status| assert_eq!(*status, 503)).is_none()
         });

@@ -1,0 +1,47 @@
+//! A middleware that moves keep-alive clients to other replicas during a graceful shutdown.
+
+use std::rc::Rc;
+
+use actix_memberlist::GracefulShutdown;
+use actix_web::Error;
+use actix_web::body::MessageBody;
+use actix_web::dev::{Service, ServiceRequest, ServiceResponse, Transform};
+use actix_web::http::ConnectionType;
+use actix_web::middleware::{Next, from_fn};
+
+/// Returns a middleware that answers with `Connection: close` once the shutdown has begun.
+///
+/// A balancer that forwards TCP connections, such as a Kubernetes Service, keeps existing connections on a replica that
+/// is not ready. The server closes them when it stops, and a request that is sent at that moment fails. With this
+/// middleware, active clients reconnect during the drain delay instead. WebSocket handshakes are not changed.
+///
+/// ```
+/// # use actix_memberlist::GracefulShutdown;
+/// # use actix_memberlist_admin::drain_connections;
+/// # use actix_web::App;
+/// # fn example(shutdown: &GracefulShutdown) {
+/// let app = App::new().wrap(drain_connections(shutdown));
+/// # }
+/// ```
+#[doc(alias = "keep-alive")]
+pub fn drain_connections<S, B>(
+    shutdown: &GracefulShutdown,
+) -> impl Transform<S, ServiceRequest, Response = ServiceResponse<B>, Error = Error, InitError = ()> + use<S, B>
+where
+    S: Service<ServiceRequest, Response = ServiceResponse<B>, Error = Error> + 'static,
+    B: MessageBody + 'static,
+{
+    // A clone of the shutdown for each request would update counters that all workers share.
+    let shutdown = Rc::new(shutdown.clone());
+    from_fn(move |request: ServiceRequest, next: Next<B>| {
+        let shutdown = shutdown.clone();
+        async move {
+            let mut response = next.call(request).await?;
+            let head = response.response_mut().head_mut();
+            if shutdown.has_begun() && !head.upgrade() {
+                head.set_connection_type(ConnectionType::Close);
+            }
+            Ok(response)
+        }
+    })
+}
