@@ -14,17 +14,19 @@
 //! }
 //! ```
 //!
-//! Stop the HTTP server before the node leaves, as [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does, because a
-//! node that is leaving refuses writes.
+//! Stop the HTTP server before the node leaves, as [`GracefulShutdown`](actix_memberlist::GracefulShutdown) does,
+//! because a node that is leaving refuses writes.
 //!
 //! # Guarantees
 //!
-//! - When `save`, `update` or `delete` returns `Ok`, every reachable replica has the change. A replica is reachable
-//!   unless the failure detector suspects it, or has declared it dead. `update_ttl` waits for the other replicas only if
-//!   it shortens the TTL, or the session expires within [`SessionOptions::timeout`].
-//! - A logout is final. It is recorded in a set of revocations that outlives every session, so no `update` or
-//!   `update_ttl` revives the session, on any replica or after a partition. Such a call returns `Ok` and has no effect,
-//!   as if it had come just before the logout.
+//! - When `save`, `update` or `delete` returns `Ok`, every reachable replica has the change. A replica is unreachable
+//!   if the failure detector suspects it or has declared it dead, or if it has confirmed nothing since a write to it
+//!   timed out. `update_ttl` waits for the other replicas only if it shortens the TTL, or the session expires within
+//!   [`SessionOptions::timeout`].
+//! - A logout by [`Session::purge`](actix_session::Session::purge) is final. It is recorded in a set of revocations
+//!   that outlives every session, so no `update` or `update_ttl` revives the session, on any replica or after a
+//!   partition. Such a call returns `Ok` and has no effect, as if it had come just before the logout.
+//!   `Session::clear` and `Session::remove` are ordinary updates, which a concurrent update can undo.
 //! - Of two concurrent updates, the later one replaces the whole state. `update_ttl` does not undo a concurrent update,
 //!   unless a partition separates the two for longer than [`SessionOptions::ttl`].
 //! - A session expires after the TTL of its last write, by [`Cluster::now`](actix_memberlist::Cluster::now) on the
@@ -44,6 +46,11 @@
 //! - **Partition or pause:** each side continues with its own copy. A login is unknown on the other side, and a session
 //!   that was logged out **remains usable there**, until the copies have merged shortly after the partition heals. If
 //!   all replicas of one side stop before that, the logins and logouts of that side are lost.
+//!   A logout also revokes a key that was issued on the other side within the last [`SessionOptions::ttl`], if the
+//!   middleware comes from [`middleware`](ClusterSessionStore::middleware).
+//! - **Cut between only two replicas:** the failure detector suspects neither, because probes pass through a third
+//!   replica. On both, the first write waits for [`SessionOptions::timeout`] and fails. Later writes succeed, and
+//!   reach the other replica through the periodic repair of shared maps.
 //! - **Stop of all replicas:** all sessions are lost, because the store has no file.
 //! - **Unsynced replica:** every call waits for the copy, and fails after [`SessionOptions::timeout`]. Pass the
 //!   store to [`Cluster::add_readiness_check`](actix_memberlist::Cluster::add_readiness_check).
@@ -51,9 +58,11 @@
 //!   instead, so users stay logged in until their sessions expire.
 //! - **Full set of revocations:** revocations have a [separate budget](SessionOptions::max_revocation_bytes). If that
 //!   budget is exhausted, `delete` removes the session and fails, because a concurrent update could restore the session.
+//!   Renewals then fail too, including a login that renews an existing session.
 //!
-//! The middleware turns each error into status 500. After [`SessionError::Unconfirmed`], the change continues to
-//! replicate. The clocks of the replicas must differ by less than an hour, and by much less than the TTL.
+//! The middleware turns each error into status 500, and the store logs one error every ten seconds at most. After
+//! [`SessionError::Unconfirmed`], the change continues to replicate. The clocks of the replicas must differ by less
+//! than an hour, and by much less than the TTL.
 //!
 //! # Renewal
 //!
@@ -75,7 +84,7 @@
 //! # Cookie key
 //!
 //! The first replica derives the cookie key from the cluster key with HKDF-SHA256, and shares the result. Later replicas
-//! adopt that cookie key, so a rotation of the cluster key logs nobody out. The cookie key changes only after all
+//! adopt that cookie key, so a rotation of the cluster key ends no session. The cookie key changes only after all
 //! replicas have stopped.
 //!
 //! Without a cluster key, the cookie key depends only on the store's name and is not secret. Sessions still cannot be

@@ -214,7 +214,11 @@ impl Task {
             if let Some(end) = self.take_turn(&mut candidate, &stop, is_last_resort, work).await? {
                 break end;
             }
-            log!(self.job.monitor, warn, "this node has lost a scheduled job; a run in progress was dropped");
+            log!(
+                self.job.monitor,
+                warn,
+                "this node has lost a scheduled job; any run in progress was dropped"
+            );
         };
         if self.job.unsaved.borrow().is_some() {
             let _ = timeout(MAX_CLEANUP_TIME, self.job.sync()).await;

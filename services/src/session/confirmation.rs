@@ -1,5 +1,7 @@
 //! Waits until every reachable replica has this replica's writes.
 
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use actix_memberlist::{Cluster, FlushReport, MemberState, MissingReason, NodeId};
@@ -13,31 +15,62 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(250);
 /// A flush returns immediately while the last request to a replica has failed.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 
-/// Flushes until each replica has confirmed, has left or is suspected. A single flush is not enough, because it reports
-/// a replica that has just crashed or is leaving as missing until the membership reflects that.
-pub(super) async fn confirm(
-    node: &Cluster,
-    timeout: Duration,
-    flush: impl AsyncFn(Duration) -> FlushReport,
-) -> Result<(), SessionError> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        let report = flush(FLUSH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()))).await;
-        if !node.is_running() {
-            return Err(SessionError::Stopped);
+#[derive(Default)]
+pub(super) struct Confirmations {
+    /// The replicas that have let a write time out, and have confirmed nothing since. If only the path between two
+    /// replicas is cut, the failure detector suspects neither, and every write on both would fail.
+    unresponsive: Mutex<BTreeSet<NodeId>>,
+}
+
+impl Confirmations {
+    /// Flushes until each replica has confirmed, has left or is unreachable. A single flush is not enough, because it
+    /// reports a replica that has just crashed or is leaving as missing until the membership reflects that.
+    pub(super) async fn wait(
+        &self,
+        node: &Cluster,
+        timeout: Duration,
+        flush: impl AsyncFn(Duration) -> FlushReport,
+    ) -> Result<(), SessionError> {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let report = flush(FLUSH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()))).await;
+            if !node.is_running() {
+                return Err(SessionError::Stopped);
+            }
+            let awaited = self.awaited_replicas(node, &report)?;
+            if awaited.is_empty() && report.sync_state.is_synced() {
+                return Ok(());
+            }
+            if Instant::now() + RETRY_BACKOFF >= deadline {
+                return Err(self.give_up(awaited));
+            }
+            sleep(RETRY_BACKOFF).await;
         }
-        let missing = report.missing.into_iter().filter(|(replica, _)| is_alive(node, replica));
-        // A refusal comes first, because waiting does not resolve it.
-        let error = match missing.min_by_key(|(_, reason)| *reason == MissingReason::Timeout) {
-            None if report.sync_state.is_synced() => return Ok(()),
-            None => SessionError::Unsynced,
-            Some((replica, reason @ MissingReason::Timeout)) => SessionError::Unconfirmed { replica, reason },
-            Some((replica, reason)) => return Err(SessionError::Unconfirmed { replica, reason }),
-        };
-        if Instant::now() + RETRY_BACKOFF >= deadline {
-            return Err(error);
+    }
+
+    /// Returns the reachable replicas that may still confirm. A refusal is an error, because waiting does not resolve it.
+    fn awaited_replicas(&self, node: &Cluster, report: &FlushReport) -> Result<Vec<NodeId>, SessionError> {
+        let mut unresponsive = self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner);
+        unresponsive.retain(|replica| report.missing.iter().any(|(missing, _)| missing == replica));
+        let mut awaited = Vec::new();
+        for (replica, reason) in report.missing.iter().filter(|(replica, _)| is_alive(node, replica)) {
+            if *reason != MissingReason::Timeout {
+                return Err(SessionError::Unconfirmed { replica: replica.clone(), reason: *reason });
+            }
+            if !unresponsive.contains(replica) {
+                awaited.push(replica.clone());
+            }
         }
-        sleep(RETRY_BACKOFF).await;
+        Ok(awaited)
+    }
+
+    fn give_up(&self, awaited: Vec<NodeId>) -> SessionError {
+        let Some(first) = awaited.first().cloned() else { return SessionError::Unsynced };
+        for replica in &awaited {
+            tracing::warn!(%replica, "a replica does not confirm sessions; it counts as unreachable until it does");
+        }
+        self.unresponsive.lock().unwrap_or_else(PoisonError::into_inner).extend(awaited);
+        SessionError::Unconfirmed { replica: first, reason: MissingReason::Timeout }
     }
 }
 

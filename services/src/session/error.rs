@@ -1,8 +1,12 @@
 //! The error of the session store.
 
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use actix_memberlist::{MissingReason, NodeId, ShareError};
+use tokio::time::Instant;
+
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The error of a [`ClusterSessionStore`](super::ClusterSessionStore). The methods of `SessionStore` return it inside
 /// an `anyhow::Error`. It never contains a session's key or state.
@@ -56,3 +60,23 @@ pub enum SessionError {
 }
 
 actix_memberlist::debug_as_display!(SessionError);
+
+/// Logs failed calls, because the middleware only answers with status 500.
+#[derive(Default)]
+pub(super) struct ErrorLog {
+    /// The time of the last line, and the number of failures since.
+    state: Mutex<(Option<Instant>, u64)>,
+}
+
+impl ErrorLog {
+    /// Logs an error, at most once per interval, and converts it for `SessionStore`.
+    pub(super) fn report(&self, error: SessionError) -> anyhow::Error {
+        let (logged_at, failures) = &mut *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        *failures += 1;
+        if logged_at.is_none_or(|time| time.elapsed() >= LOG_INTERVAL) {
+            tracing::warn!(%error, failures = *failures, "a call to the session store has failed");
+            (*logged_at, *failures) = (Some(Instant::now()), 0);
+        }
+        error.into()
+    }
+}

@@ -12,8 +12,9 @@ use actix_web::cookie::Key;
 use actix_web::cookie::time::Duration as Ttl;
 use tokio::time::timeout;
 
-use super::confirmation::confirm;
+use super::confirmation::Confirmations;
 use super::cookie_key::CookieKey;
+use super::error::ErrorLog;
 use super::key::{self, SessionId};
 use super::record::{Record, Records, SLOTS, Slot, State};
 use super::revocations::{PendingDeletion, Revocation};
@@ -32,6 +33,8 @@ pub struct ClusterSessionStore {
     /// Only the middleware's clone has this. For any other caller, a `save` after a `delete` is an unrelated login.
     deletion: Option<Arc<PendingDeletion>>,
     cookie_key: Arc<CookieKey>,
+    confirmations: Arc<Confirmations>,
+    errors: Arc<ErrorLog>,
 }
 
 impl ClusterSessionStore {
@@ -65,11 +68,14 @@ impl ClusterSessionStore {
             revoked,
             deletion: None,
             cookie_key: Arc::new(cookie_key),
+            confirmations: Arc::default(),
+            errors: Arc::default(),
         })
     }
 
     /// Returns a builder of the middleware, with the store's TTL and a [cookie key](super#cookie-key) that is equal on
-    /// all replicas. All other settings are the defaults of `actix-session`, so browsers send the cookie only over HTTPS.
+    /// all replicas. All other settings are the defaults of `actix-session`, so browsers send the cookie only over
+    /// HTTPS.
     pub fn middleware(&self) -> SessionMiddlewareBuilder<Self> {
         self.middleware_with_key(self.cookie_key.get())
     }
@@ -121,6 +127,16 @@ impl ClusterSessionStore {
         (now(&self.node) < record.expires && !self.has_ended(&id)).then_some((id, record))
     }
 
+    /// Returns whether a key may belong to a session on the other side of a partition. Its record is missing here,
+    /// although the key is too young for that record to have expired.
+    fn may_arrive_later(&self, key: &SessionKey) -> bool {
+        SessionId::of(key).is_some_and(|id| {
+            now(&self.node) < id.created.saturating_add(microseconds(self.options.ttl))
+                && !self.has_ended(&id)
+                && Record::read(&self.sessions, key::hash(key)).is_none()
+        })
+    }
+
     fn check_ttl(&self, ttl: &Ttl) -> Result<Duration, SessionError> {
         let (ttl, max) = (Duration::try_from(*ttl).unwrap_or_default(), self.options.ttl);
         if ttl > max { Err(SessionError::TtlTooLong { ttl, max }) } else { Ok(ttl) }
@@ -147,7 +163,9 @@ impl ClusterSessionStore {
     }
 
     async fn confirm_sessions(&self) -> Result<(), SessionError> {
-        confirm(&self.node, self.options.timeout, async |within| self.sessions.flush(within).await).await
+        self.confirmations
+            .wait(&self.node, self.options.timeout, async |within| self.sessions.flush(within).await)
+            .await
     }
 
     /// Writes the state of a session. Returns `key` if that key is valid or the session has ended, and else a new key.
@@ -211,7 +229,9 @@ impl ClusterSessionStore {
             ShareError::Full { .. } => SessionError::Revoke(error),
             _ => write_error(error),
         })?;
-        confirm(&self.node, self.options.timeout, async |within| self.revoked.flush(within).await).await
+        self.confirmations
+            .wait(&self.node, self.options.timeout, async |within| self.revoked.flush(within).await)
+            .await
     }
 }
 
@@ -220,8 +240,10 @@ impl SessionStore for ClusterSessionStore {
         if let Some(deletion) = &self.deletion {
             deletion.finish_logout();
         }
-        self.wait_until_synced().await.map_err(|error| LoadError::Other(error.into()))?;
-        Ok(self.find(key).map(|(_, record)| record.state))
+        self.wait_until_synced().await.map_err(|error| LoadError::Other(self.errors.report(error)))?;
+        let state = self.find(key).map(|(_, record)| record.state);
+        // Without a state, the middleware forgets the key, and would not pass a logout on to the store.
+        Ok(state.or_else(|| (self.deletion.is_some() && self.may_arrive_later(key)).then(State::new)))
     }
 
     async fn save(&self, state: State, ttl: &Ttl) -> Result<SessionKey, SaveError> {
@@ -230,30 +252,33 @@ impl SessionStore for ClusterSessionStore {
         self.cookie_key.sync_state();
         let renewed = self.deletion.as_ref().and_then(|deletion| deletion.take_renewal());
         let id = renewed.map_or_else(|| SessionId::random(now), |old| old.renewed(now));
-        self.store(id, None, state, ttl).await.map_err(|error| SaveError::Other(error.into()))
+        self.store(id, None, state, ttl).await.map_err(|error| SaveError::Other(self.errors.report(error)))
     }
 
     async fn update(&self, key: SessionKey, state: State, ttl: &Ttl) -> Result<SessionKey, UpdateError> {
         let id = SessionId::of(&key).unwrap_or_else(|| SessionId::random(now(&self.node)));
-        self.store(id, Some(key), state, ttl).await.map_err(|error| UpdateError::Other(error.into()))
+        self.store(id, Some(key), state, ttl)
+            .await
+            .map_err(|error| UpdateError::Other(self.errors.report(error)))
     }
 
     async fn update_ttl(&self, key: &SessionKey, ttl: &Ttl) -> anyhow::Result<()> {
-        Ok(self.extend(key, ttl).await?)
+        self.extend(key, ttl).await.map_err(|error| self.errors.report(error))
     }
 
     async fn delete(&self, key: &SessionKey) -> anyhow::Result<()> {
         // No replica can have a session under a key of another format.
         let Some(id) = SessionId::of(key) else { return Ok(()) };
         let Some(deletion) = &self.deletion else {
-            return Ok(self.revoke(Revocation::Lineage(id.lineage_hash()), key).await?);
+            let result = self.revoke(Revocation::Lineage(id.lineage_hash()), key).await;
+            return result.map_err(|error| self.errors.report(error));
         };
         let result = self.revoke(Revocation::Session(id.hash()), key).await;
         deletion.set(id);
         if result.is_err() {
             deletion.finish_logout();
         }
-        Ok(result?)
+        result.map_err(|error| self.errors.report(error))
     }
 }
 

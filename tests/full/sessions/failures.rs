@@ -115,18 +115,48 @@ async fn a_change_that_a_healthy_replica_does_not_confirm_fails_and_still_replic
     let (updated, deleted) = (login(&a, "ann").await, login(&a, "ann").await);
     let (node, peer) = (cluster.node(0), cluster.node(1));
     // Probes still pass, so the failure detector has no suspicion.
-    node.faults().to(&peer).unwrap().stall();
+    let stall = || _ = node.faults().to(&peer).unwrap().stall();
+    stall();
     let expected =
         SessionError::Unconfirmed { replica: peer.view().local().id.clone(), reason: MissingReason::Timeout };
+    // A confirmed write between the faults makes the peer count as reachable again.
+    let mend = async || {
+        node.faults().mend(&peer).unwrap();
+        cluster.run_for(SETTLE).await;
+        assert_everywhere(&cluster, &login(&a, "eve").await, Some("eve"));
+    };
     assert_eq!(cause(a.save(state("bob"), &TTL).await), expected);
+    mend().await;
+
+    stall();
     assert_eq!(cause(a.update(copy(&updated), state("bob"), &TTL).await), expected);
+    mend().await;
+    assert_everywhere(&cluster, &updated, Some("bob"));
+
+    stall();
     assert_eq!(a.delete(&deleted).await.unwrap_err().downcast_ref(), Some(&expected));
     assert_eq!(load(&b, &deleted).await, Some(state("ann")));
-
-    node.faults().mend(&peer).unwrap();
-    cluster.run_for(SETTLE).await;
-    assert_everywhere(&cluster, &updated, Some("bob"));
+    mend().await;
     assert_everywhere(&cluster, &deleted, None);
+}
+
+#[cluster_test(seeds = 5)]
+async fn writes_resume_while_the_path_between_two_of_three_replicas_is_cut(cluster: TestCluster) {
+    let [a, b, _] = start(&cluster).await;
+    let ended = login(&a, "ann").await;
+    cluster.partition(&[0], &[2]);
+    assert!(matches!(cause(a.save(state("bob"), &TTL).await), SessionError::Unconfirmed { .. }));
+
+    let resumed_at = Instant::now();
+    let kept = login(&a, "bob").await;
+    a.delete(&ended).await.unwrap();
+    assert!(resumed_at.elapsed() < secs(1), "{:?} of virtual time", resumed_at.elapsed());
+    assert_eq!((load(&b, &kept).await, load(&b, &ended).await), (Some(state("bob")), None));
+
+    // The third replica receives the changes from the second one.
+    cluster.run_for(2 * SETTLE).await;
+    assert_everywhere(&cluster, &kept, Some("bob"));
+    assert_everywhere(&cluster, &ended, None);
 }
 
 #[cluster_test]

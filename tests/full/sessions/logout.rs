@@ -143,3 +143,24 @@ async fn a_paused_replica_catches_up_with_a_logout(cluster: TestCluster) {
     cluster.run_for(SETTLE).await;
     assert_everywhere(&cluster, &returned, None);
 }
+
+#[cluster_test(seeds = 3)]
+async fn a_logout_revokes_a_key_that_was_issued_on_the_other_side_of_a_partition(cluster: TestCluster) {
+    let stores: [_; 3] = start(&cluster).await;
+    let old = browser::login(&stores[0], "ann").await;
+    cluster.partition(&[0, 1], &[2]);
+    cluster.run_for(SETTLE).await;
+    let renewed = request(&stores[0], "/renew", &old).await.cookie.unwrap();
+    let new = browser::login(&stores[0], "bob").await;
+    for (cookie, before) in [(&renewed, "ann ann -"), (&new, "bob bob -")] {
+        assert_eq!(users(&stores, cookie).await, before);
+        request(&stores[2], "/logout", cookie).await;
+    }
+    let again = request(&stores[2], "/login?user=eve", &new).await.cookie.unwrap();
+
+    cluster.heal();
+    cluster.run_for(SETTLE).await;
+    assert_eq!(users(&stores, &renewed).await, "- - -");
+    assert_eq!(users(&stores, &new).await, "- - -");
+    assert_eq!(users(&stores, &again).await, "eve eve eve");
+}
