@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use actix_memberlist::{AskError, Cause, Cluster, NotSent, SendError};
 use bytes::Bytes;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::error::RaftError;
-use crate::group::Group;
+use crate::group::{Group, inquire};
 use crate::messages::{Call, Failure};
 use crate::schemas::Part;
 use crate::search::{Leader, Search};
@@ -18,6 +18,10 @@ use crate::type_check::{TypeCheck, TypeError};
 
 /// The pause before a call is repeated.
 const PAUSE: Duration = Duration::from_millis(10);
+
+/// After a removal with an unknown outcome, how long and how often the leader is asked for its list of voters.
+const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The longest time limit. A longer one could overflow the clock.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -92,7 +96,34 @@ impl Voters {
         within: Duration,
     ) -> Result<(), RaftError> {
         let call = Call::Change { remove: remove.map(str::to_owned), add: add.map(str::to_owned) };
-        self.call(&call, None, within).await.map(drop)
+        let until = Instant::now() + within.min(LONGEST);
+        let result = self.call(&call, None, within).await.map(drop);
+        // A leader that removes itself may be succeeded before it answers, although nothing has failed.
+        if let (Err(RaftError::Unknown(_)), Some(removed)) = (&result, remove.filter(|_| remove != add)) {
+            let until = until.min(Instant::now() + REMOVAL_CHECK_TIMEOUT);
+            if timeout_at(until, self.wait_for_removal(removed, add)).await == Ok(true) {
+                return Ok(());
+            }
+        }
+        result
+    }
+
+    /// Waits until the leader lists `added`, and no longer lists `removed`. A voter leaves the list only after the
+    /// joint configuration is committed, so the change is then final. Returns false if no leader can be found.
+    async fn wait_for_removal(&self, removed: &str, added: Option<&str>) -> bool {
+        while let Ok(leader) = self.search.leader().await {
+            match inquire(&leader.peer, REMOVAL_CHECK_TIMEOUT / 2).await {
+                Ok(state) if state.is_in_charge => {
+                    let is_listed = |name: &str| state.seats.iter().any(|seat| seat.name == name);
+                    if !is_listed(removed) && added.is_none_or(is_listed) {
+                        return true;
+                    }
+                }
+                _ => self.search.doubt(&leader),
+            }
+            sleep(REMOVAL_CHECK_INTERVAL).await;
+        }
+        false
     }
 
     /// Has the leader answer a call. It is repeated only where that cannot let it take effect twice.

@@ -251,6 +251,19 @@ fn change_that_cannot_work_is_refused_with_its_reason() {
 }
 
 #[test]
+fn replacement_of_the_leader_succeeds_if_its_successor_is_known_before_its_answer() {
+    paused(async {
+        let group = with_spares(1, 1).await;
+        let ([leader, a, b], voters) = (group.roles().await, group.client().voters().clone());
+        let (old, client) = (&group.processes[leader].node, &group.processes[4].node);
+        old.faults().to(client).unwrap().stall();
+        assert_eq!(voters.replace(&name(leader), "n003", WITHIN).await, Ok(()));
+        old.faults().mend(client).unwrap();
+        assert_eq!(seated(&group.settle().await), [a.min(b), a.max(b), 3]);
+    });
+}
+
+#[test]
 fn change_whose_leader_dies_is_completed_or_undone() {
     let mut ends = BTreeSet::new();
     for seed in seeds("CHANGE", 8).0 {
