@@ -15,7 +15,7 @@ spec:
     metadata:
       labels: { app: web-service }
     spec:
-      # Five seconds more than the shutdown deadline in main.rs. The service drains by itself, so it needs no preStop hook.
+      # Five seconds more than the shutdown deadline in settings.rs. The service drains by itself, so it needs no preStop hook.
       terminationGracePeriodSeconds: 20
       # The replicas hold the only copies of the sessions, so one failed host should not take all of them.
       topologySpreadConstraints:

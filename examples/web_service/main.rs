@@ -12,17 +12,13 @@ mod shop;
 mod tests;
 
 use std::error::Error;
-use std::time::Duration;
 
 use actix_memberlist::{ClusterBuilder, GracefulShutdown};
 use actix_memberlist_admin::{Admin, drain_connections};
 use actix_web::{App, HttpServer};
 
-use crate::settings::Settings;
+use crate::settings::{SHUTDOWN_DEADLINE, Settings};
 use crate::shop::Shop;
-
-/// Five seconds less than `terminationGracePeriodSeconds` in `kubernetes.yaml`.
-const SHUTDOWN_DEADLINE: Duration = Duration::from_secs(15);
 
 #[actix_web::main]
 async fn main() -> Result<(), Box<dyn Error>> {
