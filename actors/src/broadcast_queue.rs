@@ -20,14 +20,14 @@ use memberlist_protocol::wire::message::{Message, UserBroadcast};
 use memberlist_protocol::wire::packet::packing::{PART_OVERHEAD, Packer};
 use rand::RngExt;
 
-use crate::core::{LogLine, Reply, Timer, Wakeup, Wakeups, log, now};
-use crate::messages::{Broadcasting, ToQueue};
-use crate::messaging::broadcasts::SeenBroadcasts;
-use crate::messaging::delivery::{BroadcastFanout, QueuedBroadcast};
+use crate::actor_messages::{Broadcasting, ToQueue};
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::QUEUE;
-use crate::node::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, deref_to};
+use crate::runtime::{LogLine, Reply, Timer, Wakeup, Wakeups, log, now};
+use crate::send_queues::delivery::{BroadcastFanout, QueuedBroadcast};
 use crate::supervisor::Child;
+use crate::user_messages::broadcasts::SeenBroadcasts;
 
 mod large;
 mod relays;

@@ -15,17 +15,17 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
-use crate::core::subscribers::unsubscribe;
-use crate::core::{LogLine, Pump, Reply, SubscriberQueue, Subscribing, Timer, Wakeup, Wakeups, log};
-use crate::messages::{Sharing, ToDelegates, ToQueue};
-use crate::messaging::broadcasts::SeenBroadcasts;
-use crate::messaging::broadcasts::is_gossiped;
-use crate::messaging::handlers::{Handlers, UnlinkedMessage};
+use crate::actor_messages::{Sharing, ToDelegates, ToQueue};
+use crate::handlers::{Handlers, UnlinkedMessage};
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::DELEGATES;
-use crate::node::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, deref_to};
+use crate::public_types::{Admit, MemberEvent, Replay, Sender};
+use crate::runtime::subscribers::unsubscribe;
+use crate::runtime::{LogLine, Pump, Reply, SubscriberQueue, Subscribing, Timer, Wakeup, Wakeups, log};
 use crate::supervisor::Child;
-use crate::types::{Admit, MemberEvent, Replay, Sender};
+use crate::user_messages::broadcasts::SeenBroadcasts;
+use crate::user_messages::broadcasts::is_gossiped;
 
 mod admission;
 mod questions;

@@ -15,14 +15,14 @@ use memberlist_protocol::detector::probe::{Action, Detector, PingFailure, ProbeD
 use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::message::Ack;
 
-use crate::core::{LogLine, Subject, Timer, Wakeup, Wakeups, log, logs, now};
-use crate::messages::{AfterPing, FailedProbe, ToDetector, ToQueue, ToState, ToTransport};
-use crate::messaging::datagrams::Target;
+use crate::actor_messages::{AfterPing, FailedProbe, ToDetector, ToQueue, ToState, ToTransport};
 use crate::metrics::actor_names::DETECTOR;
 use crate::metrics::{DropReason, up};
-use crate::node::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, deref_to};
+use crate::public_types::{AskError, Cause, NotSent, Pinged, SendError};
+use crate::runtime::{LogLine, Subject, Timer, Wakeup, Wakeups, log, logs, now};
+use crate::send_queues::datagrams::Target;
 use crate::supervisor::Child;
-use crate::types::{AskError, Cause, NotSent, Pinged, SendError};
 
 /// The parts of the node that FailureDetector uses. They survive a restart of the actor.
 pub(crate) struct DetectorNode {
@@ -44,7 +44,7 @@ pub(crate) struct FailureDetector {
     stalls: u64,
     /// The start of the probe round that ran at the end of the last turn.
     probing: Option<Instant>,
-    /// The time of the last answered ping that [`Core::contact`](crate::core::Core::contact) knows of.
+    /// The time of the last answered ping that [`Core::contact`](crate::runtime::Core::contact) knows of.
     answered: Option<Instant>,
 }
 

@@ -20,7 +20,7 @@ use memberlist_protocol::membership::Name;
 use memberlist_protocol::sync::reconnect::Seeds;
 use tokio::sync::{Notify, watch};
 
-use crate::node::NodeShared;
+use crate::node_context::NodeShared;
 use crate::supervisor::lock;
 
 use attempts::Attempts;

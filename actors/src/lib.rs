@@ -54,31 +54,32 @@
 //! None of the program's own code runs in the node, except the `Serialize` and `Deserialize` of its [`PeerMessage`]s and its
 //! [`TraceHook`]. The node sends messages to the program's actors, and its questions to them have a deadline.
 
+mod actor_messages;
 mod api;
 mod assembly;
 mod broadcast_queue;
 mod compat;
-mod core;
 mod delegates;
 mod failure_detector;
+mod handlers;
 mod joining;
-mod messages;
-mod messaging;
 pub mod metrics;
 pub mod network;
-mod node;
+mod node_context;
 mod node_state;
 mod peer_link;
+mod public_types;
 mod replicator;
+mod runtime;
 mod security;
+mod send_queues;
 mod streams;
 pub mod supervisor;
+mod test_hooks;
 #[cfg(feature = "testing")]
 pub mod testing;
-#[cfg(not(feature = "testing"))]
-mod testing;
 mod transport;
-mod types;
+mod user_messages;
 
 pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
 pub use self::api::cluster::{Cluster, WeakCluster};
@@ -99,38 +100,38 @@ pub use self::api::traced_addr::{TracedAddr, TracedMailbox};
 pub use self::api::traced_response::instrument_response;
 #[doc(hidden)]
 pub use self::compat::*;
-pub use self::core::refused_peers::RefusedPeer;
 pub use self::joining::discover;
 pub use self::joining::discover::Discover;
 pub use self::joining::resolve::{Resolver, Resolving, SystemResolver};
-pub use self::messaging::link::LinkStatus;
-pub use self::messaging::own_broadcasts::{Broadcast, Spread};
 pub use self::metrics::{Histogram, InboxMetrics, LaneMetrics, Metrics};
-pub use self::replicator::MapOptions;
-pub use self::security::keyring::Keyring;
-pub use self::types::errors::{
+pub use self::public_types::errors::{
     AskError, Cause, ConfigError, JoinError, MemberError, NotSent, Refusal, SendError, ShareError,
     StartError, Stopped, UpdateError,
 };
-pub use self::types::events::{
+pub use self::public_types::events::{
     BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes,
 };
-pub use self::types::join_state::{Condition, JoinState, Joined, Until};
-pub use self::types::questions::{Admit, Export, Merge, SharedState};
-pub use self::types::readiness::{Readiness, ReadinessCheck};
-pub use self::types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
+pub use self::public_types::join_state::{Condition, JoinState, Joined, Until};
+pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
+pub use self::public_types::readiness::{Readiness, ReadinessCheck};
+pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
+pub use self::replicator::MapOptions;
+pub use self::runtime::refused_peers::RefusedPeer;
+pub use self::security::keyring::Keyring;
+pub use self::send_queues::link::LinkStatus;
+pub use self::user_messages::own_broadcasts::{Broadcast, Spread};
 pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use crate::assembly::environment::EnvError;
-pub use crate::core::store;
-pub use crate::core::store::{FileStore, Store};
-pub use crate::types::json::Json;
-pub use crate::types::message_type::MessageType;
-pub use crate::types::peer_message::{
+pub use crate::public_types::json::Json;
+pub use crate::public_types::message_type::MessageType;
+pub use crate::public_types::peer_message::{
     FromPeer, Lane, NoResult, PeerMessage, Request, decode as from_bytes, encode as to_bytes,
 };
-pub use crate::types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
-pub use crate::types::upload::{Body, Upload};
+pub use crate::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
+pub use crate::public_types::upload::{Body, Upload};
+pub use crate::runtime::store;
+pub use crate::runtime::store::{FileStore, Store};
 /// Implements [`PeerMessage`](trait@PeerMessage).
 ///
 /// ```

@@ -23,15 +23,15 @@ use memberlist_protocol::sync::reconnect::Reconnect;
 use memberlist_protocol::wire::message::{Alive, Dead, Message, Remembered};
 use rand::rngs::Xoshiro256PlusPlus;
 
-use crate::core::{LogLine, Timer, Wakeup, Wakeups, log, logs, now};
+use crate::actor_messages::{FailedProbe, ToDelegates, ToDetector, ToQueue, ToState};
 use crate::joining::JoiningNode;
-use crate::messages::{FailedProbe, ToDelegates, ToDetector, ToQueue, ToState};
 use crate::metrics::actor_names::STATE;
 use crate::metrics::{DropReason, up};
 use crate::network::Network;
-use crate::node::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, deref_to};
+use crate::public_types::NodeEvent;
+use crate::runtime::{LogLine, Timer, Wakeup, Wakeups, log, logs, now};
 use crate::supervisor::Child;
-use crate::types::NodeEvent;
 
 mod admission;
 mod merging;

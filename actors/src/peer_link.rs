@@ -22,18 +22,18 @@ use actix::{Actor, Context, StreamHandler};
 use memberlist_protocol::link::{Carrier, RedialBackoff};
 use tokio::sync::Semaphore;
 
-use crate::core::{Timer, Wakeup, Wakeups, now};
-use crate::messages::ToLink;
-use crate::messaging::handlers::Handlers;
-use crate::messaging::link::Link;
-use crate::messaging::senders::Senders;
+use crate::actor_messages::ToLink;
+use crate::handlers::Handlers;
 use crate::metrics::actor_names::LINK;
-use crate::node::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, deref_to};
+use crate::public_types::{Cause, LinkEvent};
+use crate::runtime::{Timer, Wakeup, Wakeups, now};
+use crate::send_queues::link::Link;
 use crate::streams::FramedStream;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{LinkService, Serving};
 use crate::supervisor::Child;
-use crate::types::{Cause, LinkEvent};
+use crate::user_messages::senders::Senders;
 
 mod buffers;
 mod connection;

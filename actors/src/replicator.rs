@@ -18,11 +18,11 @@ use std::time::{Duration, Instant};
 use actix::{Actor, Context, Handler, StreamHandler};
 use memberlist_protocol::membership::Name;
 
-use crate::core::{Reply, Timer, Wakeup, Wakeups, after, join_all};
-use crate::messages::ToReplicator;
+use crate::actor_messages::ToReplicator;
 use crate::metrics::actor_names::REPLICATOR;
+use crate::public_types::{FlushReport, MemberEvent};
+use crate::runtime::{Reply, Timer, Wakeup, Wakeups, after, join_all};
 use crate::supervisor::Child;
-use crate::types::{FlushReport, MemberEvent};
 
 mod broadcasts;
 mod budget;

@@ -1,5 +1,5 @@
 //! Streams to and from peers. [`FramedStream`] carries their messages: push/pull is in
-//! [`exchange`](crate::transport::push_pull), users' messages are in [`link`](crate::messaging::link), and pings of members that
+//! [`exchange`](crate::transport::push_pull), users' messages are in [`link`](crate::send_queues::link), and pings of members that
 //! do not answer datagrams are here. Each stream is a task of its own, so that a restart of Transport cuts none, and each
 //! phase has a time limit.
 
@@ -26,12 +26,12 @@ pub(crate) use error::StreamError;
 pub(crate) use framed::{FramedStream, StreamCredentials};
 pub(crate) use link_service::{LinkService, Serving};
 
-use crate::core::{LogLine, Subject, log};
-use crate::messages::ToDetector;
+use crate::actor_messages::ToDetector;
 use crate::metrics::{DropReason, up};
 use crate::network::Connection;
 use crate::network::fault::TlsFaultKind;
-use crate::node::NodeLocal;
+use crate::node_context::NodeLocal;
+use crate::runtime::{LogLine, Subject, log};
 use crate::streams::limits::StreamPermit;
 
 /// The largest ping over a stream, and the largest answer to one, in bytes.

@@ -14,8 +14,8 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
 
-use crate::messaging::handlers::{Deadline, without_arbiter};
-use crate::types::handler_span::HandlerSpan;
+use crate::handlers::{Deadline, without_arbiter};
+use crate::public_types::handler_span::HandlerSpan;
 
 /// The capacity of a channel: that of an actor's mailbox.
 pub(super) const CAPACITY: usize = 16;

@@ -16,26 +16,26 @@ use memberlist_protocol::membership::{NodeId, View, canonical};
 use memberlist_protocol::wire::packet::Labels;
 use tokio::sync::oneshot;
 
+use crate::actor_messages::{AfterPing, ToDelegates, ToDetector};
 use crate::api::fanout::Select;
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
 use crate::api::peer::Peer;
 use crate::api::requests::LeaveReport;
-use crate::core::refused_peers::RefusedPeer;
-use crate::messages::{AfterPing, ToDelegates, ToDetector};
-use crate::messaging::datagrams::{Target, UntypedDatagram};
-use crate::messaging::own_broadcasts::{Broadcast, Spread};
 use crate::metrics::{JobMetrics, KeyedMetrics, Metrics, ScheduleMetrics};
-use crate::security::Keyring;
-use crate::supervisor::lock;
-use crate::types::errors::ConfigError;
-use crate::types::message_type::MessageType;
-use crate::types::peer_message;
-use crate::types::peer_message::{NoResult, PeerMessage};
-use crate::types::readiness::{Readiness, ReadinessCheck};
-use crate::types::{
+use crate::public_types::errors::ConfigError;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message;
+use crate::public_types::peer_message::{NoResult, PeerMessage};
+use crate::public_types::readiness::{Readiness, ReadinessCheck};
+use crate::public_types::{
     AskError, Condition, JoinError, JoinState, Joined, MemberEvent, SendError, Stopped, UpdateError,
 };
+use crate::runtime::refused_peers::RefusedPeer;
+use crate::security::Keyring;
+use crate::send_queues::datagrams::{Target, UntypedDatagram};
+use crate::supervisor::lock;
+use crate::user_messages::own_broadcasts::{Broadcast, Spread};
 
 /// A handle of a node in a cluster. Clones are handles of the same node; when the last one is dropped, the node shuts
 /// down in the background, without leaving first.
@@ -250,7 +250,7 @@ impl Cluster {
     pub fn faults(&self) -> crate::network::faulty::Faults {
         let view = self.node().core.view.follow();
         let find = Arc::new(move |name: &str| view.borrow().get(name).cloned());
-        self.node().hooks.faults.clone().unwrap_or_default().of(find)
+        self.node().faults.clone().unwrap_or_default().of(find)
     }
 
     /// The members as this node sees them now. It costs no message; after a shutdown it is the last view.

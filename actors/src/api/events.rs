@@ -3,14 +3,14 @@
 use actix::Recipient;
 use futures_core::Stream;
 
+use crate::actor_messages::ToDelegates;
 use crate::api::cluster::Cluster;
 use crate::api::pump::Events;
 use crate::api::registration::Registration;
 use crate::api::subscription::Subscription;
-use crate::core::Subscribing;
-use crate::messages::ToDelegates;
+use crate::public_types::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Stopped};
+use crate::runtime::Subscribing;
 use crate::supervisor::lock;
-use crate::types::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Stopped};
 
 impl Cluster {
     /// Sends each member event to an actor. First comes what `replay` asks for, then events with

@@ -10,9 +10,9 @@ use memberlist_protocol::membership::{Member, NodeId};
 
 use crate::api::cluster::Cluster;
 use crate::api::peer::Peer;
-use crate::messaging::answers::{PendingAnswer, poll_first};
-use crate::types::peer_message::PeerMessage;
-use crate::types::{AskError, Cause, NotSent, SendError, peer_message};
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
+use crate::send_queues::answers::{PendingAnswer, poll_first};
 
 /// A selection of members. This node itself is never among them.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,13 +11,13 @@ use tokio::sync::Notify;
 
 use crate::api::member_states::MemberStates;
 use crate::api::readiness::ReadinessState;
-use crate::core::Latest;
 use crate::joining::JoiningNode;
 use crate::metrics::Metrics;
 use crate::network::Network;
+use crate::public_types::BeforeLeave;
 use crate::replicator::{Replicas, Replicator};
+use crate::runtime::Latest;
 use crate::supervisor::lock;
-use crate::types::BeforeLeave;
 
 /// A node with the state that only its handles need.
 pub(crate) struct HandleNode {

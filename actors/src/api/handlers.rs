@@ -8,11 +8,11 @@ use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
 use crate::api::subscription::Subscription;
-use crate::core::trace_hook::SpanLabel;
-use crate::types::peer_message::{FromPeer, PeerMessage, Request};
-use crate::types::trace_hook::SpanRelation;
-use crate::types::upload::Upload;
-use crate::types::{SendError, ShareError, SharedState, Stopped, UserBytes, peer_message};
+use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
+use crate::public_types::trace_hook::SpanRelation;
+use crate::public_types::upload::Upload;
+use crate::public_types::{SendError, ShareError, SharedState, Stopped, UserBytes, peer_message};
+use crate::runtime::trace_hook::SpanLabel;
 
 impl Cluster {
     /// Sends an actor all messages of one type from other nodes: single messages, requests and

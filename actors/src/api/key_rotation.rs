@@ -10,7 +10,7 @@ use memberlist_protocol::wire::key_rotation::RotationCommand;
 use crate::api::cluster::Cluster;
 use crate::api::rotation;
 use crate::api::rotation::Rollout;
-use crate::core::now;
+use crate::runtime::now;
 use crate::security::Keyring;
 
 /// The time in which a member that has left is expected back. Most members leave to be restarted, and the reboot of a

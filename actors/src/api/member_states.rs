@@ -7,8 +7,8 @@ use std::time::Duration;
 use memberlist_protocol::membership::{MemberState, Name, View};
 
 use crate::api::handle::HandleNode;
+use crate::public_types::JoinState;
 use crate::supervisor::lock;
-use crate::types::JoinState;
 
 /// The most members that are named in one state: those that entered it last.
 const NAMES: usize = 32;

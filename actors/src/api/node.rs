@@ -12,8 +12,8 @@ use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::api::requests::LeaveReport;
 use crate::api::subscription::Subscription;
+use crate::public_types::{AskError, JoinError, Joined, MemberEvent, Replay, Stopped, UpdateError};
 use crate::supervisor::Child;
-use crate::types::{AskError, JoinError, Joined, MemberEvent, Replay, Stopped, UpdateError};
 
 /// The node as an actor: each method of the handle as a message.
 ///

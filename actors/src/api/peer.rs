@@ -16,17 +16,17 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use crate::actor_messages::{OutboundUpload, ToTransport};
 use crate::api::handle::HandleNode;
-use crate::core::{Core, after};
-use crate::messages::{OutboundUpload, ToTransport};
-use crate::messaging::datagrams::Target;
-use crate::messaging::delivery::DeliveryReport;
-use crate::messaging::link::{LinkStatus, MessageKind, OutboundMessage};
-use crate::messaging::requests::{Outcome, Response, lost};
-use crate::types::message_type::{FindType, MessageType};
-use crate::types::peer_message::PeerMessage;
-use crate::types::upload::{BodyPiece, SENT, WAITING};
-use crate::types::{AskError, NotSent, SendError, peer_message, readable};
+use crate::public_types::message_type::{FindType, MessageType};
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::upload::{BodyPiece, SENT, WAITING};
+use crate::public_types::{AskError, NotSent, SendError, peer_message, readable};
+use crate::runtime::{Core, after};
+use crate::send_queues::datagrams::Target;
+use crate::send_queues::delivery::DeliveryReport;
+use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage};
+use crate::user_messages::requests::{Outcome, Response, lost};
 
 /// The handle of another member. It does not keep the node running, and may outlive the member: then sending is an error.
 #[derive(Clone)]

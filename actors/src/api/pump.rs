@@ -8,10 +8,10 @@ use actix::Recipient;
 use futures_core::Stream;
 use memberlist_protocol::membership::View;
 
-use crate::core::subscribers::{Next, Overflow};
-use crate::core::{Core, Follower, SubscriberQueue};
 use crate::metrics::DropReason;
-use crate::types::MemberEvent;
+use crate::public_types::MemberEvent;
+use crate::runtime::subscribers::{Next, Overflow};
+use crate::runtime::{Core, Follower, SubscriberQueue};
 
 /// The member events of one subscriber, in order; a snapshot stands for events that it missed.
 pub(crate) struct Events {

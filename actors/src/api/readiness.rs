@@ -4,8 +4,8 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
+use crate::public_types::readiness::ReadinessCheck;
 use crate::supervisor::lock;
-use crate::types::readiness::ReadinessCheck;
 
 #[derive(Default)]
 pub(crate) struct ReadinessState {

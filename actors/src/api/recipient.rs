@@ -2,15 +2,15 @@
 
 use actix::{Actor, Context, Handler, Recipient, Supervised};
 
+use crate::actor_messages::ToDelegates;
 use crate::api::peer::Peer;
 use crate::api::traced_addr::{TracedAddr, TracedMailbox};
-use crate::core::Restarts;
-use crate::messages::ToDelegates;
-use crate::messaging::link::losses;
 use crate::metrics::DropReason;
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::{SendError, Stopped};
+use crate::runtime::Restarts;
+use crate::send_queues::link::losses;
 use crate::supervisor::catch;
-use crate::types::peer_message::PeerMessage;
-use crate::types::{SendError, Stopped};
 
 /// The capacity of the actor's mailbox; `Recipient::do_send` ignores it.
 const MAILBOX: usize = 1024;

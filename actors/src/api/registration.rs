@@ -6,18 +6,20 @@ use std::sync::Arc;
 use actix::{Addr, Message, Recipient};
 use memberlist_protocol::wire::shared_state::MAX_KEY;
 
+use crate::actor_messages::{Sharing, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
-use crate::core::subscribers::Overflow;
-use crate::core::trace_hook::SpanLabel;
-use crate::core::{Pump, SubscriberQueue, Subscribing};
-use crate::messages::{Sharing, ToDelegates};
-use crate::messaging::handlers::HandlerRegistration;
-use crate::node::NodeShared;
-use crate::types::message_type::MessageType;
-use crate::types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
-use crate::types::upload::Upload;
-use crate::types::{LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, SharedState, UserBytes, peer_message};
+use crate::handlers::HandlerRegistration;
+use crate::node_context::NodeShared;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
+use crate::public_types::upload::Upload;
+use crate::public_types::{
+    LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, SharedState, UserBytes, peer_message,
+};
+use crate::runtime::subscribers::Overflow;
+use crate::runtime::trace_hook::SpanLabel;
+use crate::runtime::{Pump, SubscriberQueue, Subscribing};
 
 /// The most states that may wait to be merged.
 const MERGES: usize = 1024;

@@ -13,19 +13,19 @@ use memberlist_protocol::membership::{NodeId, Tags, canonical, check_name};
 use memberlist_protocol::wire::message::Ack;
 use tokio::sync::oneshot;
 
+use crate::actor_messages::{AfterPing, OwnUpdate, ToDelegates, ToDetector, ToQueue, ToState};
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
 use crate::api::rotation::dead;
 use crate::api::subscription::Subscription;
-use crate::core::{InboxRefusal, Pump, Reply, after, now};
 use crate::joining::attempts::JoinRequester;
 use crate::joining::push_pull_now::push_pull_before_leave;
 use crate::joining::{join, seed};
-use crate::messages::{AfterPing, OwnUpdate, ToDelegates, ToDetector, ToQueue, ToState};
-use crate::supervisor::lock;
-use crate::types::{
+use crate::public_types::{
     AskError, BeforeLeave, Cause, Condition, JoinError, Joined, NotSent, SendError, Stopped, UpdateError,
 };
+use crate::runtime::{InboxRefusal, Pump, Reply, after, now};
+use crate::supervisor::lock;
 
 /// The result of leaving.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -17,12 +17,12 @@ use memberlist_protocol::wire::key_rotation::{RotationCommand, RotationStatus};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::core::{Reply, after};
-use crate::messages::{Answer, MemberCommand, ToTransport};
-use crate::messaging::answers::{PendingAnswer, poll_first};
+use crate::actor_messages::{Answer, MemberCommand, ToTransport};
 use crate::metrics::DropReason;
-use crate::node::NodeShared;
+use crate::node_context::NodeShared;
+use crate::runtime::{Reply, after};
 use crate::security::keyring::Keyring;
+use crate::send_queues::answers::{PendingAnswer, poll_first};
 
 pub(crate) mod dead;
 

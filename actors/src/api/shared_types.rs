@@ -5,10 +5,10 @@ use memberlist_protocol::wire::schema::Schema;
 
 use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
+use crate::public_types::message_type::shape;
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::{Replay, SendError, ShareError};
 use crate::replicator::{MapOptions, Replicator, legacy, wire};
-use crate::types::message_type::shape;
-use crate::types::peer_message::PeerMessage;
-use crate::types::{Replay, SendError, ShareError};
 
 mod cell;
 mod counter;

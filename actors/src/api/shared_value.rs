@@ -14,15 +14,15 @@ use memberlist_protocol::wire::native;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::actor_messages::ToDelegates;
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
-use crate::core::{LogLine, Restarts, log, thread};
-use crate::messages::ToDelegates;
 use crate::metrics::DropReason;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::PeerMessage;
+use crate::public_types::{Export, Merge, SendError, ShareError, SharedState, peer_message, readable};
+use crate::runtime::{LogLine, Restarts, log, thread};
 use crate::supervisor::{catch, lock};
-use crate::types::message_type::MessageType;
-use crate::types::peer_message::PeerMessage;
-use crate::types::{Export, Merge, SendError, ShareError, SharedState, peer_message, readable};
 
 /// A type whose values all nodes share, in a [`Shared`].
 ///

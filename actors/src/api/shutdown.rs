@@ -12,8 +12,8 @@ use tokio::time::{sleep, sleep_until, timeout};
 use crate::api::cluster::{Cluster, WeakCluster};
 use crate::api::requests::LeaveReport;
 use crate::api::signals::{Signal, Signals};
-use crate::core::{Latest, now, thread};
-use crate::types::Stopped;
+use crate::public_types::Stopped;
+use crate::runtime::{Latest, now, thread};
 
 /// Kubernetes and most other platforms kill a process 30 s after SIGTERM.
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(25);

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use crate::api::cluster::Cluster;
 use crate::api::requests::LeaveReport;
-use crate::core::{after, now, thread};
-use crate::types::Stopped;
+use crate::public_types::Stopped;
+use crate::runtime::{after, now, thread};
 
 /// The share of the time in which requests may end. The rest is for the leave.
 const REQUESTS: f64 = 0.75;

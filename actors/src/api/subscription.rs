@@ -2,8 +2,8 @@
 
 use std::sync::{Arc, Weak};
 
-use crate::core::Inbox;
-use crate::messages::ToDelegates;
+use crate::actor_messages::ToDelegates;
+use crate::runtime::Inbox;
 
 /// A subscription. Dropping it ends it, unless it is [detached](Subscription::detach).
 ///

@@ -16,9 +16,9 @@ use tracing::Span;
 
 use crate::api::channel::{CAPACITY, NoContext, poll_envelope};
 use crate::api::traced_response::instrument_response;
-use crate::messaging::handlers::Deadline;
+use crate::handlers::Deadline;
+use crate::public_types::handler_span::HandlerSpan;
 use crate::supervisor::lock;
-use crate::types::handler_span::HandlerSpan;
 
 /// The number of messages after which other tasks get a turn, as in actix's mailbox.
 const MAX_MESSAGES_PER_POLL: usize = 256;

@@ -19,20 +19,20 @@ use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
 use crate::assembly::plan::Plan;
 use crate::assembly::{environment, start};
-use crate::core::store::{FileStore, Store, StorePlace};
-use crate::core::thread;
 use crate::joining::discover::{Discover, SeedSource};
 use crate::joining::resolve;
 use crate::joining::resolve::Resolver;
 use crate::network::{Network, SystemNetwork};
+use crate::public_types::peer_message::{FromPeer, PeerMessage, Request};
+use crate::public_types::trace_hook::TraceHook;
+use crate::public_types::upload::Upload;
+use crate::public_types::{Admit, MemberEvent, NodeEvent, Replay, SharedState, StartError, UserBytes};
+use crate::runtime::store::{FileStore, Store, StorePlace};
+use crate::runtime::thread;
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
-use crate::testing::fail_points::Hooks;
-use crate::testing::process::Process;
-use crate::types::peer_message::{FromPeer, PeerMessage, Request};
-use crate::types::trace_hook::TraceHook;
-use crate::types::upload::Upload;
-use crate::types::{Admit, MemberEvent, NodeEvent, Replay, SharedState, StartError, UserBytes};
+use crate::test_hooks::fail_points::Hooks;
+use crate::test_hooks::process::Process;
 
 /// The port of an address that names none: 7946, as in memberlist.
 pub const DEFAULT_PORT: u16 = memberlist_protocol::config::address::DEFAULT_PORT;
@@ -211,7 +211,7 @@ impl ClusterBuilder {
 
     /// [`keyring_file`](Self::keyring_file) in memory.
     #[cfg(feature = "testing")]
-    pub fn memory_keyring(mut self, s: &crate::core::store::MemoryStore) -> Self {
+    pub fn memory_keyring(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.keyring_file = Some(KeyringFile::Memory(s.clone()));
         self
     }
@@ -348,7 +348,7 @@ impl ClusterBuilder {
     }
 
     /// The snapshot file with this node's incarnation and the members that it knew, with which it rejoins after a
-    /// restart without any seed: see [`store`](crate::core::store). Its directory must exist. It needs no secrecy
+    /// restart without any seed: see [`store`](crate::runtime::store). Its directory must exist. It needs no secrecy
     /// beyond that of the members' addresses.
     ///
     /// A damaged or missing file does not prevent the start. A disk that does not answer delays the start by a
@@ -365,7 +365,7 @@ impl ClusterBuilder {
 
     /// [`rejoin_file`](Self::rejoin_file) in memory.
     #[cfg(feature = "testing")]
-    pub fn memory_store(mut self, s: &crate::core::store::MemoryStore) -> Self {
+    pub fn memory_store(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.store = Some(StorePlace::Memory(s.clone()));
         self
     }
@@ -389,14 +389,14 @@ impl ClusterBuilder {
 
     /// Panics that a test injects. This also disables the watchdog, which uses real time only.
     #[cfg(feature = "testing")]
-    pub fn strikes(mut self, s: crate::testing::Strikes) -> Self {
+    pub fn strikes(mut self, s: crate::test_hooks::fail_points::testing::Strikes) -> Self {
         self.plan.hooks.strikes = Some(s);
         self.without_watchdog()
     }
 
     /// The trace that records the node's events and restarts in a test. This also disables the watchdog.
     #[cfg(feature = "testing")]
-    pub fn trace(mut self, t: crate::testing::trace::Trace) -> Self {
+    pub fn trace(mut self, t: crate::test_hooks::trace::Trace) -> Self {
         self.plan.hooks.trace = Some(t);
         self.without_watchdog()
     }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use memberlist_protocol::wire::packet::packing::Packer;
 
 use crate::api::handle::HandleNode;
-use crate::core::logs;
+use crate::handlers::Handlers;
 use crate::joining::snapshot::SnapshotWriter;
-use crate::messaging::handlers::Handlers;
-use crate::node::NodeLocal;
+use crate::node_context::NodeLocal;
+use crate::public_types::NodeEvent;
+use crate::runtime::logs;
 use crate::supervisor::{Ended, Supervisor};
-use crate::types::NodeEvent;
 use crate::{delegates, node_state};
 
 /// The time that the last events of a stopping node have to reach their subscribers.

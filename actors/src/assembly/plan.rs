@@ -16,17 +16,17 @@ use rand::rngs::Xoshiro256PlusPlus;
 
 use crate::api::handle::HandleNode;
 use crate::api::registration::Registration;
-use crate::core::store::StorePlace;
 use crate::joining::advertise::Advertised;
 use crate::joining::discover::{MAX_SOURCES, SeedSource};
 use crate::joining::resolve::Resolver;
 use crate::joining::{advertise, seed};
 use crate::network::Network;
+use crate::public_types::trace_hook::TraceHook;
+use crate::public_types::{Admit, JoinError, ShareError, StartError, why};
+use crate::runtime::store::StorePlace;
 use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
-use crate::testing::fail_points::Hooks;
-use crate::types::trace_hook::TraceHook;
-use crate::types::{Admit, JoinError, ShareError, StartError, why};
+use crate::test_hooks::fail_points::Hooks;
 
 /// The function that shares a value once there is a node.
 pub(super) type Attach = Box<dyn FnOnce(Arc<HandleNode>) -> Result<[Registration; 2], ShareError> + Send>;
@@ -160,13 +160,10 @@ impl Plan {
     #[cfg(feature = "testing")]
     pub(crate) fn with_faults(mut self) -> Self {
         use crate::network::faulty::Faulty;
-        let faults = self.network.faults().unwrap_or_else(|| {
+        if self.network.faults().is_none() {
             let faulty = Faulty::new(self.network.clone(), self.seed.unwrap_or_default());
-            let faults = faulty.faults();
             self.network = Arc::new(faulty);
-            faults
-        });
-        self.hooks.faults = Some(faults);
+        }
         self
     }
 

@@ -24,19 +24,19 @@ use crate::api::registration::Registration;
 use crate::assembly::end::{Closing, run_until_end};
 use crate::assembly::plan::{Attach, Plan};
 use crate::assembly::supervised::{ActorStates, start_actors};
-use crate::core::timers::Timers;
-use crate::core::{Core, now, store};
 use crate::delegates::DelegatesState;
+use crate::handlers::Handlers;
 use crate::joining::advertise::Advertised;
 use crate::joining::snapshot::RestoredSnapshot;
 use crate::joining::{JoiningNode, advertise, discover, snapshot};
-use crate::messaging::handlers::Handlers;
 #[cfg(feature = "tls")]
 use crate::network::secured::Secured;
-use crate::node::{NodeLocal, NodeShared};
+use crate::node_context::{NodeLocal, NodeShared};
 use crate::node_state::MembershipState;
+use crate::public_types::StartError;
+use crate::runtime::timers::Timers;
+use crate::runtime::{Core, now, store};
 use crate::security::{Credentials, Keyring, keyring};
-use crate::types::StartError;
 
 /// A running node, which stops again unless its starter takes it.
 pub(crate) struct Started(Option<(Arc<HandleNode>, Addr<Node>)>);
@@ -92,6 +92,8 @@ pub(crate) async fn start(
         Some(store) => Some(snapshot::read(store, &plan.name, &plan.labels, &plan.config).await),
         None => None,
     };
+    #[cfg(feature = "testing")]
+    let faults = plan.network.faults();
     #[cfg(feature = "tls")]
     if let Some(tls) = &plan.tls {
         tls.warn();
@@ -120,7 +122,10 @@ pub(crate) async fn start(
     let time_of_day = Box::new(move || network.time_of_day());
     let mut core = Core::new(plan.config.clone(), view.clone(), shared_rng, plan.hooks, timers, time_of_day);
     core.trace_hook = plan.trace_hook.map(std::panic::AssertUnwindSafe);
-    let shared = Arc::new(NodeShared::new(core, credentials, plan.admit.is_some()));
+    let shared = NodeShared::new(core, credentials, plan.admit.is_some());
+    #[cfg(feature = "testing")]
+    let shared = shared.with_faults(faults);
+    let shared = Arc::new(shared);
     // A port that the system has chosen is that of no other node.
     let chosen = bind.port() == 0 && advertised.addr.port() == 0;
     let seed_port = if chosen { DEFAULT_PORT } else { addr.port() };

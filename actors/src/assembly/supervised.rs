@@ -16,24 +16,24 @@ use crate::api::node::Node;
 use crate::api::registration::Registration;
 use crate::assembly::end::announce_leave;
 use crate::broadcast_queue::{BroadcastQueue, QueueNode, QueueState};
-use crate::core::{LogLine, log, logs};
 use crate::delegates::{Delegates, DelegatesNode, DelegatesState};
 use crate::failure_detector::{DetectorNode, FailureDetector};
-use crate::messaging::broadcasts::SeenBroadcasts;
-use crate::messaging::handlers::Handlers;
-use crate::messaging::senders::Senders;
+use crate::handlers::Handlers;
 use crate::metrics::actor_names::{DELEGATES, DETECTOR, NODE, QUEUE, REPLICATOR, STATE, TRANSPORT};
 use crate::metrics::{DropReason, up};
-use crate::node::NodeLocal;
+use crate::node_context::NodeLocal;
 use crate::node_state::{MembershipState, NodeState, StateNode};
 use crate::peer_link::LinkNode;
+use crate::public_types::NodeEvent;
 use crate::replicator::{Replicator, ReplicatorNode};
+use crate::runtime::{LogLine, log, logs};
 use crate::supervisor;
 use crate::supervisor::Supervisor;
 use crate::supervisor::watchdog::Pulse;
 use crate::transport::former_instances::FormerInstances;
 use crate::transport::{Transport, TransportNode, TransportState};
-use crate::types::NodeEvent;
+use crate::user_messages::broadcasts::SeenBroadcasts;
+use crate::user_messages::senders::Senders;
 
 /// The states and parts of actors that are made before them.
 pub(super) struct ActorStates {

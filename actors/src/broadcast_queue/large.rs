@@ -6,12 +6,12 @@ use memberlist_protocol::link::Lane;
 use memberlist_protocol::wire::message::UserBroadcast;
 
 use super::BroadcastQueue;
-use crate::core::{Reply, now};
-use crate::messaging::broadcasts::addressed;
-use crate::messaging::delivery::{BroadcastFanout, DeliveryReport, QueuedBroadcast};
-use crate::messaging::link::{MessageKind, OutboundMessage, losses};
 use crate::metrics::DropReason;
-use crate::types::{Cause, NotSent};
+use crate::public_types::{Cause, NotSent};
+use crate::runtime::{Reply, now};
+use crate::send_queues::delivery::{BroadcastFanout, DeliveryReport, QueuedBroadcast};
+use crate::send_queues::link::{MessageKind, OutboundMessage, losses};
+use crate::user_messages::broadcasts::addressed;
 
 /// The broadcasts that may be on their way over streams at once.
 const MAX_LARGE: usize = 256;

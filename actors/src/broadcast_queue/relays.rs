@@ -13,10 +13,10 @@ use memberlist_protocol::wire::relay::BroadcastId;
 
 use super::QueueNode;
 use super::{BroadcastQueue, stream_fallback};
-use crate::core::now;
-use crate::messages::Handover;
-use crate::messaging::delivery::QueuedBroadcast;
+use crate::actor_messages::Handover;
 use crate::metrics::up;
+use crate::runtime::now;
+use crate::send_queues::delivery::QueuedBroadcast;
 
 impl BroadcastQueue {
     /// Whether a broadcast of this node is to be relayed. If not, it goes by gossip.

@@ -10,10 +10,10 @@ use memberlist_protocol::wire::message::UserBroadcast;
 use memberlist_protocol::wire::relay::BroadcastId;
 
 use super::QueueNode;
-use crate::core::now;
-use crate::messaging::broadcasts::addressed;
-use crate::messaging::delivery::DeliveryReport;
-use crate::messaging::link::{MessageKind, OutboundMessage, losses};
+use crate::runtime::now;
+use crate::send_queues::delivery::DeliveryReport;
+use crate::send_queues::link::{MessageKind, OutboundMessage, losses};
+use crate::user_messages::broadcasts::addressed;
 
 /// Adds a member that no datagram reaches.
 pub(super) fn add_member(node: &QueueNode, member: NodeId) {

@@ -7,10 +7,10 @@ use memberlist_protocol::membership::table::UpdateDropReason;
 
 use super::Delegates;
 use super::questions;
-use crate::core::logs;
-use crate::messages::{Asker, ToState};
-use crate::node::NodeLocal;
-use crate::types::Admit;
+use crate::actor_messages::{Asker, ToState};
+use crate::node_context::NodeLocal;
+use crate::public_types::Admit;
+use crate::runtime::logs;
 
 /// The longest reason for a refusal that is passed on, in characters.
 const MAX_REASON: usize = 200;

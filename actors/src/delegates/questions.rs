@@ -3,8 +3,8 @@
 use actix::{Message, Recipient};
 use tokio::time::timeout;
 
-use crate::core::{Core, LogLine, log};
 use crate::metrics::DropReason;
+use crate::runtime::{Core, LogLine, log};
 
 /// Asks an actor of the program. Returns `None` if there is no answer in time; that is counted, and
 /// logged with `what`.

@@ -8,12 +8,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Delegates;
 use super::questions;
-use crate::core::{LogLine, Reply, Subject, join_all, log, logs};
+use crate::actor_messages::Sharing;
 use crate::joining::push_pull_now::push_pull_now;
-use crate::messages::Sharing;
 use crate::metrics::DropReason;
-use crate::node::NodeShared;
-use crate::types::{Export, Merge, NodeEvent};
+use crate::node_context::NodeShared;
+use crate::public_types::{Export, Merge, NodeEvent};
+use crate::runtime::{LogLine, Reply, Subject, join_all, log, logs};
 
 /// The key of an extra state, which has the schemas of the typed states under their keys.
 const SCHEMAS: &str = "memberlist.schemas/1";

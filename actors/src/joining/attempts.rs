@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use memberlist_protocol::membership::{Accusation, MemberState, View};
 
-use crate::core::{Core, LogLine, log, now};
 use crate::joining::discover::pace::pause_alone;
+use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
+use crate::runtime::{Core, LogLine, log, now};
 use crate::supervisor::lock;
-use crate::types::{JoinError, JoinState, NodeEvent, Refusal};
 
 /// The time in which a restarted node has found the members of its last run, if any is there. It is longer than the longest
 /// pause between two searches, so that nodes which were all restarted at once find each other first.

@@ -14,15 +14,15 @@ use rand::seq::SliceRandom;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::core::{InboxRefusal, join_all};
+use crate::actor_messages::{PushPull, ToState, ToTransport};
 use crate::joining::JoiningNode;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::lookup::look_up;
 use crate::joining::seed::{Seed, names_no_port, parse};
-use crate::messages::{PushPull, ToState, ToTransport};
 use crate::metrics::DropReason;
+use crate::public_types::{Awaited, Condition, JoinError, Joined};
+use crate::runtime::{InboxRefusal, join_all};
 use crate::supervisor::lock;
-use crate::types::{Awaited, Condition, JoinError, Joined};
 
 /// The most addresses that are tried at once.
 const AT_ONCE: usize = 64;

@@ -10,8 +10,8 @@ use tokio::time::timeout;
 
 use crate::joining::JoiningNode;
 use crate::joining::seed::QUOTED;
+use crate::public_types::JoinError;
 use crate::supervisor::{CatchPanic, lock};
-use crate::types::JoinError;
 
 /// The share of a join's time for name resolution, so that there is time left to name the one that has failed.
 const RESOLVING: f64 = 0.75;

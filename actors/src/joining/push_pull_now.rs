@@ -5,9 +5,9 @@ use std::sync::Arc;
 use memberlist_protocol::membership::{Member, MemberState};
 use tokio::sync::oneshot;
 
-use crate::core::join_all;
-use crate::messages::{PushPull, ToTransport};
-use crate::node::NodeShared;
+use crate::actor_messages::{PushPull, ToTransport};
+use crate::node_context::NodeShared;
+use crate::runtime::join_all;
 use crate::supervisor::lock;
 
 /// The most members that are tried for a push/pull, and that get the state of a node that leaves.

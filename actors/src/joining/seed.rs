@@ -6,7 +6,7 @@ use memberlist_protocol::config::address;
 use memberlist_protocol::config::address::{Address, Host};
 use memberlist_protocol::membership::Name;
 
-use crate::types::JoinError;
+use crate::public_types::JoinError;
 
 /// The most characters of a bad seed that an error repeats.
 pub(crate) const QUOTED: usize = 300;

@@ -15,12 +15,12 @@ use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use tokio::time::{sleep, timeout};
 
-use crate::core::store::RunningStore;
-use crate::core::{LogLine, ThreadError, log, logs};
 use crate::joining::attempts::JoinRequester;
 use crate::joining::{JoiningNode, discover};
 use crate::metrics::up;
-use crate::node::NodeLocal;
+use crate::node_context::NodeLocal;
+use crate::runtime::store::RunningStore;
+use crate::runtime::{LogLine, ThreadError, log, logs};
 
 /// The longest time that a start waits for the snapshot. It is needed before the first message.
 const READING: Duration = Duration::from_secs(1);

@@ -13,15 +13,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 pub(crate) mod channel;
 pub(crate) mod fault;
+#[cfg(feature = "testing")]
+pub mod faulty;
+#[cfg(feature = "testing")]
+mod link;
+#[cfg(feature = "testing")]
+pub mod memory;
+#[cfg(feature = "testing")]
+mod random;
 #[cfg(feature = "tls")]
 pub(crate) mod secured;
 mod system;
 
 pub use system::SystemNetwork;
-
-#[cfg(feature = "testing")]
-#[doc(no_inline)]
-pub use crate::testing::{faulty, memory};
 
 /// A stream of bytes in both directions, as TCP gives.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}

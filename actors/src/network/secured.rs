@@ -23,7 +23,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 
 use super::fault::{TlsFault, TlsFaultKind};
 use super::{Binding, Connection, Dialing, Endpoint, Host, Network};
-use crate::core::logs;
+use crate::runtime::logs;
 use crate::security::tls::{Tls, TlsUse};
 
 /// The first byte of a TLS handshake.

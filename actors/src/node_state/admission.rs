@@ -7,9 +7,9 @@ use memberlist_protocol::membership::table::UpdateDropReason;
 use memberlist_protocol::membership::{MemberState, NodeId};
 use memberlist_protocol::wire::message::Remembered;
 
-use crate::core::{LogLine, log, logs};
-use crate::messages::{Asker, ToDelegates};
-use crate::types::Admit;
+use crate::actor_messages::{Asker, ToDelegates};
+use crate::public_types::Admit;
+use crate::runtime::{LogLine, log, logs};
 
 use super::NodeState;
 

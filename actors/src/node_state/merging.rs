@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-use crate::core::{Reply, now};
-use crate::messages::PushPull;
+use crate::actor_messages::PushPull;
+use crate::runtime::{Reply, now};
 use memberlist_protocol::membership::table::{Change, UpdateDropReason};
 use memberlist_protocol::membership::{MemberState, NodeId};
 use memberlist_protocol::sync::{differences, push_pull};

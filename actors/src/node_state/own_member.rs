@@ -11,8 +11,8 @@ use memberlist_protocol::membership::table::{Decision, ForceLeaveError};
 use memberlist_protocol::membership::{Accusation, Evidence, MemberState, NodeId};
 
 use super::NodeState;
-use crate::messages::{OwnUpdate, ToTransport};
-use crate::types::UpdateError;
+use crate::actor_messages::{OwnUpdate, ToTransport};
+use crate::public_types::UpdateError;
 
 impl NodeState {
     /// Changes this node's own record.

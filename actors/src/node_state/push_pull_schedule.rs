@@ -11,7 +11,7 @@ use memberlist_protocol::sync::{differences, push_pull};
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
-use crate::messages::{PushPull, ToTransport};
+use crate::actor_messages::{PushPull, ToTransport};
 use crate::metrics::up;
 
 use super::{MembershipState, NodeState};

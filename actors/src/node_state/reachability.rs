@@ -5,9 +5,9 @@ use std::time::Instant;
 use memberlist_protocol::membership::accusation::AccusationOutcome;
 use memberlist_protocol::membership::{Accusation, Evidence, Name, NodeId};
 
-use crate::core::{LogLine, log};
-use crate::types::NodeEvent;
-use crate::types::display::Unreachable;
+use crate::public_types::NodeEvent;
+use crate::public_types::display::Unreachable;
+use crate::runtime::{LogLine, log};
 
 use super::{MembershipState, NodeState};
 

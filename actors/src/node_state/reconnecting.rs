@@ -9,11 +9,11 @@ use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::NodeState;
-use crate::core::{LogLine, log, logs};
+use crate::actor_messages::{AfterPing, PushPull, ToDetector, ToTransport};
 use crate::joining::lookup;
-use crate::messages::{AfterPing, PushPull, ToDetector, ToTransport};
 use crate::metrics::up;
 use crate::node_state::StateNode;
+use crate::runtime::{LogLine, log, logs};
 
 impl NodeState {
     /// Starts an attempt to reconnect, if one is due.

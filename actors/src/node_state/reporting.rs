@@ -7,9 +7,9 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{Evidence, Member, MemberState, Name, NodeId};
 use memberlist_protocol::wire::message::Message;
 
-use crate::core::{LogLine, Subject, log, logs};
-use crate::messages::{ToDetector, ToState};
+use crate::actor_messages::{ToDetector, ToState};
 use crate::metrics::{Counters, up};
+use crate::runtime::{LogLine, Subject, log, logs};
 
 use super::{MembershipState, NodeState};
 

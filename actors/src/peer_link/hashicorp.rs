@@ -14,11 +14,11 @@ use memberlist_protocol::wire::stream::StreamKind;
 use tokio::time::timeout;
 
 use super::connection::IDLE;
-use crate::core::now;
-use crate::messaging::link::message::{MessageKind, OutboundMessage, assumed_welcome};
-use crate::messaging::link::peer_queue::Link;
 use crate::network::Connection;
 use crate::peer_link::LinkNode;
+use crate::runtime::now;
+use crate::send_queues::link::message::{MessageKind, OutboundMessage, assumed_welcome};
+use crate::send_queues::link::peer_queue::Link;
 use crate::streams::{FramedStream, StreamError, dial};
 
 /// Sends messages to a peer, the first one over `connection`, until none has waited for a while.

@@ -22,16 +22,16 @@ use memberlist_protocol::wire::{WireError, link as frames};
 use tokio::sync::Notify;
 
 use super::buffers::WriteBuffer;
-use crate::core::inbox::keep_waker;
-use crate::core::{Core, LogLine, log, logs, now};
-use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
-use crate::messaging::handlers::{IncomingMessage, Payload};
-use crate::messaging::link::flow_control::PausedKinds;
-use crate::messaging::link::types::ReceivedTypes;
+use crate::handlers::PausedKinds;
+use crate::handlers::{IncomingMessage, Payload};
 use crate::metrics::DropReason;
 use crate::peer_link::LinkNode;
+use crate::public_types::Sender;
+use crate::runtime::inbox::keep_waker;
+use crate::runtime::{Core, LogLine, log, logs, now};
+use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
+use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::StreamError;
-use crate::types::Sender;
 
 /// The most peers whose state is kept. Beyond that, one without a connection makes room.
 const MAX_INBOUND: usize = 8192;

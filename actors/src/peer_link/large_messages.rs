@@ -19,14 +19,14 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::inbound::{ConnectionPlace, Inbound, own_deadline};
-use crate::core::{InboxRefusal, now};
-use crate::messages::ToDelegates;
-use crate::messaging::handlers::Payload;
-use crate::messaging::link::message::MessageKind;
-use crate::messaging::link::peer_queue::Link;
-use crate::messaging::link::types::SentTypes;
+use crate::actor_messages::ToDelegates;
+use crate::handlers::Payload;
 use crate::metrics::DropReason;
 use crate::peer_link::LinkNode;
+use crate::runtime::{InboxRefusal, now};
+use crate::send_queues::link::message::MessageKind;
+use crate::send_queues::link::peer_queue::Link;
+use crate::send_queues::link::types::SentTypes;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError};
 

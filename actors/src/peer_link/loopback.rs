@@ -17,15 +17,15 @@ use tokio::time::timeout_at;
 
 use super::connection::{IDLE, SILENT};
 use super::inbound::Inbound;
-use crate::core::{Core, now};
-use crate::messaging::answers::{Answer, AnswerSink, HandlerResult};
-use crate::messaging::handlers::{IncomingMessage, Payload};
-use crate::messaging::link::message::{MessageKind, assumed_welcome};
-use crate::messaging::link::peer_queue::Link;
-use crate::messaging::link::types::{ReceivedTypes, SentTypes};
+use crate::handlers::{IncomingMessage, Payload};
 use crate::peer_link::LinkNode;
+use crate::public_types::Sender;
+use crate::runtime::{Core, now};
+use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
+use crate::send_queues::link::message::{MessageKind, assumed_welcome};
+use crate::send_queues::link::peer_queue::Link;
+use crate::send_queues::link::types::{ReceivedTypes, SentTypes};
 use crate::streams::StreamError;
-use crate::types::Sender;
 
 /// The messages that are handed over before other tasks have their turn.
 const TURN: usize = 64;

@@ -17,18 +17,18 @@ use memberlist_protocol::wire::{WireError, link as frames, native as codec};
 
 use tokio::time::timeout;
 
-use crate::core::{LogLine, log, logs, now};
-use crate::messages::ToLink;
-use crate::messaging::link::peer_clock::PeerClock;
-use crate::messaging::link::peer_queue::Link;
-use crate::messaging::link::types::SentTypes;
+use crate::actor_messages::ToLink;
 use crate::metrics::up;
 use crate::peer_link::LinkNode;
 use crate::peer_link::buffers::WriteBuffer;
 use crate::peer_link::connection::{DELAY, LinkEnd, MAX_SILENCES, SILENT};
 use crate::peer_link::{connection, hashicorp, large_messages, loopback};
+use crate::public_types::LinkEvent;
+use crate::runtime::{LogLine, log, logs, now};
+use crate::send_queues::link::peer_clock::PeerClock;
+use crate::send_queues::link::peer_queue::Link;
+use crate::send_queues::link::types::SentTypes;
 use crate::streams::{FramedStream, StreamError, count, dial};
-use crate::types::LinkEvent;
 
 /// The longest welcome, in bytes: it lists the refused messages of two priority classes.
 const MAX_WELCOME: usize = 256 * 1024;

@@ -2,18 +2,18 @@
 //! and acknowledges them.
 
 use super::inbound::{AnswerBox, ConnectionPlace, Inbound, own_deadline};
-use crate::core::{Core, now};
-use crate::messaging::handlers::Payload;
-use crate::messaging::link::types::ReceivedTypes;
+use crate::handlers::Payload;
 use crate::metrics::up;
 use crate::peer_link::LinkNode;
 use crate::peer_link::buffers::WriteBuffer;
 use crate::peer_link::connection::{DELAY, LinkEnd, MAX_SILENCES, SILENT};
 use crate::peer_link::{connection, large_messages};
+use crate::public_types::{LinkEvent, Sender};
+use crate::runtime::{Core, now};
 use crate::security::mismatch::refused;
+use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError};
-use crate::types::{LinkEvent, Sender};
 use memberlist_protocol::link::{Carrier, Hello, Limits, Received, Welcome};
 use memberlist_protocol::membership::{Member, MemberState};
 use memberlist_protocol::wire::link::{

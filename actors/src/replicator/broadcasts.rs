@@ -10,11 +10,11 @@ use futures_util::FutureExt;
 use super::job::Turn;
 use super::legacy::{Changes, MapChanges};
 use super::replication::Replication;
-use crate::messaging::own_broadcasts::{Broadcast, Spread};
 use crate::metrics::DropReason;
-use crate::node::NodeShared;
-use crate::types::peer_message::{self, PeerMessage};
-use crate::types::{Cause, NotSent};
+use crate::node_context::NodeShared;
+use crate::public_types::peer_message::{self, PeerMessage};
+use crate::public_types::{Cause, NotSent};
+use crate::user_messages::own_broadcasts::{Broadcast, Spread};
 
 /// Maximum number of broadcasts in one round.
 const MAX_ROUND: usize = 16;

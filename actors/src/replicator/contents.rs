@@ -5,7 +5,7 @@ use tokio::sync::broadcast;
 
 use super::history::History;
 use super::write_log::WriteLog;
-use crate::types::MapEvent;
+use crate::public_types::MapEvent;
 
 /// The number of events that may wait for one receiver.
 const MAX_EVENTS: usize = 1024;

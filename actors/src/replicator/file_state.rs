@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Instant;
 
 use super::job::Job;
-use crate::core::store::RunningStore;
+use crate::runtime::store::RunningStore;
 
 pub(super) struct FileState {
     pub(super) store: RunningStore,

@@ -11,9 +11,9 @@ use tokio::time::{sleep_until, timeout_at};
 use super::holders::{Holder, Presence};
 use super::replication::Replication;
 use super::wire::Receipt;
-use crate::core::{LogLine, after, log, now};
 use crate::metrics::DropReason;
-use crate::types::{FlushReport, MissingReason};
+use crate::public_types::{FlushReport, MissingReason};
+use crate::runtime::{LogLine, after, log, now};
 
 /// The number of holders that are asked concurrently to take a map over, because one may be unresponsive.
 const MAX_TAKERS: usize = 3;

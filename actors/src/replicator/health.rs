@@ -8,8 +8,8 @@ use super::holders::Holder;
 use super::job::Turn;
 use super::replication::Replication;
 use super::writes::Merged;
-use crate::core::{LogLine, Subject, log, logs};
 use crate::metrics::DropReason;
+use crate::runtime::{LogLine, Subject, log, logs};
 use crate::supervisor::lock;
 
 /// A copy that has differed for this long is reported.

@@ -8,10 +8,10 @@ use rand::RngExt;
 use rand::seq::IteratorRandom;
 
 use super::job::{Job, Turn};
-use crate::core::now;
-use crate::node::NodeShared;
+use crate::node_context::NodeShared;
+use crate::public_types::MissingReason;
+use crate::runtime::now;
 use crate::supervisor::lock;
-use crate::types::MissingReason;
 
 /// Up to this many holders get each write over their links. With more, writes are broadcast, because a link from every
 /// writer to every holder would take too many connections.

@@ -3,7 +3,7 @@
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
 
-use crate::core::now;
+use crate::runtime::now;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 

@@ -4,7 +4,7 @@ use actix::Message;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
 use serde::{Deserialize, Serialize};
 
-use crate::types::peer_message::{Lane, PeerMessage};
+use crate::public_types::peer_message::{Lane, PeerMessage};
 
 /// A broadcast of one node's writes. It is also used for maps with many holders.
 #[derive(Message, Serialize, Deserialize)]

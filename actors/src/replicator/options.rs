@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::public_types::ShareError;
 #[cfg(feature = "testing")]
-use crate::core::store::MemoryStore;
-use crate::core::store::StorePlace;
-use crate::types::ShareError;
+use crate::runtime::store::MemoryStore;
+use crate::runtime::store::StorePlace;
 
 const MIN_TTL: Duration = Duration::from_millis(1);
 

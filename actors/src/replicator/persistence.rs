@@ -12,10 +12,10 @@ use super::file_state::FileState;
 use super::history::{Gap, History};
 use super::job::Turn;
 use super::replication::Replication;
-use crate::core::store::RunningStore;
-use crate::core::{LogLine, ThreadError, log, now};
+use crate::public_types::ShareError;
+use crate::runtime::store::RunningStore;
+use crate::runtime::{LogLine, ThreadError, log, now};
 use crate::supervisor::lock;
-use crate::types::ShareError;
 
 /// The time for reading the file, and for the first save.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);

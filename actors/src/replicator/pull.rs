@@ -12,9 +12,9 @@ use super::replica::{MAX_CLOCK_SKEW, MIN_CLOCK_TOLERANCE};
 use super::replication::{MAX_PULLS, Replication};
 use super::transfer::{PullError, Transfer};
 use super::wire::{Fetch, Fetched, Greet, Greeting, Profile};
-use crate::core::{LogLine, after, log, logs, now};
 use crate::metrics::DropReason;
-use crate::types::{MissingReason, SyncState};
+use crate::public_types::{MissingReason, SyncState};
+use crate::runtime::{LogLine, after, log, logs, now};
 
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,8 +12,8 @@ use super::job::Turn;
 use super::legacy::HandOver;
 use super::replication::Replication;
 use super::wire::{Confirm, Push, Receipt};
-use crate::core::{LogLine, log, logs, now};
-use crate::types::{AskError, Cause, MissingReason, NotSent, SendError, peer_message};
+use crate::public_types::{AskError, Cause, MissingReason, NotSent, SendError, peer_message};
+use crate::runtime::{LogLine, log, logs, now};
 
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PUSH_BACKOFF: Duration = Duration::from_secs(2);

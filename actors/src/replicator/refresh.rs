@@ -10,7 +10,7 @@ use tokio::time::timeout_at;
 use super::holders::MAX_DIRECT;
 use super::replication::Replication;
 use super::transfer::PullError;
-use crate::types::{FlushReport, MissingReason};
+use crate::public_types::{FlushReport, MissingReason};
 
 impl Replication {
     /// Pulls from all reachable holders, and from the members that may be holders. The report confirms those whose

@@ -15,13 +15,13 @@ use tokio::sync::broadcast;
 
 use super::contents::{Contents, Phase};
 use super::options::MapOptions;
-use crate::core::{Follower, Latest, LogLine, log};
-use crate::messages::ToReplicator;
+use crate::actor_messages::ToReplicator;
 use crate::metrics::MapMetrics;
 use crate::network::Network;
-use crate::node::NodeShared;
+use crate::node_context::NodeShared;
+use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
+use crate::runtime::{Follower, Latest, LogLine, log};
 use crate::supervisor::lock;
-use crate::types::{MapEvent, ShareError, Stopped, SyncState};
 
 /// A time that is further ahead than this, in microseconds, comes from a wrong clock.
 pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;

@@ -12,13 +12,13 @@ use tokio::sync::oneshot;
 use super::contents::Phase;
 use super::options::MapOptions;
 use super::replica::{Common, Replica};
-use crate::core::Reply;
-use crate::messages::ToReplicator;
+use crate::actor_messages::ToReplicator;
 use crate::metrics::MapMetrics;
 use crate::network::Network;
-use crate::node::NodeShared;
+use crate::node_context::NodeShared;
+use crate::public_types::{FlushReport, SendError, ShareError, SyncState};
+use crate::runtime::Reply;
 use crate::supervisor::lock;
-use crate::types::{FlushReport, SendError, ShareError, SyncState};
 
 /// Maximum number of open maps, sets, cells and counters.
 const MAX_REPLICAS: usize = 256;

@@ -17,9 +17,9 @@ use super::replica::Replica;
 use super::replicas::Replicas;
 use super::wire::{Instance, Profile};
 use super::writes::Merged;
-use crate::core::{after, now};
 use crate::joining::JoiningNode;
-use crate::node::{NodeLocal, deref_to};
+use crate::node_context::{NodeLocal, deref_to};
+use crate::runtime::{after, now};
 
 /// Maximum number of concurrent transfers into one map.
 pub(super) const MAX_PULLS: u32 = 3;

@@ -19,12 +19,12 @@ use super::job::Turn;
 use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::Announce;
-use crate::core::{after, join_all, logs, now};
 use crate::joining::push_pull_now::{push_pull_now, push_pull_with};
-use crate::messaging::own_broadcasts::Broadcast;
+use crate::public_types::peer_message::{self, PeerMessage};
+use crate::public_types::{JoinState, ShareError, SyncState};
+use crate::runtime::{after, join_all, logs, now};
 use crate::supervisor::lock;
-use crate::types::peer_message::{self, PeerMessage};
-use crate::types::{JoinState, ShareError, SyncState};
+use crate::user_messages::own_broadcasts::Broadcast;
 
 /// The longest time for which opening waits for the entries.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);

@@ -11,10 +11,10 @@ use super::legacy::{Changes, HandOver, Pull, Pulled};
 use super::replication::Replication;
 use super::transfer::PullError;
 use super::wire::{Announce, Confirm, Fetch, Fetched, Greet, Greeting, Instance, Push, Receipt};
-use crate::core::after;
 use crate::metrics::DropReason;
-use crate::types::peer_message::{FromPeer, MaybeFromPeer};
-use crate::types::{Export, Merge, MissingReason, SharedState};
+use crate::public_types::peer_message::{FromPeer, MaybeFromPeer};
+use crate::public_types::{Export, Merge, MissingReason, SharedState};
+use crate::runtime::after;
 
 /// About this many holders greet a node that announces itself.
 const GREETERS: usize = 3;

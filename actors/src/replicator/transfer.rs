@@ -10,9 +10,9 @@ use super::budget::Writer;
 use super::replication::Replication;
 use super::wire::Fetched;
 use super::writes::Merged;
-use crate::core::{LogLine, log, logs, now};
 use crate::metrics::DropReason;
-use crate::types::{AskError, Cause, MissingReason, NotSent};
+use crate::public_types::{AskError, Cause, MissingReason, NotSent};
+use crate::runtime::{LogLine, log, logs, now};
 
 /// A transfer is abandoned if it brings no new write for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,8 +9,8 @@ use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
 use serde::{Deserialize, Serialize};
 
 use super::history::{Gap, History};
-use crate::types::MissingReason;
-use crate::types::peer_message::{Lane, PeerMessage};
+use crate::public_types::MissingReason;
+use crate::public_types::peer_message::{Lane, PeerMessage};
 
 /// A [`NodeId`] on the wire.
 #[derive(Clone, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use super::contents::{Contents, Phase};
 use super::options::Budget;
 use super::replica::{MAX_CLOCK_SKEW, Replica};
 use crate::metrics::DropReason;
-use crate::types::{MissingReason, SendError, ShareError};
+use crate::public_types::{MissingReason, SendError, ShareError};
 
 /// Maximum size of an entry, in bytes.
 const MAX_ENTRY: usize = 1 << 20;

@@ -14,8 +14,8 @@ use memberlist_protocol::wire::packet::Labels;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
-use crate::core::now;
-use crate::core::user_thread::on_own_thread;
+use crate::runtime::now;
+use crate::runtime::user_thread::on_own_thread;
 use crate::security::rotations::ActiveRotations;
 use crate::supervisor::lock;
 

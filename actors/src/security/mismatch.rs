@@ -10,8 +10,8 @@ use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::packet::header::{LABEL, PacketHeader, SEALED};
 
 use crate::Refusal;
-use crate::core::{Core, LogLine, Subject, log, logs};
 use crate::metrics::DropReason;
+use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::security::keyring::Credentials;
 
 /// The label and the key id that stand in front of the encrypted part of a packet or a stream.

@@ -27,7 +27,7 @@ use super::MAX_PING;
 use super::error::StreamError;
 use crate::network::Connection;
 use crate::network::channel::Channel;
-use crate::node::NodeLocal;
+use crate::node_context::NodeLocal;
 use crate::security::mismatch::PacketClaims;
 use crate::streams::limits::StreamPermit;
 
@@ -101,7 +101,9 @@ impl<'a> FramedStream<'a> {
     /// Passes the known address of a dialling peer to the injected faults of a test, and waits until
     /// they let the peer through.
     pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
-        timeout(self.limit, self.node.hooks.met(seen, addr)).await.map_err(|_| StreamError::Timeout)
+        timeout(self.limit, self.node.pass_injected_faults(seen, addr))
+            .await
+            .map_err(|_| StreamError::Timeout)
     }
 
     /// [`met`](Self::met) for a peer that has sent its id.

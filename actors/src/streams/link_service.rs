@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::limits::StreamPermit;
 use super::{FramedStream, StreamError};
-use crate::messaging::link::Link;
+use crate::send_queues::link::Link;
 
 /// The service of PeerLink for Transport, which accepts all streams.
 pub(crate) trait LinkService {

@@ -58,7 +58,7 @@ use memberlist_protocol::restart::{PanicHistory, RestartDecision, RestartEscalat
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::testing::process::Process;
+use crate::test_hooks::process::Process;
 
 mod orders;
 mod panic;

@@ -13,9 +13,9 @@ use tokio::time::sleep;
 
 use self::environment::{Dns, Identity, WallClock};
 use self::replica::Application;
-use crate::core::tasks::join_all;
 use crate::network::Network;
-use crate::testing::memory::{Link, MemoryNetwork};
+use crate::network::memory::{Link, MemoryNetwork};
+use crate::runtime::tasks::join_all;
 use crate::{Cluster, ClusterBuilder, LeaveReport};
 
 mod deploy;

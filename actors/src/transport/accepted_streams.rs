@@ -10,17 +10,17 @@ use memberlist_protocol::wire::message::{Ack, Message};
 use memberlist_protocol::wire::stream::{OTHER_WIRE, StreamKind, StreamRejection};
 use memberlist_protocol::wire::{WireError, hashicorp};
 
-use crate::core::{LogLine, Subject, log};
-use crate::messages::ToDetector;
-use crate::messaging::handlers::{IncomingMessage, Payload};
+use crate::actor_messages::ToDetector;
+use crate::handlers::{IncomingMessage, Payload};
 use crate::network::Connection;
+use crate::public_types::Sender;
+use crate::runtime::{LogLine, Subject, log};
 use crate::security::mismatch::{compared, explained};
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, MAX_PING, StreamError, count};
 use crate::transport::TransportNode;
 use crate::transport::push_pull::Joiner;
 use crate::transport::{key_commands, push_pull, uploads};
-use crate::types::Sender;
 
 /// Serves a stream. An error is logged, and sent to the peer as far as that can understand it.
 pub(crate) async fn serve(

@@ -9,10 +9,10 @@ use std::task::{Context, Poll};
 use memberlist_protocol::membership::canonical;
 
 use super::{Transport, TransportState, accepted_streams};
-use crate::core::{LogLine, Subject, log};
 use crate::metrics::actor_names::TRANSPORT;
 use crate::metrics::{DropReason, up};
 use crate::network::{Connection, is_of_one_peer};
+use crate::runtime::{LogLine, Subject, log};
 use crate::security::mismatch::OTHER_NETWORK;
 use crate::streams::limits::StreamUse;
 use crate::streams::sources::StreamEntry;

@@ -16,11 +16,11 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::{Transport, TransportState};
-use crate::core::{LogLine, log, now};
-use crate::messaging::handlers::UnlinkedMessage;
+use crate::handlers::UnlinkedMessage;
 use crate::metrics::DropReason;
+use crate::public_types::Sender;
+use crate::runtime::{LogLine, log, now};
 use crate::transport::TransportNode;
-use crate::types::Sender;
 
 /// The size limit of the backlog, in bytes.
 const MAX_BYTES: usize = 32 << 20;

@@ -12,9 +12,9 @@ use memberlist_protocol::wire::key_rotation::{
 use memberlist_protocol::wire::stream::StreamKind;
 use memberlist_protocol::wire::{WireError, native};
 
-use crate::core::{LogLine, log, logs};
-use crate::messages::{Answer, MemberCommand};
+use crate::actor_messages::{Answer, MemberCommand};
 use crate::metrics::{DropReason, up};
+use crate::runtime::{LogLine, log, logs};
 use crate::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamCredentials, StreamError, count, dial};
 use crate::transport::{TransportNode, answer, push_pull};

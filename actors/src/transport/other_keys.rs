@@ -14,7 +14,7 @@ use memberlist_protocol::keyring::{Key, KeyId};
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::stream::StreamKind;
 
-use crate::core::{LogLine, Subject, log, logs};
+use crate::runtime::{LogLine, Subject, log, logs};
 use crate::security::Keyring;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, answers_ping, dial};

@@ -35,15 +35,15 @@ mod serving;
 
 use self::admission::{admit, is_of_former_cluster, member};
 pub(crate) use self::serving::{Joiner, serve};
-use crate::core::{InboxRefusal, LogLine, Subject, log, now};
-use crate::messages::{PushPull, ToDelegates, ToState};
+use crate::actor_messages::{PushPull, ToDelegates, ToState};
 use crate::metrics::{DropReason, up};
+use crate::public_types::JoinError;
+use crate::runtime::{InboxRefusal, LogLine, Subject, log, now};
 use crate::security::mismatch::{labelled, refused};
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, count, dial};
 use crate::transport::TransportNode;
 use crate::transport::other_keys;
-use crate::types::JoinError;
 
 /// Members of a state that are read before other tasks get their turn.
 const READ_PER_TURN: usize = 1024;

@@ -19,11 +19,11 @@ use memberlist_protocol::wire::{WireError, native};
 use smallvec::SmallVec;
 
 use super::Transport;
-use crate::core::{LogLine, Subject, log, now};
-use crate::messages::{ToDelegates, ToDetector, ToQueue, ToState};
+use crate::actor_messages::{ToDelegates, ToDetector, ToQueue, ToState};
 use crate::metrics::actor_names::TRANSPORT;
 use crate::metrics::{DropReason, up};
 use crate::network::is_of_one_peer;
+use crate::runtime::{LogLine, Subject, log, now};
 use crate::security::mismatch::{OTHER_NETWORK, PacketClaims, compared, explained};
 use crate::transport::former_instances::Addressee;
 

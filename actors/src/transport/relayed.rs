@@ -8,7 +8,7 @@ use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::relay::{BroadcastIds, Relay, RelayMessage};
 
 use super::Transport;
-use crate::messages::{Handover, ToDelegates, ToQueue};
+use crate::actor_messages::{Handover, ToDelegates, ToQueue};
 
 impl Transport {
     /// Sends a message to the actor that handles it. Only members may say which broadcasts they

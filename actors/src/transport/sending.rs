@@ -13,10 +13,10 @@ use memberlist_protocol::wire::message::{Message, Wait};
 use memberlist_protocol::wire::packet::packing::Packer;
 
 use super::Transport;
-use crate::core::{LogLine, log, now};
-use crate::messaging::datagrams::DatagramPacket;
 use crate::metrics::DropReason;
-use crate::node::packets::OUT;
+use crate::node_context::packets::OUT;
+use crate::runtime::{LogLine, log, now};
+use crate::send_queues::datagrams::DatagramPacket;
 
 /// The datagrams of users that are sent in one turn.
 const SENT_PER_TURN: usize = 32;
@@ -174,7 +174,7 @@ mod tests {
     use memberlist_protocol::wire::bundle::Bundler;
 
     use super::*;
-    use crate::messaging::datagrams::Target;
+    use crate::send_queues::datagrams::Target;
 
     fn packet() -> DatagramPacket {
         let to = Target { addr: ([127, 0, 0, 1], 1).into(), id: None, run: 1 };

@@ -25,15 +25,15 @@ use tokio::io::AsyncReadExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-use crate::messages::OutboundUpload;
-use crate::messaging::answers;
-use crate::messaging::answers::HandlerResult;
+use crate::actor_messages::OutboundUpload;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::upload::{Body, BodyPiece, WAITING};
+use crate::public_types::{AskError, Cause, NotSent};
+use crate::send_queues::answers;
+use crate::send_queues::answers::HandlerResult;
 use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError, count, dial};
 use crate::transport::TransportNode;
-use crate::types::message_type::MessageType;
-use crate::types::upload::{Body, BodyPiece, WAITING};
-use crate::types::{AskError, Cause, NotSent};
 
 mod pace;
 

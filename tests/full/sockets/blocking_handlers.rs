@@ -131,7 +131,7 @@ fn handler_that_blocks_its_thread_is_a_warning_and_a_slow_one_is_none() {
     // The log lines come from other threads than that of the test.
     let log = Log::default();
     // Other tests in this process measure their allocations, so their log lines must not be stored.
-    let about_handlers = filter_fn(|line| line.target().starts_with("actix_memberlist::messaging::handlers"));
+    let about_handlers = filter_fn(|line| line.target().starts_with("actix_memberlist::handlers"));
     tracing::subscriber::set_global_default(about_handlers.with_subscriber(log.clone()))
         .expect("no other test sets it");
     System::new().block_on(async {

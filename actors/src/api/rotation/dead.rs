@@ -9,10 +9,10 @@ use memberlist_protocol::membership::{Member, NodeId};
 use tokio::time::{Instant, sleep_until};
 
 use super::{PAUSE, Rollout, others, send};
-use crate::core::logs;
-use crate::messages::{Answer, MemberCommand};
-use crate::messaging::answers::{PendingAnswer, poll_first};
-use crate::node::NodeShared;
+use crate::actor_messages::{Answer, MemberCommand};
+use crate::node_context::NodeShared;
+use crate::runtime::logs;
+use crate::send_queues::answers::{PendingAnswer, poll_first};
 use crate::supervisor::lock;
 
 /// The most members that are asked: those that were started first, which have seen most of the others die.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::encoding::Shareable;
 use super::map::SharedMap;
 use super::replication::replication_methods;
+use crate::public_types::ShareError;
 use crate::replicator::Replica;
-use crate::types::ShareError;
 
 /// One replicated value, a last-write-wins register: see [`Cluster::shared_cell_with`](crate::Cluster::shared_cell_with).
 /// It is a [`SharedMap`] with a single key.

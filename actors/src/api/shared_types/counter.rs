@@ -8,8 +8,8 @@ use memberlist_protocol::wire::native;
 use super::encoding::{decode, encode};
 use super::map::SharedMap;
 use super::replication::replication_methods;
+use crate::public_types::ShareError;
 use crate::replicator::{MapOptions, Replica};
-use crate::types::ShareError;
 
 /// A number that all nodes add to: see [`Cluster::shared_counter_with`](crate::Cluster::shared_counter_with).
 /// Concurrent additions all count, also on both sides of a partition.

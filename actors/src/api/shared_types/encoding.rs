@@ -5,11 +5,11 @@ use memberlist_protocol::wire::schema::{Scalar, Shape};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::core::{LogLine, Subject, log};
 use crate::metrics::DropReason;
+use crate::public_types::{SendError, readable};
 use crate::replicator::Replica;
+use crate::runtime::{LogLine, Subject, log};
 use crate::supervisor::catch;
-use crate::types::{SendError, readable};
 
 /// Each `HashMap` has its own order, so a few round trips show a difference with high probability.
 const ROUND_TRIPS: usize = 4;

@@ -10,8 +10,8 @@ use serde::Serialize;
 use super::encoding::{self, Shareable, decode, encode, encode_readable};
 use super::replication::replication_methods;
 use super::watch::MapEvents;
+use crate::public_types::{FlushReport, ShareError};
 use crate::replicator::Replica;
-use crate::types::{FlushReport, ShareError};
 
 /// A map that is replicated to all nodes that open it: see
 /// [`Cluster::shared_map_with`](crate::Cluster::shared_map_with). Clones refer to the same map.

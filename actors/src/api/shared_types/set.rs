@@ -8,8 +8,8 @@ use super::encoding::Shareable;
 use super::map::SharedMap;
 use super::replication::replication_methods;
 use super::watch::MapEvents;
+use crate::public_types::ShareError;
 use crate::replicator::Replica;
-use crate::types::ShareError;
 
 /// A replicated set: see [`Cluster::shared_set_with`](crate::Cluster::shared_set_with). It is a [`SharedMap`] without
 /// values, so the later of an insertion and a removal wins.

@@ -9,10 +9,10 @@ use tokio::sync::broadcast::Receiver;
 use tokio::sync::broadcast::error::RecvError;
 
 use super::encoding::{Shareable, decode};
-use crate::core::Follower;
 use crate::metrics::DropReason;
+use crate::public_types::{MapEvent, Stopped};
 use crate::replicator::{Replica, Status};
-use crate::types::{MapEvent, Stopped};
+use crate::runtime::Follower;
 
 /// Reports that a shared value has changed: see [`SharedMap::watch`](crate::SharedMap::watch).
 pub struct Watcher {

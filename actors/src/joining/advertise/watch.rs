@@ -11,10 +11,10 @@ use tokio::task::{JoinError, spawn_blocking};
 use tokio::time::sleep;
 
 use super::AddressChoice;
-use crate::core::{LogLine, log};
+use crate::actor_messages::{OwnUpdate, ToState};
 use crate::joining::JoiningNode;
-use crate::messages::{OwnUpdate, ToState};
 use crate::network::Network;
+use crate::runtime::{LogLine, log};
 
 /// The time between two checks. Two in a row have to agree, because addresses change quickly while a network is configured.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -15,15 +15,15 @@ use super::pace::{Progress, SearchPace};
 use super::seed_watch::SeedWatch;
 use super::source_thread::{Answer, SourceThread};
 use super::{Discover, MAX_SEEDS};
-use crate::core::{LogLine, Subject, ThreadError, log, logs};
 use crate::joining::JoiningNode;
 use crate::joining::attempts::JoinRequester;
 use crate::joining::join;
 use crate::joining::seed::each;
 use crate::metrics::{DropReason, up};
-use crate::node::NodeLocal;
-use crate::types::errors::Refusal;
-use crate::types::{JoinError, Joined};
+use crate::node_context::NodeLocal;
+use crate::public_types::errors::Refusal;
+use crate::public_types::{JoinError, Joined};
+use crate::runtime::{LogLine, Subject, ThreadError, log, logs};
 
 /// The minimum time limit of a fast retry. The limit is short, so that a dial to a host that is down does not delay the next
 /// retry. A join that needs longer succeeds in a regular search.

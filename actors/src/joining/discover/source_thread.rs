@@ -8,8 +8,8 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::time::timeout;
 
 use super::{Discover, Seeds};
-use crate::core::ThreadError;
-use crate::core::user_thread::{ResultSender, UserThread};
+use crate::runtime::ThreadError;
+use crate::runtime::user_thread::{ResultSender, UserThread};
 use crate::supervisor::{CatchPanic, catch};
 
 /// The most threads for a source's blocking calls, such as reads of files.

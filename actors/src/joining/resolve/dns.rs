@@ -18,7 +18,7 @@ mod system;
 use self::servers::Servers;
 use self::system::{HostsFile, Setup, options};
 use super::{Resolver, Resolving, is_service, no_address};
-use crate::core::join_all;
+use crate::runtime::join_all;
 
 /// The time that the second address family has to answer after the first: RFC 8305 uses 50 ms for one connection, but
 /// here all addresses are wanted, and a join has seconds.

@@ -6,7 +6,7 @@ use std::net::ToSocketAddrs;
 use tokio::sync::Semaphore;
 
 use super::{Resolver, Resolving, is_service, no_address};
-use crate::core::user_thread::on_own_thread;
+use crate::runtime::user_thread::on_own_thread;
 
 /// The limit for lookups at once, of all nodes of the process. Each blocks a thread until the system has answered,
 /// which may be long after the node has abandoned it.

@@ -12,10 +12,10 @@ use memberlist_protocol::keyring::{Key, KeyId, Keys};
 use zeroize::Zeroizing;
 
 use super::Keyring;
-use crate::core::logs;
-use crate::core::store::{FileStore, Store};
-use crate::core::user_thread::on_own_thread;
-use crate::types::StartError;
+use crate::public_types::StartError;
+use crate::runtime::logs;
+use crate::runtime::store::{FileStore, Store};
+use crate::runtime::user_thread::on_own_thread;
 
 /// The longest time that a start waits for its keys.
 const READING: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ const READING: Duration = Duration::from_secs(10);
 pub(crate) enum KeyringFile {
     Disk(FileStore),
     #[cfg(feature = "testing")]
-    Memory(crate::core::store::MemoryStore),
+    Memory(crate::runtime::store::MemoryStore),
 }
 
 impl KeyringFile {

@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::TestCluster;
 use super::replica::{self, Application, Replica};
-use crate::core::tasks::join_all;
+use crate::runtime::tasks::join_all;
 use crate::{Cluster, LeaveReport};
 
 /// How [`TestCluster::deploy`] replaces the replicas. Start from `Deploy::default()`, and set fields.

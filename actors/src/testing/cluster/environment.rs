@@ -7,9 +7,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use crate::network::memory::MemoryNetwork;
 use crate::network::{Binding, Network};
 use crate::supervisor::lock;
-use crate::testing::memory::MemoryNetwork;
 use crate::{DEFAULT_PORT, Resolver, Resolving};
 
 /// The seed of every node. Only [`Dns`] resolves it.

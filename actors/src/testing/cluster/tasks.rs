@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinHandle, LocalSet};
 
-use crate::core::tasks::LocalTask;
+use crate::runtime::tasks::LocalTask;
 
 /// Tasks that a test can pause and kill together. The tasks and actors that they spawn belong to the same set.
 pub struct TaskSet {

@@ -13,10 +13,10 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use super::READ_PER_TURN;
-use crate::core::now;
-use crate::messages::{Asker, ToDelegates};
+use crate::actor_messages::{Asker, ToDelegates};
+use crate::public_types::Admit;
+use crate::runtime::now;
 use crate::transport::TransportNode;
-use crate::types::Admit;
 
 /// True if a peer is, or knows, a member that this node knew before its restart. By now another
 /// cluster may use the addresses of the former one.

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 
 use super::admission::admit;
 use super::{ask, export, merge_shared, named, read};
-use crate::core::{LogLine, Subject, log, logs};
-use crate::messages::ToState;
+use crate::actor_messages::ToState;
 use crate::metrics::DropReason;
+use crate::runtime::{LogLine, Subject, log, logs};
 use crate::security::mismatch::refused;
 use crate::streams::{FramedStream, StreamCredentials, StreamError};
 use crate::transport::TransportNode;

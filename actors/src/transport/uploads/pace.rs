@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use crate::core::Core;
+use crate::runtime::Core;
 
 /// Bytes of an upload between two looks at the other traffic.
 const BURST: usize = 64 * 1024;

@@ -1,0 +1,113 @@
+//! The messages between the actors of a node: a page for each actor, with the sender and the
+//! meaning of each message. Actors never wait for each other: an answer comes through a [`Reply`],
+//! or as a message of its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use memberlist_protocol::config::Config;
+
+use crate::metrics::InboxMetrics;
+use crate::metrics::actor_names::{DELEGATES, DETECTOR, QUEUE, REPLICATOR, STATE, TRANSPORT};
+use crate::runtime::Inbox;
+use crate::runtime::inbox::Item;
+
+/// A message that waits in an inbox of [`Mailboxes`].
+pub(crate) trait Addressed: Item + Sized {
+    fn inbox(mailboxes: &Mailboxes) -> &Inbox<Self>;
+}
+
+mod broadcast_queue;
+mod delegates;
+mod failure_detector;
+mod node_state;
+mod replicator;
+mod transport;
+
+pub(crate) use self::broadcast_queue::{Broadcasting, Handover, ToQueue};
+pub(crate) use self::delegates::{Asker, Sharing, ToDelegates};
+pub(crate) use self::failure_detector::{AfterPing, ToDetector};
+pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};
+pub(crate) use self::replicator::ToReplicator;
+pub(crate) use self::transport::{Answer, MemberCommand, OutboundUpload, PushPull, ToTransport};
+pub(crate) use crate::send_queues::link::ToLink;
+
+/// The size limits of messages. While many nodes join, hundreds wait in each inbox, so large
+/// contents are boxed. This is checked in tests only: a compiler with another layout must not break
+/// a user's build.
+#[cfg(test)]
+const _: () =
+    assert!(size_of::<ToState>() <= 32 && size_of::<ToDetector>() <= 32 && size_of::<ToQueue>() <= 16);
+
+/// The inboxes of a node's actors. PeerLinks have theirs in their links.
+pub(crate) struct Mailboxes {
+    pub(crate) state: Arc<Inbox<ToState>>,
+    pub(crate) detector: Arc<Inbox<ToDetector>>,
+    pub(crate) queue: Arc<Inbox<ToQueue>>,
+    pub(crate) transport: Arc<Inbox<ToTransport>>,
+    pub(crate) delegates: Arc<Inbox<ToDelegates>>,
+    pub(crate) replicator: Arc<Inbox<ToReplicator>>,
+}
+
+impl Mailboxes {
+    pub(crate) fn new(config: &Config) -> Self {
+        let (control, news) = (config.control_queue_depth, config.handoff_queue_depth);
+        Self {
+            state: Inbox::new(control, news),
+            detector: Inbox::new(control, news),
+            queue: Inbox::new(control, news),
+            transport: Inbox::new(control, news),
+            delegates: Inbox::new(control, news),
+            replicator: Inbox::new(control, news),
+        }
+    }
+
+    /// Closes all of them. Callers that wait for a reply get an error.
+    pub(crate) fn close(&self) {
+        self.state.close();
+        self.detector.close();
+        self.queue.close();
+        self.transport.close();
+        self.delegates.close();
+        self.replicator.close();
+    }
+
+    /// The counters of each inbox, by the name of its actor.
+    pub(crate) fn metrics(&self) -> BTreeMap<&'static str, InboxMetrics> {
+        [
+            (STATE, self.state.metrics()),
+            (QUEUE, self.queue.metrics()),
+            (DETECTOR, self.detector.metrics()),
+            (TRANSPORT, self.transport.metrics()),
+            (DELEGATES, self.delegates.metrics()),
+            (REPLICATOR, self.replicator.metrics()),
+        ]
+        .into()
+    }
+}
+
+#[cfg(feature = "testing")]
+impl crate::test_hooks::fail_points::testing::Strikes {
+    /// All pairs of an actor and a message that it handles: those above, the input of Transport
+    /// from its sockets and from users, and the tick of each.
+    pub fn pairs() -> Vec<crate::test_hooks::fail_points::testing::Pair> {
+        use crate::runtime::inbox::Named;
+
+        let of = |actor: &'static str, kinds: &'static [&'static str]| {
+            kinds.iter().copied().chain(["tick"]).map(move |kind| (actor, kind))
+        };
+        of(STATE, ToState::KINDS)
+            .chain(of(QUEUE, ToQueue::KINDS))
+            .chain(of(DETECTOR, ToDetector::KINDS))
+            .chain(
+                ToTransport::KINDS
+                    .iter()
+                    .chain(&["datagram", "stream", "outbox"])
+                    .map(|kind| (TRANSPORT, *kind)),
+            )
+            .chain(ToDelegates::KINDS.iter().map(|kind| (DELEGATES, *kind)))
+            .chain(of(REPLICATOR, ToReplicator::KINDS))
+            .chain(ToLink::KINDS.iter().map(|kind| (crate::metrics::actor_names::LINK, *kind)))
+            .collect()
+    }
+}

@@ -1,0 +1,132 @@
+//! The registration of a handler: its route, its queue, and the pump that empties that.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Instant;
+
+use actix::Recipient;
+use memberlist_protocol::wire::handler_name::HandlerName;
+
+use super::pump::{self, HandlerLabel};
+use super::queue::{Handled, HandlerQueue};
+use super::route::{Route, is_alike, to_function, to_queue};
+use super::{Handlers, UploadRoute};
+use crate::public_types::handler_span::HandlerSpan;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::{FromPeer, MaybeFromPeer, PeerMessage, Request};
+use crate::public_types::upload::Upload;
+use crate::public_types::{Sender, UserBytes};
+use crate::runtime::Core;
+use crate::runtime::tasks::LocalTask;
+use crate::runtime::trace_hook::SpanLabel;
+
+/// A handler that is to be registered.
+pub(crate) struct HandlerRegistration(Box<Register>);
+
+/// Adds a handler, and returns its pump, if it has one.
+type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
+
+/// Makes the function that wraps a message, for example as [`FromPeer`], from its sender and its
+/// deadline. There is none for a sender without a name.
+pub(super) type Wrap<W> = fn(&Sender, Option<Instant>) -> Option<W>;
+
+impl HandlerRegistration {
+    /// A handler of all users' bytes without a type.
+    pub(crate) fn bytes(number: u64, to: Recipient<UserBytes>) -> Self {
+        Self(Box::new(move |handlers, core| {
+            let queue = HandlerQueue::new(to, handlers.excess(core));
+            handlers.table.borrow_mut().bytes.push((number, queue.clone()));
+            let label = HandlerLabel { kind: "bytes without a type", name: None };
+            Some(Box::pin(pump::run(label, queue, core.clone())))
+        }))
+    }
+
+    /// A handler of messages of one type that name the handler number `at`, or none if that is 0.
+    pub(crate) fn typed<M: PeerMessage>(
+        number: u64,
+        at: u64,
+        name: Option<Arc<str>>,
+        to: Recipient<M>,
+    ) -> Self {
+        Self::queued(number, at, name, to, |_, _| Some(|msg, _: &HandlerSpan| msg))
+    }
+
+    /// The same, which gets the messages with their senders.
+    pub(crate) fn from_peer<M: PeerMessage>(number: u64, at: u64, to: Recipient<FromPeer<M>>) -> Self {
+        Self::queued(number, at, None, to, |from, _| {
+            let from = from.id()?.clone();
+            Some(|msg, _: &HandlerSpan| FromPeer { from, msg })
+        })
+    }
+
+    /// The same, which also gets the messages of unverified senders.
+    pub(crate) fn maybe_from_peer<M: PeerMessage>(number: u64, to: Recipient<MaybeFromPeer<M>>) -> Self {
+        Self::queued(number, 0, None, to, |from, _| {
+            let from = from.id().cloned();
+            Some(|msg, _: &HandlerSpan| MaybeFromPeer { from, msg })
+        })
+    }
+
+    /// Like [`from_peer`](Self::from_peer), but also gets the deadlines of requests.
+    pub(crate) fn requests<M: PeerMessage>(number: u64, at: u64, to: Recipient<Request<M>>) -> Self {
+        Self::queued(number, at, None, to, |from, deadline| {
+            let from = from.id()?.clone();
+            Some(move |msg, span: &HandlerSpan| Request { from, deadline, msg, span: span.clone() })
+        })
+    }
+
+    fn queued<M, T, W>(number: u64, at: u64, name: Option<Arc<str>>, to: Recipient<T>, wrap: Wrap<W>) -> Self
+    where
+        M: PeerMessage,
+        T: Handled,
+        W: FnOnce(M, &HandlerSpan) -> T + 'static,
+    {
+        let of = MessageType::of::<M>();
+        Self(Box::new(move |handlers, core| {
+            let queue = HandlerQueue::new(to, handlers.excess(core));
+            let deliver = to_queue(queue.clone(), wrap, SpanLabel::child(M::KIND, name.clone()));
+            let at = HandlerName { kind: M::KIND, number: at };
+            if !handlers.add(core, Route { number, name: at, of, queue: Some(queue.clone()), deliver }) {
+                return None;
+            }
+            let label = HandlerLabel { kind: M::KIND, name };
+            Some(Box::pin(pump::run(label, queue, core.clone())))
+        }))
+    }
+
+    /// A function that is called with the messages of one type that name the handler number `at`.
+    pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
+        number: u64,
+        at: u64,
+        label: SpanLabel,
+        call: Box<dyn FnMut(FromPeer<M>) + Send>,
+    ) -> Self {
+        let of = MessageType::of::<M>();
+        Self(Box::new(move |handlers, core| {
+            let name = HandlerName { kind: M::KIND, number: at };
+            let deliver = to_function(RefCell::new(call), label);
+            handlers.add(core, Route { number, name, of, queue: None, deliver });
+            None
+        }))
+    }
+
+    /// A handler of messages of one type with bodies.
+    pub(crate) fn upload<M: PeerMessage>(number: u64, at: u64, to: Recipient<Upload<M>>) -> Self {
+        let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
+        Self(Box::new(move |handlers, core| {
+            let uploads = &mut handlers.table.borrow_mut().uploads;
+            let first = uploads.get(&name).filter(|first| (first.is_open)());
+            if is_alike(core, first.map(|first| &first.of), &of) {
+                uploads.insert(name, Rc::new(UploadRoute::new(number, of, to)));
+            }
+            None
+        }))
+    }
+
+    /// Adds the handler to the table, and returns its pump, which the caller must spawn.
+    pub(crate) fn add_to(self, handlers: &Handlers, core: &Arc<Core>) -> Option<LocalTask> {
+        handlers.registrations.update(|count| count + 1);
+        (self.0)(handlers, core)
+    }
+}

@@ -1,0 +1,164 @@
+//! Packets on their way out. Each actor hands its own to the network at once, since another actor
+//! in between would cost a task switch for each packet. When the network takes no more, users'
+//! messages wait in their queue; a few packets of the membership are held, and Transport sends them
+//! first.
+
+use memberlist_protocol::wire::message::Message;
+
+use std::cell::RefCell;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
+
+use bytes::Bytes;
+use memberlist_protocol::gossip::{Gossip, Piggyback};
+use memberlist_protocol::membership::NodeId;
+
+use crate::actor_messages::ToDetector;
+use crate::metrics::DropReason;
+use crate::node_context::NodeLocal;
+use crate::node_context::held_packets::HeldPacket;
+use crate::runtime::{LogLine, log};
+use crate::send_queues::delivery::QueuedBroadcast;
+
+thread_local! {
+    /// The buffer in which packets are written. The nodes of a thread share it, since it is used
+    /// for one call only.
+    pub(crate) static OUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+impl NodeLocal {
+    /// Sends messages to one node, with gossip behind them. `run` is the instance that is meant, if
+    /// it is known. `report` is the sequence number of the ping in the packet: FailureDetector
+    /// learns if it cannot be sent.
+    pub(crate) fn send_messages(
+        &self,
+        to: SocketAddr,
+        run: u64,
+        messages: &[Message],
+        piggyback: Piggyback,
+        report: Option<u32>,
+    ) {
+        let mut gossip = self.gossip.borrow_mut();
+        let waits = !gossip.is_empty();
+        let limit = if waits { self.retransmit_limit() } else { 0 };
+        let ended = |ticket, end| QueuedBroadcast::sent(&self.counters, ticket, end);
+        match gossip.packet_with(messages, piggyback, limit, ended) {
+            Some(body) => {
+                messages.iter().for_each(|message| self.counters.sent(message));
+                self.send(to, run, body, report);
+            }
+            None => self.no_room(),
+        }
+        if waits {
+            self.show_len(&gossip);
+        }
+    }
+
+    /// Sets the metrics of the broadcast queue's length.
+    pub(crate) fn show_len(&self, gossip: &Gossip<QueuedBroadcast>) {
+        let (news, users) = gossip.len();
+        self.counters.broadcasts_queued.store((news + users) as u64, Relaxed);
+        self.counters.news_queued.store(news as u64, Relaxed);
+    }
+
+    /// Counts and logs a message that fits into no packet.
+    pub(crate) fn no_room(&self) {
+        self.counters.drop(DropReason::NoRoom);
+        log!(self, LogLine::NoRoom, warn, "no packet has room for a message: see udp_buffer_size");
+    }
+
+    /// Sends a packet with this body, for that instance if it is known. A packet that the network
+    /// does not take just now is held for a retry, if there is room for that.
+    pub(crate) fn send(&self, to: SocketAddr, run: u64, body: &[u8], report: Option<u32>) {
+        OUT.with_borrow_mut(|out| {
+            if !self.wrap(run, body, out) {
+                return;
+            }
+            let blocked = self.held_packets.borrow().is_blocked();
+            let sent = if blocked { Err(io::ErrorKind::WouldBlock.into()) } else { self.hand_over(to, out) };
+            let Err(error) = sent else { return };
+            if error.kind() == io::ErrorKind::WouldBlock {
+                let held = HeldPacket { to, bytes: Bytes::copy_from_slice(out), report };
+                if self.held_packets.borrow_mut().hold(held) {
+                    return;
+                }
+            }
+            self.not_sent(to, out, report, &error);
+        });
+    }
+
+    /// The same without a retry. Returns whether the network took the packet.
+    pub(crate) fn send_now(&self, to: SocketAddr, run: u64, body: &[u8]) -> bool {
+        OUT.with_borrow_mut(|out| {
+            self.wrap(run, body, out)
+                && self.hand_over(to, out).inspect_err(|error| self.not_sent(to, out, None, error)).is_ok()
+        })
+    }
+
+    /// Writes the packet around a body: label, encryption, checksum. Returns whether that worked.
+    pub(crate) fn wrap(&self, run: u64, body: &[u8], out: &mut Vec<u8>) -> bool {
+        let run = (run != NodeId::ANY_RUN).then_some(run);
+        let wrapped = self.codec().wrap(self.run(), run, body, out);
+        if let Err(error) = wrapped {
+            self.counters.drop(error);
+        }
+        wrapped.is_ok()
+    }
+
+    /// Hands a complete packet to the network.
+    fn hand_over(&self, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
+        self.hand_over_many(to, bytes, bytes.len()).map(drop)
+    }
+
+    /// Hands complete packets to the network that lie one behind the other, each `len` bytes long
+    /// but for the last, which may be shorter. Returns how many it took.
+    pub(crate) fn hand_over_many(&self, to: SocketAddr, bytes: &[u8], len: usize) -> io::Result<usize> {
+        let mut sent = self.endpoint.try_send_many(bytes, len, to);
+        if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {
+            // On Windows this is the answer to a packet that was sent to another host before.
+            sent = self.endpoint.try_send_many(bytes, len, to);
+        }
+        match &sent {
+            Ok(taken) => {
+                self.counters.packets_sent.fetch_add(*taken as u64, Relaxed);
+                self.counters.bytes_sent.fetch_add(bytes.len().min(taken * len) as u64, Relaxed);
+            }
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                self.held_packets.borrow_mut().block();
+            }
+            Err(_) => {}
+        }
+        sent
+    }
+
+    /// Counts, logs and reports a packet that was not sent.
+    fn not_sent(&self, to: SocketAddr, bytes: &[u8], report: Option<u32>, error: &io::Error) {
+        let len = bytes.len();
+        if error.kind() == io::ErrorKind::WouldBlock {
+            self.counters.drop(DropReason::WouldBlock);
+            log!(self, LogLine::WouldBlock, debug, %to, "packet not sent: the network takes no more just now");
+        } else {
+            self.counters.drop(DropReason::SendFailed);
+            log!(self, LogLine::NotSent, warn, %to, %error, len, "packet not sent");
+        }
+        if let Some(seq) = report {
+            self.command(ToDetector::SendFailed { seq });
+        }
+    }
+
+    /// Retries held packets, as far as the network takes them.
+    pub(crate) fn send_held(&self) {
+        loop {
+            let next = self.held_packets.borrow_mut().next();
+            let Some(held) = next else { return };
+            match self.hand_over(held.to, &held.bytes) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    self.held_packets.borrow_mut().put_back(held);
+                }
+                Err(error) => self.not_sent(held.to, &held.bytes, held.report, &error),
+                Ok(()) => {}
+            }
+        }
+    }
+}

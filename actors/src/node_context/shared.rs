@@ -1,0 +1,203 @@
+//! The parts of a node that any thread may use: the handle, and the program's threads that call it,
+//! share them with the actors.
+
+use std::net::SocketAddr;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use memberlist_protocol::membership::accusation::AccusationHistory;
+use memberlist_protocol::membership::{Evidence, Member, NodeId};
+use memberlist_protocol::wire::shared_state;
+
+use crate::actor_messages::{Addressed, Mailboxes, ToTransport};
+use crate::metrics::DropReason;
+use crate::public_types::SendError;
+use crate::runtime::{Core, InboxRefusal, LogLine, log};
+use crate::security::Credentials;
+use crate::send_queues::datagrams::{Target, UserDatagrams};
+use crate::send_queues::link::{Link, Links};
+
+/// The parts of one node that any thread may use.
+pub(crate) struct NodeShared {
+    pub(crate) core: Arc<Core>,
+    pub(crate) mailboxes: Mailboxes,
+    /// Users' messages that wait to be sent in datagrams.
+    pub(crate) datagrams: UserDatagrams,
+    /// The links to peers: users' messages that go over streams.
+    pub(crate) links: Links,
+    /// A reference count: each broadcast of this node that is still to be gossiped holds one more.
+    pub(crate) broadcasts: Arc<()>,
+    /// Keys, labels and encryption.
+    pub(crate) credentials: Credentials,
+    /// Dead members that other nodes list and this node's table does not, as of the last time that
+    /// they were asked.
+    pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
+    /// The accusations against members, and what became of them.
+    history: Mutex<AccusationHistory>,
+    /// The payload of this node's acks.
+    ping_payload: Mutex<Bytes>,
+    pub(crate) max_broadcast: AtomicUsize,
+    /// The last result of [`all_have_version_4`](Self::all_have_version_4), and the revision of its view.
+    all_have_version_4: Mutex<Option<(u64, bool)>>,
+    /// Whether the application decides on the admission of newcomers.
+    pub(crate) gated: bool,
+    /// The faults that a test injects into this node's network.
+    #[cfg(feature = "testing")]
+    pub(crate) faults: Option<crate::network::faulty::Faults>,
+}
+
+deref_to!(NodeShared.core: Core);
+
+impl NodeShared {
+    pub(crate) fn new(core: Core, credentials: Credentials, gated: bool) -> Self {
+        Self {
+            mailboxes: Mailboxes::new(&core.config),
+            datagrams: UserDatagrams::new(core.view().local().name()),
+            links: Links::new(core.config.total_queue_bytes),
+            broadcasts: Arc::default(),
+            credentials,
+            unmet: Mutex::default(),
+            history: Mutex::default(),
+            ping_payload: Mutex::default(),
+            max_broadcast: 0.into(),
+            all_have_version_4: Mutex::default(),
+            gated,
+            #[cfg(feature = "testing")]
+            faults: None,
+            core: Arc::new(core),
+        }
+    }
+
+    #[cfg(feature = "testing")]
+    pub(crate) fn with_faults(self, faults: Option<crate::network::faulty::Faults>) -> Self {
+        Self { faults, ..self }
+    }
+
+    /// Records that a stream from `seen` belongs to the peer at `addr`, and waits until the injected faults let
+    /// that peer through.
+    #[cfg(feature = "testing")]
+    pub(crate) async fn pass_injected_faults(&self, seen: SocketAddr, addr: SocketAddr) {
+        if let Some(faults) = &self.faults {
+            faults.met(seen, addr).await;
+        }
+    }
+
+    #[cfg(not(feature = "testing"))]
+    pub(crate) async fn pass_injected_faults(&self, _: SocketAddr, _: SocketAddr) {}
+
+    pub(crate) fn history(&self) -> MutexGuard<'_, AccusationHistory> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether an operator has declared that the member of that name is gone for good (a forced
+    /// leave), and it has not come back since.
+    pub(crate) fn is_declared_gone(&self, name: &str) -> bool {
+        let history = self.history();
+        let last = history.of(name).and_then(|why| why.accusations.last());
+        last.is_some_and(|(last, _)| last.evidence == Evidence::ForceLeave)
+    }
+
+    pub(crate) fn ping_payload(&self) -> MutexGuard<'_, Bytes> {
+        self.ping_payload.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a command for its actor. One that is refused because the inbox is full is counted and
+    /// logged.
+    pub(crate) fn command<T: Addressed>(&self, item: T) {
+        if T::inbox(&self.mailboxes).command(item) == Err(InboxRefusal::Busy) {
+            self.counters.drop(DropReason::InboxControl);
+            let item = kind_of::<T>();
+            log!(self, LogLine::InboxFull, warn, inbox = item, "an inbox is full: a message was refused");
+        }
+    }
+
+    /// Queues an update for its actor. Older ones that are dropped to make room are counted and logged.
+    pub(crate) fn news<T: Addressed>(&self, item: T) {
+        if T::inbox(&self.mailboxes).news(item) {
+            self.counters.drop(DropReason::InboxNews);
+            let item = kind_of::<T>();
+            log!(self, LogLine::InboxFull, warn, inbox = item, "an inbox is full: older news was dropped");
+        }
+    }
+
+    /// The link to a peer. For a new one, its PeerLink is started.
+    ///
+    /// # Errors
+    /// [`SendError`] for a peer that is not present, and for a node that leaves or has stopped.
+    pub(crate) fn link_to(&self, peer: &NodeId) -> Result<Arc<Link>, SendError> {
+        let (link, is_new) = self.links.to(self, peer)?;
+        if is_new {
+            let start = ToTransport::Link { peer: peer.clone() };
+            self.mailboxes.transport.insist(start).map_err(|_| SendError::Stopped)?;
+        }
+        Ok(link)
+    }
+
+    /// The longest message that a datagram has room for, in bytes. Not every network path carries it.
+    pub(crate) fn longest_datagram(&self) -> usize {
+        self.max_broadcast.load(Relaxed) + self.config.udp_buffer_size - self.config.packet_size()
+    }
+
+    /// Sends bytes without a type in a datagram.
+    pub(crate) fn cast(&self, to: &Target, bytes: &[u8]) -> Result<(), SendError> {
+        self.datagrams.push_bytes(to, bytes, self.max_broadcast.load(Relaxed), self.longest_datagram())
+    }
+
+    /// Checks that the cluster's wire protocol can name the type of a user's message.
+    pub(crate) fn check_kind(&self, kind: &'static str) -> Result<(), SendError> {
+        let known = kind.is_empty() || self.config.wire.has_typed_messages();
+        if known { Ok(()) } else { Err(SendError::Untyped(kind)) }
+    }
+
+    /// Returns whether this node and the member both have version 4 of the wire.
+    pub(crate) fn both_have_version_4(&self, member: &Member) -> bool {
+        [member, self.view.borrow().local()].iter().all(|node| self.config.wire.has_version_4(node.versions))
+    }
+
+    /// Returns whether all present members have version 4 of the wire. The result is cached, because each broadcast
+    /// needs it.
+    pub(crate) fn all_have_version_4(&self) -> bool {
+        let view = self.view();
+        let mut cached = self.all_have_version_4.lock().unwrap_or_else(PoisonError::into_inner);
+        cached.take_if(|(rev, _)| *rev != view.rev());
+        let has_it = |member: &Arc<Member>| self.config.wire.has_version_4(member.versions);
+        cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1
+    }
+
+    /// The longest message of a user, in bytes. HashiCorp's memberlist drops longer ones without
+    /// telling their sender.
+    pub(crate) fn max_message(&self) -> usize {
+        let has_keys = self.credentials.keyring.is_some();
+        // Also while nothing is encrypted: that may begin before the message leaves.
+        let max = self.config.wire.max_message(self.config.hashicorp_protocol, has_keys);
+        self.config.max_message_size.min(max)
+    }
+
+    /// The size limit of all shared states together, in bytes.
+    pub(crate) fn max_shares(&self) -> usize {
+        let state = self.config.max_state_size.min(self.config.wire.max_state());
+        self.config.max_shared_state.min(state / 2)
+    }
+
+    /// The size limit of the state under `key` if it is the only one, in bytes.
+    pub(crate) fn max_share(&self, key: &str) -> usize {
+        self.max_shares().saturating_sub(shared_state::OVERHEAD + key.len())
+    }
+
+    /// Closes all queues between the actors and their callers. Callers that wait get errors.
+    pub(crate) fn close(&self) {
+        self.closing.replace(true);
+        self.stopped.store(true, Relaxed);
+        self.mailboxes.close();
+        self.datagrams.close();
+        self.links.close(self);
+    }
+}
+
+/// The name of the message type of an inbox, for the log.
+fn kind_of<T>() -> &'static str {
+    let name = std::any::type_name::<T>();
+    name.rsplit("::").next().unwrap_or(name)
+}

@@ -1,0 +1,223 @@
+//! A wrapper that encodes a value as JSON, so that its type can change between releases.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::{Deref, DerefMut};
+
+use actix::dev::{MessageResponse, OneshotSender};
+use actix::{Actor, Message};
+use memberlist_protocol::wire::schema::trace::OPAQUE;
+use serde::de::{self, DeserializeOwned, SeqAccess, Visitor};
+use serde::ser::{self, SerializeStruct};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::public_types::peer_message::{Lane, PeerMessage};
+
+pub(crate) mod errors;
+mod writer;
+
+#[cfg(test)]
+mod tests;
+
+/// A value that is encoded as JSON, with the names of its fields. Use it for data that outlives a deploy.
+///
+/// The default encoding, bincode, is positional, so nodes refuse a type whose fields were added, removed or
+/// reordered. Inside `Json`, those changes follow serde's rules: `#[serde(default)]`, `alias`, `flatten`, `tag`,
+/// `untagged`, `skip_serializing_if` and `serde_json::Value` all work.
+///
+/// `Json<T>` can be a field of a message, a result, or a value of a [`SharedMap`](crate::SharedMap) or a
+/// [`SharedCell`](crate::SharedCell). If `T` is a [`PeerMessage`](trait@PeerMessage), then `Json<T>` is a message with
+/// the same `KIND`, lane and result. The result is JSON only if its own type is a `Json`.
+///
+/// ```
+/// use actix::Message;
+/// use actix_memberlist::{Json, PeerMessage, from_bytes, to_bytes};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Message, PeerMessage, Serialize, Deserialize)]
+/// #[rtype(result = "()")]
+/// #[peer_message(kind = "shop.Cart/1")]
+/// struct OldCart {
+///     items: Vec<String>,
+/// }
+///
+/// #[derive(Message, PeerMessage, Serialize, Deserialize)]
+/// #[rtype(result = "()")]
+/// #[peer_message(kind = "shop.Cart/1")]
+/// struct Cart {
+///     #[serde(default)]
+///     discount: u32,
+///     items: Vec<String>,
+/// }
+///
+/// let bytes = to_bytes(&Json(OldCart { items: vec!["tea".into()] }))?;
+/// let Json(cart) = from_bytes::<Json<Cart>>(&bytes)?;
+/// assert_eq!((cart.discount, cart.items.len()), (0, 1));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Changing the type
+///
+/// - A reader ignores fields that it does not know. If an older release reads a value and writes it again, those
+///   fields are lost, unless the type keeps them in a `#[serde(flatten)]` map.
+/// - A value that the reader cannot decode, for example because a required field is missing, is refused. The error
+///   names the cause and never quotes the value.
+/// - `T` and `Json<T>` are different types on the wire. Switching between them requires a new `KIND` or map name.
+///
+/// # Limits
+///
+/// Encoding fails with [`SendError::Encode`](crate::SendError::Encode) for:
+///
+/// - a float that is NaN or infinite (finite floats and 128-bit integers are read back exactly);
+/// - a map key that is not a string, a number, a `bool` or a unit variant;
+/// - more than 127 levels of arrays and objects;
+/// - a type that cannot read its own output, such as a `u128` inside `flatten` or `untagged`. The sender detects this
+///   by decoding its first value of each type, and a sample of the later ones.
+///
+/// As in any JSON, `Some(None)` and `Some(())` are read back as `None`, and bytes become an array of numbers. Keep
+/// large binary fields outside the wrapper. Do not use `Json` for map keys or set elements, because keys are compared
+/// by their bytes, which change when a field is added.
+///
+/// In a human-readable format, including another `Json`, the wrapper is transparent: it is written as `T`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[doc(alias = "schema evolution", alias = "self-describing")]
+pub struct Json<T>(pub T);
+
+impl<T> Json<T> {
+    /// Returns the wrapped value.
+    pub fn into_inner(self) -> T {
+        self.0
+    }
+}
+
+impl<T> From<T> for Json<T> {
+    fn from(value: T) -> Self {
+        Self(value)
+    }
+}
+
+impl<T> Deref for Json<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+impl<T> DerefMut for Json<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.0
+    }
+}
+
+impl<T: Message> Message for Json<T> {
+    type Result = T::Result;
+}
+
+impl<T: PeerMessage> PeerMessage for Json<T> {
+    const KIND: &'static str = T::KIND;
+    const LANE: Lane = T::LANE;
+}
+
+impl<A: Actor, M: Message<Result = Self>, T: 'static> MessageResponse<A, M> for Json<T> {
+    fn handle(self, _: &mut A::Context, reply: Option<OneshotSender<Self>>) {
+        if let Some(reply) = reply {
+            // The caller may have stopped waiting.
+            let _ = reply.send(self);
+        }
+    }
+}
+
+/// The first field in a binary format. Without it, the schema of `Json<T>` would match that of a `T` with one string
+/// field, which has the same `KIND` and would receive the JSON text as that string.
+const MARKER: char = 'J';
+
+const FIELDS: &[&str] = &["json_marker", "json_text"];
+
+impl<T: Serialize> Serialize for Json<T> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            return self.0.serialize(serializer);
+        }
+        // The length precedes the text, so the text needs a buffer of its own.
+        let text =
+            writer::to_vec(&self.0).map_err(|error| ser::Error::custom(errors::encoding::<T>(&error)))?;
+        let mut fields = serializer.serialize_struct(OPAQUE, FIELDS.len())?;
+        fields.serialize_field(FIELDS[0], &MARKER)?;
+        fields.serialize_field(FIELDS[1], &Text(&text))?;
+        fields.end()
+    }
+}
+
+/// Serializes as one byte string, where a plain slice would serialize each byte.
+struct Text<'a>(&'a [u8]);
+
+impl Serialize for Text<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            return T::deserialize(deserializer).map(Self);
+        }
+        deserializer.deserialize_struct(OPAQUE, FIELDS, FieldsVisitor(PhantomData))
+    }
+}
+
+struct FieldsVisitor<T>(PhantomData<T>);
+
+impl<'de, T: DeserializeOwned> Visitor<'de> for FieldsVisitor<T> {
+    type Value = Json<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value that was written as `Json`")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Result<Json<T>, A::Error> {
+        // Both fields are read before the marker is checked, so that the schema tracer sees both.
+        let (marker, parsed) = (fields.next_element()?, fields.next_element()?);
+        checked(marker, parsed)
+    }
+
+    // CBOR and some other binary formats write a struct as a map.
+    fn visit_map<A: de::MapAccess<'de>>(self, mut fields: A) -> Result<Json<T>, A::Error> {
+        let marker = fields.next_entry::<de::IgnoredAny, _>()?.map(|(_, marker)| marker);
+        let parsed = fields.next_entry::<de::IgnoredAny, _>()?.map(|(_, parsed)| parsed);
+        checked(marker, parsed)
+    }
+}
+
+fn checked<T, E: de::Error>(marker: Option<char>, parsed: Option<Parsed<T>>) -> Result<Json<T>, E> {
+    match (marker, parsed) {
+        (Some(MARKER), Some(Parsed(value))) => {
+            value.map(Json).map_err(|error| E::custom(errors::decoding::<T>(&error)))
+        }
+        _ => Err(E::custom(errors::not_json::<T>())),
+    }
+}
+
+/// The result of parsing the text in place, in the buffer of the outer format.
+struct Parsed<T>(serde_json::Result<T>);
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Parsed<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_byte_buf(TextVisitor(PhantomData))
+    }
+}
+
+struct TextVisitor<T>(PhantomData<T>);
+
+impl<T: DeserializeOwned> Visitor<'_> for TextVisitor<T> {
+    type Value = Parsed<T>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the bytes of a JSON text")
+    }
+
+    fn visit_bytes<E: de::Error>(self, text: &[u8]) -> Result<Parsed<T>, E> {
+        Ok(Parsed(serde_json::from_slice(text)))
+    }
+}

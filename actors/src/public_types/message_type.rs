@@ -1,0 +1,261 @@
+//! Descriptions of message types. The two ends of a link compare them, and so notice two types that
+//! share a KIND by mistake.
+
+use std::any::{TypeId, type_name};
+use std::collections::HashMap;
+use std::fmt;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use memberlist_protocol::wire::schema::compare::Mismatch;
+use memberlist_protocol::wire::schema::trace::Tracer;
+use memberlist_protocol::wire::schema::{Schema, Shape};
+use memberlist_protocol::wire::tagged_kind;
+use serde::de::DeserializeOwned;
+
+use crate::public_types::peer_message::PeerMessage;
+use crate::supervisor::{catch, lock};
+
+/// A type of messages: its name, its KIND, and the fields that it and its result have on the wire.
+///
+/// A test can hold a changed type against the one that nodes of the last release have:
+///
+/// ```
+/// # use actix::Message;
+/// # use actix_memberlist::{MessageType, PeerMessage};
+/// # use serde::{Deserialize, Serialize};
+/// #[derive(Message, Serialize, Deserialize)]
+/// #[rtype(result = "()")]
+/// struct Pay { from: u64, to: u64 }
+/// # impl PeerMessage for Pay { const KIND: &'static str = "pay/1"; }
+///
+/// #[derive(Message, Serialize, Deserialize)]
+/// #[rtype(result = "()")]
+/// struct NewPay { to: u64, from: u64 }
+/// # impl PeerMessage for NewPay { const KIND: &'static str = "pay/1"; }
+///
+/// let differs = MessageType::of::<Pay>().differs_from(&MessageType::of::<NewPay>());
+/// assert_eq!(differs.as_deref(), Some("`from` is written as number 1 and read as number 2"));
+/// ```
+#[derive(Clone)]
+pub struct MessageType(Arc<Described>);
+
+struct Described {
+    id: TypeId,
+    kind: &'static str,
+    name: &'static str,
+    schema: Schema,
+    is_envelope: bool,
+    bytes: Vec<u8>,
+    tagged_kind: Option<String>,
+}
+
+/// The types that this program has described.
+static KNOWN: Mutex<Option<HashMap<TypeId, MessageType>>> = Mutex::new(None);
+
+fn known() -> MutexGuard<'static, Option<HashMap<TypeId, MessageType>>> {
+    lock(&KNOWN)
+}
+
+/// The look-up of a type that was [described](MessageType::of) before.
+pub(crate) type FindType = fn() -> Option<MessageType>;
+
+impl MessageType {
+    /// The type `M`. Its fields are found by reading small values with its `Deserialize`. Fields that
+    /// this does not show are unknown, and match any other.
+    pub fn of<M: PeerMessage>() -> Self {
+        if let Some(known) = Self::find::<M>() {
+            return known;
+        }
+        let (name, message, result) = (type_name::<M>(), shape::<M>(), shape::<M::Result>());
+        let schema = Schema { name: name.into(), message, result };
+        let bytes = schema.to_bytes();
+        // As the other side reads it.
+        let schema = Schema::read(&bytes).unwrap_or(schema);
+        let (id, tagged_kind) = (TypeId::of::<M>(), tagged_kind::tag(M::KIND, &schema.message));
+        let new = Self(Arc::new(Described {
+            id,
+            kind: M::KIND,
+            is_envelope: M::IS_ENVELOPE,
+            name,
+            schema,
+            bytes,
+            tagged_kind,
+        }));
+        known().get_or_insert_default().entry(new.0.id).or_insert(new).clone()
+    }
+
+    /// The type `M`, if it is known.
+    pub(crate) fn find<M: PeerMessage>() -> Option<Self> {
+        known().as_ref()?.get(&TypeId::of::<M>()).cloned()
+    }
+
+    /// Returns a known type with this [tagged KIND](Self::tagged_kind).
+    pub(crate) fn with_tagged_kind(tagged: &[u8]) -> Option<Self> {
+        known().as_ref()?.values().find(|of| of.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
+    }
+
+    /// Returns the KIND with the fingerprint of the fields, or `None` if the KIND is too long for one.
+    pub(crate) fn tagged_kind(&self) -> Option<&str> {
+        self.0.tagged_kind.as_deref()
+    }
+
+    /// The name of the type, with its path.
+    pub fn name(&self) -> &'static str {
+        self.0.name
+    }
+
+    /// Its [`KIND`](PeerMessage::KIND).
+    pub fn kind(&self) -> &'static str {
+        self.0.kind
+    }
+
+    /// The reason why a node whose handler is for the type `served` refuses messages of this type, or
+    /// only requests; `None` if it accepts both. The KINDs are not compared.
+    pub fn differs_from(&self, served: &Self) -> Option<String> {
+        let Mismatch { message, result, .. } = self.0.schema.against(&served.0.schema);
+        message.map(|why| why.to_string()).or_else(|| Some(format!("in the result {}", result?)))
+    }
+
+    /// Returns the encoded description of the type's fields. Store or send it beside encoded values, so that a later
+    /// release can [check](Self::check_written_as) it before it decodes them.
+    pub fn description(&self) -> &[u8] {
+        &self.0.bytes
+    }
+
+    /// Checks that values of the type with this [`description`](Self::description) cannot be misread as this type.
+    /// Results of requests are not compared. An empty or unreadable description matches any type, because its writer
+    /// may be an earlier or a later release.
+    ///
+    /// # Errors
+    /// The first difference that would give a wrong value, with the name of the field.
+    pub fn check_written_as(&self, description: &[u8]) -> Result<(), String> {
+        if description == self.description() {
+            return Ok(());
+        }
+        let Ok(written) = Schema::read(description) else { return Ok(()) };
+        written.against(&self.0.schema).message.map_or(Ok(()), |difference| Err(difference.to_string()))
+    }
+
+    /// Whether both have the same fields, whatever the types are called.
+    pub fn is_like(&self, other: &Self) -> bool {
+        self.0.id == other.0.id || self.0.schema.against(&other.0.schema) == Mismatch::default()
+    }
+
+    /// Compares two versions of this type. One of them is its own schema.
+    pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
+        let mut mismatch = sent.against(served);
+        // In an `Option` that is always `None`, a missing last field would never be noticed.
+        if self.0.is_envelope
+            && let Some((sent, served)) = payloads(sent).zip(payloads(served))
+        {
+            mismatch.result = mismatch.result.or(sent.against(&served).result);
+        }
+        mismatch
+    }
+
+    pub(crate) fn id(&self) -> TypeId {
+        self.0.id
+    }
+
+    pub(crate) fn schema(&self) -> &Schema {
+        &self.0.schema
+    }
+}
+
+impl fmt::Debug for MessageType {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MessageType").field("name", &self.0.name).field("kind", &self.0.kind).finish()
+    }
+}
+
+/// Returns the schema of the payloads of an [envelope](PeerMessage::IS_ENVELOPE).
+fn payloads(envelope: &Schema) -> Option<Schema> {
+    let payload = |shape: &Shape| match shape {
+        Shape::Fields(fields) => match fields.last()? {
+            (_, Shape::Optional(payload)) => Some((**payload).clone()),
+            _ => None,
+        },
+        _ => None,
+    };
+    Some(Schema {
+        name: envelope.name.clone(),
+        message: payload(&envelope.message)?,
+        result: payload(&envelope.result)?,
+    })
+}
+
+/// The shape of a type, as far as it can be seen.
+pub(crate) fn shape<T: DeserializeOwned>() -> Shape {
+    let mut tracer = Tracer::default();
+    // After a panic of the type's `Deserialize` the rest is unknown.
+    while catch(|| tracer.pass::<T>()).unwrap_or(false) {}
+    tracer.shape()
+}
+
+#[cfg(test)]
+mod tests {
+    use actix::Message;
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    macro_rules! messages {
+        ($($name:ident $fields:tt -> $result:literal;)*) => {
+            $(
+                #[derive(Message, Serialize, Deserialize)]
+                #[rtype(result = $result)]
+                struct $name $fields
+                impl PeerMessage for $name { const KIND: &'static str = "a/1"; }
+            )*
+        };
+    }
+
+    messages! {
+        Add { a: u64, b: u64 } -> "u64";
+        Copied { a: u64, b: u64 } -> "u64";
+        Swapped { b: u64, a: u64 } -> "u64";
+        Other { x: u64, y: u64 } -> "u64";
+        Answers { a: u64, b: u64 } -> "String";
+        Panics { a: u64, b: Fragile } -> "()";
+    }
+
+    #[derive(Serialize)]
+    struct Fragile;
+
+    impl<'de> Deserialize<'de> for Fragile {
+        fn deserialize<D: serde::Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
+            panic!("it breaks")
+        }
+    }
+
+    #[test]
+    fn message_types_are_alike_if_their_fields_and_results_are() {
+        let add = MessageType::of::<Add>();
+        assert_eq!((add.kind(), add.name().ends_with("::Add")), ("a/1", true));
+        assert!(add.is_like(&add) && add.is_like(&MessageType::of::<Copied>()));
+        assert!(!add.is_like(&MessageType::of::<Other>()) && !add.is_like(&MessageType::of::<Answers>()));
+        assert_eq!(add.differs_from(&MessageType::of::<Other>()), None, "nobody can say that it is wrong");
+        assert_eq!(
+            add.differs_from(&MessageType::of::<Answers>()).as_deref(),
+            Some("in the result `it` is written as text and read as u64")
+        );
+    }
+
+    #[test]
+    fn description_of_swapped_fields_is_refused_and_a_missing_one_is_accepted() {
+        let add = MessageType::of::<Add>();
+        assert_eq!(add.check_written_as(MessageType::of::<Answers>().description()), Ok(()));
+        assert_eq!(add.check_written_as(&[]), Ok(()));
+        assert_eq!(
+            add.check_written_as(MessageType::of::<Swapped>().description()).unwrap_err(),
+            "`b` is written as number 1 and read as number 2"
+        );
+    }
+
+    #[test]
+    fn message_type_is_known_up_to_a_panic_of_its_deserialize() {
+        let panics = MessageType::of::<Panics>();
+        assert!(panics.differs_from(&MessageType::of::<Add>()).is_some_and(|why| why.contains("result")));
+        assert!(Panics { a: 1, b: Fragile }.a == 1);
+    }
+}

@@ -1,0 +1,81 @@
+//! Whether a replica should receive requests, and the checks that delay that after its start.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::public_types::join_state::JoinState;
+
+/// The answer for a readiness probe: see [`Cluster::readiness`](crate::Cluster::readiness).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Readiness {
+    /// The replica should receive requests.
+    Ready,
+    /// The node has not joined its cluster, is unreachable, or has left.
+    NotJoined(JoinState),
+    /// The [checks](ReadinessCheck) with these descriptions have not passed yet.
+    Waiting(Vec<String>),
+    /// A graceful shutdown or a leave has begun.
+    ShuttingDown,
+    /// The node has stopped.
+    Stopped,
+}
+
+impl Readiness {
+    /// Returns true for [`Ready`](Self::Ready).
+    pub fn is_ready(&self) -> bool {
+        *self == Self::Ready
+    }
+}
+
+impl fmt::Display for Readiness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Ready => f.write_str("ready"),
+            Self::NotJoined(state) => state.fmt(f),
+            Self::Waiting(checks) => write!(f, "waiting for {}", checks.join(", ")),
+            Self::ShuttingDown => f.write_str("shutting down"),
+            Self::Stopped => f.write_str("stopped"),
+        }
+    }
+}
+
+/// A condition that must be true once before a replica is ready: see
+/// [`Cluster::add_readiness_check`](crate::Cluster::add_readiness_check).
+///
+/// References to shared maps, sets, cells and counters convert into checks. So do references to keyed actors, to the
+/// session store and to a Raft voter.
+#[derive(Clone)]
+pub struct ReadinessCheck {
+    description: Arc<str>,
+    condition: Arc<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl ReadinessCheck {
+    /// Creates a check. The description completes "waiting for", as in "the database".
+    ///
+    /// Each probe calls `condition` until it returns true, so it must not block. If it needs the node, give it a
+    /// [`WeakCluster`](crate::WeakCluster), because the node keeps the check.
+    pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { description: description.into().into(), condition: Arc::new(condition) }
+    }
+
+    /// Returns whether the condition is true now.
+    pub fn passes(&self) -> bool {
+        (self.condition)()
+    }
+
+    pub(crate) fn description(&self) -> &str {
+        &self.description
+    }
+
+    pub(crate) fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.condition, &other.condition)
+    }
+}
+
+impl fmt::Debug for ReadinessCheck {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ReadinessCheck").field(&self.description).finish()
+    }
+}

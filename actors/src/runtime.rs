@@ -1,0 +1,167 @@
+//! The core of a node, which every part may use from any thread: settings, the view of the members, randomness, counters,
+//! the log, and events about the node itself.
+
+pub(crate) mod clock;
+pub(crate) mod inbox;
+pub(crate) mod last_contact;
+pub(crate) mod latest;
+pub(crate) mod logs;
+pub(crate) mod refused_peers;
+pub(crate) mod restarts;
+pub mod store;
+pub(crate) mod subscribers;
+pub(crate) mod tasks;
+pub(crate) mod thread;
+pub(crate) mod timers;
+pub(crate) mod trace_hook;
+pub(crate) mod user_thread;
+
+pub(crate) use self::clock::{after, now};
+pub(crate) use self::inbox::{Inbox, InboxRefusal, Reply, Timer, Wakeup, Wakeups};
+pub(crate) use self::latest::{Follower, Latest};
+pub(crate) use self::logs::{LogLine, Subject, log};
+pub(crate) use self::restarts::Restarts;
+pub(crate) use self::subscribers::{Pump, SubscriberQueue, Subscribing};
+pub(crate) use self::tasks::join_all;
+pub(crate) use self::user_thread::ThreadError;
+
+use std::panic::AssertUnwindSafe;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, Mutex};
+
+use memberlist_protocol::config::Config;
+use memberlist_protocol::membership::{Member, NodeId, View};
+use rand::rngs::Xoshiro256PlusPlus;
+
+use crate::metrics::{Counters, DropReason};
+use crate::public_types::trace_hook::TraceHook;
+use crate::public_types::{LinkEvent, NodeEvent, Pinged};
+use crate::runtime::clock::NodeClock;
+use crate::runtime::inbox::{BATCH, Item};
+use crate::runtime::last_contact::{ContactClock, TimeOfDay};
+use crate::runtime::logs::Logs;
+use crate::runtime::refused_peers::RefusedPeers;
+use crate::runtime::subscribers::Publisher;
+use crate::runtime::timers::Timers;
+use crate::test_hooks::fail_points::Hooks;
+
+/// The core of one node.
+pub(crate) struct Core {
+    pub(crate) config: Arc<Config>,
+    /// The members, as NodeState published them last.
+    pub(crate) view: Latest<View>,
+    pub(crate) counters: Counters,
+    pub(crate) logs: Arc<Logs>,
+    pub(crate) refused: RefusedPeers,
+    /// The random generator for code that may run on any thread.
+    pub(crate) shared_rng: Mutex<Xoshiro256PlusPlus>,
+    /// The entry points of tests.
+    pub(crate) hooks: Hooks,
+    pub(crate) trace_hook: Option<AssertUnwindSafe<Box<dyn TraceHook>>>,
+    pub(crate) clock: NodeClock,
+    /// Time limits for callers.
+    pub(crate) timers: Timers,
+    pub(crate) contact: ContactClock,
+    pub(crate) node_events: Publisher<NodeEvent>,
+    pub(crate) link_events: Publisher<LinkEvent>,
+    /// Answered probes.
+    pub(crate) pings: Publisher<Pinged>,
+    /// A flag that the node stops.
+    pub(crate) closing: Latest<bool>,
+    /// The same flag, for handles that outlive the node.
+    pub(crate) stopped: Arc<AtomicBool>,
+    numbers: AtomicU64,
+}
+
+impl Core {
+    pub(crate) fn new(
+        config: Arc<Config>,
+        view: View,
+        shared_rng: Xoshiro256PlusPlus,
+        hooks: Hooks,
+        timers: Timers,
+        time_of_day: TimeOfDay,
+    ) -> Self {
+        let view = Latest::new(view);
+        Self {
+            config,
+            counters: Counters::default(),
+            logs: Arc::new(Logs::new(view.follow())),
+            refused: RefusedPeers::default(),
+            view,
+            shared_rng: Mutex::new(shared_rng),
+            hooks,
+            trace_hook: None,
+            clock: NodeClock::start(),
+            timers,
+            contact: ContactClock::new(time_of_day),
+            node_events: Publisher::default(),
+            link_events: Publisher::default(),
+            pings: Publisher::default(),
+            closing: Latest::new(false),
+            stopped: Arc::default(),
+            numbers: 1.into(),
+        }
+    }
+
+    /// The current members.
+    pub(crate) fn view(&self) -> View {
+        self.view.borrow().clone()
+    }
+
+    /// A number that is unique within this node.
+    pub(crate) fn number(&self) -> u64 {
+        self.numbers.fetch_add(1, Relaxed)
+    }
+
+    /// The member with exactly this name and instance, if it is present.
+    pub(crate) fn present(&self, id: &NodeId) -> Option<Arc<Member>> {
+        let view = self.view.borrow();
+        view.get(id.name()).filter(|member| member.id == *id && member.state.is_present()).cloned()
+    }
+
+    /// Whether this node and a member send each other the time of their clocks. Both ends of a link
+    /// have to decide alike.
+    pub(crate) fn exchanges_clocks(&self, member: &Member) -> bool {
+        let wire = self.config.wire;
+        wire.has_version_3(member.versions) && wire.has_version_3(self.view.borrow().local().versions)
+    }
+
+    /// Random members that are present, besides this node.
+    pub(crate) fn some_others(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
+        let view = self.view();
+        view.roster().sample(count, rng, |m| m.state.is_present() && m.id != view.local().id)
+    }
+
+    /// The number of times that each broadcast is gossiped.
+    pub(crate) fn retransmit_limit(&self) -> u32 {
+        self.config.retransmit_limit(self.view.borrow().alive_count())
+    }
+
+    /// Publishes an event about a link.
+    pub(crate) fn link_event(&self, event: &LinkEvent) {
+        if !self.link_events.publish(event) {
+            self.counters.drop(DropReason::LinkUnheard);
+        }
+    }
+
+    /// Hands an actor the messages of one turn, at most [`BATCH`].
+    pub(crate) fn turn<T: Item>(&self, actor: &'static str, inbox: &Inbox<T>, mut handle: impl FnMut(T)) {
+        for _ in 0..BATCH {
+            let Some(item) = inbox.take() else { return };
+            self.hooks.fail_point(actor, item.kind());
+            handle(item);
+        }
+    }
+
+    /// Records an answer to a message sent at `sent`. Returns how long there had been none, if that was too long.
+    pub(crate) fn answered(&self, sent: std::time::Instant, members: usize) -> Option<std::time::Duration> {
+        self.contact.answered(sent, &self.config, members)
+    }
+
+    /// Records that another node answered just now.
+    pub(crate) fn record_contact(&self, members: usize) {
+        let _ = self.answered(now(), members);
+    }
+}

@@ -1,0 +1,500 @@
+//! The bounded inbox of an actor, which it reads instead of its mailbox: actix's mailbox starves timers when it is full. It
+//! lies outside of the actor, so messages that wait in it survive a restart.
+//!
+//! It has two priority classes, each with its own backpressure. Control comes first: acks, commands, and updates about this
+//! node itself. A command beyond the bound is refused. News is the rest; beyond its bounds the oldest item is dropped.
+
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+
+use futures_core::Stream;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, Sleep};
+
+use crate::metrics::InboxMetrics;
+use crate::public_types::SendError;
+use crate::supervisor::lock;
+
+/// The items that an actor takes in one turn, before other actors have theirs.
+pub(crate) const BATCH: usize = 64;
+
+/// The memory limit for the news of one inbox, in bytes.
+const MAX_NEWS_BYTES: usize = 8 << 20;
+
+/// The capacity that an empty queue keeps, in items. In a calm cluster one or two wait; the memory of a burst is given back,
+/// since a node has ten such queues.
+const IDLE_CAPACITY: usize = 4;
+
+/// The sender for the reply to a message. If it is dropped, the other side gets an error.
+pub(crate) type Reply<T> = oneshot::Sender<T>;
+
+/// A message whose kind has a name, in traces and fail points.
+pub(crate) trait Named {
+    /// The names of all kinds.
+    #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "tests go through all of them"))]
+    const KINDS: &'static [&'static str];
+
+    /// The name of this item's kind.
+    fn kind(&self) -> &'static str;
+}
+
+/// A message that can wait in an inbox.
+pub(crate) trait Item: Named + 'static {
+    /// The memory that it holds beyond its own size, about, in bytes.
+    fn weight(&self) -> usize {
+        0
+    }
+}
+
+impl From<InboxRefusal> for SendError {
+    fn from(refused: InboxRefusal) -> Self {
+        match refused {
+            InboxRefusal::Busy => Self::Full,
+            InboxRefusal::Closed => Self::Stopped,
+        }
+    }
+}
+
+/// The reason why an inbox refused an item.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum InboxRefusal {
+    /// The inbox is full.
+    Busy,
+    /// The node has stopped.
+    Closed,
+}
+
+struct Queues<T> {
+    control: VecDeque<T>,
+    news: VecDeque<T>,
+    news_bytes: usize,
+    /// The one accusation against this node itself that matters: that of the highest incarnation.
+    accusation: Option<(u32, T)>,
+    /// Whether the actor is to have a turn even if no item waits.
+    nudged: bool,
+    waker: Option<Waker>,
+    closed: bool,
+}
+
+/// The counters of an inbox.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    /// Items queued.
+    pub(crate) offered: AtomicU64,
+    /// Items given to the actor.
+    pub(crate) taken: AtomicU64,
+    /// News dropped to make room for newer.
+    pub(crate) dropped: AtomicU64,
+    /// Items refused for want of room.
+    pub(crate) refused: AtomicU64,
+    /// Accusations that gave way to one of a higher incarnation.
+    pub(crate) coalesced: AtomicU64,
+}
+
+/// The inbox of one actor.
+pub(crate) struct Inbox<T> {
+    queues: Mutex<Queues<T>>,
+    max_control: usize,
+    max_news: usize,
+    pub(crate) traffic: Traffic,
+}
+
+impl<T: Item> Inbox<T> {
+    pub(crate) fn new(max_control: usize, max_news: usize) -> Arc<Self> {
+        let queues = Queues {
+            control: VecDeque::new(),
+            news: VecDeque::new(),
+            news_bytes: 0,
+            accusation: None,
+            nudged: false,
+            waker: None,
+            closed: false,
+        };
+        Arc::new(Self { queues: Mutex::new(queues), max_control, max_news, traffic: Traffic::default() })
+    }
+
+    /// Queues control. A refused item is dropped, and with it its [`Reply`].
+    pub(crate) fn command(&self, item: T) -> Result<(), InboxRefusal> {
+        self.control(item, self.max_control)
+    }
+
+    /// Queues control without a bound. This is for items that only this process can cause, so no peer can multiply them.
+    pub(crate) fn insist(&self, item: T) -> Result<(), InboxRefusal> {
+        self.control(item, usize::MAX)
+    }
+
+    fn control(&self, item: T, max: usize) -> Result<(), InboxRefusal> {
+        let mut queues = lock(&self.queues);
+        if queues.closed {
+            return Err(InboxRefusal::Closed);
+        }
+        if queues.control.len() >= max {
+            drop(queues);
+            count(&self.traffic.refused);
+            return Err(InboxRefusal::Busy);
+        }
+        queues.control.push_back(item);
+        self.wake(queues);
+        Ok(())
+    }
+
+    /// Queues news. Returns true if older news was dropped for it.
+    pub(crate) fn news(&self, item: T) -> bool {
+        let mut queues = lock(&self.queues);
+        if queues.closed {
+            return false;
+        }
+        queues.news_bytes += item.weight();
+        queues.news.push_back(item);
+        let mut old = Vec::new();
+        while queues.news.len() > self.max_news
+            || (queues.news_bytes > MAX_NEWS_BYTES && queues.news.len() > 1)
+        {
+            let Some(oldest) = queues.news.pop_front() else { break };
+            queues.news_bytes -= oldest.weight();
+            old.push(oldest);
+        }
+        self.wake(queues);
+        self.traffic.dropped.fetch_add(old.len() as u64, Ordering::Relaxed);
+        !old.is_empty()
+    }
+
+    /// Queues an accusation against this node itself. Of several, only the one with the highest incarnation is kept.
+    pub(crate) fn accusation(&self, incarnation: u32, item: T) {
+        let mut queues = lock(&self.queues);
+        if queues.closed {
+            return;
+        }
+        match &queues.accusation {
+            Some((known, _)) if *known >= incarnation => {
+                drop(queues);
+                count(&self.traffic.offered);
+                count(&self.traffic.coalesced);
+            }
+            waiting => {
+                if waiting.is_some() {
+                    count(&self.traffic.coalesced);
+                }
+                queues.accusation = Some((incarnation, item));
+                self.wake(queues);
+            }
+        }
+    }
+
+    /// Gives the actor a turn without an item.
+    pub(crate) fn nudge(&self) {
+        let mut queues = lock(&self.queues);
+        queues.nudged = true;
+        let waker = queues.waker.take();
+        drop(queues);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// The next item, in the order accusation, control, news.
+    pub(crate) fn take(&self) -> Option<T> {
+        let mut queues = lock(&self.queues);
+        queues.nudged = false;
+        let accusation = queues.accusation.take().map(|(_, item)| item);
+        let item = accusation.or_else(|| next(&mut queues.control)).or_else(|| {
+            let item = next(&mut queues.news)?;
+            queues.news_bytes -= item.weight();
+            Some(item)
+        });
+        drop(queues);
+        if item.is_some() {
+            count(&self.traffic.taken);
+        }
+        item
+    }
+
+    /// Takes control that cannot wait for its turn: each item that is `wanted`, whatever waits before it.
+    pub(crate) fn take_early(&self, wanted: impl Fn(&T) -> bool) -> VecDeque<T> {
+        let mut queues = lock(&self.queues);
+        if !queues.control.iter().any(&wanted) {
+            return VecDeque::new();
+        }
+        let (early, rest): (VecDeque<T>, _) =
+            std::mem::take(&mut queues.control).into_iter().partition(wanted);
+        queues.control = rest;
+        drop(queues);
+        self.traffic.taken.fetch_add(early.len() as u64, Ordering::Relaxed);
+        early
+    }
+
+    /// Closes the inbox and drops all items, so that callers which wait for a reply get an error.
+    pub(crate) fn close(&self) {
+        let mut queues = lock(&self.queues);
+        queues.closed = true;
+        let rest =
+            (std::mem::take(&mut queues.control), std::mem::take(&mut queues.news), queues.accusation.take());
+        drop(queues);
+        drop(rest);
+    }
+
+    /// The counters, and the number of waiting items.
+    pub(crate) fn metrics(&self) -> InboxMetrics {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        InboxMetrics {
+            offered: read(&self.traffic.offered),
+            taken: read(&self.traffic.taken),
+            dropped: read(&self.traffic.dropped),
+            coalesced: read(&self.traffic.coalesced),
+            refused: read(&self.traffic.refused),
+            waiting: self.len() as u64,
+        }
+    }
+
+    /// The number of waiting items.
+    pub(crate) fn len(&self) -> usize {
+        let queues = lock(&self.queues);
+        queues.control.len() + queues.news.len() + usize::from(queues.accusation.is_some())
+    }
+
+    fn is_ready(&self, waker: &Waker) -> bool {
+        let mut queues = lock(&self.queues);
+        let has_items = !queues.control.is_empty() || !queues.news.is_empty() || queues.accusation.is_some();
+        if has_items || queues.nudged {
+            return true;
+        }
+        keep_waker(&mut queues.waker, waker);
+        false
+    }
+
+    fn wake(&self, mut queues: MutexGuard<'_, Queues<T>>) {
+        let waker = queues.waker.take();
+        drop(queues);
+        count(&self.traffic.offered);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+/// Stores a waker. Mostly it is the one that is there, and nothing is cloned.
+pub(crate) fn keep_waker(place: &mut Option<Waker>, waker: &Waker) {
+    match place {
+        Some(known) => known.clone_from(waker),
+        none => *none = Some(waker.clone()),
+    }
+}
+
+/// The first item of a queue.
+fn next<T>(queue: &mut VecDeque<T>) -> Option<T> {
+    let item = queue.pop_front()?;
+    if queue.is_empty() && queue.capacity() > IDLE_CAPACITY {
+        *queue = VecDeque::new();
+    }
+    Some(item)
+}
+
+fn count(counter: &AtomicU64) {
+    counter.fetch_add(1, Ordering::Relaxed);
+}
+
+/// The start of a turn: items wait, the inbox was nudged, or the timer is due.
+pub(crate) struct Wakeup;
+
+/// The timer of an actor, for a turn without new items.
+#[derive(Clone, Default)]
+pub(crate) struct Timer(Rc<Cell<Option<Instant>>>);
+
+impl Timer {
+    /// Sets the time of the next turn, or none.
+    pub(crate) fn set(&self, due: Option<std::time::Instant>) {
+        self.0.set(due.map(Instant::from_std));
+    }
+}
+
+/// Another source of turns, such as a socket: it returns true when it is ready.
+pub(crate) type ReadyCheck = Box<dyn FnMut(&mut Context<'_>) -> bool>;
+
+/// The turns of one actor, as a stream that never ends. It is the only future in the actor's context, since actix polls all
+/// of them whenever it polls one.
+pub(crate) struct Wakeups<T> {
+    inbox: Arc<Inbox<T>>,
+    timer: Timer,
+    armed: Option<Instant>,
+    sleep: Pin<Box<Sleep>>,
+    other: Option<ReadyCheck>,
+    had_turn: bool,
+}
+
+impl<T: Item> Wakeups<T> {
+    /// Turns for the items of `inbox`, at the times of `timer`, and when `other` is ready.
+    pub(crate) fn new(inbox: Arc<Inbox<T>>, timer: Timer, other: Option<ReadyCheck>) -> Self {
+        let sleep = Box::pin(tokio::time::sleep_until(Instant::now()));
+        Self { inbox, timer, armed: None, sleep, other, had_turn: false }
+    }
+
+    fn is_ready(&mut self, cx: &mut Context<'_>) -> bool {
+        self.is_due(cx) | self.inbox.is_ready(cx.waker()) | self.other.as_mut().is_some_and(|ready| ready(cx))
+    }
+
+    fn is_due(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(due) = self.timer.0.get() else { return false };
+        if self.armed != Some(due) {
+            self.armed = Some(due);
+            self.sleep.as_mut().reset(due);
+        }
+        // The timer has a resolution of a millisecond, and may be due while the clock is not yet.
+        self.sleep.as_mut().poll(cx).is_ready() && {
+            self.armed = None;
+            true
+        }
+    }
+}
+
+impl<T: Item> Stream for Wakeups<T> {
+    type Item = Wakeup;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Wakeup>> {
+        let this = &mut *self;
+        if !this.is_ready(cx) {
+            this.had_turn = false;
+            return Poll::Pending;
+        }
+        if std::mem::take(&mut this.had_turn) {
+            // Other actors first.
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        this.had_turn = true;
+        Poll::Ready(Some(Wakeup))
+    }
+}
+
+/// Makes the enum of an actor's messages, each with its name in traces and fail points. The actor's
+/// inbox comes first.
+macro_rules! messages {
+    (
+        $(#[$about:meta])* $type:ident $(=> $inbox:ident)?;
+        $( $(#[$doc:meta])* $name:literal $variant:ident $(($content:ty))? $({ $($field:ident: $of:ty),* })?, )*
+    ) => {
+        $(#[$about])*
+        pub(crate) enum $type {
+            $( $(#[$doc])* $variant $(($content))? $({ $($field: $of),* })?, )*
+        }
+
+        impl Named for $type {
+            const KINDS: &'static [&'static str] = &[$($name),*];
+
+            fn kind(&self) -> &'static str {
+                match self { $(Self::$variant { .. } => $name),* }
+            }
+        }
+
+        $(impl Addressed for $type {
+            fn inbox(mailboxes: &Mailboxes) -> &Inbox<Self> {
+                &mailboxes.$inbox
+            }
+        })?
+    };
+}
+pub(crate) use messages;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Named for Vec<u8> {
+        const KINDS: &'static [&'static str] = &["bytes"];
+        fn kind(&self) -> &'static str {
+            "bytes"
+        }
+    }
+
+    impl Item for Vec<u8> {
+        fn weight(&self) -> usize {
+            self.len()
+        }
+    }
+
+    fn item(n: u8) -> Vec<u8> {
+        vec![n]
+    }
+
+    fn all(inbox: &Inbox<Vec<u8>>) -> Vec<u8> {
+        std::iter::from_fn(|| inbox.take()).map(|item| item[0]).collect()
+    }
+
+    #[test]
+    fn inbox_gives_the_accusation_first_then_control_then_news() {
+        let inbox = Inbox::new(8, 8);
+        inbox.news(item(1));
+        inbox.command(item(2)).unwrap();
+        inbox.accusation(7, item(3));
+        assert_eq!(all(&inbox), [3, 2, 1]);
+    }
+
+    #[test]
+    fn inbox_that_is_nudged_gives_one_turn_without_an_item() {
+        let inbox = Inbox::new(8, 8);
+        inbox.nudge();
+        assert!(inbox.is_ready(Waker::noop()));
+        assert!(all(&inbox).is_empty());
+        assert!(!inbox.is_ready(Waker::noop()));
+    }
+
+    #[test]
+    fn inbox_drops_the_oldest_news_beyond_its_bound() {
+        let inbox = Inbox::new(8, 3);
+        let dropped: Vec<bool> = (0..5).map(|n| inbox.news(item(n))).collect();
+        assert_eq!(dropped, [false, false, false, true, true]);
+        assert_eq!(all(&inbox), [2, 3, 4]);
+        assert_eq!(inbox.traffic.dropped.load(Ordering::Relaxed), 2);
+    }
+
+    #[test]
+    fn inbox_news_is_bounded_in_bytes_too() {
+        let inbox = Inbox::new(8, 1000);
+        for _ in 0..20 {
+            inbox.news(vec![0; 1 << 20]);
+        }
+        assert_eq!(inbox.len(), MAX_NEWS_BYTES >> 20);
+    }
+
+    #[test]
+    fn inbox_frees_the_memory_of_a_burst_once_it_is_handled() {
+        let inbox = Inbox::new(100, 100);
+        for n in 0..100 {
+            inbox.news(item(n));
+            inbox.command(item(n)).unwrap();
+        }
+        let room = |inbox: &Inbox<Vec<u8>>| {
+            let queues = lock(&inbox.queues);
+            (queues.control.capacity(), queues.news.capacity())
+        };
+        assert_eq!(all(&inbox).len(), 200);
+        assert!(room(&inbox).0 <= IDLE_CAPACITY && room(&inbox).1 <= IDLE_CAPACITY, "{:?}", room(&inbox));
+        inbox.news(item(1));
+        assert_eq!(all(&inbox), [1]);
+        assert!(room(&inbox).1 > 0, "what a calm cluster needs stays");
+    }
+
+    #[test]
+    fn inbox_refuses_commands_when_it_is_full_or_closed() {
+        let inbox = Inbox::new(2, 3);
+        assert_eq!([1, 2, 3].map(|n| inbox.command(item(n))), [Ok(()), Ok(()), Err(InboxRefusal::Busy)]);
+        inbox.close();
+        assert_eq!(inbox.command(item(4)), Err(InboxRefusal::Closed));
+        assert_eq!(inbox.len(), 0);
+    }
+
+    #[test]
+    fn inbox_keeps_the_accusation_with_the_highest_incarnation() {
+        let inbox = Inbox::new(2, 3);
+        for (incarnation, n) in [(5, 1), (9, 2), (7, 3)] {
+            inbox.accusation(incarnation, item(n));
+        }
+        assert_eq!(all(&inbox), [2]);
+        assert_eq!(inbox.traffic.coalesced.load(Ordering::Relaxed), 2);
+        assert_eq!(inbox.traffic.offered.load(Ordering::Relaxed), 3);
+    }
+}

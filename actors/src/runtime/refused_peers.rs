@@ -1,0 +1,133 @@
+//! The peers whose packets and streams this node refuses, with the reasons: a short list for operators.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use memberlist_protocol::util::text;
+
+use crate::runtime::{Subject, now};
+use crate::supervisor::lock;
+
+/// The most peers in the list. Beyond it, the one that was refused least often is removed.
+const MOST: usize = 64;
+
+/// The time for which a refusal stays in the list.
+const LATELY: Duration = Duration::from_secs(3600);
+
+/// The shortest time between two updates of a reason, since one peer may be refused thousands of times
+/// a second.
+const EXPLAINED: Duration = Duration::from_secs(1);
+
+/// A peer whose packets or streams this node has refused within the last hour
+/// ([`Cluster::refused_peers`](crate::Cluster::refused_peers)).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RefusedPeer {
+    /// Its host.
+    pub host: IpAddr,
+    /// Its port, unless only streams of it are known, each of which has another one.
+    pub port: Option<u16>,
+    /// Its name, if it has sent one.
+    pub name: Option<String>,
+    /// The difference between its settings and those of this node, and what to check.
+    pub why: String,
+    /// The number of refusals.
+    pub times: u64,
+    /// The time of the last refusal.
+    pub last: Instant,
+}
+
+impl fmt::Display for RefusedPeer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(name) = &self.name {
+            write!(f, "{} at ", text::name(name))?;
+        }
+        match self.port {
+            Some(port) => write!(f, "{}", std::net::SocketAddr::new(self.host, port))?,
+            None => write!(f, "{}", self.host)?,
+        }
+        write!(f, ", refused {} times: {}", self.times, self.why)
+    }
+}
+
+struct Entry {
+    who: Subject,
+    peer: RefusedPeer,
+    explained: Instant,
+}
+
+/// The list of refused peers.
+#[derive(Default)]
+pub(crate) struct RefusedPeers(Mutex<Vec<Entry>>);
+
+impl RefusedPeers {
+    /// Adds a refusal.
+    pub(crate) fn note(&self, who: &Subject, why: impl FnOnce() -> String) {
+        let (host, port, name) = match who {
+            Subject::At(addr) => (addr.ip(), Some(addr.port()), None),
+            Subject::Host(ip) => (*ip, None, None),
+            Subject::Node(name, addr) => (addr.ip(), Some(addr.port()), Some(&**name)),
+            Subject::Source(_) | Subject::Messages(..) | Subject::Kind(_) | Subject::Map(..) => return,
+        };
+        let now = now();
+        let mut known = lock(&self.0);
+        if let Some(entry) = known.iter_mut().find(|entry| entry.who == *who) {
+            if now.saturating_duration_since(entry.explained) >= EXPLAINED {
+                (entry.peer.why, entry.explained) = (why(), now);
+            }
+            entry.peer.times += 1;
+            entry.peer.last = now;
+            return;
+        }
+        if known.len() == MOST {
+            let rarest =
+                known.iter().enumerate().min_by_key(|(_, entry)| (entry.peer.times, entry.peer.last));
+            let rarest = rarest.map(|(place, _)| place);
+            rarest.map(|place| known.swap_remove(place));
+        }
+        let name = name.map(str::to_owned);
+        let peer = RefusedPeer { host, port, name, why: why(), times: 1, last: now };
+        known.push(Entry { who: who.clone(), peer, explained: now });
+    }
+
+    /// The peers that were refused within the last hour, the one that was refused most often first.
+    pub(crate) fn list(&self) -> Vec<RefusedPeer> {
+        let now = now();
+        let mut known = lock(&self.0);
+        known.retain(|entry| now.saturating_duration_since(entry.peer.last) < LATELY);
+        let mut peers: Vec<_> = known.iter().map(|entry| entry.peer.clone()).collect();
+        drop(known);
+        peers.sort_by_key(|peer| std::cmp::Reverse(peer.times));
+        peers
+    }
+
+    /// The peers that were refused within that time.
+    pub(crate) fn lately(&self, time: Duration) -> Vec<Subject> {
+        let now = now();
+        let known = lock(&self.0);
+        let lately = known.iter().filter(|entry| now.saturating_duration_since(entry.peer.last) < time);
+        lately.map(|entry| entry.who.clone()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn refused_peers_keep_the_most_frequent_ones_in_a_flood() {
+        let peers = RefusedPeers::default();
+        let own = Subject::Host(Ipv4Addr::new(10, 0, 0, 9).into());
+        (0..10).for_each(|_| peers.note(&own, || "its key is another one".to_owned()));
+        for i in 0..10_000_u32 {
+            peers.note(&Subject::Host(Ipv4Addr::from_bits(i).into()), String::new);
+        }
+        let listed = peers.list();
+        assert_eq!(listed.len(), MOST);
+        assert_eq!(listed[0].to_string(), "10.0.0.9, refused 10 times: its key is another one");
+    }
+}

@@ -1,0 +1,90 @@
+//! Restarts of the background tasks and helper actors of a node.
+//!
+//! Unlike the node's main actors, these run on various threads and end at various times, so they are not children of
+//! its supervisor. They use its backoff, but never give up: membership works without them, so they must not stop the node.
+
+use std::sync::Arc;
+
+use actix::dev::channel::AddressReceiver;
+use actix::{Actor, Context, Supervised};
+use memberlist_protocol::restart::{PanicHistory, RestartDecision, RestartEscalation, RestartPolicy};
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+use super::{Core, LogLine, log, logs, now};
+use crate::metrics::DropReason;
+use crate::metrics::actor_names::BACKGROUND;
+use crate::public_types::NodeEvent;
+use crate::supervisor::{CatchPanic, catch};
+
+/// The panics of one task or actor so far.
+pub(crate) struct Restarts {
+    core: Arc<Core>,
+    name: &'static str,
+    escalation: RestartEscalation,
+    history: PanicHistory,
+    panics: u32,
+}
+
+impl Restarts {
+    pub(crate) fn new(core: &Arc<Core>, name: &'static str) -> Self {
+        let policy =
+            RestartPolicy { enabled: true, delayed_before_all: u32::MAX, ..core.config.restarts.clone() };
+        let (escalation, history) = (RestartEscalation::new(policy), PanicHistory::default());
+        Self { core: core.clone(), name, escalation, history, panics: 0 }
+    }
+
+    /// Runs a task again after each panic, until it returns. State that must survive a panic belongs to the closure.
+    pub(crate) async fn run_task(mut self, mut task: impl AsyncFnMut()) {
+        while let Err(panic) = CatchPanic(Box::pin(task())).await {
+            self.report_and_wait(panic).await;
+        }
+    }
+
+    /// Runs an actor until its last address is dropped. After a panic, the same instance continues with the next message.
+    pub(crate) async fn run_actor<A>(mut self, actor: A, mailbox: AddressReceiver<A>)
+    where
+        A: Actor<Context = Context<A>> + Supervised,
+    {
+        let mut context = Context::with_receiver(mailbox).into_future(actor);
+        while let Err(panic) = CatchPanic(&mut context).await {
+            self.report_and_wait(panic).await;
+            // This drops the actor's futures, which may panic again.
+            let _ = catch(|| context.restart());
+        }
+    }
+
+    /// Spawns [`run_actor`](Self::run_actor) on the current arbiter.
+    #[expect(clippy::disallowed_methods, reason = "the task catches and reports its panics")]
+    pub(crate) fn spawn_actor<A>(self, actor: A, mailbox: AddressReceiver<A>)
+    where
+        A: Actor<Context = Context<A>> + Supervised,
+    {
+        drop(actix_rt::spawn(self.run_actor(actor, mailbox)));
+    }
+
+    async fn report_and_wait(&mut self, panic: String) {
+        self.panics = self.panics.saturating_add(1);
+        let (core, task, nth) = (&self.core, self.name, self.panics);
+        core.counters.restarted(BACKGROUND);
+        core.counters.drop(DropReason::Panicked);
+        // The application's log subscriber may be what has panicked.
+        let _ = catch(|| {
+            let panic = logs::text(&panic);
+            log!(core, LogLine::Panicked(task), error, task, %panic, nth, "background task panicked; restarting it");
+        });
+        core.node_events.publish(&NodeEvent::Restarted { actor: task, panic, nth });
+        match self.escalation.panicked(&mut self.history, now()) {
+            RestartDecision::After(backoff) => sleep(backoff).await,
+            _ => yield_now().await,
+        }
+    }
+}
+
+/// Runs a task that cannot be restarted, on a thread that the node's supervisor does not cover. Logs and counts its panic.
+pub(crate) async fn report_panic(core: Arc<Core>, task: &'static str, future: impl Future<Output = ()>) {
+    if let Err(panic) = CatchPanic(Box::pin(future)).await {
+        core.counters.drop(DropReason::Panicked);
+        log!(core, LogLine::Panicked(task), error, task, panic = %logs::text(panic), "a task panicked");
+    }
+}

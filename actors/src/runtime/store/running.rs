@@ -1,0 +1,83 @@
+//! The store of a running node, on a thread of its own.
+
+use std::io;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use tokio::time::timeout;
+
+use super::{Store, StorePlace};
+use crate::runtime::ThreadError;
+use crate::runtime::user_thread::UserThread;
+
+pub(crate) struct RunningStore {
+    place: String,
+    access: Access,
+}
+
+enum Access {
+    Thread(UserThread<Box<dyn Store>>),
+    #[cfg(feature = "testing")]
+    Memory(super::MemoryStore),
+}
+
+impl RunningStore {
+    /// Starts the thread, if it needs one.
+    pub(crate) fn start(place: StorePlace) -> io::Result<Self> {
+        let (place, access) = match place {
+            StorePlace::Thread { thread_name, place, store } => {
+                (place, Access::Thread(UserThread::start(thread_name, store)?))
+            }
+            #[cfg(feature = "testing")]
+            StorePlace::Memory(store) => ("memory".to_owned(), Access::Memory(store)),
+        };
+        Ok(Self { place, access })
+    }
+
+    pub(crate) fn place(&self) -> &str {
+        &self.place
+    }
+
+    /// The system time, in seconds since 1970.
+    pub(crate) fn wall(&self) -> u64 {
+        match &self.access {
+            Access::Thread(_) => {
+                SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
+            }
+            #[cfg(feature = "testing")]
+            Access::Memory(store) => store.wall(),
+        }
+    }
+
+    pub(crate) async fn load(&self, within: Duration) -> Result<Option<Vec<u8>>, ThreadError> {
+        let load = async {
+            match &self.access {
+                Access::Thread(thread) => thread.run(|store, _| Ok(store.load()?)).await,
+                #[cfg(feature = "testing")]
+                Access::Memory(store) => Ok(store.load().await?),
+            }
+        };
+        timeout(within, load).await.unwrap_or(Err(ThreadError::Late(within)))
+    }
+
+    /// Saves a record. Dropping the future does not cancel this.
+    pub(crate) async fn save(&self, record: Bytes) -> Result<(), ThreadError> {
+        match &self.access {
+            Access::Thread(thread) => thread.run(move |store, _| Ok(store.save(&record)?)).await,
+            #[cfg(feature = "testing")]
+            Access::Memory(store) => Ok(store.save(&record).await?),
+        }
+    }
+
+    /// Like [`save`](Self::save), but encodes the record on the store's thread.
+    pub(crate) async fn save_with(
+        &self,
+        encode: impl FnOnce() -> Vec<u8> + Send + 'static,
+    ) -> Result<(), ThreadError> {
+        match &self.access {
+            Access::Thread(thread) => thread.run(move |store, _| Ok(store.save(&encode())?)).await,
+            #[cfg(feature = "testing")]
+            Access::Memory(store) => Ok(store.save(&encode()).await?),
+        }
+    }
+}

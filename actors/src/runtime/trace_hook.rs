@@ -1,0 +1,64 @@
+//! Calls to the application's [`TraceHook`], with its panics contained.
+
+use std::sync::Arc;
+
+use memberlist_protocol::trace_context::TraceContext;
+
+use super::{Core, LogLine, log, logs};
+use crate::public_types::Sender;
+use crate::public_types::handler_span::HandlerSpan;
+use crate::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook};
+use crate::supervisor::catch;
+
+/// Describes the spans of one handler.
+pub(crate) struct SpanLabel {
+    pub(crate) kind: &'static str,
+    pub(crate) name: Option<Arc<str>>,
+    pub(crate) relation: SpanRelation,
+}
+
+impl SpanLabel {
+    pub(crate) fn child(kind: &'static str, name: Option<Arc<str>>) -> Self {
+        Self { kind, name, relation: SpanRelation::Child }
+    }
+}
+
+impl Core {
+    /// Returns the caller's trace context.
+    #[inline]
+    pub(crate) fn inject_trace(&self) -> Option<TraceContext> {
+        self.call_hook(|hook| hook.inject()).flatten()
+    }
+
+    /// Creates the span for a message that has arrived with `context`.
+    pub(crate) fn extract_trace(
+        &self,
+        context: TraceContext,
+        label: &SpanLabel,
+        from: &Sender,
+        is_request: bool,
+    ) -> HandlerSpan {
+        let span = self.call_hook(|hook| {
+            let node = self.view.borrow().local().id.clone();
+            let relation = if context.is_sampled() { label.relation } else { SpanRelation::Child };
+            let (kind, name, from) = (label.kind, label.name.as_deref(), from.id());
+            hook.extract(&IncomingTrace { context, relation, kind, name, is_request, from, node: &node })
+        });
+        span.map_or(HandlerSpan::NONE, HandlerSpan::new)
+    }
+
+    #[inline]
+    fn call_hook<T>(&self, call: impl FnOnce(&dyn TraceHook) -> T) -> Option<T> {
+        let hook = &*self.trace_hook.as_ref()?.0;
+        catch(|| call(hook)).inspect_err(|panic| self.log_hook_panic(panic)).ok()
+    }
+
+    #[cold]
+    fn log_hook_panic(&self, panic: &str) {
+        // The application's subscriber may be what has panicked.
+        let _ = catch(|| {
+            let panic = logs::text(panic);
+            log!(self, LogLine::TraceHookPanicked, warn, %panic, "trace hook panicked; message is not traced");
+        });
+    }
+}

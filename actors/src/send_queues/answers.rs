@@ -1,0 +1,121 @@
+//! The answer to a peer's request, from its handler back to the peer.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::link::AnswerKind;
+use memberlist_protocol::wire::native as codec;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::public_types::{AskError, readable};
+use crate::supervisor::catch;
+
+/// The answer of a node that is still to come.
+pub(crate) type PendingAnswer<'a, A> = (NodeId, Pin<Box<dyn Future<Output = A> + Send + 'a>>);
+
+/// Removes and returns the first answer that is ready.
+pub(crate) fn poll_first<A>(
+    pending: &mut Vec<PendingAnswer<'_, A>>,
+    cx: &mut Context<'_>,
+) -> Poll<(NodeId, A)> {
+    for i in 0..pending.len() {
+        if let Poll::Ready(answer) = pending[i].1.as_mut().poll(cx) {
+            return Poll::Ready((pending.swap_remove(i).0, answer));
+        }
+    }
+    Poll::Pending
+}
+
+/// The result of a handler, or the reason why there is none.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum HandlerResult {
+    /// The handler's result, as bytes.
+    Reply(Bytes),
+    /// The handler has stopped or panicked.
+    HandlerGone,
+    /// The result cannot be encoded, or is too large; the text says why.
+    Unfit(String),
+}
+
+impl HandlerResult {
+    /// A handler's result as bytes, if they are not more than `max`.
+    pub(crate) fn encode<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {
+        let mut out = Vec::new();
+        // serde and `Drop` call the user's code.
+        let encoded = catch(|| {
+            // As a tuple, because `R` may also be a message, which is described to peers only after its first check.
+            let encoded = codec::encode_payload(&result, &mut out)
+                .and_then(|()| readable::check::<(R,)>(&out).map(drop));
+            drop(result);
+            encoded
+        });
+        match encoded {
+            Ok(Ok(())) if out.len() <= max => Self::Reply(out.into()),
+            Ok(Ok(())) => Self::Unfit(format!("the reply has {} bytes; at most {max} fit", out.len())),
+            Ok(Err(why)) | Err(why) => Self::Unfit(why),
+        }
+    }
+
+    /// The kind and the bytes of the answer, as they are sent.
+    pub(crate) fn split(self) -> (AnswerKind, Bytes) {
+        match self {
+            Self::Reply(bytes) => (AnswerKind::Reply, bytes),
+            Self::HandlerGone => (AnswerKind::HandlerGone, Bytes::new()),
+            Self::Unfit(why) => (AnswerKind::Unfit, Bytes::from(why)),
+        }
+    }
+}
+
+/// The answer as the sender of the request gets it.
+pub(crate) fn decode(how: AnswerKind, payload: Bytes) -> Result<Bytes, AskError> {
+    match how {
+        AnswerKind::Reply => Ok(payload),
+        AnswerKind::HandlerGone => Err(AskError::HandlerGone),
+        AnswerKind::Unfit => {
+            let why = String::from_utf8_lossy(&payload[..payload.len().min(200)]);
+            Err(AskError::Reply(why.chars().filter(|c| !c.is_control()).collect()))
+        }
+    }
+}
+
+/// The receiver of handlers' answers, which sends them back to the peer. It is called from any
+/// thread, and does not block.
+pub(crate) trait AnswerSink: Send + Sync {
+    fn answer(&self, question: u64, answered: HandlerResult);
+}
+
+/// The pending answer to one request. If it is dropped, the peer learns that the handler is gone.
+pub(crate) struct Answer {
+    to: Option<Arc<dyn AnswerSink>>,
+    question: u64,
+}
+
+impl Answer {
+    pub(crate) fn new(to: Arc<dyn AnswerSink>, question: u64) -> Self {
+        Self { to: Some(to), question }
+    }
+
+    pub(crate) fn send(mut self, answered: HandlerResult) {
+        if let Some(to) = self.to.take() {
+            to.answer(self.question, answered);
+        }
+    }
+
+    /// Drops the pending answer without sending one: the receipt tells the peer what became of its
+    /// request.
+    pub(crate) fn discard(mut self) {
+        self.to = None;
+    }
+}
+
+impl Drop for Answer {
+    fn drop(&mut self) {
+        if let Some(to) = self.to.take() {
+            to.answer(self.question, HandlerResult::HandlerGone);
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! Links: reliable messages between two nodes over streams, with acknowledgements, retries and
+//! backpressure.
+//!
+//! ```text
+//!   Peer::send ──► Link: queue, requests  ──► outbound ═════ connection ═════► inbound: serving ──► handlers
+//! ```
+//!
+//! Each connection is a task of its own. The queue belongs to the link and outlives its connections.
+
+mod actor_messages;
+pub(crate) mod budget;
+pub(crate) mod links;
+pub(crate) mod losses;
+pub(crate) mod message;
+pub(crate) mod peer_clock;
+pub(crate) mod peer_queue;
+pub(crate) mod types;
+
+pub(crate) use self::actor_messages::ToLink;
+pub(crate) use self::links::Links;
+pub(crate) use self::message::{MessageKind, OutboundMessage};
+pub(crate) use self::peer_queue::Link;
+pub use self::peer_queue::LinkStatus;
+pub(crate) use self::types::ReceivedTypes;

@@ -1,0 +1,65 @@
+//! The log lines about messages that were not delivered, where the sender does not learn which peer
+//! has not got them: broadcasts, and messages of a `Recipient`, which has no way to return an
+//! error.
+
+use std::fmt::Display;
+
+use memberlist_protocol::link::{Carrier, Limits};
+use memberlist_protocol::membership::NodeId;
+
+use super::message::{LostMessage, MessageKind};
+use crate::metrics::DropReason;
+use crate::public_types::{Cause, NotSent, SendError};
+use crate::runtime::{Core, LogLine, Subject, log, logs};
+use crate::send_queues::delivery::{DeliveryReport, is_refusal};
+
+/// Logs that a message of `len` bytes was not delivered, if its sender does not learn that.
+pub(super) fn log_lost(
+    core: &Core,
+    to: &NodeId,
+    limits: Option<Limits>,
+    (lost, len): (&LostMessage, usize),
+    report: &DeliveryReport,
+) {
+    let why = lost.why;
+    match (lost.what, report) {
+        (MessageKind::Tell(name), DeliveryReport::Log) => message(core, to, name.kind, &why),
+        (MessageKind::Broadcast, _) if is_refusal(why) => match limits {
+            Some(limits) if why == NotSent::Never(Cause::TooLarge) => {
+                let max = limits.over(Carrier::Bulk).max(limits.over(Carrier::Main));
+                broadcast(core, to, &SendError::TooLarge { len, max });
+            }
+            _ => broadcast(core, to, &why),
+        },
+        _ => {}
+    }
+}
+
+/// Counts a broadcast that could not be queued for a member. Returns its outcome.
+pub(crate) fn not_queued(core: &Core, to: &NodeId, error: &SendError) -> NotSent {
+    core.counters.drop(DropReason::Undelivered);
+    let why = NotSent::Never(match error {
+        SendError::TooLarge { .. } => Cause::TooLarge,
+        SendError::Gone => Cause::PeerDead,
+        SendError::Leaving | SendError::Stopped => Cause::Stopped,
+        _ => Cause::Busy,
+    });
+    if is_refusal(why) {
+        broadcast(core, to, error);
+    }
+    why
+}
+
+/// Logs that a member has refused a broadcast.
+fn broadcast(core: &Core, to: &NodeId, why: &dyn Display) {
+    let who = Subject::Messages("broadcasts", to.shared_name().clone());
+    let (member, why) = (logs::node(to), logs::text(why));
+    log!(core, LogLine::BroadcastRefused.of(who), warn, %member, "a member has not taken a broadcast: {why}");
+}
+
+/// Logs that a message of a `Recipient` for a peer is lost.
+pub(crate) fn message(core: &Core, to: &NodeId, kind: &'static str, why: &dyn Display) {
+    let who = Subject::Messages(kind, to.shared_name().clone());
+    let (peer, why) = (logs::node(to), logs::text(why));
+    log!(core, LogLine::RecipientLost.of(who), warn, kind, %peer, "a message to the Recipient of a peer is lost: {why}");
+}

@@ -1,0 +1,135 @@
+//! One message of a link, from its queue to its outcome.
+
+use std::time::Instant;
+
+use bytes::Bytes;
+use memberlist_protocol::config::Config;
+use memberlist_protocol::link::{DeliveryOutcome, Hello, Lane, Limits, ReceivedRange, Welcome};
+use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::handler_name::{HandlerName, NameRoom};
+use memberlist_protocol::wire::link as frames;
+use memberlist_protocol::wire::link::{ClockFrame, Frame};
+use memberlist_protocol::wire::message::Receipt;
+
+use super::peer_clock::PeerClock;
+use crate::public_types::message_type::FindType;
+use crate::public_types::{Cause, NotSent};
+use crate::send_queues::delivery::DeliveryReport;
+
+/// The kind of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum MessageKind {
+    /// A message for this handler, without an answer; an empty KIND means bytes without a type.
+    Tell(HandlerName<'static>),
+    /// A request for this handler, whose sender waits for the answer until then.
+    Ask(HandlerName<'static>, Instant),
+    /// A broadcast, whose bytes begin with an address.
+    Broadcast,
+}
+
+impl MessageKind {
+    /// Appends the frame of a message that is sent at that time, without its payload of `len`
+    /// bytes. A request says until when it may begin: by the clock of the peer if that is known,
+    /// else by the time that is left. `room` is for the handler's name.
+    pub(crate) fn begin_frame(
+        self,
+        (lane, number): (Lane, u64),
+        len: usize,
+        at: Instant,
+        clock: Option<&PeerClock>,
+        room: &mut NameRoom,
+        out: &mut Vec<u8>,
+    ) {
+        let what = match (self, clock) {
+            (Self::Tell(name), _) => frames::MessageKind::Tell(name.write(room)),
+            (Self::Ask(name, until), Some(clock)) => {
+                let (kind, until) = (name.write(room), clock.at(until));
+                return ClockFrame::Request { lane, number, kind, until, payload: &[] }.begin(len, out);
+            }
+            (Self::Ask(name, until), None) => {
+                let within = until.saturating_duration_since(at).as_millis();
+                frames::MessageKind::Ask(name.write(room), u32::try_from(within).unwrap_or(u32::MAX))
+            }
+            (Self::Broadcast, _) => frames::MessageKind::Broadcast,
+        };
+        frames::begin(&Frame::Message { lane, number, what, payload: &[] }, len, out);
+    }
+}
+
+/// A message that waits in a link, and the report to its sender.
+pub(crate) struct OutboundMessage {
+    pub(crate) what: MessageKind,
+    /// Its type, if it has one.
+    pub(super) of: Option<FindType>,
+    pub(crate) bytes: Bytes,
+    pub(crate) report: DeliveryReport,
+    /// Boxed, so that queues stay small when tracing is off.
+    pub(super) trace: Option<Box<TraceContext>>,
+    /// The time at which its kind was paused while it waited, in seconds since its link was made.
+    pub(super) paused: Option<u32>,
+}
+
+impl OutboundMessage {
+    pub(crate) fn new(what: MessageKind, bytes: Bytes, report: DeliveryReport) -> Self {
+        Self { what, of: None, bytes, report, trace: None, paused: None }
+    }
+
+    /// The same message, with its type.
+    pub(crate) fn of(self, of: Option<FindType>) -> Self {
+        Self { of, ..self }
+    }
+
+    pub(crate) fn traced(self, trace: Option<TraceContext>) -> Self {
+        Self { trace: trace.map(Box::new), ..self }
+    }
+
+    pub(crate) fn trace(&self) -> Option<TraceContext> {
+        self.trace.as_deref().copied()
+    }
+
+    pub(super) fn ended(self, lane: Lane, outcome: Result<(), NotSent>) -> EndedMessage {
+        let Self { what, of, bytes, report, .. } = self;
+        let outcome = outcome.map_err(|why| Box::new(LostMessage { what, of, why }));
+        EndedMessage { lane, bytes: bytes.len(), report, outcome }
+    }
+}
+
+/// A message whose outcome is known.
+pub(super) struct EndedMessage {
+    pub(super) lane: Lane,
+    pub(super) bytes: usize,
+    pub(super) report: DeliveryReport,
+    pub(super) outcome: Result<(), Box<LostMessage>>,
+}
+
+/// The reason why a message was not delivered, with the data for the log.
+pub(super) struct LostMessage {
+    pub(super) why: NotSent,
+    pub(super) what: MessageKind,
+    pub(super) of: Option<FindType>,
+}
+
+/// Messages whose outcome is to be reported once no lock is held.
+pub(super) type EndedMessages = Vec<EndedMessage>;
+
+/// The outcome of a message, as its sender gets it.
+pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
+    let never = |cause| Err(NotSent::Never(cause));
+    match settled {
+        DeliveryOutcome::Receipt(Receipt::Taken) => Ok(()),
+        DeliveryOutcome::Receipt(Receipt::NoHandler) => never(Cause::NoHandler),
+        DeliveryOutcome::Receipt(Receipt::Busy) => never(Cause::Busy),
+        DeliveryOutcome::Receipt(Receipt::NotMe) => never(Cause::PeerDead),
+        DeliveryOutcome::Receipt(Receipt::Undecodable) => never(Cause::Undecodable),
+        DeliveryOutcome::InDoubt => Err(NotSent::Unknown(Cause::LinkLost)),
+        DeliveryOutcome::Unsent => never(Cause::LinkLost),
+    }
+}
+
+/// The welcome that is assumed for a peer without acknowledgements: the delivery of messages that
+/// were under way is unknown.
+pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
+    let heard = |next| ReceivedRange { next, refused: Vec::new() };
+    let lanes = hello.lanes.iter().map(|sent| heard((sent.first == sent.next).then_some(sent.next)));
+    Welcome { lanes: lanes.collect(), limits: Limits::of(config) }
+}

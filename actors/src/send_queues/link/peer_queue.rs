@@ -1,0 +1,518 @@
+//! The queue of messages for one peer. Users' threads fill it, the node's thread empties it, and it
+//! outlives connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+use std::time::{Duration, Instant};
+
+use memberlist_protocol::config::Config;
+use memberlist_protocol::link::{
+    Carrier, DeliveryOutcome, InvalidAck, Lane, Limits, LinkSender, SendBufferFull,
+};
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::message::Receipt;
+use tokio::sync::Notify;
+
+use super::budget::QueueBudget;
+use super::losses;
+use super::message::{EndedMessage, EndedMessages, MessageKind, OutboundMessage};
+use super::peer_clock::PeerClock;
+use crate::metrics::{DropReason, up};
+use crate::public_types::{Cause, LinkEvent, NotSent, SendError};
+use crate::runtime::inbox::keep_waker;
+use crate::runtime::{Core, Inbox, now};
+use crate::send_queues::delivery::DeliveryReport;
+use crate::send_queues::link::ToLink;
+
+mod handshake;
+mod mismatches;
+mod pauses;
+mod requests;
+
+use handshake::fitting;
+use requests::{PendingRequests, end_message, fail_requests};
+
+/// The room in the inbox of a link's actor, in messages.
+const INBOX: usize = 64;
+
+/// The state of one of the two connections of a link.
+#[derive(Default)]
+struct LinkConnection {
+    /// Wakes the task of the connection.
+    waker: Option<Waker>,
+    /// Whether that task runs, and whether the connection is up.
+    running: bool,
+    up: bool,
+    /// Whether PeerLink was told that the connection is wanted.
+    asked: bool,
+    /// The number of the last connection of this kind that the peer has welcomed.
+    welcomed: u64,
+    /// Whether something was acknowledged since PeerLink has last looked.
+    progress: bool,
+}
+
+impl LinkConnection {
+    /// Notes that the connection is wanted. Returns whether PeerLink has to be told.
+    fn ask(&mut self) -> bool {
+        !self.up && !std::mem::replace(&mut self.asked, true)
+    }
+}
+
+/// The state of a peer's link: [`Peer::status`](crate::Peer::status).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LinkStatus {
+    /// The time since which the connection for ordered messages has been up; `None` while there is
+    /// none.
+    pub active_since: Option<Instant>,
+    /// The last round trip over it.
+    pub rtt: Option<Duration>,
+    /// The address at its other end.
+    pub remote: Option<SocketAddr>,
+    /// Messages that wait, or are not acknowledged yet.
+    pub queued: usize,
+    /// Their bytes.
+    pub queued_bytes: usize,
+    /// Messages that a handler's queue at the peer has taken.
+    pub sent: u64,
+    /// Messages that have not got through, or of which that is not known.
+    pub dropped: u64,
+}
+
+struct LinkState {
+    out: LinkSender<OutboundMessage>,
+    requests: PendingRequests,
+    /// The number of the next answer.
+    answers: u64,
+    connections: [LinkConnection; 2],
+    /// The number of the last connection.
+    connection: u64,
+    /// The longest messages that the peer accepts, once they are known.
+    limits: Option<Limits>,
+    /// The peer's clock, if the peer sends readings of it.
+    clock: Option<PeerClock>,
+    /// The kinds that the peer has paused.
+    paused: Vec<Box<str>>,
+    /// The KINDs under which the peer serves another type.
+    differing: BTreeSet<&'static str>,
+    /// Whether the PeerLink of the link was started, and the reason for which it has to end the
+    /// link.
+    started: bool,
+    gone: Option<Cause>,
+    ended: Option<Cause>,
+    status: LinkStatus,
+}
+
+/// The link to one peer.
+pub(crate) struct Link {
+    pub(crate) peer: NodeId,
+    /// The number of the link; later links of this node have higher ones.
+    pub(crate) number: u64,
+    pub(crate) inbox: Arc<Inbox<ToLink>>,
+    state: Mutex<LinkState>,
+    /// The time at which the link was made.
+    since: Instant,
+    max_requests: usize,
+    /// Notified when there may be room again.
+    pub(crate) room: Notify,
+    /// Room for the messages of all links.
+    budget: Arc<QueueBudget>,
+}
+
+impl Link {
+    pub(super) fn new(peer: NodeId, number: u64, config: &Config, budget: Arc<QueueBudget>) -> Self {
+        let state = LinkState {
+            out: LinkSender::new(config.peer_queue_depth, config.peer_queue_bytes),
+            requests: PendingRequests::new(),
+            answers: 0,
+            connections: Default::default(),
+            connection: 0,
+            limits: None,
+            clock: None,
+            paused: Vec::new(),
+            differing: BTreeSet::new(),
+            started: false,
+            gone: None,
+            ended: None,
+            status: LinkStatus::default(),
+        };
+        let inbox = Inbox::new(INBOX, INBOX);
+        Self {
+            peer,
+            number,
+            inbox,
+            state: Mutex::new(state),
+            since: now(),
+            max_requests: config.peer_queue_depth,
+            room: Notify::new(),
+            budget,
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LinkState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a message, unless there is no room, which is the sender's backpressure: then its
+    /// report comes back.
+    pub(crate) fn send(
+        &self,
+        core: &Core,
+        lane: Lane,
+        outbound: OutboundMessage,
+    ) -> Result<(), (SendError, DeliveryReport)> {
+        let room = outbound.report.queue_bytes(outbound.bytes.len());
+        if !self.budget.take(room) {
+            return Err((SendError::Full, outbound.report));
+        }
+        let len = outbound.bytes.len();
+        let queued = self.queue(lane, outbound);
+        match &queued {
+            Ok(lane) => core.counters.lanes[*lane as usize].queued(len),
+            Err(_) => self.budget.give_back(room),
+        }
+        queued.map(drop)
+    }
+
+    fn queue(&self, lane: Lane, outbound: OutboundMessage) -> Result<Lane, (SendError, DeliveryReport)> {
+        let mut state = self.lock();
+        if let Some(cause) = state.ended {
+            let error = if cause == Cause::Stopped { SendError::Stopped } else { SendError::Gone };
+            return Err((error, outbound.report));
+        }
+        if matches!(outbound.report, DeliveryReport::Ask(_)) && state.requests.len() >= self.max_requests {
+            state.requests.retain(|_, reply| !reply.is_closed());
+            if state.requests.len() >= self.max_requests {
+                return Err((SendError::Full, outbound.report));
+            }
+        }
+        let len = outbound.bytes.len();
+        let lane = match state.limits.map(|limits| fitting(lane, len, limits)) {
+            Some(Err(max)) => return Err((SendError::TooLarge { len, max }, outbound.report)),
+            Some(Ok(lane)) => lane,
+            None => lane,
+        };
+        let pushed = if state.is_paused(outbound.what) {
+            state.out.push_paused(lane, OutboundMessage { paused: Some(self.second(now())), ..outbound }, len)
+        } else {
+            state.out.push(lane, outbound, len)
+        };
+        pushed.map_err(|(SendBufferFull, outbound)| (SendError::Full, outbound.report))?;
+        let connection = &mut state.connections[lane.carrier() as usize];
+        let waker = connection.waker.take();
+        let ask = connection.ask();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+        if ask {
+            let _ = self.inbox.insist(ToLink::Wanted(lane.carrier()));
+        }
+        Ok(lane)
+    }
+
+    /// Whether that connection has nothing to do: no message waits or is unacknowledged, no request
+    /// waits for its answer.
+    pub(crate) fn is_idle(&self, carrier: Carrier) -> bool {
+        let state = self.lock();
+        let answered = state.requests.is_empty() && state.paused.is_empty();
+        state.out.is_empty(carrier) && (carrier == Carrier::Bulk || answered)
+    }
+
+    /// Whether every message that was sent over that connection is acknowledged.
+    pub(crate) fn is_acknowledged(&self, carrier: Carrier) -> bool {
+        self.lock().out.is_settled(carrier)
+    }
+
+    pub(crate) fn is_up(&self, carrier: Carrier) -> bool {
+        self.lock().connections[carrier as usize].up
+    }
+
+    /// Whether that connection has something to do. If not, the next message asks PeerLink for a
+    /// connection again.
+    pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
+        let mut state = self.lock();
+        // Answers come over the main connection, and so does the end of a pause.
+        let awaited = carrier == Carrier::Main && !(state.requests.is_empty() && state.paused.is_empty());
+        let wanted = state.ended.is_none() && (awaited || !state.out.is_empty(carrier));
+        state.connections[carrier as usize].asked &= wanted;
+        wanted
+    }
+
+    pub(crate) fn is_ended(&self) -> bool {
+        self.lock().ended.is_some()
+    }
+
+    /// Notes that its PeerLink starts. Returns whether there was none before.
+    pub(crate) fn start(&self) -> bool {
+        !std::mem::replace(&mut self.lock().started, true)
+    }
+
+    /// Notes that the task of a connection is about to run. Returns whether there was none before.
+    pub(crate) fn begin(&self, carrier: Carrier) -> bool {
+        !std::mem::replace(&mut self.lock().connections[carrier as usize].running, true)
+    }
+
+    pub(crate) fn is_running(&self, carrier: Carrier) -> bool {
+        self.lock().connections[carrier as usize].running
+    }
+
+    /// Whether something was acknowledged over that connection since the last call.
+    pub(crate) fn has_progressed(&self, carrier: Carrier) -> bool {
+        std::mem::take(&mut self.lock().connections[carrier as usize].progress)
+    }
+
+    /// Notes that the peer is gone. It is kept here as well as sent to PeerLink, whose restart must
+    /// not lose it.
+    pub(crate) fn leave(&self, cause: Cause) {
+        self.lock().gone.get_or_insert(cause);
+        let _ = self.inbox.insist(ToLink::Gone);
+    }
+
+    /// The reason for which PeerLink is to end the link, if there is one.
+    pub(crate) fn gone(&self) -> Option<Cause> {
+        self.lock().gone
+    }
+
+    /// The longest messages that the peer accepts, once they are known.
+    pub(crate) fn limits(&self) -> Option<Limits> {
+        self.lock().limits
+    }
+
+    pub(crate) fn status(&self) -> LinkStatus {
+        let state = self.lock();
+        let (queued, queued_bytes) = state.out.held();
+        LinkStatus { queued, queued_bytes, ..state.status.clone() }
+    }
+
+    /// Notes that a connection has ended.
+    pub(crate) fn down(&self, carrier: Carrier) {
+        let mut state = self.lock();
+        let connection = &mut state.connections[carrier as usize];
+        let LinkConnection { welcomed, progress, .. } = std::mem::take(connection);
+        *connection = LinkConnection { welcomed, progress, ..LinkConnection::default() };
+        if carrier == Carrier::Main {
+            (state.status.active_since, state.status.rtt) = (None, None);
+            state.resume_all();
+        }
+    }
+
+    /// Passes the next messages to `write` until that returns false. `waker` is woken when there
+    /// are more, if there were none.
+    pub(crate) fn next(
+        &self,
+        carrier: Carrier,
+        waker: &Waker,
+        mut write: impl FnMut(Lane, u64, &OutboundMessage) -> bool,
+    ) {
+        let mut state = self.lock();
+        let LinkState { out, requests, connections, ended, .. } = &mut *state;
+        if ended.is_some() {
+            return;
+        }
+        let (mut asked, mut any) = (false, false);
+        while let Some((lane, number, outbound)) = out.next(carrier) {
+            any = true;
+            if let DeliveryReport::Ask(reply) = &mut outbound.report
+                && let Some(reply) = reply.take()
+            {
+                requests.insert((lane, number), reply);
+                asked = true;
+            }
+            if !write(lane, number, outbound) {
+                break;
+            }
+        }
+        if !any {
+            // While the task has something to write it looks again by itself. To be woken costs the
+            // sender a system call.
+            keep_waker(&mut connections[carrier as usize].waker, waker);
+        }
+        // Answers come over the main connection, whichever way the requests go.
+        let ask = asked && connections[Carrier::Main as usize].ask();
+        drop(state);
+        if ask {
+            let _ = self.inbox.insist(ToLink::Wanted(Carrier::Main));
+        }
+    }
+
+    /// Waits until something is to be written over that connection, or the link has ended.
+    pub(crate) async fn waits(&self, carrier: Carrier) {
+        std::future::poll_fn(|cx| {
+            let mut state = self.lock();
+            if state.ended.is_some() || state.out.has_next(carrier) {
+                return Poll::Ready(());
+            }
+            state.connections[carrier as usize].waker = Some(cx.waker().clone());
+            Poll::Pending
+        })
+        .await;
+    }
+
+    /// Applies an acknowledgement of the peer. Returns whether it covers anything new.
+    pub(crate) fn acknowledged(
+        &self,
+        core: &Core,
+        lane: Lane,
+        next: u64,
+        refused: &[(u64, Receipt)],
+    ) -> Result<bool, InvalidAck> {
+        self.update(core, |state, ended| {
+            let LinkState { out, requests, .. } = state;
+            out.acked(lane, next, refused, |outbound, at, settled| {
+                end_message(ended, requests, outbound, at, settled);
+            })?;
+            state.connections[lane.carrier() as usize].progress |= !ended.is_empty();
+            Ok(!ended.is_empty())
+        })
+    }
+
+    pub(crate) fn measured(&self, rtt: Duration) {
+        self.lock().status.rtt = Some(rtt);
+    }
+
+    /// The peer's clock, if the peer sends readings of it.
+    pub(crate) fn clock(&self) -> Option<PeerClock> {
+        self.lock().clock
+    }
+
+    /// Applies a reading of the peer's clock, from the start of a connection or after a round trip.
+    pub(crate) fn update_clock(&self, shown: u64, at: Instant, round_trip: Option<Duration>) {
+        match (&mut self.lock().clock, round_trip) {
+            (Some(clock), Some(round_trip)) => clock.update(shown, at, round_trip),
+            (clock, _) => *clock = Some(PeerClock::new(shown, at)),
+        }
+    }
+
+    /// Drops requests whose senders do not wait any more, and messages that need not be sent any more.
+    pub(crate) fn purge(&self, core: &Core, now: Instant) {
+        self.update(core, |state, ended| {
+            state.requests.retain(|_, reply| !reply.is_closed());
+            let is_over = |_, outbound: &OutboundMessage| match (&outbound.what, &outbound.report) {
+                (MessageKind::Ask(_, until), _) => *until <= now,
+                (_, report) => report.is_cancelled(),
+            };
+            state.out.take_back(is_over, |lane, outbound| {
+                let cause = if outbound.report.is_cancelled() { Cause::Invalidated } else { Cause::Expired };
+                ended.push(outbound.ended(lane, Err(NotSent::Never(cause))));
+            });
+        });
+    }
+
+    /// Fails all messages that wait for a connection, after there has been none for too long. Does
+    /// nothing and returns false if the connection is up.
+    pub(crate) fn give_up(&self, core: &Core, carrier: Carrier) -> bool {
+        self.update(core, |state, ended| {
+            let connection = &mut state.connections[carrier as usize];
+            if connection.up {
+                return false;
+            }
+            connection.asked = false;
+            state.resume_all();
+            let LinkState { out, requests, .. } = state;
+            out.give_up(carrier, |outbound, at, settled| end_message(ended, requests, outbound, at, settled));
+            out.take_back(
+                |lane, _| lane.carrier() == carrier,
+                |lane, outbound| ended.push(outbound.ended(lane, Err(NotSent::Never(Cause::LinkLost)))),
+            );
+            if carrier == Carrier::Main {
+                fail_requests(std::mem::take(requests), Cause::LinkLost);
+            }
+            true
+        })
+    }
+
+    /// Changes the state. Messages that end by that are counted, and reported once the lock is
+    /// released.
+    fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
+        let mut ended = EndedMessages::new();
+        let mut state = self.lock();
+        let result = change(&mut state, &mut ended);
+        let sent = ended.iter().filter(|message| message.outcome.is_ok()).count() as u64;
+        state.status.sent += sent;
+        state.status.dropped += ended.len() as u64 - sent;
+        drop(state);
+        if !ended.is_empty() {
+            self.report(core, ended);
+        }
+        result
+    }
+
+    /// Reports the outcome of messages to their senders and counts it.
+    fn report(&self, core: &Core, ended: EndedMessages) {
+        self.room.notify_waiters();
+        let mut lost: BTreeMap<(Lane, Cause), (u64, u64)> = BTreeMap::new();
+        self.budget.give_back(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
+        // The first message is reported last: most senders wait for that one, and then find the
+        // results of the others there as well.
+        for message in ended.into_iter().rev() {
+            let EndedMessage { lane, bytes, report, outcome } = message;
+            let counters = &core.counters.lanes[lane as usize];
+            match outcome {
+                Ok(()) => {
+                    up(&core.counters.user_messages_sent);
+                    up(&counters.delivered);
+                    report.end(Ok(()));
+                }
+                Err(message) => {
+                    let why @ (NotSent::Never(cause) | NotSent::Unknown(cause)) = message.why;
+                    losses::log_lost(core, &self.peer, self.limits(), (&message, bytes), &report);
+                    if why == NotSent::Never(Cause::Undecodable) {
+                        self.log_unread(core, &message);
+                    }
+                    core.counters.drop(DropReason::Undelivered);
+                    up(&counters.undelivered);
+                    let (count, sum) = lost.entry((lane, cause)).or_default();
+                    *count += 1;
+                    *sum += bytes as u64;
+                    report.end(Err(why));
+                }
+            }
+        }
+        for ((lane, cause), (count, bytes)) in lost {
+            let peer = self.peer.clone();
+            core.link_event(&LinkEvent::Dropped { peer, lane, count, bytes, cause });
+        }
+    }
+
+    /// Ends the link and fails all its messages: the peer is gone, or the node stops.
+    pub(crate) fn end(&self, core: &Core, cause: Cause) {
+        let (requests, wakers) = self.update(core, |state, ended| {
+            state.ended.get_or_insert(cause);
+            state.out.end(|lane, outbound, settled| {
+                let outcome = match settled {
+                    DeliveryOutcome::Unsent => NotSent::Never(cause),
+                    _ => NotSent::Unknown(cause),
+                };
+                ended.push(outbound.ended(lane, Err(outcome)));
+            });
+            let wakers = state.connections.each_mut().map(|connection| connection.waker.take());
+            (std::mem::take(&mut state.requests), wakers)
+        });
+        fail_requests(requests, cause);
+        wakers.into_iter().flatten().for_each(Waker::wake);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use memberlist_protocol::wire::handler_name::HandlerName;
+
+    use super::*;
+    use crate::handlers::tests::{node, simulate};
+
+    #[test]
+    fn expired_request_counts_as_dropped_in_the_status_of_its_link() {
+        simulate(async {
+            let node = node().await;
+            let own = node.view.borrow().local().id.clone();
+            let link = node.link_to(&own).unwrap();
+            let request = MessageKind::Ask(HandlerName::of("number/1"), now());
+            let outbound = OutboundMessage::new(request, Bytes::from_static(b"1"), DeliveryReport::Log);
+            assert!(link.send(&node, Lane::Ordered, outbound).is_ok());
+            link.purge(&node, now());
+            assert_eq!((link.status().queued, link.status().dropped), (0, 1));
+        });
+    }
+}

@@ -1,0 +1,94 @@
+//! The kinds of messages that the peer has paused, since the queues of their handlers are full.
+//! Their messages wait here, and those of other kinds are sent.
+
+use std::task::Waker;
+use std::time::Instant;
+
+use memberlist_protocol::link::Carrier;
+use memberlist_protocol::wire::handler_name::HandlerName;
+
+use super::{Link, LinkState};
+use crate::public_types::{Cause, NotSent};
+use crate::runtime::Core;
+use crate::send_queues::link::ToLink;
+use crate::send_queues::link::message::{MessageKind, OutboundMessage};
+
+/// The most kinds that a peer can pause. Beyond that it refuses what its handlers have no room for.
+const MAX_PAUSED: usize = 1024;
+
+fn is_of(what: MessageKind, name: HandlerName<'_>) -> bool {
+    matches!(what, MessageKind::Tell(own) | MessageKind::Ask(own, _) if own == name)
+}
+
+impl LinkState {
+    pub(super) fn is_paused(&self, what: MessageKind) -> bool {
+        self.paused.iter().any(|paused| is_of(what, HandlerName::read(paused)))
+    }
+
+    /// Resumes all kinds. A pause ends with the connection over which the peer would have ended it.
+    pub(super) fn resume_all(&mut self) {
+        if !self.paused.is_empty() {
+            self.paused.clear();
+            self.out.resume(|_| true);
+            self.wake_connections();
+        }
+    }
+
+    fn wake_connections(&mut self) {
+        self.connections.iter_mut().filter_map(|connection| connection.waker.take()).for_each(Waker::wake);
+    }
+}
+
+impl Link {
+    /// The time since the link was made, in seconds, which is short enough to be kept with each
+    /// message.
+    pub(super) fn second(&self, at: Instant) -> u32 {
+        at.saturating_duration_since(self.since).as_secs() as u32
+    }
+
+    /// Pauses a kind: its messages wait until the peer resumes it, or fail after `link_window`.
+    pub(crate) fn pause(&self, kind: &str, at: Instant) {
+        let (mut state, second) = (self.lock(), self.second(at));
+        if state.paused.len() >= MAX_PAUSED || state.paused.iter().any(|paused| **paused == *kind) {
+            return;
+        }
+        state.paused.push(kind.into());
+        let name = HandlerName::read(kind);
+        state.out.pause(|outbound| {
+            let has_to_wait = is_of(outbound.what, name);
+            if has_to_wait {
+                outbound.paused.get_or_insert(second);
+            }
+            has_to_wait
+        });
+        let ask = state.connections[Carrier::Main as usize].ask();
+        drop(state);
+        if ask {
+            let _ = self.inbox.insist(ToLink::Wanted(Carrier::Main));
+        }
+    }
+
+    /// Resumes a kind.
+    pub(crate) fn resume(&self, kind: &str) {
+        let mut state = self.lock();
+        state.paused.retain(|paused| **paused != *kind);
+        let name = HandlerName::read(kind);
+        state.out.resume(|outbound| is_of(outbound.what, name));
+        state.wake_connections();
+    }
+
+    /// Gives up the messages that have been paused for `link_window`. Returns whether others are left.
+    pub(crate) fn end_pauses(&self, core: &Core, at: Instant) -> bool {
+        let second = self.second(at);
+        let window = core.config.link_window.as_secs().max(1);
+        self.update(core, |state, ended| {
+            let is_over = |_, outbound: &OutboundMessage| {
+                outbound.paused.is_some_and(|since| u64::from(second.saturating_sub(since)) >= window)
+            };
+            state.out.take_back(is_over, |lane, outbound| {
+                ended.push(outbound.ended(lane, Err(NotSent::Never(Cause::Busy))));
+            });
+            !state.paused.is_empty()
+        })
+    }
+}

@@ -1,0 +1,86 @@
+//! The requests of a link that were sent, and wait for their answers.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use memberlist_protocol::link::{DeliveryOutcome, InvalidAck, Lane};
+use memberlist_protocol::wire::link::AnswerKind;
+
+use super::Link;
+use crate::metrics::DropReason;
+use crate::public_types::{AskError, Cause, NotSent};
+use crate::runtime::{Core, Reply};
+use crate::send_queues::answers;
+use crate::send_queues::delivery::DeliveryReport;
+use crate::send_queues::link::message::{EndedMessages, OutboundMessage, outcome};
+
+/// The replies to the senders of requests, by the lanes and numbers of those.
+pub(super) type PendingRequests = BTreeMap<(Lane, u64), Reply<Result<Bytes, AskError>>>;
+
+impl Link {
+    /// Hands an answer to its sender. Returns the number of the next one.
+    pub(crate) fn answered(
+        &self,
+        core: &Core,
+        number: u64,
+        request: (Lane, u64),
+        how: AnswerKind,
+        payload: &[u8],
+    ) -> Result<u64, InvalidAck> {
+        let mut state = self.lock();
+        if number > state.answers || !state.out.was_sent(request.0, request.1) {
+            return Err(InvalidAck);
+        }
+        if number < state.answers {
+            core.counters.drop(DropReason::AnswerUnheard);
+            return Ok(state.answers);
+        }
+        state.answers += 1;
+        let next = state.answers;
+        drop(state);
+        self.answer(core, request, how, Bytes::copy_from_slice(payload));
+        Ok(next)
+    }
+
+    /// Hands an answer to the sender of that request, if it still waits.
+    pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: Bytes) {
+        let reply = self.lock().requests.remove(&request);
+        match reply {
+            Some(reply) => {
+                let _ = reply.send(answers::decode(how, payload));
+                // There is room for one more request.
+                self.room.notify_waiters();
+            }
+            None => core.counters.drop(DropReason::AnswerUnheard),
+        }
+    }
+
+    /// Whether the answer to that request is still waited for.
+    pub(crate) fn awaits(&self, request: (Lane, u64)) -> bool {
+        self.lock().requests.contains_key(&request)
+    }
+}
+
+/// Adds a message to those that have ended, and fails its request if no answer will come.
+pub(super) fn end_message(
+    ended: &mut EndedMessages,
+    requests: &mut PendingRequests,
+    outbound: OutboundMessage,
+    at: (Lane, u64),
+    settled: DeliveryOutcome,
+) {
+    let outcome = outcome(settled);
+    if let (DeliveryReport::Ask(_), Err(not_sent)) = (&outbound.report, outcome)
+        && let Some(reply) = requests.remove(&at)
+    {
+        let _ = reply.send(Err(AskError::NotSent(not_sent)));
+    }
+    ended.push(outbound.ended(at.0, outcome));
+}
+
+/// Fails all requests: it is not known whether the peer has handled them.
+pub(super) fn fail_requests(requests: PendingRequests, cause: Cause) {
+    for reply in requests.into_values() {
+        let _ = reply.send(Err(AskError::NotSent(NotSent::Unknown(cause))));
+    }
+}

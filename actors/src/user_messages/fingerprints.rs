@@ -1,0 +1,157 @@
+//! The type check of datagrams and broadcasts, whose KINDs carry a [fingerprint](tagged_kind).
+//!
+//! A message with the fingerprint of the served type is delivered immediately. For any other fingerprint, this node
+//! asks the sender for the schema once, and holds the messages until the answer arrives.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use memberlist_protocol::link::Lane;
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::wire::handler_name::HandlerName;
+use memberlist_protocol::wire::message::Receipt;
+use memberlist_protocol::wire::tagged_kind;
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::handlers::route::{busy, name_of, refused};
+use crate::handlers::{Handlers, IncomingMessage, Payload, UnlinkedMessage};
+use crate::metrics::DropReason;
+use crate::node_context::NodeLocal;
+use crate::public_types::Sender;
+use crate::public_types::message_type::MessageType;
+use crate::runtime::logs::Subject;
+use crate::runtime::{Core, LogLine, Reply, after, log, logs};
+use crate::send_queues::answers::HandlerResult;
+use crate::send_queues::delivery::DeliveryReport;
+use crate::send_queues::link::{MessageKind, OutboundMessage};
+
+/// The KIND of the request for a schema. Its payload is a tagged KIND, and its answer is the schema.
+pub(super) const DESCRIBE: &str = "memberlist.describe/1";
+
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Handlers {
+    /// Delivers a datagram or a broadcast, unless its handler would misread it. `tagged` is the KIND as it arrived,
+    /// which has no fingerprint if the sender is a released node or the bytes have no type.
+    pub(crate) fn deliver_unlinked(
+        self: &Rc<Self>,
+        node: &Rc<NodeLocal>,
+        from: &Sender,
+        tagged: &str,
+        message: UnlinkedMessage,
+    ) {
+        let kind = tagged_kind::untag(tagged);
+        let route = (kind.len() < tagged.len()).then(|| self.route(node, HandlerName::of(kind))).flatten();
+        if let Some(served) = route.as_ref().map(|route| &route.of) {
+            match self.remote_types.compare(tagged, served) {
+                Some(Ok(())) => {}
+                Some(Err(why)) => {
+                    log_refusal(node, from, served, "its type has different fields", &why);
+                    return refuse(node, message);
+                }
+                None => return self.look_up(node, from, tagged, served, message),
+            }
+        }
+        let UnlinkedMessage { bytes, reliable, reply } = message;
+        let arrived = IncomingMessage { reliable, ..IncomingMessage::new(from, kind, Payload::Own(bytes)) };
+        let receipt = match route {
+            Some(route) => (route.deliver)(&route, node, arrived),
+            None => self.deliver(node, arrived),
+        };
+        report(reply, receipt);
+    }
+
+    /// Holds a message, and asks its sender for the schema unless that request is already in flight.
+    fn look_up(
+        self: &Rc<Self>,
+        node: &Rc<NodeLocal>,
+        from: &Sender,
+        tagged: &str,
+        served: &MessageType,
+        message: UnlinkedMessage,
+    ) {
+        const UNKNOWN: &str = "cannot compare its type, because the sender did not provide the schema";
+        let Some(peer) = from.id() else {
+            log_refusal(node, from, served, UNKNOWN, "the sender is not known to be a member");
+            return refuse(node, message);
+        };
+        let key = (peer.clone(), tagged.into());
+        match self.remote_types.hold(&key, message) {
+            Ok(true) => {}
+            Ok(false) => return,
+            Err(message) => {
+                busy(node);
+                return report(message.reply, Receipt::Busy);
+            }
+        }
+        let (handlers, local, from, served) = (self.clone(), node.clone(), from.clone(), served.clone());
+        node.spawn("schema", async move {
+            let (peer, tagged) = &key;
+            let schema = timeout(LOOKUP_TIMEOUT, request_schema(&local, peer, tagged)).await;
+            let messages = handlers.remote_types.release(&key).into_iter();
+            match schema.unwrap_or_else(|_| Err("timed out".to_owned())) {
+                Ok(schema) => {
+                    handlers.remote_types.insert(tagged, &schema);
+                    messages.for_each(|message| handlers.deliver_unlinked(&local, &from, tagged, message));
+                }
+                // The failure is not cached, so the next message starts another lookup.
+                Err(why) => {
+                    log_refusal(&local, &from, &served, UNKNOWN, &why);
+                    messages.for_each(|message| refuse(&local, message));
+                }
+            }
+        });
+    }
+}
+
+async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result<Bytes, String> {
+    let what = MessageKind::Ask(HandlerName::of(DESCRIBE), after(LOOKUP_TIMEOUT));
+    // A broadcast can arrive before the update that its origin has joined.
+    let mut views = node.view.follow();
+    while node.present(peer).is_none() && views.changed().await.is_ok() {}
+    let (reply, answer) = oneshot::channel();
+    let payload = Bytes::copy_from_slice(tagged.as_bytes());
+    let request = OutboundMessage::new(what, payload, DeliveryReport::Ask(Some(reply)));
+    let link = node.link_to(peer).map_err(|error| error.to_string())?;
+    link.send(node, Lane::Urgent, request).map_err(|(error, _)| error.to_string())?;
+    answer.await.map_err(|_| "the request was lost".to_owned())?.map_err(|error| error.to_string())
+}
+
+/// Answers a peer's request for the schema behind one of this node's fingerprints.
+pub(super) fn describe(request: IncomingMessage<'_>) -> Receipt {
+    let Some(of) = MessageType::with_tagged_kind(&request.bytes) else {
+        return refused(request.answer, Receipt::NoHandler);
+    };
+    if let Some(answer) = request.answer {
+        answer.send(HandlerResult::Reply(Bytes::copy_from_slice(of.description())));
+    }
+    Receipt::Taken
+}
+
+fn refuse(core: &Core, message: UnlinkedMessage) {
+    core.counters.drop(DropReason::Undecodable);
+    report(message.reply, Receipt::Undecodable);
+}
+
+fn report(reply: Option<Reply<Receipt>>, receipt: Receipt) {
+    if let Some(reply) = reply {
+        // The connection may have closed.
+        let _ = reply.send(receipt);
+    }
+}
+
+fn log_refusal(core: &Core, from: &Sender, served: &MessageType, problem: &str, why: &str) {
+    let (name, from) = name_of(from);
+    log!(
+        core,
+        LogLine::TypesDiffer.of(Subject::Messages(served.kind(), name)),
+        warn,
+        kind = served.kind(),
+        served = served.name(),
+        from,
+        why = %logs::text(why),
+        "datagram or broadcast refused: {problem}"
+    );
+}

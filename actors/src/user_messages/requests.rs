@@ -1,0 +1,127 @@
+//! Queues messages and requests on the link to a peer, and waits for their results.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use memberlist_protocol::link::{Carrier, Lane, Limits};
+use memberlist_protocol::membership::NodeId;
+use memberlist_protocol::trace_context::TraceContext;
+use memberlist_protocol::wire::handler_name::{HandlerName, MAX_NUMBERED_KIND};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use crate::node_context::NodeShared;
+use crate::public_types::message_type::MessageType;
+use crate::public_types::peer_message::{self, PeerMessage};
+use crate::public_types::{AskError, Cause, NotSent, SendError, readable};
+use crate::runtime::{Core, after};
+use crate::send_queues::delivery::DeliveryReport;
+use crate::send_queues::link::{MessageKind, OutboundMessage};
+
+/// The future response to a request.
+pub(crate) type Response = oneshot::Receiver<Result<Bytes, AskError>>;
+
+impl NodeShared {
+    /// Sends a request to a peer's default handler, and waits for the response.
+    pub(crate) async fn ask<M: PeerMessage>(
+        &self,
+        peer: &NodeId,
+        request: &M,
+        within: Duration,
+    ) -> Result<M::Result, AskError> {
+        self.ask_encoded::<M>(peer, peer_message::encode(request).map_err(AskError::Send)?, within).await
+    }
+
+    /// [`ask`](Self::ask) with an encoded request, which several peers can share.
+    pub(crate) async fn ask_encoded<M: PeerMessage>(
+        &self,
+        peer: &NodeId,
+        request: Bytes,
+        within: Duration,
+    ) -> Result<M::Result, AskError> {
+        let (handler, until) = (HandlerName { kind: M::KIND, number: 0 }, after(within).into());
+        let response =
+            self.queue_request::<M>(peer, handler, request, until, None).map_err(AskError::Send)?;
+        self.response::<M>(response, until).await
+    }
+
+    pub(crate) fn queue_request<M: PeerMessage>(
+        &self,
+        peer: &NodeId,
+        handler: HandlerName<'static>,
+        bytes: Bytes,
+        until: Instant,
+        trace: Option<TraceContext>,
+    ) -> Result<Response, SendError> {
+        let (reply, response) = oneshot::channel();
+        let what = MessageKind::Ask(handler, until.into_std());
+        let request = OutboundMessage::new(what, bytes, DeliveryReport::Ask(Some(reply))).traced(trace);
+        self.queue_outbound(peer, M::LANE, request.of(Some(MessageType::find::<M>)))?;
+        Ok(response)
+    }
+
+    pub(crate) async fn response<M: PeerMessage>(
+        &self,
+        response: Response,
+        until: Instant,
+    ) -> Result<M::Result, AskError> {
+        let response = self.timers.timeout_at(until, response).await.map_err(|_| AskError::Timeout)?;
+        let bytes = response.unwrap_or_else(|_| Err(AskError::NotSent(lost(&self.stopped))))?;
+        readable::decode_response(&bytes)
+    }
+
+    pub(crate) fn queue_outbound(
+        &self,
+        peer: &NodeId,
+        lane: Lane,
+        outbound: OutboundMessage,
+    ) -> Result<(), SendError> {
+        if let MessageKind::Tell(name) | MessageKind::Ask(name, _) = outbound.what {
+            // A node can send typed messages to itself on any wire.
+            self.check_kind(name.kind)
+                .or_else(|error| if self.view.borrow().local().id == *peer { Ok(()) } else { Err(error) })?;
+            if name.number > 0 && name.kind.len() > MAX_NUMBERED_KIND {
+                let why = format!("a KIND with a numbered handler has at most {MAX_NUMBERED_KIND} bytes");
+                return Err(SendError::Encode(why));
+            }
+        }
+        let (len, max) = (outbound.bytes.len(), self.max_message());
+        if len > max {
+            return Err(SendError::TooLarge { len, max });
+        }
+        let lane = if len > Limits::of(&self.config).over(Carrier::Main) { Lane::Bulk } else { lane };
+        self.link_to(peer)?.send(self, lane, outbound).map_err(|(error, _)| error)
+    }
+}
+
+/// The error of a message whose result was lost in this node.
+pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
+    NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
+}
+
+/// The delivery result of something that was queued, once it is known.
+#[derive(Debug)]
+pub(crate) struct Outcome {
+    result: oneshot::Receiver<Result<(), NotSent>>,
+    stopped: Arc<AtomicBool>,
+}
+
+impl Outcome {
+    pub(crate) fn new(result: oneshot::Receiver<Result<(), NotSent>>, core: &Core) -> Self {
+        Self { result, stopped: core.stopped.clone() }
+    }
+}
+
+impl Future for Outcome {
+    type Output = Result<(), NotSent>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let result = std::task::ready!(Pin::new(&mut self.result).poll(cx));
+        Poll::Ready(result.unwrap_or_else(|_| Err(lost(&self.stopped))))
+    }
+}
