@@ -181,7 +181,7 @@ impl FailureDetector {
         let Some(addr) = addr else { return };
         let (who, member) = (Subject::node(id, addr), logs::node(id));
         log!(
-            node, LogLine::UdpLost.of(who), warn, %member, %addr,
+            node, LogLine::UdpLost.of(who), warn[UdpBlocked], %member, %addr,
             "answers over a stream only: check that UDP gets through"
         );
     }
@@ -269,7 +269,7 @@ impl FailureDetector {
                 log!(
                     self.node,
                     LogLine::Silent,
-                    warn,
+                    warn[Reconnected],
                     seconds,
                     "nobody had answered this node for {seconds} s, and now somebody does: the process or its host was \
                      paused or overloaded, or the network was cut. The others may hold it for dead until they hear of it"

@@ -116,6 +116,8 @@ pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
 pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
 pub use self::replicator::MapOptions;
+#[doc(hidden)]
+pub use self::runtime::logs::LogCause;
 pub use self::runtime::refused_peers::RefusedPeer;
 pub use self::security::keyring::Keyring;
 pub use self::send_queues::link::LinkStatus;

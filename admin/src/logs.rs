@@ -5,6 +5,7 @@ use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use actix_memberlist::LogCause;
 use tokio::sync::broadcast;
 use tracing::level_filters::LevelFilter;
 use tracing::{Level, Metadata, Subscriber};
@@ -62,6 +63,7 @@ impl fmt::Debug for Lines {
 #[derive(Clone, Debug)]
 pub(crate) struct LogLine {
     pub(crate) level: Level,
+    pub(crate) cause: Option<LogCause>,
     pub(crate) text: Arc<str>,
 }
 
@@ -114,9 +116,9 @@ impl LogLines {
         }
     }
 
-    fn add(&self, level: Level, line: &[u8]) {
+    fn add(&self, level: Level, cause: Option<LogCause>, line: &[u8]) {
         let line = String::from_utf8_lossy(&line[..line.len().min(LONGEST)]);
-        let line = LogLine { level, text: line.trim_end().into() };
+        let line = LogLine { level, cause, text: line.trim_end().into() };
         // Sent under the lock, so that no reader misses a line between the kept and the new ones.
         let mut kept = lock(&self.0.kept);
         if level <= Level::INFO {
@@ -163,7 +165,7 @@ impl Drop for LogReader {
 }
 
 /// The writer of one line.
-pub struct LineWriter(LogLines, Level);
+pub struct LineWriter(LogLines, Level, Option<LogCause>);
 
 impl fmt::Debug for LineWriter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -173,7 +175,7 @@ impl fmt::Debug for LineWriter {
 
 impl io::Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.add(self.1, line);
+        self.0.add(self.1, self.2, line);
         Ok(line.len())
     }
 
@@ -186,11 +188,11 @@ impl<'a> MakeWriter<'a> for LogLines {
     type Writer = LineWriter;
 
     fn make_writer(&'a self) -> LineWriter {
-        LineWriter(self.clone(), Level::INFO)
+        LineWriter(self.clone(), Level::INFO, None)
     }
 
     fn make_writer_for(&'a self, line: &Metadata<'_>) -> LineWriter {
-        LineWriter(self.clone(), *line.level())
+        LineWriter(self.clone(), *line.level(), LogCause::of(line))
     }
 }
 

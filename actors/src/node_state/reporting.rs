@@ -201,7 +201,7 @@ impl NodeState {
         log!(
             node,
             LogLine::HeldDead,
-            warn,
+            warn[Reconnected],
             by = by.map(|by| display(logs::name(by))),
             evidence = evidence.map(display),
             source = self.source.get().name(),

@@ -23,7 +23,15 @@ impl Replication {
         let is_nearly_full = used >= budget - budget / 5;
         if is_nearly_full && !self.is_nearly_full.get() {
             let line = LogLine::MapNearlyFull.of(self.subject());
-            log!(self.node, line, warn, name, used, budget, "shared value has reached 80 % of its budget");
+            log!(
+                self.node,
+                line,
+                warn[SharedMap],
+                name,
+                used,
+                budget,
+                "shared value has reached 80 % of its budget"
+            );
         }
         self.is_nearly_full.set(is_nearly_full);
 
@@ -50,7 +58,7 @@ impl Replication {
         drop(health);
         if is_new {
             let (line, holders) = (LogLine::MapDiffers.of(self.subject()), logs::names(&differing));
-            log!(self.node, line, warn, name, %holders, "copies of a shared value have differed for over a minute");
+            log!(self.node, line, warn[SharedMap], name, %holders, "copies of a shared value have differed for over a minute");
         }
     }
 

@@ -20,8 +20,10 @@ use tokio::time::sleep_until;
 use tracing::Level;
 use tracing::field::{DisplayValue, display};
 
+mod cause;
 mod subjects;
 
+pub use cause::LogCause;
 pub(crate) use subjects::Subject;
 use subjects::Subjects;
 
@@ -298,7 +300,7 @@ impl Logs {
         // The macros of tracing need the level at compile time.
         macro_rules! summarize {
             ($level:ident) => {
-                tracing::$level!(%node, left_out, "and {left_out} more like it in the last {seconds} s: {what}{whom}")
+                tracing::$level!(name: LogCause::Summary.event_name(), %node, left_out, "and {left_out} more like it in the last {seconds} s: {what}{whom}")
             };
         }
         match level {
@@ -342,8 +344,14 @@ pub(crate) async fn summarize(logs: Arc<Logs>) {
     }
 }
 
-/// Logs a line of a kind, within its rate limit.
+/// Logs an event within the rate limit of its kind. `warn[Cause]` in place of `warn` adds a [`LogCause`].
 macro_rules! log {
+    ($core:expr, $line:expr, $level:ident[$cause:ident], $($what:tt)+) => {
+        if $core.logs.may_write($line) {
+            const NAME: &str = $crate::runtime::logs::LogCause::$cause.event_name();
+            tracing::$level!(name: NAME, node = %$core.logs.node(), $($what)+);
+        }
+    };
     ($core:expr, $line:expr, $level:ident, $($what:tt)+) => {
         if $core.logs.may_write($line) {
             tracing::$level!(node = %$core.logs.node(), $($what)+);

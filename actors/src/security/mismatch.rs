@@ -86,7 +86,7 @@ pub(crate) fn refused(
     log!(
             core,
         LogLine::Refused.of(who),
-        warn,
+        warn[RefusedPeer],
         %peer,
         %addr,
         %why,

@@ -37,6 +37,7 @@ use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
 use zeroize::Zeroizing;
 
+use crate::runtime::logs::LogCause;
 use crate::supervisor::lock;
 
 pub use tokio_rustls::rustls;
@@ -314,7 +315,7 @@ impl Tls {
         let warning = self.warning();
         let before = std::mem::replace(&mut lock(&self.0).warned, warning.clone());
         if let Some(warning) = warning.filter(|warning| before.as_ref() != Some(warning)) {
-            tracing::warn!("this node's own certificate: {warning}");
+            tracing::warn!(name: LogCause::Certificate.event_name(), "this node's own certificate: {warning}");
         }
     }
 

@@ -80,7 +80,7 @@ fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamE
             let who = Subject::Host(from.ip());
             node.refused.note(&who, || explained(&node.credentials, error, stream.claims()));
             log!(
-                node, LogLine::Stream(error).of(who.clone()), warn, %from, member = node.logs.member(&who),
+                node, LogLine::Stream(error).of(who.clone()), warn[RefusedPeer], %from, member = node.logs.member(&who),
                 hint = %compared(&node.credentials, error, stream.claims()),
                 "stream dropped: {error}"
             );

@@ -87,7 +87,7 @@ impl Transport {
             let (node, len, who) = (&self.node, datagram.len(), Subject::At(from));
             node.refused.note(&who, || explained(&node.credentials, error, PacketClaims::of(datagram)));
             log!(
-                node, LogLine::Packet(error).of(who.clone()), warn, %from, member = node.logs.member(&who),
+                node, LogLine::Packet(error).of(who.clone()), warn[RefusedPeer], %from, member = node.logs.member(&who),
                 len, hint = %compared(&node.credentials, error, PacketClaims::of(datagram)),
                 "packet dropped: {error}"
             );

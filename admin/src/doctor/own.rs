@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use actix_memberlist::{JoinState, MemberState};
+use actix_memberlist::{JoinState, LogCause, MemberState};
 use futures_util::future::join_all;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -29,22 +29,6 @@ const WARNINGS: usize = 20;
 
 /// How many refused peers are reported.
 const REFUSED: usize = 10;
-
-/// Log lines with these words are left out: refused peers, pauses, blocked paths, full or
-/// differing maps, records of jobs and the certificate are findings of their own while they last.
-const OF_FINDINGS: [&str; 11] = [
-    "the record of a scheduled job is far ahead",
-    "has reached 80 % of its budget",
-    "copies of a shared value have differed",
-    "packet dropped",
-    "stream dropped",
-    "refused a peer",
-    "more like it in the last",
-    "answers over a stream only",
-    "had answered this node for",
-    "others held this node for dead",
-    "this node's own certificate",
-];
 
 /// For how many members a node reports lost pings, the worst first.
 const LOSING: usize = 64;
@@ -148,20 +132,22 @@ pub(crate) fn of_itself(admin: &AdminState) -> Vec<Finding> {
     let metrics = node.metrics();
     found.extend(jobs::findings(&metrics.schedules, node.now()));
     found.extend(maps::findings(&metrics.maps));
-    found.extend(of_log(admin, state == JoinState::Joined));
+    let warnings = admin.logs.get().map(|lines| lines.warnings()).unwrap_or_default();
+    found.extend(of_log(&warnings, state == JoinState::Joined));
     found.extend(node.certificate_warning().map(|warning| finding("certificate", warning)));
     found
 }
 
-/// The recent warnings of the log, one of each kind.
-fn of_log(admin: &AdminState, has_joined: bool) -> Vec<Finding> {
-    let warnings = admin.logs.get().map(|lines| lines.warnings()).unwrap_or_default();
-    let is_left_out = |line: &LogLine| {
-        // Seeds that could not be reached do not matter once the node has joined.
-        has_joined && line.text.contains("::joining::")
-            || OF_FINDINGS.iter().any(|words| line.text.contains(words))
+/// Returns one finding for each kind of recent warning that no other finding covers.
+fn of_log(warnings: &[LogLine], has_joined: bool) -> Vec<Finding> {
+    let is_reported = |line: &LogLine| match line.cause {
+        None => true,
+        // Unreachable seeds no longer matter once the node has joined.
+        Some(LogCause::Joining) => !has_joined,
+        // These causes have findings of their own, which end when the problem does.
+        Some(_) => false,
     };
-    let lines = warnings.iter().rev().filter(|line| is_recent(line) && !is_left_out(line));
+    let lines = warnings.iter().rev().filter(|line| is_recent(line) && is_reported(line));
     // Without time, level and module.
     let texts = lines.map(|line| line.text.split_once(": ").map_or(&*line.text, |(_, text)| text).trim());
     let mut told = BTreeSet::new();
@@ -173,4 +159,27 @@ fn of_log(admin: &AdminState, has_joined: bool) -> Vec<Finding> {
 fn is_recent(line: &LogLine) -> bool {
     let time = line.text.split(' ').next().and_then(|time| humantime::parse_rfc3339(time).ok());
     time.and_then(|time| time.elapsed().ok()).is_none_or(|gone| gone < LATELY)
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing_subscriber::prelude::*;
+
+    use super::*;
+    use crate::LogLines;
+
+    #[test]
+    fn log_findings_depend_on_the_cause_and_not_on_the_wording() {
+        let lines = LogLines::default();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines.layer()), || {
+            tracing::warn!(name: LogCause::RefusedPeer.event_name(), "any wording");
+            tracing::warn!(target: "actix_memberlist::joining::discover", "no seed");
+            tracing::warn!("packet dropped by the application");
+        });
+        let texts = |has_joined| -> Vec<_> {
+            of_log(&lines.warnings(), has_joined).into_iter().map(|finding| finding.text).collect()
+        };
+        assert_eq!(texts(true), ["packet dropped by the application"]);
+        assert_eq!(texts(false), ["packet dropped by the application", "no seed"]);
+    }
 }

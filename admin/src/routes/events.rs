@@ -123,7 +123,7 @@ pub(super) async fn logs(admin: Data<AdminState>, wanted: Query<Wanted>, request
             Ok(Ok(line)) => written_line(&admin, &line),
             Ok(Err(missed)) => {
                 let text = format!("{missed} lines came too fast to be shown").into();
-                written_line(&admin, &LogLine { level: Level::WARN, text })
+                written_line(&admin, &LogLine { cause: None, level: Level::WARN, text })
             }
             Err(_) => Bytes::from_static(b": still there\n\n"),
         };

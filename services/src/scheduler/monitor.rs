@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use actix_memberlist::metrics::ScheduleMetrics;
-use actix_memberlist::{Cluster, NodeId};
+use actix_memberlist::{Cluster, LogCause, NodeId};
 
 use super::builder::Settings;
 use super::plan::{Skip, SkipReason};
@@ -109,7 +109,14 @@ impl Monitor {
         let was_ahead = std::mem::replace(&mut self.metrics().is_record_ahead, is_ahead);
         if is_ahead && !was_ahead {
             let (record, clock) = (display(record.handled_until()), display(now));
-            log!(self, warn, %record, %clock, "the record of a scheduled job is far ahead of this node's clock");
+            tracing::warn!(
+                name: LogCause::JobRecord.event_name(),
+                node = self.node.name(),
+                name = &*self.name,
+                %record,
+                %clock,
+                "the record of a scheduled job is far ahead of this node's clock"
+            );
         }
     }
 

@@ -4,8 +4,9 @@ use std::fs::read_to_string;
 
 use memberlist_full_tests::sources::{root, rust_files};
 
-/// The folders, from the top down. Each imports only from rows below its own.
-const ROWS: [&[&str]; 10] = [
+/// The directories, from the top down. Each directory imports only from the rows below its own.
+const ROWS: [&[&str]; 16] = [
+    &["testing"],
     &["assembly"],
     &["api"],
     &[
@@ -18,19 +19,18 @@ const ROWS: [&[&str]; 10] = [
         "replicator",
     ],
     &["joining", "streams"],
-    MUTUAL,
+    &["user_messages"],
+    &["node_context"],
+    &["actor_messages"],
+    &["handlers"],
+    &["send_queues"],
     &["network"],
     &["security"],
-    &["core"],
-    &["types"],
+    &["runtime"],
+    &["public_types"],
     &["metrics", "supervisor"],
+    &["test_hooks"],
 ];
-
-/// Those that import each other: messages carry what waits in queues, and queues wake actors by messages.
-const MUTUAL: &[&str] = &["node", "messages", "messaging"];
-
-/// Panics and traces for tests, which reach into everything.
-const TESTING: &str = "testing";
 
 fn row(folder: &str) -> usize {
     let row = ROWS.iter().position(|row| row.contains(&folder));
@@ -62,13 +62,11 @@ fn no_folder_of_the_node_imports_from_its_own_row_or_one_above() {
         let path = file.strip_prefix(&src).expect("a file of the node");
         let first = path.iter().next().expect("a name").to_string_lossy();
         let folder = first.trim_end_matches(".rs");
-        if ["lib", "compat", TESTING].contains(&folder) {
+        if ["lib", "compat"].contains(&folder) {
             continue;
         }
         for (line, imported) in imports(&read_to_string(&file).expect("a file")) {
-            let is_mutual = [folder, imported].iter().all(|name| MUTUAL.contains(name));
-            let is_free = [folder, TESTING].contains(&imported) || is_mutual;
-            if !is_free
+            if imported != folder
                 && src.join(imported).exists() | src.join(format!("{imported}.rs")).exists()
                 && row(imported) <= row(folder)
             {

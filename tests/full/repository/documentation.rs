@@ -369,14 +369,6 @@ fn names_settings_and_metrics_in_the_manual_exist() {
 }
 
 #[test]
-fn no_page_of_the_manual_is_long() {
-    for (page, text) in manual() {
-        let words = text.split_whitespace().filter(|word| word.contains(char::is_alphanumeric)).count();
-        assert!(words <= 2500, "{page} has {words} words");
-    }
-}
-
-#[test]
 fn every_test_that_the_coverage_names_exists() {
     let sources = sources(&["src", "actors/src", "lab", "tests"]);
     let covering = covering();

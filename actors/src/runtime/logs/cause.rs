@@ -1,0 +1,60 @@
+//! Typed causes of log events, so that diagnostics do not depend on the wording of messages.
+
+use tracing::Metadata;
+
+/// The cause of a log event that `doctor` also learns of from another source, and must not report twice.
+///
+/// The cause is the name of the `tracing` event, which the usual formatters do not print.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum LogCause {
+    /// This node refused a packet, a stream or a joining peer.
+    RefusedPeer,
+    /// A peer answers pings only over TCP.
+    UdpBlocked,
+    /// This node was paused or cut off, and is in contact with its peers again.
+    Reconnected,
+    /// This node's TLS certificate is invalid or expires soon.
+    Certificate,
+    /// A shared map is nearly full, or its copies differ.
+    SharedMap,
+    /// The record of a scheduled job is ahead of this node's clock.
+    JobRecord,
+    /// The number of events that the rate limit has suppressed.
+    Summary,
+    /// A problem with seeds or the rejoin file. Every event of the `joining` module has this cause.
+    Joining,
+}
+
+impl LogCause {
+    const NAMED: [Self; 7] = [
+        Self::RefusedPeer,
+        Self::UdpBlocked,
+        Self::Reconnected,
+        Self::Certificate,
+        Self::SharedMap,
+        Self::JobRecord,
+        Self::Summary,
+    ];
+
+    /// Returns the value for the `name:` argument of a `tracing` macro.
+    pub const fn event_name(self) -> &'static str {
+        match self {
+            Self::RefusedPeer => "memberlist.refused_peer",
+            Self::UdpBlocked => "memberlist.udp_blocked",
+            Self::Reconnected => "memberlist.reconnected",
+            Self::Certificate => "memberlist.certificate",
+            Self::SharedMap => "memberlist.shared_map",
+            Self::JobRecord => "memberlist.job_record",
+            Self::Summary => "memberlist.summary",
+            Self::Joining => "memberlist.joining",
+        }
+    }
+
+    /// Returns the cause of an event, if it has one.
+    pub fn of(event: &Metadata<'_>) -> Option<Self> {
+        let named = Self::NAMED.into_iter().find(|cause| cause.event_name() == event.name());
+        named.or_else(|| event.target().starts_with("actix_memberlist::joining::").then_some(Self::Joining))
+    }
+}
