@@ -257,7 +257,7 @@ fn dashboards_find_the_series_of_the_release_under_their_names() {
 /// The rows of the tables in the documentation: name, kind, unit, labels.
 fn documented() -> BTreeMap<String, [String; 3]> {
     let text = include_str!("../../docs/metrics.md");
-    let (_, text) = text.split_once("## Those under memberlist's names").expect("the tables of all");
+    let (_, text) = text.split_once("## All metrics").expect("the tables of all");
     let rows = text.lines().filter(|line| line.starts_with("| `memberlist_"));
     rows.map(|line| {
         let mut cells = line.split('|').skip(1).map(|cell| cell.replace('`', "").trim().to_owned());

@@ -20,12 +20,14 @@ const THEIRS: usize = 149;
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
-const DOCUMENTS: [&str; 33] = [
+const DOCUMENTS: [&str; 36] = [
     "README.md",
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
     "SECURITY.md",
+    "docs/README.md",
     "docs/benchmarks.md",
+    "docs/concepts.md",
     "docs/config.md",
     "docs/configuration.md",
     "docs/deploys.md",
@@ -49,6 +51,7 @@ const DOCUMENTS: [&str; 33] = [
     "docs/tour.md",
     "docs/tracing.md",
     "docs/troubleshooting.md",
+    "examples/README.md",
     "examples/web_service/README.md",
     "fuzz/README.md",
     "tests/README.md",
@@ -166,12 +169,13 @@ fn the_package_of_the_node_is_installed_and_begins_as_the_readme_says() {
 }
 
 #[test]
-fn the_readme_names_each_example() {
+fn examples_readme_names_each_example() {
+    let index = read(&root().join("examples/README.md"));
     for entry in fs::read_dir(root().join("examples")).expect("examples") {
         let name = entry.expect("an entry").file_name().into_string().expect("a name");
         if let Some(name) = name.strip_suffix(".rs") {
-            let row = format!("| [`{name}`](examples/{name}.rs) |");
-            assert!(README.contains(&row), "{name}");
+            let row = format!("| [`{name}`]({name}.rs) |");
+            assert!(index.contains(&row), "{name}");
         }
     }
 }
