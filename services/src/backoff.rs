@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// A delay that doubles with each failure, until a run lasts as long as the maximum delay.
+/// Exponential backoff: the delay doubles with each failure, and is reset by a run that lasts as long as the
+/// maximum delay.
 pub(crate) struct Backoff {
     first: Duration,
     max: Duration,

@@ -1,15 +1,14 @@
-//! The numbers of claims. If two actors have claimed a name, the claim with the lower number counts
-//! on all nodes.
+//! Claim numbers. If two actors claim the same name, the claim with the lower number wins on all nodes.
 //!
-//! The claiming node derives the number from the members that it sees. So after a partition the
-//! side that had at least half of the members keeps the claim, and after a pause of the holder its
-//! successor does:
+//! The claiming node derives the number from how many members it can reach. After a partition, the side that
+//! had at least half of the members therefore keeps the claim. After a pause of the holder, its successor
+//! keeps the claim.
 //!
-//! | the name | at least half in sight | fewer |
+//! | previous claim | at least half reachable | fewer than half reachable |
 //! |---|---|---|
-//! | nobody had it | the node's start, in seconds | + 2^40 |
-//! | its last claim ended in order | the last number - 1 | + 1,000 |
-//! | its holder died | the last number - 1,000 | + 1,000 |
+//! | none | the node's start time, in seconds | start time + 2^40 |
+//! | ended gracefully | previous number - 1 | previous number + 1,000 |
+//! | holder died | previous number - 1,000 | previous number + 1,000 |
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,49 +19,49 @@ use actix_memberlist::{MemberEvent, MemberState, NodeId, View};
 
 use crate::entry::Entry;
 
-/// A name and the KIND of the messages for which one actor at a time can claim it.
+/// A name and a message KIND. One actor at a time can claim each pair.
 pub(crate) type ClaimKey = (Arc<str>, Arc<str>);
 
-/// How far a new claim's number is below that of the last claim, if that ended in order, and if its
-/// holder died.
+/// The amounts subtracted from the previous claim number after a graceful release and after the holder's
+/// death.
 const IN_ORDER: u64 = 1;
 const AFTER_DEATH: u64 = 1000;
 
-/// How far a new claim's number is raised if fewer than half of the members are in sight: above the
-/// last claim's, or above the node's start if there was no claim.
+/// The amounts added when fewer than half of the members are reachable: to the previous claim number, or to
+/// the node's start time if there was no claim.
 const BY_FEW: u64 = 1000;
 const NEW_BY_FEW: u64 = 1 << 40;
 
-/// How far apart two nodes may date the end of the same claim.
+/// The maximum difference between the end times that two nodes record for the same claim.
 pub(crate) const LEEWAY: Duration = Duration::from_secs(5);
 
-/// How many ended claims are remembered, and for how long.
+/// The maximum number of ended claims to remember, and their retention time.
 const MAX_ENDED: usize = 1 << 16;
 const KEPT: Duration = Duration::from_secs(24 * 3600);
 
-/// The last claim of a name, which has ended.
+/// The most recent claim of a name, after it has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EndedClaim {
     pub(crate) number: u64,
-    /// The node that had the claim, if known.
+    /// The node that held the claim, if known.
     pub(crate) node: Option<NodeId>,
     pub(crate) at: Instant,
-    /// Whether the claim ended by the death of its node. If not, it ended in order.
+    /// Whether the claim ended because its node died, as opposed to a graceful release.
     pub(crate) died: bool,
-    /// Since when the dead node had been silent, if known.
+    /// When the dead node became unresponsive, if known.
     pub(crate) silent: Option<Instant>,
 }
 
-/// The other members as this node sees them.
+/// Tracks which members this node can reach.
 #[derive(Debug)]
 pub(crate) struct Sight {
-    /// When this node began to watch the others.
+    /// When tracking started.
     began: Instant,
-    /// Members that are alive and not suspected, this node among them.
+    /// The number of members that are alive and not suspected, including this node.
     seen: usize,
-    /// All members that have not left: alive, suspected or dead.
+    /// The number of members that have not left: alive, suspected or dead.
     members: usize,
-    /// When any other member answered last, and when each one did.
+    /// The time of the latest ping response from any peer, and from each peer.
     answered: Option<Instant>,
     answers: BTreeMap<NodeId, Instant>,
     lost: BTreeMap<NodeId, Lost>,
@@ -72,17 +71,17 @@ pub(crate) struct Sight {
 #[derive(Clone, Copy, Debug)]
 struct Lost {
     since: Instant,
-    /// Whether this node has seen it suspected first. If not, it learned of the death from others.
+    /// Whether this node saw the member as suspected first. If not, a peer reported the death.
     was_suspected: bool,
 }
 
-/// What a change in the membership means for claims.
+/// The effect of a membership change on claims.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SightChange {
-    /// Set if this change leaves fewer than half of the members in sight: the time of the last
-    /// answer from any lost member.
+    /// The time of the last response from any lost member. Set only if this change leaves fewer than half of
+    /// the members reachable.
     pub(crate) cut_off: Option<Instant>,
-    /// Set if a lost member is back: since when it was lost.
+    /// If a lost member has returned, the time at which it was lost.
     pub(crate) back: Option<Instant>,
 }
 
@@ -107,8 +106,8 @@ impl Sight {
     pub(crate) fn notice(&mut self, event: &MemberEvent, view: &View, at: Instant) -> SightChange {
         let had_half = self.has_half();
         let mut back = None;
-        // A verdict with several accusers shows that this node has heard others since the member
-        // fell silent, even if all its own pings in these few seconds went to lost members.
+        // Confirmations of the death show that peers have reached this node since the member became
+        // unresponsive, even if all of this node's recent pings went to lost members.
         if let MemberEvent::Dead { why, .. } = event
             && (why.evidence.is_silence() || !why.confirmed_by.is_empty())
         {
@@ -139,7 +138,7 @@ impl Sight {
         SightChange { cut_off, back }
     }
 
-    /// Records an answer from another member.
+    /// Records a ping response from a peer.
     pub(crate) fn answered(&mut self, member: &NodeId, at: Instant) {
         self.answered = Some(at);
         match self.answers.get_mut(member) {
@@ -148,12 +147,12 @@ impl Sight {
         }
     }
 
-    /// Drops the answer times of members that are no longer known.
+    /// Drops the response times of members that are no longer known.
     pub(crate) fn forget(&mut self, is_known: impl Fn(&NodeId) -> bool) {
         self.answers.retain(|id, _| is_known(id));
     }
 
-    /// Since when a member has been silent, if it was suspected.
+    /// Returns when a member became unresponsive, if this node saw it as suspected.
     pub(crate) fn silent(&self, id: &NodeId) -> Option<Instant> {
         self.lost.get(id).filter(|lost| lost.was_suspected).map(|lost| lost.since)
     }
@@ -162,13 +161,13 @@ impl Sight {
         2 * self.seen >= self.members
     }
 
-    /// Whether more than half of the members are in sight.
+    /// Returns whether more than half of the members are reachable.
     pub(crate) fn has_majority(&self) -> bool {
         2 * self.seen > self.members
     }
 
-    /// The number of a new claim by a node that was started at the time `started`, and the number
-    /// that the claim gets if fewer than half of the members are in sight.
+    /// Returns the number for a new claim, and the number that the claim would get on a minority side.
+    /// `started` is the node's start time.
     pub(crate) fn number(&self, started: u64, last: Option<&EndedClaim>) -> (u64, u64) {
         let (many, few) = match last {
             None => (started, started.saturating_add(NEW_BY_FEW)),
@@ -180,9 +179,8 @@ impl Sight {
         (if self.has_half() && self.is_in_touch(last) { many } else { few }, few)
     }
 
-    /// Whether another member has answered since the last holder fell silent. If there are other
-    /// members and none has answered, this node itself is cut off, and its view does not show that
-    /// yet.
+    /// Returns whether any peer has responded since the previous holder became unresponsive. If peers exist
+    /// and none has responded, this node is partitioned, although its view does not show that yet.
     fn is_in_touch(&self, last: Option<&EndedClaim>) -> bool {
         let silent = last.and_then(|last| last.silent);
         self.members <= 2 || silent.is_none_or(|silent| self.answered > Some(silent))
@@ -193,7 +191,7 @@ fn is_lost(state: MemberState) -> bool {
     matches!(state, MemberState::Suspect | MemberState::Dead)
 }
 
-/// The last claim of each name, if it has ended. The number of the next claim is derived from it.
+/// The most recent ended claim of each name, from which the next claim number is derived.
 #[derive(Debug, Default)]
 pub(crate) struct EndedClaims(BTreeMap<ClaimKey, EndedClaim>);
 
@@ -202,20 +200,19 @@ impl EndedClaims {
         self.0.get(key)
     }
 
-    /// Handles a new claim. If the same node has just ended a claim of this name with a lower
-    /// number, it only [renumbered](crate::inner::Inner::renumber_claims) that claim, so the ended
-    /// one is dropped.
+    /// Handles a new claim. If the same node has just ended a claim with a lower number, the claim was only
+    /// [renumbered](crate::inner::Inner::renumber_claims), so the record of its end is dropped.
     pub(crate) fn follow(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
         if self.get(key).is_some_and(|last| last.number < number && last.node.as_ref() == Some(node)) {
             self.0.remove(key);
         }
     }
 
-    /// Records the end of a claim that counted.
+    /// Records the end of a winning claim.
     pub(crate) fn note(&mut self, key: ClaimKey, ended: EndedClaim) {
         self.0.insert(key, ended);
         if self.0.len() > MAX_ENDED {
-            // Dropping the older half at once makes this rare.
+            // Evict the older half in one pass, so that evictions are rare.
             let mut times: Vec<Instant> = self.0.values().map(|ended| ended.at).collect();
             let middle = *times.select_nth_unstable(MAX_ENDED / 2).1;
             let mut surplus = MAX_ENDED / 2;
@@ -227,7 +224,7 @@ impl EndedClaims {
         }
     }
 
-    /// Adds an ended claim that another node remembers, unless the known one has a lower number.
+    /// Adds an ended claim reported by a peer, unless the stored claim has a lower number.
     pub(crate) fn learn(&mut self, key: ClaimKey, ended: EndedClaim) {
         if self.get(&key).is_none_or(|known| ended.number < known.number) {
             self.note(key, ended);
@@ -238,8 +235,7 @@ impl EndedClaims {
         self.0.retain(|_, ended| at.saturating_duration_since(ended.at) < KEPT);
     }
 
-    /// The claims after the key `after`, in the order of the keys, that ended at the given time or
-    /// later.
+    /// Returns, in key order, the claims after the key `after` that ended at or after `time`.
     pub(crate) fn since(
         &self,
         after: Option<&ClaimKey>,
@@ -252,7 +248,7 @@ impl EndedClaims {
     }
 }
 
-/// The name and the KIND that an entry claims.
+/// Returns the name and KIND that an entry claims.
 pub(crate) fn key_of(entry: &Entry) -> ClaimKey {
     (entry.record.name.clone(), entry.record.kind.clone())
 }

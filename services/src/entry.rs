@@ -1,4 +1,4 @@
-//! Registered actors as all nodes know them, and patterns of names.
+//! Registry entries and name patterns.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
@@ -7,35 +7,35 @@ use std::sync::{Arc, OnceLock};
 use actix_memberlist::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// The longest name, label or KIND, in bytes.
+/// The maximum length of a name, label or KIND, in bytes.
 pub const MAX_NAME: usize = 255;
 
-/// The KIND of the entries of those that stand by.
+/// The KIND of a standby's entry.
 pub(crate) const WAITS: &str = "services.waits/1";
 
-/// The KIND of the entry of a host of keyed actors. Its label says under which promise.
+/// The KIND of the entry for a host of keyed actors. The label holds the placement mode.
 pub(crate) const HOST: &str = "services.host/1";
 
-/// The KIND of such a host's offer to own slots. Its label has the number of the host, and its lease
-/// in milliseconds.
+/// The KIND of a host's offer to own slots. The label holds the host number and the lease duration in
+/// milliseconds.
 pub(crate) const OFFER: &str = "services.offer/1";
 
-/// The kind of thing that an entry registers.
+/// The type of a registry entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Role {
-    /// An actor that handles messages. Others may have the same name.
+    /// An actor that handles messages. Several actors may share a name.
     Actor,
-    /// An actor that claims to be the only one of its name. Of several claims the one with the
-    /// lowest number counts: see [`claims`](crate::claims).
+    /// An actor that claims exclusive use of its name. The claim with the lowest number wins; see
+    /// [`claims`](crate::claims).
     Claim(u64),
-    /// The hub of a node with subscribers to a topic: it gets each published message once for all
-    /// of them. Also a node that stands by for a name ([`WAITS`]), or hosts keyed actors.
+    /// A topic hub, which receives each published message once for all subscribers on its node. Standbys
+    /// ([`STANDBY`]) and hosts of keyed actors also use this role.
     Hub,
     /// A subscriber of a topic.
     Subscriber,
 }
 
-/// An entry as its node announces it.
+/// The replicated part of an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) name: Arc<str>,
@@ -45,13 +45,12 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    /// The bytes that count against the limit of the registry: about what the entry takes in
-    /// memory.
+    /// Returns the entry's approximate memory usage in bytes, which counts against the registry's size limit.
     pub(crate) fn cost(&self) -> usize {
         256 + self.text()
     }
 
-    /// The length of its texts in bytes.
+    /// Returns the total length of the name, KIND and label, in bytes.
     pub(crate) fn text(&self) -> usize {
         self.name.len() + self.kind.len() + self.label.as_ref().map_or(0, |label| label.len())
     }
@@ -60,25 +59,26 @@ impl Record {
         matches!(self.role, Role::Claim(_))
     }
 
-    /// Whether the texts are valid: entries of other nodes are checked, too.
+    /// Returns whether the name, KIND and label are valid. Entries received from peers are validated too.
     pub(crate) fn is_valid(&self) -> bool {
         let label = self.label.as_deref().unwrap_or("");
         check_name(&self.name).is_ok() && [label, &self.kind].iter().all(|text| text.len() <= MAX_NAME)
     }
 }
 
-/// A registered actor, as all nodes know it. It is bound to one instance of a node and one actor
-/// there, and ends with them.
+/// A registry entry, which describes a registered actor.
+///
+/// An entry is bound to one actor on one node instance, and ends when either of them stops.
 pub struct Entry {
     pub(crate) record: Record,
     pub(crate) node: NodeId,
-    /// Its number among all registrations of its node, by which messages are addressed to it there.
+    /// The registration number, which is unique on the entry's node and addresses messages to the actor.
     pub(crate) number: u64,
-    /// Why it has ended, once it has.
+    /// The reason why the entry ended. Unset while the entry is live.
     pub(crate) ended: OnceLock<Ended>,
-    /// How many requests of this node to the actor are under way.
+    /// The number of requests in flight from this node to the actor.
     pub(crate) busy: AtomicU32,
-    /// Whether the node is unreachable. All its entries share this.
+    /// Whether the entry's node is unreachable. All entries of a node share this flag.
     pub(crate) unreachable: Arc<AtomicBool>,
 }
 
@@ -88,39 +88,40 @@ impl Entry {
         Self { record, node, number, ended, busy, unreachable }
     }
 
-    /// A new entry for the same actor, on another instance of its node or after its end.
+    /// Creates a new entry for the same actor, for use on a new node instance or after this entry has ended.
     pub(crate) fn again(&self, node: &NodeId) -> Self {
         let unreachable = self.unreachable.clone();
         Self { unreachable, ..Self::new(node.clone(), self.number, self.record.clone()) }
     }
 
-    /// The name under which the actor is registered, or the topic that it has subscribed to.
+    /// Returns the name under which the actor is registered, or the topic of a subscriber.
     pub fn name(&self) -> &str {
         &self.record.name
     }
 
-    /// The [`KIND`](actix_memberlist::PeerMessage::KIND) of the messages that it handles.
+    /// Returns the [`KIND`](actix_memberlist::PeerMessage::KIND) of the messages that the actor handles.
     pub fn kind(&self) -> &str {
         &self.record.kind
     }
 
-    /// The label of a subscriber; empty for all others.
+    /// Returns the label of a subscriber, or an empty string for any other actor.
     pub fn label(&self) -> &str {
         self.record.label.as_deref().unwrap_or("")
     }
 
-    /// Its number among all registrations of its node, which tells apart actors of the same name.
+    /// Returns the registration number, which is unique on the actor's node and distinguishes actors with the
+    /// same name.
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// The node on which it runs.
+    /// Returns the node on which the actor runs.
     pub fn node(&self) -> &NodeId {
         &self.node
     }
 
-    /// Whether its node is [unreachable](actix_memberlist::View::is_unreachable) now: its host is
-    /// silent. Look-ups then return other actors of that name, if there are any.
+    /// Returns whether the actor's node is currently [unreachable](actix_memberlist::View::is_unreachable),
+    /// which means that its machine does not respond. Lookups then prefer other actors with the same name.
     pub fn is_unreachable(&self) -> bool {
         self.unreachable.load(Relaxed)
     }
@@ -140,40 +141,39 @@ impl fmt::Debug for Entry {
     }
 }
 
-/// The reason why a registration has ended.
+/// The reason why a registration ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Ended {
-    /// It has stopped, or its registration was dropped.
+    /// The actor stopped, or its registration was dropped.
     Stopped,
-    /// Its node is dead, or out of reach for so long that it counts as dead. If it does run, it
-    /// comes back as a new entry.
+    /// The actor's node was declared dead. If the node is still running and reconnects, the actor reappears
+    /// as a new entry.
     NodeDead,
-    /// Its node has left the cluster.
+    /// The actor's node left the cluster.
     NodeLeft,
-    /// Another actor has claimed the same name, and that claim counts. The state of this actor may
-    /// be out of date.
+    /// Another actor claimed the same name and won. The state of the replaced actor may be stale.
     Replaced,
-    /// The node that watches has stopped, so it cannot learn the reason any more.
+    /// The observing node stopped, so the reason is unknown.
     Unknown,
-    /// Its node sees no more than half of the members, and the claim was made [by
-    /// majority](crate::Services::by_majority).
+    /// The claim was made [by majority](crate::Services::by_majority), and the actor's node lost contact with
+    /// a quorum of the members.
     NoMajority,
 }
 
-/// Checks a name: 1 to [`MAX_NAME`] bytes without control characters or `*`, which stands for any
-/// end in a pattern.
+/// Checks that a name has 1 to [`MAX_NAME`] bytes and contains neither control characters nor the wildcard
+/// `*`.
 pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
     match name {
         "" => Err("it is empty"),
         _ if name.len() > MAX_NAME => Err("it is longer than 255 bytes"),
-        _ if name.contains('*') => Err("a * has a meaning in patterns only"),
-        _ if name.chars().any(char::is_control) => Err("it has control characters"),
+        _ if name.contains('*') => Err("the wildcard * is allowed only at the end of a pattern"),
+        _ if name.chars().any(char::is_control) => Err("it contains control characters"),
         _ => Ok(()),
     }
 }
 
-/// A pattern of names: a single name, or all names with the same beginning.
+/// A pattern that matches one name, or all names with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pattern {
     pub(crate) text: String,
@@ -181,7 +181,7 @@ pub(crate) struct Pattern {
 }
 
 impl Pattern {
-    /// Reads `"desk/eur"` or `"desk/*"`.
+    /// Parses a pattern such as `"desk/eur"` or `"desk/*"`.
     pub(crate) fn read(text: &str) -> Result<Self, &'static str> {
         let (text, any_end) = text.strip_suffix('*').map_or((text, false), |start| (start, true));
         if !(any_end && text.is_empty()) {

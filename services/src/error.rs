@@ -1,4 +1,4 @@
-//! The errors of look-ups and registrations.
+//! Lookup and registration errors.
 
 use std::sync::Arc;
 
@@ -6,66 +6,66 @@ use actix_memberlist::{NodeId, Stopped};
 
 use crate::entry::Entry;
 
-/// An error of a look-up: no actor is registered under that name for that type of messages.
+/// The error returned by a lookup when no actor is registered for the name and message type.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotFound {
-    /// Nothing is registered under that name.
+    /// Nothing is registered under the name.
     #[error("nothing is registered as {0:?}")]
     Name(String),
-    /// The actors of that name handle other messages.
+    /// The actors registered under the name handle other message types.
     #[error("{name:?} handles {others}, not {kind:?}")]
     Kind {
-        /// The name.
+        /// The requested name.
         name: String,
-        /// The KIND that was asked for.
+        /// The requested KIND.
         kind: &'static str,
-        /// The KINDs that are handled under that name.
+        /// The KINDs that are handled under the name.
         others: String,
     },
 }
 
 actix_memberlist::debug_as_display!(NotFound);
 
-/// The reason for which an actor was not registered.
+/// The error returned when an actor cannot be registered.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegisterError {
-    /// The name, the pattern or the label is not valid.
-    #[error("{text:?} cannot be used: {why}")]
+    /// The name, pattern or label is invalid.
+    #[error("invalid name, pattern or label {text:?}: {why}")]
     Text {
-        /// The text.
+        /// The rejected string.
         text: String,
-        /// What is wrong with it.
+        /// The reason why the string is invalid.
         why: &'static str,
     },
     /// Another actor has claimed the name.
     #[error("the name is already registered: {0:?}")]
     Taken(Arc<Entry>),
-    /// This node does not know yet who has the name: the entries of the other nodes are on their
-    /// way. Wait until the registry is [ready](crate::Services::ready).
+    /// This node has not yet received the entries of its peers, so it cannot tell whether the name is taken.
+    /// Wait until the registry is [ready](crate::Services::ready).
     #[error("the registry has not received the entries of its peers yet; retry later")]
     NotReady,
-    /// This node does not see more than half of the members, and the claim was to be made [by
-    /// majority](crate::Services::by_majority).
+    /// The claim was requested [by majority](crate::Services::by_majority), and this node cannot reach a
+    /// quorum of the members.
     #[error("this node cannot reach a quorum of the members; retry later")]
     NoMajority,
-    /// The registry has no room for one more entry.
-    #[error("the registry is full: its {entries} entries take {bytes} of {max} bytes")]
+    /// The registry has reached its size limit.
+    #[error("the registry is full: its {entries} entries use {bytes} of {max} bytes")]
     Full {
         /// The number of entries.
         entries: usize,
-        /// The bytes that count for them.
+        /// The total size of the entries, in bytes.
         bytes: usize,
-        /// The most bytes that they may take.
+        /// The size limit, in bytes.
         max: usize,
     },
-    /// Another type of messages that was registered on this node has the same
-    /// [`KIND`](actix_memberlist::PeerMessage::KIND) and other fields.
-    #[error("{} and {} are both called {kind:?}: give one of them a KIND of its own", .types[0], .types[1])]
+    /// Another message type registered on this node has the same
+    /// [`KIND`](actix_memberlist::PeerMessage::KIND) but different fields.
+    #[error("{} and {} both have the KIND {kind:?}; give each type a unique KIND", .types[0], .types[1])]
     SameKind {
-        /// Their KIND.
+        /// The shared KIND.
         kind: &'static str,
-        /// Their names, the one that was registered first in front.
+        /// The names of the two types, in order of registration.
         types: [&'static str; 2],
     },
     /// The actor has stopped.
@@ -74,16 +74,16 @@ pub enum RegisterError {
     /// The node has stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
-    /// Another node hosts the keyed actors of this name by view and this one would by a register, or
-    /// the other way round. Keys would have two actors.
+    /// A peer hosts the keyed actors of this name with a different placement mode: one node uses best-effort
+    /// placement and the other fenced placement. A key could then have two actors.
     #[error(
-        "{node} hosts {name:?} with another placement mode; place a name by view on all hosts, or by a register \
-         on all hosts"
+        "{node} hosts {name:?} with another placement mode; use `numbered` on all hosts of a name or \
+            on none"
     )]
     OtherPromise {
-        /// The name.
+        /// The name of the keyed actors.
         name: String,
-        /// The other node.
+        /// The peer that uses the other placement mode.
         node: NodeId,
     },
     /// The conversions of [`KeyedBuilder::migrate_from`](crate::KeyedBuilder::migrate_from) do not lead from an older

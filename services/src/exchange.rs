@@ -1,11 +1,10 @@
-//! The actor that keeps the registry up to date: it broadcasts the changes of this node, and
-//! requests what is missing from other nodes.
+//! The actor that replicates the registry. It broadcasts local changes and pulls missing entries from peers.
 //!
 //! ```text
 //!   register, drop ──► changes ──► broadcast ──► apply ──┬─► done
-//!                                                        └─► something before is missing: ask the node for it
-//!   exchange of states ──► digest: who has which version ──► the other has more: ask it
-//!   a member is back ──► ask one of those that are
+//!                                                        └─► gap in the sequence: pull from the sender
+//!   push/pull ──► digest of versions by node ──► the peer is ahead: pull from the peer
+//!   a member returns ──► pull from a returned member
 //! ```
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -36,19 +35,19 @@ use self::past_claims::PullClaims;
 /// The interval of the actor's periodic work.
 const TICK: Duration = Duration::from_millis(250);
 
-/// How long further changes of this node are collected after a broadcast, before the next one.
+/// The minimum time between two broadcasts. Local changes are batched in the meantime.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// For how many ticks the start of a registry waits for the entries of others at the most.
+/// The maximum number of ticks that startup waits for the entries of peers.
 const START: u32 = 12;
 
-/// For how many ticks a new member may announce its entries by itself, before it is asked for them.
+/// The number of ticks to wait for a new member to announce its entries before pulling them.
 const PATIENCE: u32 = 3;
 
-/// The time limit for the answer to a request.
+/// The timeout for a request to a peer.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// A broadcast: the changes of a node from number `first` on.
+/// A broadcast of the sender's changes, starting at version `first`.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.changes/1")]
@@ -57,7 +56,8 @@ pub(crate) struct Changes {
     changes: Vec<Change>,
 }
 
-/// A request for what the sender lacks of the nodes in `known`, or with `of_all` of all nodes.
+/// A request for the updates that the sender lacks. It covers the nodes in `known`, or all nodes if `of_all`
+/// is set.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Missing")]
 #[peer_message(kind = "services.pull/1")]
@@ -72,7 +72,7 @@ pub(crate) struct Missing {
     more: bool,
 }
 
-/// The versions that a node has of all others. It is part of each push/pull.
+/// The registry version that the sender has for each node. It is part of every push/pull.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.digest/1")]
@@ -82,17 +82,18 @@ struct Digest(Vec<Known>);
 pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let (inner, weak) = (inner.clone(), node.downgrade());
-    // Made here, since the task may be dropped before it has begun.
+    // Create the guard outside the task, because the task may be dropped before its first poll.
     let end = End(inner.clone());
     node.spawn(async move {
         let _end = end;
-        // It never gives up: peers would keep the entries and claims of a registry that has ended on a running node.
+        // Restart without limit. If the registry ended on a running node, peers would keep its entries and
+        // claims.
         let policy = RestartPolicy { delayed_before_all: u32::MAX, ..RestartPolicy::default() };
         let supervisor = Supervisor::start(policy, |event| match event {
             Event::Restarted { panic, .. } | Event::TaskPanicked { panic, .. } => {
-                tracing::error!(%panic, "the registry of actors panicked, and runs again");
+                tracing::error!(%panic, "service registry panicked; restarting");
             }
-            event => tracing::error!(?event, "the registry of actors"),
+            event => tracing::error!(?event, "service registry supervisor reported an event"),
         });
         let exchange = supervise(&supervisor, &inner);
         let subscribed = weak.upgrade().ok_or(Stopped).and_then(|node| subscribe(&node, &exchange));
@@ -134,16 +135,16 @@ fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     node.before_leave(exchange.clone().recipient());
     node.subscribe_links(exchange.clone().recipient())?.detach();
     node.subscribe_pings(exchange.clone().recipient())?.detach();
-    // HashiCorp's wire has no typed messages, and only one shared state, which belongs to the
-    // program.
+    // The HashiCorp wire protocol has no typed messages, and its single shared state belongs to the
+    // application.
     if !matches!(node.broadcast(&Changes { first: 1, changes: Vec::new() }), Err(SendError::Untyped(_))) {
         node.share(exchange.clone())?.detach();
     }
     Ok(())
 }
 
-/// Broadcasts the changes of this node: the first one at once, and those that follow soon after
-/// together.
+/// Broadcasts local changes. The first change is sent immediately, and changes that follow shortly afterwards
+/// are batched.
 async fn broadcast_changes(inner: Arc<Inner>) {
     // A panic may have interrupted the previous run of this task.
     if inner.read().is_unsent() {
@@ -158,13 +159,13 @@ async fn broadcast_changes(inner: Arc<Inner>) {
             }
             let (first, changes) = state.registry.own_changes(&state.id, state.unsent);
             let known = first + changes.len() as u64;
-            // If the log no longer has the changes, the list is empty and gives only the next
-            // number.
+            // If the changes have been evicted from the log, the broadcast is empty and carries only the next
+            // version.
             (state.unsent, state.announces) = (known, false);
             drop(state);
             let Some(node) = inner.node.upgrade() else { return };
             tracing::trace!(first, count = changes.len(), "broadcasting registry changes");
-            // A node that misses the broadcast finds out by the next one, or by a push/pull.
+            // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
             let _ = node.broadcast(&Changes { first, changes });
         }
         tokio::time::sleep(PAUSE).await;
@@ -174,17 +175,17 @@ async fn broadcast_changes(inner: Arc<Inner>) {
 #[derive(Default)]
 pub(crate) struct Exchange {
     inner: Weak<Inner>,
-    /// Whether a request to another node is under way, and whether that is for what has changed
-    /// while this node was out of touch.
+    /// Whether a pull is in flight, and whether that pull is the catch-up after this node lost contact with
+    /// its peers.
     pulling: bool,
     catching_up: bool,
     ticks: u32,
-    /// For how many ticks there have been members that have not announced their entries.
+    /// The number of consecutive ticks in which some member had not announced its entries.
     unsure: u32,
-    /// How many messages the links had dropped at the last check.
+    /// The number of messages that the links had dropped at the last check.
     undelivered: u64,
-    /// A member that is back, and since when any member was away. It has to be asked which claims
-    /// have ended meanwhile.
+    /// A member that has returned, and the earliest time at which a returned member was lost. The next tick
+    /// asks that member which claims ended in the meantime.
     away: Option<(NodeId, Instant)>,
 }
 
@@ -203,7 +204,7 @@ impl Child for Exchange {
     }
 }
 
-/// How many messages the links have dropped so far.
+/// Returns the total number of messages that the links have dropped.
 fn undelivered(node: &Cluster) -> u64 {
     node.metrics().lanes.values().map(|lane| lane.undelivered).sum()
 }
@@ -223,8 +224,7 @@ impl Exchange {
             let undelivered = inner.node.upgrade().map_or(0, |node| undelivered(&node));
             let mut state = inner.write();
             state.forget(now());
-            // The event of a link that drops messages can get lost itself, in a flood or by a
-            // panic.
+            // `LinkEvent::Dropped` can itself be lost under overload or in a panic, so check the counter too.
             if std::mem::replace(&mut self.undelivered, undelivered) != undelivered {
                 state.publishers.owe(|_| true);
             }
@@ -236,7 +236,7 @@ impl Exchange {
             }
             None => return ctx.stop(),
         }
-        // A node that still looks for its cluster does not count as alone.
+        // A node that is still trying to join does not count as alone.
         let is_first = || inner.node.upgrade().is_some_and(|node| node.join_state().is_ready());
         if alone && (self.ticks >= START || self.ticks > 1 && is_first()) {
             self.complete(true);
@@ -254,8 +254,8 @@ impl Exchange {
         ctx.run_later(TICK, Self::tick);
     }
 
-    /// Requests everything from another node once this one is in touch again, since it has missed
-    /// the broadcasts meanwhile.
+    /// Pulls all entries from a peer after this node regains contact, because it missed the broadcasts in the
+    /// meantime.
     fn catch_up(&mut self, inner: &Inner, ctx: &mut Context<Self>) {
         if self.pulling {
             return;
@@ -273,12 +273,12 @@ impl Exchange {
                 self.catching_up = true;
                 self.pull(Some(other), ctx);
             }
-            // No other node has registered anything.
+            // No peer has registered anything.
             None => inner.behind.store(false, Relaxed),
         }
     }
 
-    /// Sets whether this node has the entries of the others, and notifies those who wait for that.
+    /// Sets whether this node has the entries of all peers, and wakes the tasks that wait for that.
     fn complete(&self, is_so: bool) {
         let Some(inner) = self.inner.upgrade() else { return };
         if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_so) != is_so) && is_so {
@@ -287,8 +287,7 @@ impl Exchange {
         }
     }
 
-    /// Requests what is missing from another node, if anything is. `first` is a node that is known
-    /// to have more.
+    /// Pulls missing entries from a peer, if any are missing. `first` is a peer that is known to be ahead.
     fn pull(&mut self, first: Option<&NodeId>, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade().filter(|_| !self.pulling) else { return };
         let Some(node) = inner.node.upgrade() else { return };
@@ -297,10 +296,10 @@ impl Exchange {
         let everything = !*inner.complete.borrow();
         if everything && lacking.is_empty() && unsure.is_empty() && state.registry.members() > 1 {
             drop(state);
-            // Each member has sent its entries, or has no registry.
+            // Every member has either sent its entries or has no registry.
             return self.complete(true);
         }
-        // So that not all nodes ask the same one.
+        // Spread the requests, so that not all nodes pull from the same peer.
         let any = |nodes: &[NodeId]| {
             let at = (state.id.run() ^ u64::from(self.ticks)) as usize % nodes.len().max(1);
             nodes.get(at).cloned()
@@ -310,7 +309,7 @@ impl Exchange {
         let asks = of_all || !lacking.is_empty() || self.unsure >= PATIENCE;
         let Some(to) = first.cloned().or_else(|| any(about)).filter(|_| asks) else { return };
         let known = if of_all { state.registry.all_known() } else { state.registry.known(about) };
-        // An answer about all nodes is an answer about the unconfirmed ones, too.
+        // A response that covers all nodes also covers the unconfirmed nodes.
         let about = if of_all { unsure } else { about.clone() };
         let announced = state.registry.announced(&to);
         drop(state);
@@ -344,14 +343,14 @@ impl Exchange {
                     if !more {
                         about.iter().for_each(|node| registry.confirm(node, events));
                     } else if !was_of_use {
-                        // It has sent its own entries, and lacks those of others itself.
+                        // The peer has sent its own entries, but is still missing the entries of other nodes.
                         registry.confirm(from, events);
                     }
                     was_of_use
                 });
                 match (more, was_of_use) {
                     (true, true) => self.pull(Some(from), ctx),
-                    // Otherwise the next tick asks another node.
+                    // Try another peer without waiting for the next tick.
                     (true, false) if was_unsure => self.pull(None, ctx),
                     (true, false) => {}
                     (false, _) => {
@@ -365,7 +364,7 @@ impl Exchange {
                     }
                 }
             }
-            // The node has no registry, or its wire has no typed messages.
+            // The peer has no registry, or the wire protocol has no typed messages.
             Err(
                 AskError::NotSent(NotSent::Never(Cause::NoHandler)) | AskError::Send(SendError::Untyped(_)),
             ) => {
@@ -374,8 +373,8 @@ impl Exchange {
                     self.pull(None, ctx);
                 }
             }
-            // The next tick asks another one.
-            Err(error) => tracing::debug!(%from, %error, "a node has not said what it has registered"),
+            // The next tick retries with another peer.
+            Err(error) => tracing::debug!(%from, %error, "failed to pull registry entries"),
         }
     }
 
@@ -400,7 +399,7 @@ impl Handler<Pull> for Exchange {
     fn handle(&mut self, m: Pull, _: &mut Context<Self>) -> Missing {
         let Some(inner) = self.inner.upgrade() else { return Missing { updates: Vec::new(), more: true } };
         let (updates, more) = inner.read().registry.missing(&m.known, m.of_all);
-        // A node that lacks entries itself cannot say that these are all.
+        // A node whose own registry is incomplete must not report the response as complete.
         Missing { updates, more: more || m.of_all && !*inner.complete.borrow() }
     }
 }
@@ -436,7 +435,7 @@ impl Handler<MemberEvent> for Exchange {
                 let mut state = inner.write();
                 view.alive().for_each(|member| state.reach(&member.id, view.is_unreachable(member.name())));
             }
-            // The entries of this node itself stay in its own registry while it is not a member.
+            // The local entries stay in the local registry while this node is not a member.
             event if event.member().is_some_and(|member| member.name() == own.name()) => {}
             MemberEvent::Left { member, .. } => {
                 inner.change(|registry, events| registry.gone(&member.id, Ended::NodeLeft, at, events));
@@ -449,7 +448,7 @@ impl Handler<MemberEvent> for Exchange {
                 inner.write().reach(&member.id, false);
             }
             MemberEvent::Unreachable { member, .. } => inner.write().reach(&member.id, true),
-            // This may be another suspicion, after a refutation that this node has missed.
+            // This may be a new suspicion, after a refutation that this node missed.
             MemberEvent::Suspected { member, .. } => inner.write().reach(&member.id, false),
             _ => {}
         }
@@ -457,7 +456,7 @@ impl Handler<MemberEvent> for Exchange {
             inner.renumber_claims(since);
         }
         inner.end_claims_of_few();
-        // From now on there are other members, which do not know the entries of this node yet.
+        // The first peers have appeared, and they do not have this node's entries yet.
         if was_alone && inner.read().registry.members() > 1 {
             self.complete(false);
             let mut state = inner.write();
@@ -532,7 +531,7 @@ impl Handler<Merge> for Exchange {
     fn handle(&mut self, merge: Merge, ctx: &mut Context<Self>) {
         let Ok(Digest(theirs)) = from_bytes(&merge.state) else { return };
         let Some(own) = self.inner.upgrade().map(|inner| inner.read().id.clone()) else { return };
-        // No other node has a newer version of this node's own entries.
+        // No peer can have a newer version of this node's own entries.
         let theirs: Vec<_> = theirs.into_iter().filter(|known| known.id() != own).collect();
         if self.change(|registry, _| registry.is_behind(&theirs)) == Some(true) {
             self.pull(Some(&merge.from), ctx);

@@ -1,5 +1,4 @@
-//! The state of a node's registry, which all handles share, and what has to be done when it
-//! changes.
+//! The registry state that all handles share, and the side effects of changing it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -23,34 +22,34 @@ use crate::topic::hubs::Hubs;
 
 /// The shared state of a node's registry.
 pub(crate) struct Inner {
-    /// Registrations and watches do not keep the node running.
+    /// A weak handle, so that registrations and watches do not keep the node running.
     pub(crate) node: WeakCluster,
-    /// When the node was started, in seconds.
+    /// The node's start time, in seconds.
     pub(crate) started: u64,
     pub(crate) state: RwLock<State>,
-    /// Wakes the task that broadcasts the changes of this node.
+    /// Wakes the task that broadcasts local changes.
     pub(crate) changed: Notify,
     /// Whether [`Services::start`](crate::Services::start) may return.
     pub(crate) started_up: watch::Sender<bool>,
-    /// Whether this node has the entries of the others, or has stopped.
+    /// Whether this node has received the entries of its peers, or has stopped.
     pub(crate) complete: watch::Sender<bool>,
-    /// The hubs of topics that have subscribers here. This is locked before the state, if both are.
+    /// The hubs of the topics that have local subscribers. Lock order: `hubs` before `state`.
     pub(crate) hubs: Mutex<Hubs>,
     /// The message types of the actors on this node, by KIND.
     pub(crate) types: Mutex<BTreeMap<&'static str, MessageType>>,
     pub(crate) turn: AtomicUsize,
     pub(crate) stopped: StoppedActors,
-    /// Whether this node may have missed changes of others while it was out of touch.
+    /// Whether this node may have missed changes while it had no contact with its peers.
     pub(crate) behind: AtomicBool,
     /// Jobs that are paused until this node is up to date again. Each tick wakes them to check.
     pub(crate) paused_jobs: Mutex<Vec<Waker>>,
     pub(crate) jobs: Jobs,
-    /// The requests to keyed actors that wait for their answers.
+    /// The pending requests to keyed actors.
     pub(crate) answers: Answers,
 }
 
 impl Inner {
-    /// Checks that a KIND stands for a single type on this node, since others find actors by it.
+    /// Checks that a KIND identifies a single type on this node, because peers look up actors by KIND.
     pub(crate) fn check_type<M: PeerMessage>(&self) -> Result<(), RegisterError> {
         let this = MessageType::of::<M>();
         let mut types = self.types.lock().unwrap_or_else(PoisonError::into_inner);
@@ -73,7 +72,7 @@ impl Inner {
         self.hubs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether this node is in touch with the others, and knows what has changed while it was not.
+    /// Returns whether this node has contact with its peers and has caught up on any changes that it missed.
     pub(crate) fn is_up_to_date(&self) -> bool {
         let in_touch = self.node.upgrade().is_some_and(|node| node.is_in_touch());
         if !in_touch {
@@ -94,8 +93,8 @@ impl Inner {
         result
     }
 
-    /// Releases the lock, and does what a change has left to do: it drops actors of this node, which
-    /// runs code of the program, broadcasts the change, and sends new hubs what they need.
+    /// Releases the lock and performs the side effects of a change. It drops the removed local actors, which
+    /// runs application code, triggers the broadcast, and synchronizes new hubs.
     pub(crate) fn finish(&self, mut state: RwLockWriteGuard<'_, State>, over: Vec<Own>) {
         let due = std::mem::take(&mut state.publishers.due);
         let is_unsent = state.is_unsent();
@@ -111,7 +110,7 @@ impl Inner {
         }
     }
 
-    /// Ends the registration of an actor of this node that was found to have stopped, and logs it.
+    /// Ends the registration of a local actor that has stopped, and logs the removal.
     pub(crate) fn withdraw_stopped(&self, number: u64) {
         let state = self.read();
         let entry = state.registry.get(&state.id, number).cloned();
@@ -122,7 +121,7 @@ impl Inner {
         self.end(number, Ended::Stopped);
     }
 
-    /// Ends a claim of this node whose actor has stopped, if the registry has not noticed yet.
+    /// Ends a local claim whose actor has stopped, if the periodic check has not done so yet.
     pub(crate) fn withdraw_stopped_claim(&self, name: &str, kind: &str) {
         let state = self.read();
         let claim = state.registry.claim(name, kind).filter(|claim| claim.node == state.id);
@@ -135,7 +134,7 @@ impl Inner {
         }
     }
 
-    /// Ends the registration of an actor of this node.
+    /// Ends the registration of a local actor.
     pub(crate) fn end(&self, number: u64, why: Ended) {
         let mut state = self.write();
         let Some(own) = state.own.remove(&number) else { return };
@@ -145,9 +144,8 @@ impl Inner {
         self.finish(state, over);
     }
 
-    /// Registers again the claims that this node has made since that time, when it was cut off and
-    /// had not noticed. They get the number for claims made with fewer than half of the members in
-    /// sight.
+    /// Registers the local claims made after `since` again, with their minority numbers. This node made those
+    /// claims during a partition that it had not detected yet.
     pub(crate) fn renumber_claims(&self, since: Instant) {
         let Some(node) = self.node.upgrade() else { return };
         let mut guard = self.write();
@@ -159,7 +157,7 @@ impl Inner {
             (std::mem::replace(&mut record.role, role) != role).then_some((*number, record))
         };
         let renumbered: Vec<_> = state.own.iter().filter_map(renumbered).collect();
-        // Dropped without the lock.
+        // Collect the removed actors, so that they are dropped after the lock is released.
         let mut over = Vec::new();
         for (number, record) in renumbered {
             let Some(mut own) = state.own.remove(&number) else { continue };
@@ -177,8 +175,7 @@ impl Inner {
         self.finish(guard, over);
     }
 
-    /// Ends the claims that need a majority, if this node does not see more than half of the
-    /// members.
+    /// Ends the claims that require a quorum, if this node cannot reach more than half of the members.
     pub(crate) fn end_claims_of_few(&self) {
         let state = self.read();
         if state.sight.has_majority() {
@@ -191,8 +188,8 @@ impl Inner {
         over.into_iter().for_each(|number| self.end(number, Ended::NoMajority));
     }
 
-    /// Handles an ended claim that another node remembers. If this node's own claim of that name is
-    /// older, somebody else has had the name while this node was away, so the own claim ends.
+    /// Handles an ended claim reported by a peer. If the local claim of that name is older, another node held
+    /// the name while this node was disconnected, so the local claim ends.
     pub(crate) fn learn_ended_claim(&self, key: ClaimKey, ended: EndedClaim) {
         let mut state = self.write();
         let own = state.registry.claim(&key.0, &key.1).filter(|claim| claim.node == state.id);
@@ -209,15 +206,15 @@ impl Inner {
         }
     }
 
-    /// Waits for the end of an entry.
+    /// Waits until an entry ends.
     pub(crate) fn ended(&self, entry: &Arc<Entry>) -> impl Future<Output = Ended> + Send + use<> {
         let mut state = self.write();
         let known = entry.ended.get().copied();
         state.end_of((entry.node.clone(), entry.number), known)
     }
 
-    /// A sort key for the distance to a node by its round-trip time: this node comes first, and
-    /// nodes without a measured time come last.
+    /// Returns a sort key that orders nodes by round-trip time. This node comes first, and nodes without a
+    /// measurement come last.
     pub(crate) fn distance(&self, state: &State, node: &NodeId) -> (bool, Duration) {
         let known = if *node == state.id { Some(&Duration::ZERO) } else { state.round_trips.get(node) };
         (known.is_none(), known.copied().unwrap_or_default())

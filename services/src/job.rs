@@ -27,27 +27,33 @@ use crate::state::now;
 /// The KIND of a claim for a job, which handles no messages.
 pub(crate) const JOB: &str = "services.job/1";
 
-/// The first and the longest delay before a node stands by again after its job has panicked.
+/// The initial and maximum backoff before a node stands by again after its job has panicked.
 const PANIC_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
 impl Services {
-    /// Runs a job on one node at a time: on the node that holds the name, while the others stand by. This is a cluster
-    /// singleton. Returns the result of the job, and releases the name.
+    /// Runs a job as a cluster singleton, on one node at a time.
     ///
-    /// - When the node loses the name, the job is dropped at its next `await`, and called again once the name is back.
-    /// - [`Cluster::leave`] drops the job before its successor starts, and does not wait for the job to finish.
-    /// - If the job panics, the panic is logged and the name is released. The node stands by again after one second.
-    ///   That delay doubles with each further panic, up to a minute.
-    /// - The job does not start while the node is joining, or is refused by its cluster. If the seeds are only
-    ///   unreachable, it starts after 15 s, with a warning.
-    /// - After a pause of the whole process, the job does not continue before peers have answered.
+    /// The node that holds `name` runs the job, and the other nodes that call this method stand by. When the
+    /// job finishes, this method releases the name and returns the job's result.
     ///
-    /// Two jobs can run concurrently for a moment after a failure, and on two sides of a partition: see
-    /// [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job whose thread hangs keeps the name.
-    /// [`Numbered::while_claimed`](crate::Numbered::while_claimed) has neither limitation.
+    /// - If the node loses the name, the job is dropped at its next `await`. `job` is called again when the
+    ///   node regains the name.
+    /// - [`Cluster::leave`] drops the job before its successor starts, and does not wait for the job to
+    ///   finish.
+    /// - If the job panics, the panic is logged and the name is released. The node stands by again after one
+    ///   second. That delay doubles with each further panic, up to a minute.
+    /// - The job does not start while the node is joining, or is refused by its cluster. If the seeds are
+    ///   only unreachable, the job starts after 15 s, with a warning.
+    /// - After a pause of the whole process, the job does not continue until peers have responded.
     ///
-    /// Use this for endless work, such as a consumer of a queue. For work at fixed times or intervals, use
-    /// [`schedule`](Services::schedule), because each new holder of the name calls this job again.
+    /// Two instances of the job can run concurrently, briefly after a failure or on both sides of a
+    /// partition; see [`claim`](Services::claim) and [`by_majority`](Services::by_majority). A job whose
+    /// thread hangs keeps the name. [`Numbered::while_claimed`](crate::Numbered::while_claimed) has neither
+    /// limitation, and provides a fencing token.
+    ///
+    /// This is the usual way to run continuous work on one node, such as a queue consumer. For work at fixed
+    /// times or intervals, use [`schedule`](Services::schedule), because each new holder of the name calls
+    /// this job again.
     ///
     /// ```
     /// # use actix_memberlist_services::{RegisterError, Services};
@@ -60,7 +66,8 @@ impl Services {
     /// ```
     ///
     /// # Errors
-    /// [`RegisterError`], except for temporary ones.
+    /// Returns a [`RegisterError`] if the name is invalid, the registry is full or the node stops. Temporary
+    /// errors are retried.
     pub async fn while_claimed<T>(
         &self,
         name: &str,
@@ -70,7 +77,7 @@ impl Services {
         loop {
             let mut leave = self.inner.jobs.leave.subscribe();
             let claim = self.wait_for_job(name, std::mem::take(&mut delay)).await?;
-            // A leave waits until this is dropped, which happens after the job is dropped.
+            // A leave waits for this guard, which is dropped after the job.
             let _running = self.inner.jobs.running.subscribe();
             tokio::select! {
                 biased;
@@ -84,7 +91,7 @@ impl Services {
         }
     }
 
-    /// Stands by for the name of a job, after `delay`, until this node has claimed it.
+    /// Waits for `delay`, and then stands by until this node has claimed the job's name.
     pub(crate) async fn wait_for_job(
         &self,
         name: &str,
@@ -125,24 +132,24 @@ impl Services {
     }
 }
 
-/// A leave of this node.
+/// A graceful leave of this node.
 #[derive(Clone)]
 pub(crate) struct Leave {
     node: NodeId,
-    /// When the node stops waiting for its jobs.
+    /// The time at which the node stops waiting for its jobs.
     pub(crate) deadline: Instant,
-    /// When the leave counts as cancelled, if the node is still the same member.
+    /// The time at which the leave counts as cancelled, if the node is still the same instance.
     cancelled_at: Instant,
 }
 
-/// The jobs of a node. Numbered jobs of `while_claimed` are not included, because their hosts stop them.
+/// The jobs of a node. Jobs of `Numbered::while_claimed` are not included, because their hosts stop them.
 #[derive(Default)]
 pub(crate) struct Jobs {
     /// The latest leave.
     pub(crate) leave: watch::Sender<Option<Leave>>,
-    /// Each change drops the jobs that hold a claim.
+    /// Signalled when a seed refuses this node, which drops the jobs that hold a claim.
     refusal: watch::Sender<()>,
-    /// Each job that a leave waits for holds a receiver.
+    /// A leave waits until all receivers are dropped. Each running job holds a receiver.
     pub(crate) running: watch::Sender<()>,
     /// The names of the scheduled jobs.
     scheduled: Mutex<BTreeSet<Arc<str>>>,
@@ -220,7 +227,7 @@ impl RunCounter {
         Self(metrics)
     }
 
-    /// Runs the job once. An error describes its panic.
+    /// Runs the job once. If the job panics, returns the panic message as the error.
     pub(crate) async fn run<T>(&self, job: impl Future<Output = T>) -> Result<T, String> {
         let mut run = CountedRun::start(&self.0);
         let outcome = AssertUnwindSafe(job).catch_unwind().await;
@@ -229,7 +236,7 @@ impl RunCounter {
     }
 }
 
-/// Counts the end of a run when it is dropped.
+/// A guard that records the end of a run in the metrics when dropped.
 struct CountedRun<'m> {
     metrics: &'m Mutex<JobMetrics>,
     end: &'static str,

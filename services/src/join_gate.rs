@@ -1,4 +1,4 @@
-//! The wait for the join before a node claims a name. A node that has not joined cannot know the name's holder.
+//! Delays claims until the node has joined, because before that the node cannot know who holds a name.
 
 use std::time::{Duration, Instant};
 
@@ -6,7 +6,8 @@ use actix_memberlist::{Cluster, JoinError, JoinState, Refusal};
 
 use crate::state::now;
 
-/// How long a node waits for unreachable seeds. They may not exist yet, because this node is the first one.
+/// How long a node waits for unreachable seeds. The seeds may not exist yet if this node is the first to
+/// start.
 const UNREACHABLE_SEEDS_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -14,7 +15,7 @@ enum Obstacle {
     Joining,
     Refused,
     SeedsUnreachable,
-    /// The wait for unreachable seeds is over.
+    /// The wait for unreachable seeds has timed out.
     TimedOut,
     NotAMember,
 }
@@ -26,7 +27,7 @@ pub(crate) struct JoinGate {
 }
 
 impl JoinGate {
-    /// Returns whether the node may claim `name` now. Logs each change of the reason why not.
+    /// Returns whether the node may claim `name` now. Logs the obstacle whenever it changes.
     pub(crate) fn is_open(&mut self, node: &Cluster, name: &str) -> bool {
         let state = node.join_state();
         if state.is_ready() {
@@ -51,11 +52,11 @@ impl JoinGate {
 fn log(obstacle: Obstacle, node: &str, name: &str, state: &JoinState) {
     match obstacle {
         Obstacle::Joining | Obstacle::SeedsUnreachable => {
-            tracing::info!(node, name, "claim waits until this node has joined");
+            tracing::info!(node, name, "delaying claim until this node has joined");
         }
         Obstacle::Refused => {
             let error = refusal(state).map(ToString::to_string);
-            tracing::warn!(node, name, error, "claim waits, because the cluster refuses this node");
+            tracing::warn!(node, name, error, "delaying claim because the cluster refuses this node");
         }
         Obstacle::TimedOut => {
             tracing::warn!(
@@ -64,11 +65,14 @@ fn log(obstacle: Obstacle, node: &str, name: &str, state: &JoinState) {
                 "claiming although no seed is reachable; another node may hold the name too"
             );
         }
-        Obstacle::NotAMember => tracing::info!(node, name, "claim waits, because this node is not a member"),
+        Obstacle::NotAMember => {
+            tracing::info!(node, name, "delaying claim because this node is not a member")
+        }
     }
 }
 
-/// Returns the error of a seed that is running and does not admit this node, unless the node is ready.
+/// Returns the error from a running seed that refuses this node. Returns `None` if the node has joined
+/// before.
 pub(crate) fn refusal(state: &JoinState) -> Option<&JoinError> {
     let JoinState::Alone { failed, was_joined: false } = state else { return None };
     failed.iter().map(|(_, error)| error).find(|error| match error {

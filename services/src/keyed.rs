@@ -1,7 +1,9 @@
-//! Keyed actors: one actor for each key in the cluster, started by its first message.
+//! Keyed actors (virtual actors): one actor per key in the cluster, started by its first message.
 //!
-//! A key belongs to a slot, and a slot to one of the nodes that host the name. The placement of the slots follows from
-//! each node's view, or from a register. This is the hand-over of a slot when its owner leaves:
+//! Each key belongs to a slot (a shard of keys), and each slot belongs to one of the nodes that host the
+//! name. Best-effort placement ("by view") derives the owners from each node's membership view. Fenced
+//! placement ("numbered") derives them from a register. The diagram shows the handoff of a slot when its
+//! owner leaves:
 //!
 //! ```text
 //!  caller           actor         previous owner                 new owner          new actor
@@ -19,11 +21,11 @@
 //!    │◄── result ─────┼─────────────────┼────────────────────────────┼──────────────────│
 //! ```
 //!
-//! A join moves slots in the same way, from the new host's offer onwards. At any time one host has custody of a slot's
-//! states, and that host counts their loss.
+//! When a host joins, slots move in the same way, starting with the new host's offer. At any time one host
+//! has custody of a slot's states, and that host counts any that are lost.
 //!
-//! `placement`, `slot`, `slots` and `lease` are rules without I/O or a clock. `host` is the actor that applies them,
-//! `activation` runs one actor of the application, and `address` is the caller's side.
+//! `placement`, `slot`, `slots` and `lease` contain the rules, without I/O or a clock. `host` is the actor
+//! that applies the rules, `activation` runs one application actor, and `address` is the caller's side.
 
 mod activation;
 mod actor;

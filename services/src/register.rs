@@ -1,4 +1,4 @@
-//! The register: a number and a value outside of gossip, on which all nodes agree.
+//! The register: a linearizable compare-and-swap store that is independent of gossip.
 
 use std::error::Error;
 
@@ -10,25 +10,28 @@ pub use self::memory::MemoryRegister;
 #[cfg(feature = "postgres")]
 pub use self::postgres::PostgresRegister;
 
-/// The reason why a register has not answered. It is logged and shown to other nodes, so it must
-/// contain no secret.
+/// The error returned by a [`Register`] call. It is logged and sent to peers, so it must not contain secrets.
 pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 
-/// A store with compare-and-swap, which says which nodes may own the keys of a name: see
+/// A compare-and-swap store that records which nodes own the keys of a name. See
 /// [`Services::numbered`](crate::Services::numbered).
 ///
-/// Each name has a value of some 30 bytes for each host, and a number that grows by one with each
-/// write. Both calls have to be linearizable: a read returns the last write that has succeeded, so it
-/// goes to no replica or cache, and no write is lost in a failover.
+/// For each name, the register stores a value of about 30 bytes per host, and a version number that increases
+/// by one with each write.
 ///
-/// The calls run on the thread of the actors, where they must not block. They may overlap, and one
-/// that takes longer than the lease is dropped.
+/// Both methods must be linearizable. A read must return the last successful write, so it must not be served
+/// by a replica or a cache, and a failover must not lose writes.
+///
+/// The methods run on the actors' thread and must not block. Calls may overlap, and a call that takes longer
+/// than the lease is dropped.
 pub trait Register: 'static {
-    /// The number and the value of a name: 0 and no bytes if nothing was written yet.
+    /// Returns the version number and value of `name`, or 0 and an empty value if it was never written.
     fn read(&self, name: &str) -> impl Future<Output = Result<(u64, Vec<u8>), RegisterFailure>>;
 
-    /// Writes the value, with the number `number + 1`, if the name's number is `number`. Returns
-    /// whether it was. After an error the value may have been written or not.
+    /// Stores `value` with the version number `number + 1`, if the current number of `name` is `number`.
+    /// Returns whether the value was stored.
+    ///
+    /// After an error, it is unknown whether the value was stored.
     fn compare_and_swap(
         &self,
         name: &str,

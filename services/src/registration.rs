@@ -1,4 +1,4 @@
-//! Registrations: the actors of this node that others can find.
+//! Registrations of local actors.
 
 use std::fmt;
 use std::sync::Arc;
@@ -13,12 +13,16 @@ use crate::inner::Inner;
 use crate::registry::Change;
 use crate::state::{Held, IsConnected, Own, OwnClaim, ServeClaim, State, now};
 
-/// The registration of an actor. Dropping it ends it, unless it is [detached](Registration::detach).
+/// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
+/// [detached](Registration::detach).
 ///
-/// An actor may keep its own registration, which then ends at the moment at which the actor stops.
-/// Otherwise it ends within half a second after that. The registry keeps an address of the actor,
-/// so the actor does not stop because all other addresses are dropped.
-#[must_use = "a registration ends when it is dropped, with `let _ =` too: keep it in a variable, or call `.detach()`"]
+/// If the actor owns its registration, the registration ends as soon as the actor stops. Otherwise it ends
+/// within half a second of that.
+///
+/// The registry holds an address of the actor, so the actor keeps running when all other addresses are
+/// dropped.
+#[must_use = "a registration ends when it is dropped, even by `let _ =`; keep it in a variable, or call \
+    `.detach()`"]
 pub struct Registration {
     pub(crate) services: Option<Arc<Inner>>,
     pub(crate) entry: Arc<Entry>,
@@ -32,8 +36,8 @@ impl fmt::Debug for Registration {
 }
 
 impl Registration {
-    /// Registers an actor of this node. `serve` is called with the entry's number before any other
-    /// node knows it, and has the actor handle messages to that number.
+    /// Registers a local actor. `serve` must install the handler for the entry's number, and is called before
+    /// any peer knows that number.
     pub(crate) fn enter(
         inner: &Arc<Inner>,
         record: Record,
@@ -46,7 +50,7 @@ impl Registration {
         Self::enter_own(inner, record, own, |_, _, _| Ok(()), serve)
     }
 
-    /// Registers an actor of this node that is to be the only one of its name.
+    /// Registers a local actor as the exclusive holder of a name.
     pub(crate) fn claim(
         inner: &Arc<Inner>,
         (name, kind): ClaimKey,
@@ -91,8 +95,8 @@ impl Registration {
             return Err(RegisterError::ActorStopped);
         }
         let node = inner.node.upgrade().ok_or(Stopped)?;
-        // If this returns early, the lock is released before `own` is dropped, which runs code of
-        // the program.
+        // On an early return, the lock is released before `own` is dropped, because dropping `own` runs
+        // application code.
         let mut state = inner.write();
         if state.closed {
             return Err(Stopped.into());
@@ -114,12 +118,12 @@ impl Registration {
         Ok(Self { services: Some(inner.clone()), entry, held })
     }
 
-    /// The present number of the entry.
+    /// Returns the current number of the entry, which changes if a claim is renumbered.
     pub(crate) fn number(&self) -> u64 {
         self.held.number.load(Relaxed)
     }
 
-    /// What the other nodes know of the actor.
+    /// Returns the actor's registry entry, as peers see it.
     pub fn entry(&self) -> Arc<Entry> {
         let entry = self.services.as_ref().and_then(|inner| {
             let state = inner.read();
@@ -133,8 +137,8 @@ impl Registration {
         self.services = None;
     }
 
-    /// Waits for the end of the registration. [`Ended::Replaced`] means that another actor has
-    /// claimed the name, and that its claim counts.
+    /// Waits until the registration ends, and returns the reason. [`Ended::Replaced`] means that another
+    /// actor's claim to the name has won.
     pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<> {
         self.held.ended()
     }

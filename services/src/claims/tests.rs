@@ -14,7 +14,7 @@ fn member(n: u32, state: MemberState, at: Instant) -> Arc<Member> {
     member.into()
 }
 
-/// A view of node 0, with the given numbers of alive, suspected and dead members.
+/// Builds the view of node 0 with the given numbers of alive, suspected and dead members.
 fn view(alive: u32, suspected: u32, dead: u32, at: Instant) -> View {
     let mut members = MemberMap::new(0);
     let state = |n| match n {
@@ -61,11 +61,11 @@ fn number_of_a_claim_is_raised_until_another_member_answers() {
     sight.notice(&event(MemberState::Dead, 3), &view(3, 0, 1, start), at(6));
     assert_eq!(sight.silent(&id(3)), Some(at(2)));
     let last = EndedClaim { number: 5000, node: None, at: at(6), died: true, silent: sight.silent(&id(3)) };
-    assert_eq!(sight.number(1, Some(&last)).0, 6000, "it is this node that is cut off");
+    assert_eq!(sight.number(1, Some(&last)).0, 6000, "this node is the partitioned one");
     sight.answered(&id(2), at(7));
     assert_eq!(sight.number(1, Some(&last)).0, 4000);
-    // More members are lost: claims since the last answer of any of them were made by a node that
-    // was cut off.
+    // More members are lost. Claims made since the last response from a lost member were made during the
+    // partition.
     let change = sight.notice(&event(MemberState::Suspect, 2), &view(2, 1, 1, start), at(9));
     assert_eq!(change, SightChange::default());
     let change = sight.notice(&event(MemberState::Suspect, 1), &view(1, 2, 1, start), at(10));

@@ -1,4 +1,4 @@
-//! Whether all members know a registration of this node.
+//! Waiting for all members to confirm a local registration.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,24 +14,24 @@ use crate::inner::Inner;
 use crate::registration::Registration;
 use crate::registry::Known;
 
-/// The first pause before a member is asked again. Each one is twice as long as the one before.
+/// The initial backoff before a member is asked again. It doubles after each attempt.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The longest pause.
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 
-/// The question whether a node has the sender's changes up to that number, and counts its entries.
+/// Asks whether the receiver has the sender's changes up to the given version, and treats the sender's
+/// entries as live.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
 #[peer_message(kind = "services.knows/1")]
 pub(super) struct Knows(u64);
 
-/// The reason why it is not certain that all members know of a registration.
+/// The error returned when not all members have confirmed a registration.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotKnown {
-    /// These members have not confirmed it in time. Each may know of it nevertheless, or be dead or
-    /// cut off without any node having noticed yet.
+    /// The listed members did not confirm before the timeout. Each of them may have received the registration
+    /// anyway, or may have crashed or been partitioned without being detected yet.
     #[error("{} members have not confirmed the change, including {}", .0.len(), .0[0])]
     Silent(Vec<NodeId>),
     /// The node has stopped.
@@ -42,16 +42,18 @@ pub enum NotKnown {
 actix_memberlist::debug_as_display!(NotKnown);
 
 impl Registration {
-    /// Waits until all members know of the registration: those that are alive for this node, and
-    /// that have a registry. From then on each of them finds the actor, and what is published there
-    /// goes to the subscriber at once. A node that joins later knows of it before its
-    /// [`Services::start`](crate::Services::start) returns.
+    /// Waits until the registration has been replicated to all members.
     ///
-    /// A member that dies or leaves meanwhile is not waited for. If it was only cut off, it knows
-    /// nothing until it is back.
+    /// This covers the members that this node considers alive and that run a registry. Afterwards each of
+    /// them finds the actor, and sends the messages that it publishes to a new subscriber immediately. A node
+    /// that joins later receives the registration before its [`Services::start`](crate::Services::start)
+    /// returns.
+    ///
+    /// The call does not wait for a member that leaves or is declared dead in the meantime. If such a member
+    /// was only partitioned, it receives the registration when it reconnects.
     ///
     /// # Errors
-    /// [`NotKnown`].
+    /// Returns [`NotKnown`] if a member does not confirm before the timeout `within`, or if the node stops.
     pub fn known(&self, within: Duration) -> impl Future<Output = Result<(), NotKnown>> + Send + use<> {
         let known = self.services.as_ref().map(|inner| inner.known(self.number(), within));
         async move {
@@ -64,7 +66,7 @@ impl Registration {
 }
 
 impl Inner {
-    /// Waits until all other members have the changes of this node up to that number.
+    /// Waits until all peers have this node's changes up to version `number`.
     pub(crate) fn known(
         self: &Arc<Self>,
         number: u64,
@@ -86,15 +88,15 @@ impl Inner {
             let asked: Vec<_> = asked?;
             let mut silent = Vec::new();
             for (member, knows) in asked {
-                // The tasks end early only with the node.
+                // A task drops its sender only if the node stops.
                 silent.extend((!knows.await.map_err(|_| Stopped)?).then_some(member));
             }
             if silent.is_empty() { Ok(()) } else { Err(NotKnown::Silent(silent)) }
         }
     }
 
-    /// Makes sure that a member has the changes of this node up to that number. Returns false if it
-    /// has not confirmed that in time.
+    /// Ensures that a peer has this node's changes up to version `number`. Returns `false` if the peer does
+    /// not confirm in time.
     async fn is_known_by(&self, peer: &Peer, number: u64, until: Instant) -> bool {
         let mut pause = PAUSE;
         while peer.member().is_some() {
@@ -104,7 +106,7 @@ impl Inner {
             }
             match self.ask(peer, number, left.min(WITHIN)).await {
                 Ok(true) => return true,
-                // The broadcast is still on its way, or lost: the changes are sent once more.
+                // The broadcast is delayed or lost, so resend the changes directly.
                 Ok(false) => {
                     let state = self.read();
                     let (first, changes) = state.registry.own_changes(&state.id, number);
@@ -112,7 +114,7 @@ impl Inner {
                     drop(peer.send(&Changes { first, changes }));
                 }
                 Err(error) => {
-                    tracing::debug!(member = %peer.id(), %error, "a member has not said what it knows")
+                    tracing::debug!(member = %peer.id(), %error, "failed to confirm a registration with a peer")
                 }
             }
             sleep(pause.min(until.saturating_duration_since(Instant::now()))).await;
@@ -127,12 +129,12 @@ impl Inner {
             Err(error) if error == NOBODY => {}
             answer => return answer,
         }
-        // Registries of the release do not know this question. But they answer a request for what
-        // is missing, which shows what they have.
+        // Older releases have no handler for `Knows`. They do handle `Pull`, and the response shows which
+        // version they have.
         let own = self.read().id.clone();
         let before = Known { name: own.name().into(), run: own.run(), version: number - 1, covered: None };
         match peer.ask(&Pull { known: vec![before], of_all: false }, within).await {
-            // It has no registry.
+            // The peer has no registry.
             Err(error) if error == NOBODY => Ok(true),
             answer => answer.map(|missing| missing.updates.iter().any(|update| update.id() == own)),
         }

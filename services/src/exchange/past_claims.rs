@@ -1,6 +1,7 @@
-//! The exchange of ended claims between nodes. The number of the next claim of a name is derived
-//! from the last one. And a node that was away learns that others have had a name which it still
-//! holds.
+//! Replication of ended claims.
+//!
+//! Nodes need the previous claim of a name to derive the next claim number. A node that was disconnected also
+//! learns in this way that a peer has held a name that the node still claims.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,17 +14,17 @@ use super::{Exchange, WITHIN};
 use crate::claims::{ClaimKey, EndedClaim, LEEWAY};
 use crate::state::now;
 
-/// How many bytes the claims in one message may take.
+/// The approximate maximum size of the claims in one response, in bytes.
 const PAGE: usize = 32 << 10;
 
-/// A request for the claims that have ended.
+/// A request for a page of ended claims.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "PastClaims")]
 #[peer_message(kind = "services.past_claims/1")]
 pub(super) struct PullClaims {
-    /// Only those after this one, in the order of names and KINDs.
+    /// The pagination cursor. The page starts after this key, in the order of names and KINDs.
     after: Option<ClaimKey>,
-    /// Only those that ended within this many milliseconds.
+    /// The maximum time since a claim ended, in milliseconds.
     within: Option<u64>,
 }
 
@@ -39,7 +40,7 @@ struct PastClaim {
     kind: Arc<str>,
     number: u64,
     died: bool,
-    /// The milliseconds since its end.
+    /// The time since the claim ended, in milliseconds.
     ago: u64,
 }
 
@@ -65,8 +66,8 @@ impl Handler<PullClaims> for Exchange {
 }
 
 impl Exchange {
-    /// Requests the ended claims from a node: those since that time, or all. With all of them the
-    /// registry is complete.
+    /// Pulls the claims that ended after `since` from a peer. If `since` is `None`, pulls all ended claims
+    /// and then marks the registry as complete.
     pub(super) fn pull_claims(&self, from: &NodeId, since: Option<Instant>, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
         let Some(peer) = inner.node.upgrade().and_then(|node| node.peer(from)) else { return };

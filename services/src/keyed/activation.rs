@@ -1,8 +1,8 @@
-//! One actor or job of a key, from its start to its end. Each is a task of its own.
+//! An activation: one run of a key's actor or job, in its own task.
 //!
-//! The task owns the actor's context, and polls it only while the node may. So an actor does not run
-//! after its lease has ended, also not after a pause of the process, and one that does not stop in time
-//! is dropped.
+//! The task owns the actor's context, and polls it only while the host has a permit. An actor therefore never
+//! runs after its lease has expired, even after a process pause. An actor that does not stop in time is
+//! dropped.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -24,23 +24,22 @@ use super::permit::Permit;
 use super::slot::Loss;
 use super::turns;
 
-/// The longest time that the start of an actor may take.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The pause after a start that has failed, so that a flood of requests is no flood of starts.
+/// The delay after a failed start, which prevents a flood of requests from causing a flood of starts.
 const FAILED_START_BACKOFF: Duration = Duration::from_millis(100);
 
-/// By default, how long an actor may take to stop.
+/// The default timeout for an actor to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// By default, how long a stopping actor may take for requests whose callers still wait.
+/// The default limit on the time that a stopping actor may spend on requests whose callers are still waiting.
 const MAX_DRAIN_TIME: Duration = Duration::from_secs(30);
 
-/// The polls that an actor gets after its stop deadline: one for its handlers, one for their results, and one to save its
-/// state. The thread may have been too busy to poll it in time.
+/// The number of polls that an actor gets after its stop deadline, in case the thread was too busy to poll it
+/// in time. One poll runs the handlers, one collects their results, and one saves the state.
 const FINAL_POLLS: u8 = 3;
 
-/// The time limits of an actor.
+/// The timeouts of an actor.
 #[derive(Clone, Copy)]
 pub(super) struct Limits {
     pub(super) idle: Duration,
@@ -48,53 +47,54 @@ pub(super) struct Limits {
     pub(super) stop_within: Option<Duration>,
 }
 
-/// The start and the work of an actor or job. An error is that of its start.
+/// The future that starts and runs an actor or job. An error describes a failed start or a panic.
 pub(super) type Body = LocalBoxFuture<'static, Result<(), String>>;
 
-/// How an activation has ended.
+/// The way in which an activation ended.
 #[derive(Debug)]
 pub(super) enum Ending {
     Stopped,
-    /// It was dropped, since it had not stopped in time.
+    /// The actor was dropped because it did not stop in time.
     Late,
-    /// It has ended before its first request, with the reason.
+    /// The actor ended before its first request, for the given reason.
     Failed(String),
     Panicked(String),
 }
 
-/// What a host and the task of one actor share.
+/// The state shared between a host and the task of one actor.
 pub(super) struct Activation {
     pub(super) key: Key,
     pub(super) term: Option<Term>,
     pub(super) queue: Rc<Queue>,
     pub(super) permit: Rc<Permit>,
-    /// The state that was handed to it until it has taken that, and at its end its own.
+    /// The state received from the predecessor, until it is restored. When the actor stops, this holds its
+    /// saved state.
     pub(super) state: RefCell<Option<HandedState>>,
-    /// Whether it has a state, in `state` or in the actor, whose loss must be counted.
+    /// Whether a state exists, in `state` or inside the actor, whose loss must be counted.
     has_state: Cell<bool>,
-    /// The number of its host's activations that have one.
+    /// The number of activations on this host that have a state.
     host_states: Rc<Cell<usize>>,
-    /// Why its state cannot be handed over, if that is known before its end.
+    /// The reason why the state cannot be handed off, if known before the actor ends.
     loss: RefCell<Option<(Loss, String)>>,
-    /// Whether it was started by a move, and not by a request.
+    /// Whether a move started the actor, rather than a request.
     pub(super) is_resumed: Cell<bool>,
-    /// Whether its slot is open.
+    /// Whether the key's slot is open.
     pub(super) is_open: Cell<bool>,
-    /// Whether the actor exists, and whether it has begun a request.
+    /// Whether the actor has been created, and whether it has begun handling a request.
     pub(super) is_started: Cell<bool>,
     pub(super) has_begun: Cell<bool>,
-    /// The requests that it has begun and not answered.
+    /// The number of requests that the actor has begun but not answered.
     pub(super) unanswered: Cell<usize>,
-    /// Their size in bytes, and the latest of their deadlines.
+    /// The total size of the unanswered requests in bytes, and their latest deadline.
     pub(super) unanswered_bytes: Cell<usize>,
     pub(super) latest_deadline: Cell<Option<Instant>>,
     /// The start of the current poll.
     pub(super) poll_began: Cell<Instant>,
-    /// When it has last begun or answered one.
+    /// When the actor last began or answered a request.
     pub(super) last_active: Cell<Instant>,
-    /// The panic of an actor whose other requests are still being answered.
+    /// The actor's panic message, kept while its other requests are still being answered.
     pub(super) panic: RefCell<Option<String>>,
-    /// The end of the lease under which it was told to stop.
+    /// The expiry of the lease that was current when the stop was requested.
     lease_end: Cell<Option<Instant>>,
     late_polls: Cell<u8>,
     limits: Limits,
@@ -142,11 +142,11 @@ impl Activation {
         self.waker.borrow().wake_by_ref();
     }
 
-    /// Tells the actor to stop.
+    /// Requests that the actor stop.
     pub(super) fn stop(&self, reason: StopReason) {
         self.key.set_stop_reason(reason);
         match reason {
-            // An idle actor gives its state up by design.
+            // The state of an idle actor is dropped by design, and does not count as lost.
             StopReason::Idle => self.set_has_state(false),
             StopReason::Moved => {}
             StopReason::Replaced => self.invalidate_state(Loss::Conflict, String::new()),
@@ -162,7 +162,7 @@ impl Activation {
         }
     }
 
-    /// Sets the time limit for an actor that is stopping, and whose requests may continue.
+    /// Sets the deadline for a stopping actor, whose requests may continue until then.
     pub(super) fn limit_end(&self) {
         let limit = self.limits.stop_within.unwrap_or_else(|| {
             let awaited =
@@ -179,7 +179,7 @@ impl Activation {
         self.stop_by.get().is_some()
     }
 
-    /// Prevents the hand-over of the state. Only the first reason counts.
+    /// Prevents the handoff of the state. Only the first reason is recorded.
     pub(super) fn invalidate_state(&self, loss: Loss, details: String) {
         self.loss.borrow_mut().get_or_insert((loss, details));
     }
@@ -210,12 +210,12 @@ impl Activation {
         }
     }
 
-    /// Whether the actor may begin a request now.
+    /// Returns whether the actor may begin a request now.
     pub(super) fn may_begin(&self) -> bool {
         self.is_open.get() && self.stop_by.get().is_none() && self.permit.may_begin()
     }
 
-    /// The time of the next check, or the end if the actor must not be polled any more.
+    /// Returns the time of the next check, or the ending if the actor must not be polled again.
     fn check(&self, now: Instant) -> Result<Instant, Ending> {
         if !self.permit.may_run() {
             self.stop(StopReason::Lost);
@@ -235,7 +235,7 @@ impl Activation {
             Some(by) => Ok(by),
             None if !self.is_started.get() => Some(self.last_active.get() + START_TIMEOUT)
                 .filter(|limit| now < *limit)
-                .ok_or_else(|| Ending::Failed(format!("its start took more than {START_TIMEOUT:?}"))),
+                .ok_or_else(|| Ending::Failed(format!("the start timed out after {START_TIMEOUT:?}"))),
             None if now < self.last_active.get() + self.limits.idle => {
                 Ok(self.last_active.get() + self.limits.idle)
             }
@@ -247,7 +247,7 @@ impl Activation {
         }
     }
 
-    /// Runs the actor until it has ended, or must not run any more.
+    /// Runs the actor until it ends or is no longer allowed to run.
     pub(super) async fn run(self: Rc<Self>, mut body: Body) -> Ending {
         let mut timer = pin!(sleep(START_TIMEOUT));
         let mut armed = None;
@@ -261,7 +261,7 @@ impl Activation {
             let began = crate::state::now();
             let rest = turns::rest(began);
             let next = rest.map_or(next, |rest| now + rest);
-            // Most requests put the time off, which need not touch the timer.
+            // Most requests only postpone the next check, so the timer rarely needs a reset.
             if timer.is_elapsed() || armed.is_none_or(|armed| next < armed) {
                 timer.as_mut().reset(tokio::time::Instant::now() + next.saturating_duration_since(now));
                 armed = Some(next);
@@ -297,19 +297,19 @@ impl Activation {
         let was_expected = self.key.stop_reason().is_some() || self.is_resumed.get() && self.is_started.get();
         match result {
             Ok(()) if self.has_begun.get() || was_expected => Ending::Stopped,
-            Ok(()) => Ending::Failed("it has stopped before its first message".into()),
+            Ok(()) => Ending::Failed("the actor stopped before its first message".into()),
             Err(panic) if self.has_begun.get() || was_expected => Ending::Panicked(panic),
             Err(why) => Ending::Failed(why),
         }
     }
 }
 
-/// Calls code of the program. The error tells of its panic.
+/// Calls application code, and returns the panic message as the error if it panics.
 pub(super) fn catch<T>(call: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(call)).map_err(panic_text)
 }
 
 pub(crate) fn panic_text(panic: Box<dyn Any + Send>) -> String {
     let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-    format!("it panicked: {}", text.unwrap_or("without a message"))
+    format!("panicked: {}", text.unwrap_or("no panic message"))
 }

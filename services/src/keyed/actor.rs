@@ -1,8 +1,7 @@
-//! The part of an activation that knows the type of the actor: it starts it, gives it its requests,
-//! and stops it.
+//! The typed part of an activation, which starts the actor, delivers its requests and stops it.
 //!
-//! Requests do not go through the actor's mailbox. They wait in the queue of the key until the actor
-//! can begin one, so that it is always known which have not begun, and those can go to the next actor.
+//! Requests bypass the actor's mailbox and wait in the key's queue until the actor can begin them. The host
+//! therefore always knows which requests have not begun, and those requests can go to the next actor.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -34,33 +33,33 @@ use super::state_types::StateTypes;
 use super::turns::TIME_SLICE;
 use crate::state::now;
 
-/// How many requests an actor begins before others have their turn.
+/// The maximum number of requests that an actor begins before it yields to other tasks.
 const MAX_REQUESTS_PER_POLL: usize = 64;
 
-/// A deadline is inexact by the latency. After this margin, the caller has certainly timed out.
+/// Network latency makes a deadline inexact. After this margin, the caller has certainly timed out.
 const DEADLINE_MARGIN: Duration = Duration::from_millis(100);
 
-/// Makes the actor of a key.
+/// Creates the actor for a key.
 pub(super) type Start<A> =
     Box<dyn Fn(Key, Option<Term>) -> LocalBoxFuture<'static, Result<A, Box<dyn Error>>>>;
 
-/// Has an actor begin a message of one type. The future is its outcome.
+/// Passes a message of one type to an actor, and returns a future for the outcome.
 pub(super) type Begin<A> =
     fn(&mut A, &mut Context<A>, &LocalSet, &[u8], Option<Box<Span>>) -> LocalBoxFuture<'static, Outcome>;
 
-/// Takes the state out of an actor, for its successor.
+/// Extracts an actor's state for its successor.
 type Save<A> = Box<dyn Fn(&mut A) -> Result<HandedState, String>>;
 
-/// Gives an actor the state of its predecessor.
+/// Restores the predecessor's state into an actor.
 type Restore<A> = Box<dyn Fn(&mut A, Box<dyn Any>)>;
 
-/// The hook that carries the state of an actor to its successor.
+/// The hooks that transfer the state of an actor to its successor.
 pub(super) struct HandOver<A> {
     pub(super) save: Save<A>,
     pub(super) restore: Restore<A>,
 }
 
-/// What the program has said about its actors.
+/// The application's callbacks for the actors of one name.
 pub(super) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(super) start: Start<A>,
     pub(super) handlers: Vec<Begin<A>>,
@@ -68,7 +67,7 @@ pub(super) struct ActorHooks<A: Actor<Context = Context<A>>> {
     pub(super) state_types: Rc<StateTypes>,
 }
 
-/// [`Begin`] for the type `M`.
+/// The [`Begin`] function for messages of type `M`.
 pub(super) fn begin<A, M>(
     actor: &mut A,
     ctx: &mut Context<A>,
@@ -89,7 +88,8 @@ where
     if let Some(span) = &span {
         instrument_response::<A, M>(&mut response, span);
     }
-    // actix spawns a `ResponseFuture` as a task, which elsewhere would outlive the actor and its lease.
+    // actix spawns a `ResponseFuture` as a task. Outside this `LocalSet`, the task would outlive the actor
+    // and its lease.
     let entered = tasks.enter();
     response.handle(ctx, Some(sender));
     drop((entered, in_span));
@@ -107,9 +107,9 @@ where
 /// The requests that an actor has begun and not answered.
 #[derive(Default)]
 struct Unanswered {
-    /// Each sends the outcome of a request, and returns the request's size.
+    /// One future per request, which sends the outcome and returns the request's size.
     outcomes: RefCell<FuturesUnordered<LocalBoxFuture<'static, usize>>>,
-    /// The tasks of their handlers.
+    /// The tasks spawned by the handlers.
     tasks: RefCell<LocalSet>,
     /// Set when a handler ends without a result.
     is_interrupted: Rc<Cell<bool>>,
@@ -119,7 +119,8 @@ impl Unanswered {
     /// Polls the handlers' tasks, and sends the results that are ready. Returns whether a task has panicked.
     fn poll(&self, activation: &Activation, cx: &mut Task<'_>) -> bool {
         self.send_results(activation, cx);
-        // tokio catches the panic of a task. Its only trace is a result that goes missing while the tasks run.
+        // tokio catches a task's panic. The only sign of the panic is a result channel that closes while the
+        // tasks run.
         self.is_interrupted.set(false);
         let _ = self.tasks.borrow_mut().poll_unpin(cx);
         self.send_results(activation, cx);
@@ -160,12 +161,12 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
             if actor.0.is_some() {
                 let polled = if has_panicked {
                     let _ = catch(|| actor = Running(None));
-                    Poll::Ready(Err("it panicked in the `ResponseFuture` of a handler".into()))
+                    Poll::Ready(Err("panicked in the `ResponseFuture` of a handler".into()))
                 } else {
                     actor.poll(cx)
                 };
                 if let Poll::Ready(ended) = polled {
-                    // An actor that stops by itself gives its state up.
+                    // An actor that stops itself discards its state, which does not count as lost.
                     if ended.is_ok() && !activation.has_lost_state() {
                         activation.set_has_state(activation.state.borrow().is_some());
                     }
@@ -182,7 +183,7 @@ impl<A: Actor<Context = Context<A>>> ActorHooks<A> {
     }
 }
 
-/// An actor with its context. If it is dropped before its end, none of its code runs but its `Drop`.
+/// An actor with its context. Dropping this value early runs none of the actor's code except `Drop`.
 pub(super) struct Running<A: Actor<Context = Context<A>>>(Option<ContextFut<A, Context<A>>>);
 
 impl<A: Actor<Context = Context<A>>> Running<A> {
@@ -190,7 +191,8 @@ impl<A: Actor<Context = Context<A>>> Running<A> {
         Self(Some(ctx.into_future(actor)))
     }
 
-    /// Polls the actor, and drops it at its end. An error describes its panic.
+    /// Polls the actor, and drops it when it ends. If the actor panics, returns the panic message as the
+    /// error.
     pub(super) fn poll(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), String>> {
         let Some(actor) = &mut self.0 else { return Poll::Ready(Ok(())) };
         let ended = match catch(|| actor.poll_unpin(cx)) {
@@ -203,12 +205,12 @@ impl<A: Actor<Context = Context<A>>> Running<A> {
 
 impl<A: Actor<Context = Context<A>>> Drop for Running<A> {
     fn drop(&mut self) {
-        // Or actix would poll it once more.
+        // Without this, actix would poll the actor once more.
         self.0.iter_mut().for_each(|actor| actor.ctx().terminate());
     }
 }
 
-/// The future in an actor's context that gives it the requests of its key.
+/// The future that runs in an actor's context and feeds it requests from the key's queue.
 struct Pump<A: Actor<Context = Context<A>>> {
     hooks: Rc<ActorHooks<A>>,
     activation: Rc<Activation>,
@@ -234,7 +236,8 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Pump<A> {
             return Poll::Ready(());
         }
         for _ in 0..MAX_REQUESTS_PER_POLL {
-            // The context polls this again once it no longer waits, and the host wakes it.
+            // No waker is needed: the context polls this future when it stops waiting, and the host wakes the
+            // task for other changes.
             if ctx.waiting() || activation.queue.is_empty() || !activation.may_begin() {
                 return Poll::Pending;
             }
@@ -275,7 +278,8 @@ impl<A: Actor<Context = Context<A>>> Pump<A> {
                             is_interrupted.update(|was| was || matches!(outcome, Outcome::Interrupted));
                             caller.send(outcome);
                         }
-                        // Cancelling the handler could leave the state half-updated, so it keeps its key's budget.
+                        // Cancelling the handler could leave the state half-updated. The handler continues,
+                        // and still counts against its key's limits.
                         Err(_) => {
                             caller.abandon();
                             let outcome = outcome.await;

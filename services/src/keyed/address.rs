@@ -1,4 +1,4 @@
-//! The handles by which a program asks keyed actors, and how a request finds the host of its key.
+//! Handles for sending requests to keyed actors, and the routing of a request to its key's host.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,39 +25,41 @@ use crate::entry::check_name;
 use crate::inner::Inner;
 use crate::services::Services;
 
-/// The shortest and the longest pause before a request is tried again. In between it is a quarter of
-/// the time that has passed.
+/// The minimum and maximum backoff before a retry. Within these bounds, the backoff is a quarter of the
+/// elapsed time.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
 
-/// For how long a host without a handler may be one that has just ended. After that it is taken to
-/// lack the type.
+/// How long to retry when a host has no handler, in case the host has just stopped. After this time, the host
+/// is assumed not to handle the message type.
 const NO_HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The interval at which a request that waits for its answer checks that the host is still a member.
+/// The interval at which a pending request checks that the host is still a member.
 const HOST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The keyed actors of one name, wherever they run. Clones are the same handle, and any thread may
-/// use them.
+/// A handle to the keyed actors (virtual actors) of one name, on whichever nodes they run.
 ///
-/// [`Services::keyed`] gives one on a node that hosts such actors, [`Services::keys`] on any node.
+/// Clones refer to the same actors and can be used from any thread. Use [`Services::keyed`] on a node that
+/// hosts the actors, or [`Services::keys`] on a node that only sends requests.
 #[derive(Clone)]
 pub struct Keyed {
     route: Arc<Route>,
     host: Option<HostHandle>,
 }
 
-/// The actor of one key: [`Keyed::at`]. It need not run, and may move at any time.
+/// The address of one key's actor, returned by [`Keyed::at`].
+///
+/// The actor does not have to be running, and may move to another node at any time.
 #[derive(Clone)]
 pub struct KeyedActor {
     route: Arc<Route>,
     key: Arc<str>,
 }
 
-/// The way to the hosts of a name.
+/// Routes requests to the hosts of a name.
 struct Route {
     inner: Arc<Inner>,
     name: Arc<str>,
-    /// The hosts, and the signal that they have changed since.
+    /// The cached hosts, and a receiver that signals when the cache is stale.
     hosts: Mutex<(Rendezvous, watch::Receiver<()>)>,
     invalid_name: Option<&'static str>,
     /// When a missing handler was last logged, by KIND.
@@ -77,8 +79,9 @@ impl fmt::Debug for KeyedActor {
 }
 
 impl Services {
-    /// The keyed actors of a name, for a node that asks them and hosts none. It needs no register,
-    /// whichever promise the hosts have.
+    /// Returns a handle for sending requests to the keyed actors of `name`, without hosting any on this node.
+    ///
+    /// The handle needs no register, even if the hosts use fenced placement.
     pub fn keys(&self, name: &str) -> Keyed {
         Keyed::new(&self.inner, name.into(), None)
     }
@@ -102,18 +105,20 @@ impl Keyed {
         }
     }
 
-    /// The actor of a key: any text of at most [`MAX_KEY`] bytes.
+    /// Returns the address of the actor for `key`, which may be any string of at most [`MAX_KEY`] bytes.
     pub fn at(&self, key: &str) -> KeyedActor {
         KeyedActor { route: self.route.clone(), key: key.into() }
     }
 
-    /// What this node does for these actors. `None` for a handle of [`Services::keys`].
+    /// Returns the statistics of this node's host, or `None` for a handle from [`Services::keys`].
     pub fn stats(&self) -> Option<KeyedStats> {
         self.host.as_ref().map(HostHandle::stats)
     }
 
-    /// Hands this node's keys to the other hosts, and takes none any more; it can still ask. This is
-    /// ready when all its actors have stopped. [`Cluster::leave`] hands keys over by itself.
+    /// Hands this node's keys off to the other hosts and stops hosting permanently.
+    ///
+    /// The future completes when all local actors have stopped. The handle can still send requests
+    /// afterwards. [`Cluster::leave`] hands the keys off automatically.
     pub async fn stop_hosting(&self) {
         if let Some(host) = &self.host {
             host.request_stop();
@@ -135,20 +140,22 @@ impl From<&Keyed> for ReadinessCheck {
 }
 
 impl KeyedActor {
-    /// The node that has the key by this node's view, or soon will.
+    /// Returns the node that owns the key, or is about to own it, according to this node's view.
     pub fn node(&self) -> Option<NodeId> {
         self.route.owner(slot_of(&self.key)).map(|host| host.node())
     }
 
-    /// Sends the actor a message, and waits for its result. The actor is started if it does not run.
+    /// Sends a message to the actor and waits for the result. The actor is started if it is not running.
     ///
-    /// While the key moves, or its node is being found dead, the request waits, and goes to the next
-    /// owner. It is repeated only if it was surely not begun, so the actor handles it at most once,
-    /// and does not begin after `within`, which counts from this call. Requests that are under way
-    /// at once may overtake each other. The future needs tokio's timers.
+    /// While the key is moving, or its host's failure is being detected, the request waits and then goes to
+    /// the next owner. A request is retried only if no actor has begun it, so it is handled at most once. No
+    /// actor begins the request after the timeout `within`, which is measured from this call.
+    ///
+    /// Concurrent requests may be handled in any order. The future requires a tokio runtime with timers.
     ///
     /// # Errors
-    /// [`KeyedError`], which says whether the request may have been handled.
+    /// Returns a [`KeyedError`]. Use [`KeyedError::is_outcome_unknown`] to check whether an actor may have
+    /// handled the request.
     pub fn ask<M: PeerMessage + Sync>(
         &self,
         msg: &M,
@@ -174,11 +181,11 @@ impl KeyedActor {
     }
 }
 
-/// The end of one try that has brought no result.
+/// The reason why one attempt failed.
 enum Failed {
-    /// The request was not handled, and the host has named another one.
+    /// The request was not handled, and the host redirected it to another host.
     Redirected(HostId),
-    /// The request was not handled, for a reason that may pass.
+    /// The request was not handled, and a retry may succeed.
     Temporary(NotHandled),
     Permanent(KeyedError),
 }
@@ -222,7 +229,7 @@ impl Route {
         if changed.has_changed().unwrap_or(true) {
             changed.mark_unchanged();
             let hosts = Hosts::read(&self.inner.read(), &self.name, &[Hosting::ByView, Hosting::Numbered]);
-            // Where no host is ready, any of them can say why.
+            // If no host is ready, route to any host, so that the caller learns the reason.
             *rendezvous = match &hosts.offers[..] {
                 [] => Rendezvous::new(&hosts.all),
                 offers => Rendezvous::new(offers.iter().map(|offer| &offer.host)),
@@ -231,7 +238,7 @@ impl Route {
         rendezvous.owner(slot).cloned()
     }
 
-    /// Tries a request until it has a result, may have been handled, or has no time left.
+    /// Retries a request until it succeeds, fails permanently, has an unknown outcome or times out.
     async fn ask<F: Future<Output = Result<Option<Outcome>, AskError>>>(
         &self,
         kind: &'static str,
@@ -249,7 +256,7 @@ impl Route {
             let why = match self.try_once(host.as_ref(), deadline, &deliver).await {
                 Ok(result) => return Ok(result),
                 Err(Failed::Permanent(error)) => return Err(error),
-                // One host is followed, so that two with different views cause no circle.
+                // Follow only one redirect, so that two hosts with different views cannot cause a loop.
                 Err(Failed::Redirected(owner)) if !was_named && Instant::now() < last_try => {
                     named = Some(owner);
                     continue;
@@ -320,7 +327,7 @@ impl Route {
         }
     }
 
-    /// The way to a host, if it is worth a try.
+    /// Returns the peer handle for a host, unless an attempt would be pointless.
     fn peer(&self, host: Option<&HostId>) -> Result<Peer, Failed> {
         let node = self
             .inner
@@ -330,14 +337,15 @@ impl Route {
             .ok_or(AskError::Send(SendError::Stopped))?;
         let peer = peer_of(&node, host.ok_or(Failed::Temporary(NotHandled::NoHost))?);
         let peer = peer.ok_or(AskError::Send(SendError::Gone))?;
-        // What is sent to a silent host ends as "perhaps handled". Here it can wait for the next one.
+        // A request sent to an unresponsive host would end with an unknown outcome. An unsent request can
+        // wait for the next owner.
         if node.view().is_unreachable(peer.id().name()) {
             return Err(AskError::NotSent(NotSent::Never(Cause::Unreachable)).into());
         }
         Ok(peer)
     }
 
-    /// Fails if a host that has a request can no longer answer it.
+    /// Fails if the host that accepted a request can no longer answer it.
     fn check_present(&self, peer: &Peer) -> Result<(), AskError> {
         let cause = match self.inner.node.upgrade().filter(Cluster::is_running) {
             None => Cause::Stopped,

@@ -1,7 +1,8 @@
-//! The requests of this node that wait for an [`Answer`].
+//! The local requests that are waiting for an [`Answer`].
 //!
-//! A handler has at most 64 requests of links at once. So that slow actors do not hold up the others,
-//! a busy host responds at once that an answer follows, and sends that as a message of its own.
+//! A handler can have at most 64 requests from links in flight. To keep slow actors from blocking other
+//! requests, a busy host responds immediately that an answer will follow, and later sends the answer as a
+//! separate message.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
@@ -17,7 +18,7 @@ struct Tickets {
     by_ticket: HashMap<u64, oneshot::Sender<Outcome>>,
 }
 
-/// The table of these requests. A node has one, for all names.
+/// The table of pending requests. All names on a node share one table.
 pub(crate) struct Answers {
     waiting: Arc<Mutex<Tickets>>,
     served: Once,
@@ -34,7 +35,7 @@ impl Default for Answers {
 }
 
 impl Answers {
-    /// Has the node take answers from now on.
+    /// Registers the handler for [`Answer`] messages, unless it is already registered.
     pub(super) fn serve(&self, node: &Cluster) {
         self.served.call_once(|| {
             let waiting = self.waiting.clone();
@@ -43,14 +44,15 @@ impl Answers {
                     let _ = caller.send(outcome);
                 }
             };
-            // A node that has stopped sends no request either.
+            // The error can be ignored, because a stopped node sends no requests.
             if let Ok(serving) = node.serve_in_place(0, deliver) {
                 serving.detach();
             }
         });
     }
 
-    /// A place for the answer to one request. It may come before the response that announces it.
+    /// Reserves a table entry for the answer to one request. The answer may arrive before the response that
+    /// announces it.
     pub(super) fn ticket(&self) -> Ticket<'_> {
         let (sender, answer) = oneshot::channel();
         let mut waiting = lock(&self.waiting);
@@ -61,7 +63,7 @@ impl Answers {
     }
 }
 
-/// The place of one request in the table, until it is dropped.
+/// The table entry of one request. Dropping the ticket removes the entry.
 pub(super) struct Ticket<'a> {
     pub(super) number: u64,
     pub(super) answer: oneshot::Receiver<Outcome>,

@@ -1,4 +1,4 @@
-//! What a program says about the keyed actors that a node is to host.
+//! The builder that configures the keyed actors hosted by a node.
 
 use std::error::Error;
 use std::fmt;
@@ -24,16 +24,18 @@ use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::services::Services;
 
-/// The limits of actors by default.
 const LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };
 
 impl Services {
-    /// Describes actors of which there is one for each key in the cluster, placed by the view of each
-    /// node. `start` makes the actor of a key when its first message comes, within 30 s.
+    /// Returns a builder for keyed actors (virtual actors) with best-effort placement.
     ///
-    /// In a planned move the next actor of a key starts after the last one has stopped. But each side
-    /// of a partition has one, and so has a node that is wrongly held for dead. Where that does harm,
-    /// have storage refuse the older one, or take [`numbered`](Services::numbered) actors.
+    /// The cluster runs one actor per key, and each node derives the placement from its own membership view.
+    /// `start` creates the actor for a key when the first message arrives, and must complete within 30 s.
+    ///
+    /// In a planned move, a key's new actor starts after the old actor has stopped. However, a key can have
+    /// two actors during a partition, or when its node is wrongly declared dead. If that is unacceptable,
+    /// make your storage reject writes from the older actor, or use fenced placement with
+    /// [`numbered`](Services::numbered).
     ///
     /// ```
     /// # use {actix::prelude::*, actix_memberlist::PeerMessage, actix_memberlist_services::Services};
@@ -43,10 +45,18 @@ impl Services {
     /// struct Visit;
     ///
     /// struct Page(u64);
-    /// impl Actor for Page { type Context = Context<Self>; }
+    ///
+    /// impl Actor for Page {
+    ///     type Context = Context<Self>;
+    /// }
+    ///
     /// impl Handler<Visit> for Page {
     ///     type Result = u64;
-    ///     fn handle(&mut self, _: Visit, _: &mut Context<Self>) -> u64 { self.0 += 1; self.0 }
+    ///
+    ///     fn handle(&mut self, _: Visit, _: &mut Context<Self>) -> u64 {
+    ///         self.0 += 1;
+    ///         self.0
+    ///     }
     /// }
     ///
     /// # async fn example(services: Services) -> Result<(), Box<dyn std::error::Error>> {
@@ -69,9 +79,9 @@ impl Services {
     }
 }
 
-/// Keyed actors that a node does not host yet: [`Services::keyed`],
+/// A builder for hosting keyed actors, returned by [`Services::keyed`] and
 /// [`Numbered::keyed`](crate::Numbered::keyed).
-#[must_use = "nothing is hosted before `start`"]
+#[must_use = "no actors are hosted until you call `start`"]
 pub struct KeyedBuilder<A: Actor<Context = Context<A>>> {
     inner: Arc<Inner>,
     name: Arc<str>,
@@ -107,7 +117,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         }
     }
 
-    /// Lets the actors be asked messages of a type. Its KIND has at most 46 bytes.
+    /// Adds a message type that the actors accept. The type's KIND must be at most 46 bytes long.
     pub fn handles<M: PeerMessage>(mut self) -> Self
     where
         A: Handler<M>,
@@ -117,33 +127,40 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Sets after how long without a request an actor is stopped: ten minutes by default. The next
-    /// request starts another one.
+    /// Sets the idle timeout, after which an actor without requests is stopped. The next request starts a new
+    /// actor.
+    ///
+    /// The default is ten minutes.
     pub fn idle(mut self, idle: Duration) -> Self {
         self.limits.idle = idle.clamp(Duration::from_millis(1), MAX_DURATION);
         self
     }
 
-    /// Sets how long an actor may take to stop: to answer the requests that it has begun, and for its `stopping`. It is
-    /// then dropped with the futures of its handlers, and its state is lost unless it was saved already.
+    /// Sets how long an actor may take to stop, which includes finishing the requests that it has begun and
+    /// running `stopping`.
     ///
-    /// By default an actor has three seconds, and up to 30 s while a caller still waits for one of its requests. The
-    /// deadline of a leave, and the rest of a numbered actor's lease, shorten either limit. The other keys of its slot
-    /// keep their states, but wait until it has stopped.
+    /// After this timeout the actor is dropped together with the futures of its handlers. Its state is lost
+    /// unless it was already saved.
+    ///
+    /// By default an actor has three seconds, extended to at most 30 s while a caller is still waiting for a
+    /// result. The deadline of a leave shortens the timeout, and so does the remaining lease in fenced
+    /// placement. The other keys in the actor's slot keep their states, but wait until the actor has stopped.
     pub fn stop_within(mut self, limit: Duration) -> Self {
         self.limits.stop_within = Some(limit.min(MAX_DURATION));
         self
     }
 
-    /// Carries an actor's state to its successor in a planned move. `save` is called after the last request of the old
-    /// actor. `restore` is called on the new actor after the start function, and before [`Actor::started`].
+    /// Enables handoff, which transfers an actor's state to its successor in a planned move.
     ///
-    /// The new host compares the fields of `S` with those that were saved, and drops a state that it would misread. Wrap
-    /// the state in [`Json`](actix_memberlist::Json) so that a later release can add fields, and use
-    /// [`migrate_from`](Self::migrate_from) for other changes.
+    /// `save` is called on the old actor after its last request. `restore` is called on the new actor after
+    /// the start function, and before [`Actor::started`].
     ///
-    /// No state survives a crash, a panic, a lost lease or the idle time, and the states of one slot are limited to
-    /// 4 MiB. Keep data that must not be lost in storage.
+    /// The new host compares the fields of `S` with the fields of the saved state, and drops a state that it
+    /// would misread. Wrap the state in [`Json`](actix_memberlist::Json) so that a later release can add
+    /// fields, and use [`migrate_from`](Self::migrate_from) for other changes.
+    ///
+    /// No state survives a crash, a panic, a lost lease or the idle timeout, and the states of one slot are
+    /// limited to 4 MiB in total. Keep data that must not be lost in durable storage.
     pub fn hand_over<S: PeerMessage>(
         mut self,
         save: impl Fn(&mut A) -> S + 'static,
@@ -166,11 +183,12 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         self
     }
 
-    /// Accepts the states that another release saves as `Old`, and converts them before they are restored. `Old` needs
-    /// the KIND and the fields that it has in that release.
+    /// Accepts states that another release of the application saves as `Old`, and converts them before they
+    /// are restored. `Old` must have the same KIND and fields as in that release.
     ///
-    /// `New` is the type of [`hand_over`](Self::hand_over), or the `Old` of another migration, so conversions can form
-    /// a chain. A rollback keeps the states only if the earlier release can read the new type too.
+    /// `New` is the state type of [`hand_over`](Self::hand_over), or the `Old` of another migration, so
+    /// conversions can form a chain. A rollback keeps the states only if the earlier release can read the new
+    /// type too.
     pub fn migrate_from<Old: PeerMessage, New: 'static>(
         mut self,
         convert: impl Fn(Old) -> New + 'static,
@@ -182,23 +200,27 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// Starts the successor of a moved actor immediately, instead of on its next request, so that timers and
     /// subscriptions continue. Set them up in [`Actor::started`], which runs after the state is restored.
     ///
-    /// A host runs at most 64 such starts concurrently, and retries a failed one every five seconds. Without
-    /// [`hand_over`](Self::hand_over), only the keys move. Nothing resumes after a crash, because the keys are lost too.
+    /// A host runs at most 64 such starts concurrently, and retries a failed start every five seconds.
+    /// Without [`hand_over`](Self::hand_over), only the keys move. Nothing resumes after a crash, because the
+    /// keys are lost too.
     pub fn resume_after_move(mut self) -> Self {
         self.resumes_after_move = true;
         self
     }
 
-    /// Has this node host its share of the keys, until it leaves or
-    /// [stops hosting](Keyed::stop_hosting). Dropping the handle does not end that. The actors run on
-    /// the current arbiter.
+    /// Starts hosting this node's share of the keys. The actors run on the current arbiter.
+    ///
+    /// Hosting continues until the node leaves or you call [`Keyed::stop_hosting`]. Dropping the returned
+    /// handle does not stop it.
     ///
     /// # Errors
-    /// [`RegisterError::Taken`] if this node hosts the name already, [`RegisterError::OtherPromise`],
-    /// [`RegisterError::Migration`], and others.
+    /// - [`RegisterError::Taken`] if this node already hosts the name.
+    /// - [`RegisterError::OtherPromise`] if a peer hosts the name with the other placement mode.
+    /// - [`RegisterError::Migration`] if a migration does not lead to the state type.
+    /// - Another [`RegisterError`] if the host cannot be registered.
     ///
     /// # Panics
-    /// Outside of an actix system, as [`Actor::start`] does.
+    /// Panics if called outside an actix system, as [`Actor::start`] does.
     pub fn start(mut self) -> Result<Keyed, RegisterError> {
         self.state_types.validate()?;
         if self.resumes_after_move && self.hand_over.is_none() {

@@ -1,17 +1,17 @@
-//! The clock of leases, which goes on while the machine is suspended.
+//! The clock for leases, which keeps running while the machine is suspended.
 
 use std::time::{Duration, Instant};
 
-/// The longest time limit: it is as good as none, and clocks can still add it.
+/// The maximum timeout. It is effectively infinite, but can be added to an `Instant` without overflow.
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(30 * 365 * 86_400);
 
-/// The time, with what the machine has spent suspended. Compare it only with other times of this
-/// clock.
+/// Returns the current time, including time spent suspended. Compare the result only with other values from
+/// this clock.
 pub(super) fn now() -> Instant {
     crate::state::now() + suspended()
 }
 
-/// How long the machine has been suspended since it booted: `Instant` leaves that out on Linux.
+/// Returns how long the machine has been suspended since boot, which `Instant` excludes on Linux.
 #[cfg(target_os = "linux")]
 fn suspended() -> Duration {
     use std::sync::atomic::AtomicU64;
@@ -19,12 +19,12 @@ fn suspended() -> Duration {
 
     use nix::time::ClockId;
 
-    // A reading is too low by the time between its two parts, so the highest one counts.
+    // The two clocks are not read atomically, so a sample can be too low. Keep the highest sample.
     static MILLISECONDS: AtomicU64 = AtomicU64::new(0);
     let read = |clock: ClockId| clock.now().map_or(Duration::ZERO, Duration::from);
     let now = read(ClockId::CLOCK_BOOTTIME).saturating_sub(read(ClockId::CLOCK_MONOTONIC)).as_millis() as u64;
     let known = MILLISECONDS.load(Relaxed);
-    // A difference of one is rounding, and would keep a run in virtual time from repeating.
+    // A difference of 1 ms is a rounding error, and would make runs in virtual time nondeterministic.
     if now <= known + 1 {
         return Duration::from_millis(known);
     }

@@ -1,4 +1,4 @@
-//! Requests at a host: each has exactly one outcome, and counts against the host's limits until then.
+//! Requests on a host. Each request has exactly one outcome, and counts against the host's limits until then.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -12,25 +12,25 @@ use tracing::Span;
 
 use super::messages::{Outcome, Refusal};
 
-/// How long before its deadline a request is given up, of `left` that it still has: so its caller
-/// learns in time that it was never handled.
+/// Returns how long before its deadline a request is refused, given the remaining time `left`. The margin
+/// lets the caller learn in time that the request was not executed.
 pub(super) fn margin(left: Duration) -> Duration {
     (left / 8).min(Duration::from_millis(100))
 }
 
-/// The most requests that a host has, and their bytes. Further ones wait at their callers.
+/// The maximum number and total size of the requests on a host. Callers hold back further requests and retry.
 const MAX_REQUESTS: usize = 65_536;
 const MAX_BYTES: usize = 64 << 20;
 
-/// The requests that a host has, and their bytes.
+/// The number and total size of the requests on a host.
 pub(super) struct Load {
     pub(super) requests: Cell<usize>,
     bytes: Cell<usize>,
-    /// Those whose callers wait on the link for the outcome.
+    /// The number of requests whose response on the link is held open for the outcome.
     pub(super) held: Cell<usize>,
-    /// The number of requests that have outlasted their deadline since the host last looked.
+    /// The number of requests that have exceeded their deadline since the host last published its statistics.
     pub(super) overdue: Cell<u64>,
-    /// The bytes that are left for outcomes that wait for room in a link.
+    /// The remaining budget, in bytes, for outcomes that are waiting for link capacity.
     pub(super) answer_budget: Arc<Semaphore>,
 }
 
@@ -46,20 +46,20 @@ impl Load {
         }
     }
 
-    /// Whether there is room for a request of that size. There is none while many outcomes cannot
-    /// leave, so that the rest of their room is enough for the requests that are here.
+    /// Returns whether the host can accept a request of `bytes`. Requests are refused while many outcomes are
+    /// waiting for link capacity, so that the remaining budget suffices for the accepted requests.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         let answers_leave = self.answer_budget.available_permits() > MAX_BYTES * 3 / 4;
         self.requests.get() < MAX_REQUESTS && self.bytes.get() + bytes <= MAX_BYTES && answers_leave
     }
 }
 
-/// A request that waits for an actor.
+/// A request that is queued for an actor.
 pub(super) struct Envelope {
-    /// The place of its type among those that the actor handles.
+    /// The index of the handler for the message type.
     pub(super) handler: usize,
     pub(super) body: Bytes,
-    /// The time from which it is not begun any more.
+    /// The time after which the request must not begin.
     pub(super) expires: Instant,
     pub(super) deadline: Instant,
     pub(super) caller: Caller,
@@ -67,7 +67,7 @@ pub(super) struct Envelope {
     pub(super) span: Option<Box<Span>>,
 }
 
-/// The requests that wait for the actor of a key. The queue outlives the actor.
+/// The requests queued for a key's actor. The queue outlives the actor.
 #[derive(Default)]
 pub(super) struct Queue {
     envelopes: RefCell<VecDeque<Envelope>>,
@@ -102,7 +102,7 @@ impl Queue {
         std::iter::from_fn(|| self.pop()).for_each(|envelope| envelope.caller.refuse(why.clone()));
     }
 
-    /// Refuses the requests that have expired. Returns the time at which the next one does.
+    /// Refuses the expired requests, and returns the next expiry time.
     pub(super) fn refuse_expired(&self, now: Instant, why: &Refusal) -> Option<Instant> {
         let next_expiry = || self.envelopes.borrow().iter().map(|envelope| envelope.expires).min();
         if next_expiry()? <= now {
@@ -119,8 +119,8 @@ impl Queue {
     }
 }
 
-/// The way back to the caller of a request. If it is dropped, the caller is told whether the request
-/// had begun.
+/// The reply channel of a request. If it is dropped without an outcome, the caller is notified whether the
+/// request had begun.
 pub(super) struct Caller {
     send: Option<Box<dyn FnOnce(Outcome)>>,
     pub(super) has_begun: bool,

@@ -1,52 +1,60 @@
-//! The errors of requests to keyed actors.
+//! Errors of requests to keyed actors.
 
 use actix_memberlist::{AskError, NodeId};
 
 use super::key::MAX_KEY;
 
-/// The error of a request to a keyed actor.
+/// The error returned by a request to a keyed actor.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyedError {
-    /// No actor has begun the request, and none will. It can be repeated.
+    /// The request was not executed and never will be, so it is safe to retry.
     #[error("not handled: {0}")]
     Never(NotHandled),
-    /// An actor may have handled the request. Repeat it only if twice does no harm.
+    /// The outcome is unknown: an actor may have handled the request. Retry only if the operation is
+    /// idempotent.
     #[error("outcome unknown: {0}")]
     Unknown(AskError),
 }
 
 actix_memberlist::debug_as_display!(KeyedError);
 
-/// The reason why a request has surely not been handled. Of a request that was tried several times,
-/// it is that of the last try.
+impl KeyedError {
+    /// Returns `true` if an actor may have handled the request, so that a retry is safe only if the operation
+    /// is idempotent. Returns `false` if the request was not executed.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(self, Self::Unknown(_))
+    }
+}
+
+/// The reason why a request was not executed. If the request was retried, this describes the last attempt.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotHandled {
-    /// The key is too long, with its length in bytes.
-    #[error("the key has {0} bytes; at most {MAX_KEY} are allowed")]
+    /// The key is longer than [`MAX_KEY`]. Contains its length in bytes.
+    #[error("key too long: {0} bytes (max {MAX_KEY})")]
     LongKey(usize),
     /// No node hosts the actors of this name.
     #[error("no node hosts the actors of this name")]
     NoHost,
-    /// The key is on its way to another node, whose former owner has not released it yet.
+    /// The key is moving to another node, and its previous owner has not released it yet.
     #[error("the key is moving to another node; retry later")]
     Moving,
-    /// The node of the key has no lease, with the reason: it could not read the register in time.
-    #[error("the node of the key has no lease: {0}")]
+    /// The key's host has no lease, because it could not read the register in time. Contains the reason.
+    #[error("the key's host has no lease: {0}")]
     NoLease(String),
-    /// The node of the key has not heard from the others lately, which may have taken the key.
+    /// The key's host has lost contact with its peers, which may have taken over the key.
     #[error("the key's host has lost contact with its peers; retry later")]
     OutOfTouch,
-    /// The actor or its node had too much to do.
+    /// The actor or its host is overloaded.
     #[error("the actor or its host is overloaded; retry later")]
     Busy,
-    /// The actor was still being started.
-    #[error("the actor is still being started")]
+    /// The actor was still starting.
+    #[error("the actor is still starting")]
     Starting,
-    /// The actor could not be started, with its error or the message of its panic.
+    /// The actor could not be started. Contains the error or the panic message.
     #[error("the actor could not be started: {0}")]
     Start(String),
-    /// The request did not reach the actor's node, or cannot be read there.
+    /// The request did not reach the key's host, or could not be decoded there.
     #[error(transparent)]
     Link(AskError),
     /// The host of the key does not handle this message type. In a rolling deploy, release the handler before its callers.
@@ -57,9 +65,23 @@ pub enum NotHandled {
         /// The host of the key.
         node: NodeId,
     },
-    /// No node can host actors of this name, with the reason.
+    /// The name is invalid, so no node can host it. Contains the reason.
     #[error("the name of the keyed actors is invalid: {0}")]
     InvalidName(&'static str),
 }
 
 actix_memberlist::debug_as_display!(NotHandled);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outcome_is_unknown_only_if_an_actor_may_have_handled_the_request() {
+        assert!(KeyedError::Unknown(AskError::Timeout).is_outcome_unknown());
+        assert!(KeyedError::Unknown(AskError::HandlerGone).is_outcome_unknown());
+        assert!(!KeyedError::Never(NotHandled::Busy).is_outcome_unknown());
+        let unsent = AskError::Send(actix_memberlist::SendError::Full);
+        assert!(!KeyedError::Never(NotHandled::Link(unsent)).is_outcome_unknown());
+    }
+}

@@ -1,7 +1,8 @@
 //! The actor that hosts the keys of one name on one node.
 //!
-//! After each event it [advances](Host::advance): it follows the view or the register, asks for and releases slots, and
-//! starts and stops actors. It runs on the thread of the application's actors.
+//! After each event the host [advances](Host::advance): it updates the placement from the view or the
+//! register, requests and releases slots, and starts and stops actors. The host runs on the same thread as
+//! the application's actors.
 
 use std::cell::{Cell, RefCell};
 use std::fmt::Display;
@@ -51,14 +52,14 @@ mod requests;
 mod resume;
 mod supervisor;
 
-/// The longest time between two advances.
+/// The maximum time between two calls of [`Host::advance`].
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The reaction of a host to a leave of its node.
+/// How a host reacts when its node leaves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnLeave {
     HandOver,
-    /// The host keeps its lease until its owner stops it, so that a scheduled job can finish its run.
+    /// The host keeps its lease until it is stopped explicitly, so that a scheduled job can finish its run.
     KeepLease,
 }
 
@@ -71,7 +72,7 @@ pub(super) struct Settings {
     pub(super) state_types: Rc<StateTypes>,
     pub(super) resumes_after_move: bool,
     pub(super) on_leave: OnLeave,
-    /// Creates the work of each activation.
+    /// Creates the future that each activation runs.
     pub(super) body: Box<dyn Fn(Rc<Activation>) -> Body>,
 }
 
@@ -92,7 +93,7 @@ impl Settings {
     }
 }
 
-/// What determines the slots that a host owns.
+/// The source of a host's placement.
 enum Source {
     View(ByView),
     Register(Box<ByRegister>),
@@ -103,7 +104,7 @@ pub(super) struct Host {
     settings: Rc<Settings>,
     reporter: Rc<RefCell<Reporter>>,
     hosts: Hosts,
-    /// Shows whether `hosts` is outdated.
+    /// Signals when `hosts` is stale.
     hosts_changed: watch::Receiver<()>,
     source: Source,
     permit: Rc<Permit>,
@@ -112,12 +113,12 @@ pub(super) struct Host {
     handoffs: Handoffs,
     resuming: Resuming,
     leaving: Option<Leaving>,
-    /// The timer of the next advance.
+    /// The timer for the next call of `advance`.
     timer: Option<(Instant, SpawnHandle)>,
 }
 
 impl Host {
-    /// Enters a new host into the registry. It works once its context is polled.
+    /// Creates a host and adds it to the registry. The host starts working when its context is polled.
     fn new(
         HostSetup { inner, settings, reporter, stop }: &HostSetup,
     ) -> Result<(Context<Self>, Self), RegisterError> {
@@ -193,7 +194,7 @@ impl Host {
         requests.chain(handoff::serve(node, number, host)).collect()
     }
 
-    /// Does all that is due.
+    /// Performs all work that is due.
     fn advance(&mut self, ctx: &mut Context<Self>) {
         let node =
             self.inner.node.upgrade().filter(|node| node.is_running() && !self.permit.presence.is_revoked());
@@ -216,7 +217,7 @@ impl Host {
         self.advance_at(now + TICK_INTERVAL, ctx);
     }
 
-    /// The number of states that would be lost with this host.
+    /// Returns the number of states that would be lost if this host crashed.
     fn held_states(&self) -> usize {
         if self.settings.state_types.has_state() {
             self.keys.with_state() + self.slots.held_states()
@@ -225,7 +226,7 @@ impl Host {
         }
     }
 
-    /// Returns whether this host is in the placement, and waits for no previous owner.
+    /// Returns whether this host is part of the placement and is not waiting for any previous owner.
     fn is_ready(&self) -> bool {
         let me = &self.slots.me;
         let is_placed = match &self.source {
@@ -247,7 +248,8 @@ impl Host {
             slot.expire_if_moved(now);
             idle += slot.expire_if_idle(self.settings.limits.idle, now);
         }
-        // Otherwise the state of an idle key is dropped by design.
+        // Without `resume_after_move`, the state of an idle key is dropped by design and does not count as
+        // lost.
         if self.settings.resumes_after_move {
             self.reporter.borrow_mut().count_lost(Loss::FailedStart, idle, String::new);
         }
@@ -281,12 +283,12 @@ impl Host {
         if overdue > 0 {
             reporter.warn(
                 "a keyed actor is still handling a request after its deadline",
-                &"give its calls a timeout",
+                &"add a timeout to the calls that its handler makes",
             );
         }
     }
 
-    /// Has the host advance at that time, unless it does so earlier.
+    /// Schedules `advance` for `at`, unless it is already scheduled earlier.
     fn advance_at(&mut self, at: Instant, ctx: &mut Context<Self>) {
         if self.timer.is_some_and(|(armed, _)| armed <= at) {
             return;
@@ -300,16 +302,17 @@ impl Host {
         }
     }
 
-    /// Has the host advance once for all that happens in this millisecond.
+    /// Schedules a single `advance` for all events in the current millisecond.
     fn advance_soon(&mut self, ctx: &mut Context<Self>) {
         self.advance_at(clock::now() + Duration::from_micros(1), ctx);
     }
 
-    /// Gives up all slots if the node has left, or is another instance. Returns whether it is a member.
+    /// Gives up all slots if the node has left or has become a new instance. Returns whether the node is a
+    /// member.
     fn follow_instance(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) -> bool {
         let local = node.view().local().clone();
         let me = HostId::new(&local.id, self.slots.me.number);
-        // The registry follows the view a moment later.
+        // The registry is updated slightly later than the view.
         let is_member = local.state.is_present() && self.inner.read().id == local.id;
         if !is_member || me != self.slots.me {
             self.slots.lose_all(Loss::HostStopped, now);
@@ -327,7 +330,7 @@ impl Host {
         is_member
     }
 
-    /// Enters or withdraws the offer. A host that leaves has none.
+    /// Registers or withdraws this host's offer. A leaving host has no offer.
     fn set_offer(&mut self, lease: Option<Duration>) {
         let (lease, presence) = (lease.filter(|_| self.leaving.is_none()), self.permit.presence.clone());
         let mut guard = presence.entries();
@@ -357,8 +360,8 @@ impl Host {
             Source::Register(_) if hosts.offers == self.hosts.offers => {}
             Source::Register(by_register) => by_register.lease.offers_changed(clock::now()),
             Source::View(by_view) => {
-                // A host that starts beside this one appears before its offer does. To a newcomer, though, a host
-                // without an offer may also be one that is leaving with its states.
+                // The entry of a starting host appears before its offer. But if this host is new itself, a
+                // host without an offer may also be a leaving host that still holds states.
                 let is_newcomer = by_view.is_new(clock::now()) || self.hosts.all.len() <= 1;
                 let has_offer = |host: &HostId| hosts.offers.iter().any(|offer| offer.host == *host);
                 let unknown = hosts
@@ -376,8 +379,8 @@ impl Host {
         let before = std::mem::replace(&mut self.hosts, hosts);
         self.report_lost_hosts(&before);
         if let Some(other) = other_mode {
-            let problem = "keyed actors of one name are placed by view on some nodes and by a register on others, \
-                           so keys have two actors";
+            let problem =
+                "hosts of one name mix best-effort and fenced placement, so a key can have two actors";
             self.warn(problem, &other.node);
         }
     }
@@ -403,7 +406,7 @@ impl Host {
         self.reporter.borrow_mut().warn(problem, cause);
     }
 
-    /// Reads the hosts whenever they change.
+    /// Reloads the hosts whenever they change in the registry.
     fn watch_hosts(&mut self, mut changed: watch::Receiver<()>, ctx: &mut Context<Self>) {
         self.read_hosts();
         self.advance(ctx);

@@ -1,7 +1,8 @@
-//! The hosts of a name as the registry has them.
+//! The registry entries that describe the hosts of a name.
 //!
-//! A host has one entry for as long as it runs, and a second one, its offer, while it is ready to own
-//! slots. One that leaves, or cannot read the register, withdraws the offer and can still be asked.
+//! A host has one entry for as long as it runs. It has a second entry, its offer, while it is ready to own
+//! slots. A host that is leaving or cannot read the register withdraws its offer, but still responds to
+//! requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::placement::{HostId, MAX_LEASE, Offer, Rule};
 use crate::entry::{Entry, HOST, OFFER, Record, Role};
 use crate::state::State;
 
-/// What a host runs, and under which promise.
+/// The type of a host: keyed actors with best-effort or fenced placement, or a fenced job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Hosting {
     ByView,
@@ -33,12 +34,12 @@ impl Hosting {
         }
     }
 
-    /// The entry of a host.
+    /// Returns the registry record for a host.
     pub(super) fn record(self, name: &Arc<str>) -> Record {
         Record { name: name.clone(), kind: HOST.into(), label: Some(self.label().into()), role: Role::Hub }
     }
 
-    /// The entry of a host of keyed actors of that name on this node, if there is one.
+    /// Returns the entry of this node's host for the keyed actors of `name`, if any.
     pub(super) fn own(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         self.entries(state, name).find(|entry| entry.node == state.id && self != Self::Job).cloned()
     }
@@ -51,7 +52,7 @@ impl Hosting {
             .filter(move |entry| entry.kind() == HOST && entry.label() == self.label())
     }
 
-    /// A host of keyed actors of that name that has the other promise, if there is one.
+    /// Returns a host of `name` that uses the other placement mode, if any.
     pub(super) fn with_other_mode(self, state: &State, name: &str) -> Option<Arc<Entry>> {
         let other = match self {
             Self::ByView => Self::Numbered,
@@ -62,20 +63,20 @@ impl Hosting {
     }
 }
 
-/// The entry of an offer.
+/// Returns the registry record for an offer.
 pub(super) fn offer_record(name: &Arc<str>, host: &HostId, lease: Duration) -> Record {
     let label = format!("{} {}", host.number, lease.as_millis());
     Record { name: name.clone(), kind: OFFER.into(), label: Some(label.into()), role: Role::Hub }
 }
 
-/// The way to a host on any node, this one included.
+/// Returns a peer handle that addresses a host, which may be on this node.
 pub(super) fn peer_of(node: &Cluster, host: &HostId) -> Option<Peer> {
     let id = host.node();
     let peer = if id == node.view().local().id { Some(node.loopback()) } else { node.peer(&id) };
     peer.map(|peer| peer.at(host.number))
 }
 
-/// The hosts of a name, and the offers of those that are ready. Both are sorted.
+/// The hosts of a name, and the offers of the ready hosts. Both lists are sorted.
 #[derive(Default)]
 pub(super) struct Hosts {
     pub(super) all: Vec<HostId>,
@@ -83,7 +84,7 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
-    /// Those of the name that are of one of these kinds.
+    /// Reads the hosts of `name` that have one of the given types.
     pub(super) fn read(state: &State, name: &str, kinds: &[Hosting]) -> Self {
         let hosts = kinds.iter().flat_map(|kind| kind.entries(state, name));
         let mut all: Vec<_> = hosts.map(|entry| HostId::new(&entry.node, entry.number)).collect();

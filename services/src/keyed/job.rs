@@ -1,4 +1,4 @@
-//! A numbered job: the only key of a name, whose activation is a future of the caller.
+//! Fenced jobs. A job is hosted as the only key of its name, and its activation lets the caller's future run.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -18,30 +18,31 @@ use super::numbered::Numbered;
 use crate::error::RegisterError;
 use crate::job::JobRuns;
 
-/// A time for which this node has the job.
+/// A period during which this node owns the job.
 struct Turn {
     activation: Rc<Activation>,
-    /// Closed when the turn is to end.
+    /// Closed when the turn must end.
     is_over: oneshot::Receiver<()>,
-    /// Dropped when the job has been.
+    /// Dropped after the job's future has been dropped.
     _has_ended: oneshot::Sender<()>,
 }
 
-/// The host of a job, which gives the name back when this is dropped.
+/// A node's candidacy for a job. Dropping it stops the host and releases the name.
 pub(crate) struct Candidate {
     host: HostHandle,
     turns: mpsc::UnboundedReceiver<Turn>,
 }
 
 impl Candidate {
-    /// Starts to stand by for a job.
+    /// Starts standing by for a job.
     pub(crate) fn start(numbered: &Numbered, name: &str, on_leave: OnLeave) -> Result<Self, RegisterError> {
         let (sender, turns) = mpsc::unbounded_channel();
         let settings = Settings {
             name: name.into(),
             hosting: Hosting::Job,
             numbering: Some(numbered.numbering.clone()),
-            // The job ends as soon as its caller polls it. Until then it does not run either.
+            // A short timeout is enough, because the job ends at the caller's next poll and does not run
+            // until then.
             limits: Limits { idle: MAX_DURATION, stop_within: Some(Duration::from_secs(1)) },
             served: Vec::new(),
             state_types: Rc::default(),
@@ -70,7 +71,8 @@ impl Candidate {
         Ok(outcome.await)
     }
 
-    /// Gives the name back, and waits until a successor no longer has to wait for this node's lease.
+    /// Releases the name, and waits until a successor can start without waiting for this node's lease to
+    /// expire.
     pub(crate) async fn resign(self) {
         let host = self.host.clone();
         drop(self);
@@ -85,12 +87,17 @@ impl Drop for Candidate {
 }
 
 impl Numbered {
-    /// [`Services::while_claimed`](crate::Services::while_claimed) with the register: the job runs on
-    /// one node at a time also in a partition, and gets a [`Term`] for its writes. It stays on its node
-    /// until that leaves, dies or loses its lease; then it is dropped at its next `await`. Nodes
-    /// that run a job of the same name without the register do not know of it.
+    /// Runs a job as a cluster singleton with a fencing token.
     ///
-    /// Panics, joins and leaves are handled as without a register. If the job's thread hangs for a lease, the job moves.
+    /// Unlike [`Services::while_claimed`](crate::Services::while_claimed), this method uses the register, so
+    /// the job runs on one node at a time even during a partition. The job receives a [`Term`] with which to
+    /// fence its writes.
+    ///
+    /// The job stays on its node until the node leaves, dies or loses its lease, and is then dropped at its
+    /// next `await`. If the job's thread hangs for the duration of a lease, the job moves to another node.
+    /// Panics, joins and leaves are handled as in `Services::while_claimed`.
+    ///
+    /// A job of the same name that runs without the register is independent of this job, and is not excluded.
     ///
     /// ```
     /// # use actix_memberlist_services::{MemoryRegister, RegisterError, Services, Term};
@@ -103,10 +110,11 @@ impl Numbered {
     /// ```
     ///
     /// # Errors
-    /// [`RegisterError`]. While the register fails this waits, and the log says why.
+    /// Returns a [`RegisterError`] if the name is invalid, the registry is full or the node stops. While the
+    /// register is unavailable, the call waits and logs the reason.
     ///
     /// # Panics
-    /// Outside of an actix system.
+    /// Panics if called outside an actix system.
     pub async fn while_claimed<T>(
         &self,
         name: &str,
@@ -128,12 +136,12 @@ impl Numbered {
     }
 }
 
-/// The body of a job's activation: it gives the caller a turn, and ends when that has.
+/// Runs a job's activation, which gives the caller a turn and ends when that turn ends.
 async fn offer_turn(activation: Rc<Activation>, turns: mpsc::UnboundedSender<Turn>) -> Result<(), String> {
     let (end, is_over) = oneshot::channel();
     let (_has_ended, has_ended) = oneshot::channel();
     activation.is_started.set(true);
-    // A caller that is gone has asked the host to stop.
+    // If the caller is gone, it has already asked the host to stop.
     let _ = turns.send(Turn { activation: activation.clone(), is_over, _has_ended });
     drop(turns);
     poll_fn(|_| if activation.key.stop_reason().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;

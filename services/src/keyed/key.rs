@@ -1,4 +1,4 @@
-//! What a keyed actor is told: its key, its term, and why it is stopped.
+//! The values passed to a keyed actor: its key, its fencing token and its stop reason.
 
 use std::fmt;
 use std::ops::Deref;
@@ -6,10 +6,12 @@ use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
 
-/// The longest key, in bytes.
+/// The maximum length of a key, in bytes.
 pub const MAX_KEY: usize = 1024;
 
-/// The key of an actor, which is a `str`. An actor that keeps it can learn why it is stopped.
+/// The key of a keyed actor, which dereferences to `str`.
+///
+/// An actor can keep its key and call [`stop_reason`](Self::stop_reason) to find out why it is being stopped.
 #[derive(Clone)]
 pub struct Key {
     text: Arc<str>,
@@ -21,13 +23,14 @@ impl Key {
         Self { text, stop_reason: Arc::default() }
     }
 
-    /// Why the actor is being stopped, for its `stopping`, `stopped` or `Drop`. `None` while it runs, and if
-    /// it has stopped by itself.
+    /// Returns why the actor is being stopped, for use in `stopping`, `stopped` or `Drop`.
+    ///
+    /// Returns `None` while the actor is running, and if the actor stopped itself.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.stop_reason.get().copied()
     }
 
-    /// Sets the reason, unless there is one.
+    /// Sets the stop reason, unless it is already set.
     pub(super) fn set_stop_reason(&self, reason: StopReason) {
         let _ = self.stop_reason.set(reason);
     }
@@ -47,7 +50,7 @@ impl AsRef<str> for Key {
     }
 }
 
-/// For tests of an actor without a cluster.
+/// Creates a key for testing an actor without a cluster.
 impl From<&str> for Key {
     fn from(text: &str) -> Self {
         Self::new(text.into())
@@ -70,41 +73,42 @@ impl fmt::Debug for Key {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// It has had no message for the [idle time](crate::KeyedBuilder::idle).
+    /// The actor received no message within the [idle timeout](crate::KeyedBuilder::idle).
     Idle,
-    /// Its key goes to another node, which waits until it has stopped.
+    /// The key is moving to another node, which waits until the actor has stopped.
     Moved,
-    /// Another node has had its key at the same time, so its state may be out of date. This happens
-    /// only to actors that are placed by the view.
+    /// Another node owned the key at the same time, so the actor's state may be stale. This happens only with
+    /// best-effort placement.
     Replaced,
-    /// Its node has lost the lease, has left without a hand-over, or has stopped. Another node may have
-    /// the key already, so the actor is dropped at once, without `stopping` and `stopped`.
+    /// The actor's node lost its lease, left without a handoff, or stopped. Another node may already own the
+    /// key, so the actor is dropped immediately, without calls to `stopping` and `stopped`.
     Lost,
 }
 
-/// The fencing token of a numbered actor or job. Each later one of the same key has a higher term,
-/// on whichever node it runs.
+/// The fencing token of a [fenced](crate::Numbered) actor or job.
 ///
-/// Storage keeps the highest term that it has seen *for each key*, and refuses writes with another
-/// one. A term fits into an `i64`, SQL's `BIGINT`.
+/// Each later actor for the same key has a higher term, regardless of the node on which it runs. Your storage
+/// should keep the highest term that it has seen *for each key*, and reject writes with any other term. A
+/// term fits in an `i64` (`BIGINT` in SQL).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "i64", into = "i64")]
 pub struct Term(u64);
 
 impl Term {
-    /// The bits that count the starts on one node under one number of the register.
+    /// The number of low bits that count the actor starts on one node under one register number.
     const START_BITS: u32 = 22;
 
-    /// The highest number of a register: with one write a second it is reached in 69,000 years.
+    /// The maximum register number. At one write per second, it is reached after 69,000 years.
     pub(super) const MAX_NUMBER: u64 = i64::MAX as u64 >> Self::START_BITS;
 
-    /// The term of a start. `None` if there have been too many under this number.
+    /// Returns the term for an actor start, or `None` if there were too many starts under this register
+    /// number.
     pub(super) fn new(number: u64, starts: u64) -> Option<Self> {
         (starts >> Self::START_BITS == 0).then_some(Self(number << Self::START_BITS | starts))
     }
 }
 
-/// A term as storage has kept it.
+/// Converts a value loaded from storage into a term. Fails if the value is negative.
 impl TryFrom<i64> for Term {
     type Error = std::num::TryFromIntError;
 

@@ -1,68 +1,69 @@
-//! The lease of a numbered host, and when it proposes another placement.
+//! The lease of a host in fenced placement, and the rules for proposing a new placement.
 //!
-//! A host may work until one lease after it *asked* for the last answer of the register. Others wait
-//! for a little more than that after an answer that takes a slot from it has *arrived*. The first is
-//! before the register changed and the second after it, so no two clocks have to agree on the time.
+//! A host's lease runs from the time at which it *sent* its last successful register call. Peers wait
+//! slightly longer than a lease from the time at which they *received* a placement that takes a slot from
+//! that host. The first time is before the register changed and the second time is after, so the clocks need
+//! not be synchronized.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::placement::{HostId, Offer, Placement, Rule, Seen};
 
-/// Others wait this much longer than a lease, since clocks run at different speeds: a fiftieth.
+/// Peers wait an extra `lease / DRIFT_DIVISOR` to allow for clock drift.
 const DRIFT: u32 = 50;
 
-/// The longest time for which the hosts have to stand still before a proposal, and between the turns
-/// of two hosts.
+/// The upper bound on two delays: how long the offers must be stable before a proposal, and the gap between
+/// the turns of two hosts.
 const STEP: Duration = Duration::from_secs(1);
 
-/// A call of the register.
+/// The start of a register call.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     at: Instant,
-    /// The highest number that was known then.
+    /// The highest register number known when the call started.
     known: u64,
 }
 
-/// What an answer of the register means.
+/// The effect of a register response on the lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Renewal {
-    /// It has taken too long, or a later one was faster.
+    /// The response took too long, or a later response overtook it.
     Late,
-    /// The register has lost writes, and may give a number twice.
+    /// The register has lost writes, and may issue a number twice.
     WentBack,
-    /// The lease goes on, or begins.
+    /// The lease begins or is extended.
     Granted,
 }
 
-/// What a host sees of the others.
+/// A host's view of the other hosts.
 pub(super) struct PeerView<'a> {
     /// The hosts that are ready to own slots, sorted.
     pub(super) offers: &'a [Offer],
-    /// How many of the listed hosts are suspect, dead or unknown.
+    /// The number of listed hosts that are suspected, dead or unknown.
     pub(super) unreachable: usize,
-    /// Whether the nodes of all listed hosts have left or were restarted, so that none will propose.
+    /// Whether the nodes of all listed hosts have left or restarted, so that no listed host will propose.
     pub(super) is_abandoned: bool,
-    /// Whether its node has heard from other members lately, if there are any.
+    /// Whether this node has had recent contact with its peers, or has no peers.
     pub(super) is_in_touch: bool,
     pub(super) is_alone: bool,
 }
 
-/// What a host has read from the register.
+/// A host's lease, and the placement that it last read from the register.
 pub(super) struct Lease {
     pub(super) length: Duration,
     rule: Rule,
     pub(super) number: u64,
     pub(super) placement: Placement,
-    /// The end of the lease, if there is one.
+    /// The expiry time, or `None` without a lease.
     pub(super) end: Option<Instant>,
     seen: Seen,
-    /// Since when the register has had this number, as far as this host has watched it.
+    /// When this host first saw the current register number during this lease.
     renewed: Instant,
-    /// Since when the offers differ from the list, and when they have changed last.
+    /// When the offers began to differ from the listed hosts, and when the offers last changed.
     differs_since: Option<Instant>,
     offers_changed: Instant,
-    /// When this lease has begun.
+    /// When this lease began.
     granted: Instant,
     /// The listed hosts whose offers this host has seen.
     offered: BTreeSet<HostId>,
@@ -89,12 +90,12 @@ impl Lease {
         Asked { at: now, known: self.number }
     }
 
-    /// Ends the lease if its time is over. Returns whether it has.
+    /// Ends the lease if it has expired. Returns whether this call ended it.
     pub(super) fn expire(&mut self, now: Instant) -> bool {
         self.end.take_if(|end| *end <= now).is_some()
     }
 
-    /// Handles an answer of the register. Call [`expire`](Self::expire) first.
+    /// Handles a register response. Call [`expire`](Self::expire) first.
     pub(super) fn answered(
         &mut self,
         asked: Asked,
@@ -126,12 +127,12 @@ impl Lease {
         Renewal::Granted
     }
 
-    /// The number before which all leases have ended.
+    /// Returns the oldest register number under which a lease may still be valid.
     pub(super) fn oldest(&mut self, now: Instant) -> u64 {
         self.seen.passed(now).max(self.placement.oldest)
     }
 
-    /// The time at which this lease ends, or [`oldest`](Self::oldest) grows.
+    /// Returns the next time at which the lease expires or [`oldest`](Self::oldest) increases.
     pub(super) fn next_change(&self) -> Option<Instant> {
         self.end.into_iter().chain(self.seen.next()).min()
     }
@@ -140,11 +141,11 @@ impl Lease {
         self.offers_changed = now;
     }
 
-    /// The placement with the hosts that are ready, if it is the turn of this host to propose it.
+    /// Returns a placement of the ready hosts, if it is this host's turn to propose.
     ///
-    /// Listed hosts that see at least half of the list take turns, in its order. They also write
-    /// the same list again, which shows that they are there. Only if that stops may others propose:
-    /// so two sides of a partition that both reach the register do not take the slots from each other.
+    /// Listed hosts that can reach at least half of the list take turns, in list order. They also rewrite an
+    /// unchanged list as a heartbeat. Other hosts may propose only after that heartbeat stops. This keeps the
+    /// two sides of a partition from taking slots from each other when both can reach the register.
     pub(super) fn proposal(
         &mut self,
         me: &HostId,
@@ -169,7 +170,7 @@ impl Lease {
             _ if peer_view.is_abandoned && peer_view.is_alone => (now, 0),
             _ if peer_view.is_abandoned => (change?, among_offers),
             Some(turn) if peer_view.unreachable * 2 <= listed => {
-                // After an outage of the register the others need some time to offer again.
+                // After a register outage, the other hosts need time to renew their offers.
                 let all_are_back = self.granted + self.length / 5 + step;
                 (change.map_or(self.renewed + self.length * 2 / 3, |at| at.max(all_are_back)), turn)
             }
@@ -179,8 +180,9 @@ impl Lease {
         is_due.then(|| self.next(offers, now))
     }
 
-    /// The offers, sorted, with those of newly listed hosts that have not arrived here yet. Removing such a host would move
-    /// its slots back, possibly to a release that cannot read their new states.
+    /// Returns the sorted offers, including the offers of newly listed hosts that the local registry has not
+    /// received yet. Removing such a host would move its slots back, possibly to a release that cannot read
+    /// their new states.
     fn expected_offers(&mut self, me: &HostId, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let mut offers = self.placement.without_resigned(offers, oldest);
         self.offered.retain(|host| self.placement.lists(host));
@@ -192,8 +194,8 @@ impl Lease {
         offers
     }
 
-    /// The next placement for a host that leaves: the one without it, or once it `is_drained` the one
-    /// that says so. `None` if there is nothing to say yet, or any more.
+    /// Returns the next placement that a leaving host should write, if any. The first write removes the host
+    /// from the list. Once the host `is_drained`, a second write records that it has released its slots.
     pub(super) fn resignation(
         &mut self,
         me: &HostId,
@@ -211,7 +213,7 @@ impl Lease {
         }
         stay.sort();
         stay.dedup();
-        // A successor would list itself only after a delay, for which a leave may have no time.
+        // A successor would add itself only after a delay, which may exceed the deadline of the leave.
         let lists_successor = !is_drained && self.placement.listed().next().is_none() && !stay.is_empty();
         if !(is_listed || lists_successor || is_drained && self.placement.waits_for(me)) {
             return None;
@@ -238,7 +240,7 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// A lease whose first answer, with four hosts, was asked for at `start` and took a second.
+    /// Returns a lease with four hosts, whose first register call started at `start` and took one second.
     fn granted(start: Instant) -> Lease {
         let mut lease = Lease::new(SECOND * 5, Rule::Hashed, start);
         let placement = Placement::default().next(1, &offers(0..4), 0);
@@ -281,6 +283,6 @@ mod tests {
         };
         assert_eq!([2, 3].map(|me| first_proposal(me, &[2, 3], 2)), [Some(3), Some(4)]);
         assert_eq!(first_proposal(3, &[3], 3), Some(11));
-        assert_eq!(first_proposal(7, &[7], 0), Some(11), "it is not listed");
+        assert_eq!(first_proposal(7, &[7], 0), Some(11), "the host is not listed");
     }
 }

@@ -1,5 +1,5 @@
-//! What callers and hosts of keyed actors send each other. All but [`Answer`] go to the number of a
-//! host.
+//! The messages between callers and hosts of keyed actors. All messages except [`Answer`] are addressed to a
+//! host number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,14 +12,15 @@ use serde::{Deserialize, Serialize};
 
 use super::placement::{HostId, Slot};
 
-/// A request for the actor of a key. It has the KIND of the program's message.
+/// A request for the actor of a key. It has the same KIND as the application's message.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Deliver<M> {
     pub(super) key: Arc<str>,
-    /// The number under which the caller waits for an [`Answer`].
+    /// The ID that matches an [`Answer`] to this request.
     pub(super) ticket: u64,
     pub(super) body: Bytes,
-    /// Always `None`. It has links compare the type of `body` with the one that is served.
+    /// Always `None`. The field puts `M` into the schema, so that links check the type of `body` against the
+    /// handler's type.
     pub(super) of: Option<M>,
 }
 
@@ -42,7 +43,7 @@ pub(super) struct Reply<R> {
     pub(super) of: Option<R>,
 }
 
-/// The outcome of a request whose [`Reply`] has not waited for it.
+/// The outcome of a request, sent separately if the [`Reply`] did not include it.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.answer/1")]
@@ -51,25 +52,25 @@ pub(super) struct Answer {
     pub(super) outcome: Outcome,
 }
 
-/// What has become of a request at a host.
+/// The outcome of a request on a host.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Outcome {
-    /// The result of the actor.
+    /// The actor's encoded result.
     Done(Bytes),
-    /// The actor has begun the request, and ended without a result.
+    /// The actor began the request, but ended without a result.
     Interrupted,
-    /// The result cannot be sent, with the reason.
+    /// The result cannot be sent, for the given reason.
     Unsendable(String),
-    /// No actor has begun the request.
+    /// No actor began the request.
     Refused(Refusal),
 }
 
-/// The reason why a host has not given a request to an actor.
+/// The reason why a host did not pass a request to an actor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Refusal {
-    /// The slot is that of another host, or of none.
+    /// The slot belongs to another host, or has no owner.
     Elsewhere(Option<HostId>),
-    /// The slot waits for its former owners.
+    /// The slot is waiting for its previous owners.
     Moving,
     NoLease(String),
     OutOfTouch,
@@ -79,20 +80,21 @@ pub(super) enum Refusal {
     Undecodable,
 }
 
-/// The request of the new owner of slots to a host that may have had them.
+/// A request from the new owner of some slots to a possible previous owner, to release them.
 #[derive(Clone, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Releases")]
 #[peer_message(kind = "services.release/1")]
 pub(super) struct Release {
     pub(super) from: HostId,
-    /// The register's number by which it owns them; 0 by view.
+    /// The register number under which the sender owns the slots, or 0 in best-effort placement.
     pub(super) number: u64,
     pub(super) slots: Vec<Slot>,
-    /// The most bytes of states that the response may have.
+    /// The maximum total size of the states in the response, in bytes.
     pub(super) room: usize,
 }
 
-/// Those of the requested slots in which nothing runs any more. [`HostUpdate`] says when there are more.
+/// The requested slots in which no actor is running. A [`HostUpdate`] announces when more slots can be
+/// released.
 #[derive(Default, MessageResponse, Serialize, Deserialize)]
 pub(super) struct Releases(pub(super) Vec<Released>);
 
@@ -147,55 +149,56 @@ pub(super) struct Released {
     pub(super) slot: Slot,
     #[serde(rename = "baton")]
     pub(super) handoff: HandoffState,
-    /// The host to which it has just given the slot, and which the caller may not know.
+    /// The host to which the slot was just handed off. The requester may not know that host yet.
     pub(super) given_to: Option<HostId>,
 }
 
-/// What the last owner of a slot passes on.
+/// The data that the previous owner of a slot hands off.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct HandoffState {
-    /// Grows with each owner that opens the slot: of several hand-offs the highest is the last.
+    /// Increases with each owner that opens the slot, so the latest handoff has the highest generation.
     pub(super) generation: u64,
-    /// Whether it has been given to nobody else yet.
+    /// Whether this handoff transfers custody. If not, it is a copy of a handoff to another host.
     pub(super) is_fresh: bool,
     /// Whether any actor has run in the slot.
     pub(super) is_used: bool,
-    /// The states of its actors, by key.
+    /// The states of the slot's actors, by key.
     pub(super) states: BTreeMap<Arc<str>, HandedState>,
 }
 
-/// The state of an actor on its way to the next one of its key.
+/// The encoded state of an actor, in transit to its successor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct HandedState {
     pub(super) kind: Arc<str>,
     pub(super) bytes: Bytes,
-    /// The fields of its type. Empty if it came from release 0.1.2. [`TypedReleases`] sends each description once.
+    /// The schema of the state's type. Empty if the state came from version 0.1.2. [`TypedReleases`] sends
+    /// each schema once.
     #[serde(skip)]
     pub(super) description: Bytes,
 }
 
 impl HandedState {
-    /// The bytes that it takes in a response, at most.
+    /// Returns an upper bound on the encoded size in a response, in bytes.
     pub(super) fn size(&self, key: &str) -> usize {
         key.len() + self.kind.len() + self.bytes.len() + 16
     }
 }
 
-/// A notification that something has changed: the receiver reads the register if it lacks that number,
-/// and asks the sender again for the slots that it waits for.
+/// A change notification between hosts. The receiver reads the register if it is behind `number`, and asks
+/// the sender again for any slots that it is waiting for.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.news/1")]
 pub(super) struct HostUpdate {
     pub(super) from: HostId,
     pub(super) number: u64,
-    /// By view: slots of the receiver that the sender has had, and whose hand-offs it still has.
+    /// Best-effort placement: the receiver's slots that the sender used to own and has not yet handed off.
     pub(super) unclaimed: Vec<Slot>,
-    /// The slots and generations of the hand-offs that the sender has got from the receiver.
+    /// The slots and generations of the handoffs that the sender has received from the receiver.
     pub(super) acknowledged: Vec<(Slot, u64)>,
 }
 
-/// A value that is no message, for the functions that encode messages.
+/// Wraps any value, so that the message codec can encode it.
 #[derive(Serialize, Deserialize)]
 struct Value<T>(T);
 

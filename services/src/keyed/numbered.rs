@@ -1,4 +1,4 @@
-//! The handle for actors and jobs whose owners a register names.
+//! The handle for keyed actors and jobs with fenced placement.
 
 use std::error::Error;
 use std::fmt;
@@ -17,17 +17,19 @@ use crate::inner::Inner;
 use crate::register::Register;
 use crate::services::Services;
 
-/// The length of a lease by default, and the shortest one.
+/// The default and minimum lease duration.
 const LEASE: Duration = Duration::from_secs(5);
 const MIN_LEASE: Duration = Duration::from_millis(500);
 
-/// Keyed actors and jobs of which there is one at a time, whatever the network does:
-/// [`Services::numbered`].
+/// A handle for fenced placement, which runs at most one actor per key, or one instance of a job, even during
+/// a partition. Create it with [`Services::numbered`].
 ///
-/// A [`Register`] says which nodes own which keys. A node that cannot read it stops its actors before
-/// others start theirs. What an actor has sent off by then cannot be called back, and no clock runs in
-/// a virtual machine that is paused as a whole: so each gets a [`Term`], by which storage refuses the
-/// writes of an older one.
+/// A [`Register`] records which nodes own which keys. A node that cannot read the register stops its actors
+/// before other nodes start their successors.
+///
+/// A lease alone cannot prevent stale writes: a write may already be in flight, and no clock runs in a paused
+/// virtual machine. Each actor and job therefore receives a [`Term`], a fencing token with which your storage
+/// can reject the writes of a predecessor.
 #[derive(Clone)]
 pub struct Numbered {
     pub(crate) inner: Arc<Inner>,
@@ -41,8 +43,10 @@ impl fmt::Debug for Numbered {
 }
 
 impl Services {
-    /// The same registry, for keyed actors and jobs whose owners are named by a register. All hosts of
-    /// a name need the same register, and no other cluster may use that name in it.
+    /// Returns a handle for keyed actors and jobs with fenced, lease-based placement.
+    ///
+    /// This is the usual choice when two concurrent owners would corrupt data. All hosts of a name must use
+    /// the same register, and no other cluster may use that name in the register.
     pub fn numbered(&self, register: impl Register) -> Numbered {
         Numbered {
             inner: self.inner.clone(),
@@ -52,21 +56,27 @@ impl Services {
 }
 
 impl Numbered {
-    /// Sets how long a node works on after it has last read the register: five seconds by default, and
-    /// between half a second and a day. All actors stop if the register is away for more than half of
-    /// it. The keys of a node that has crashed wait for the longest lease of any host, and three times
-    /// as long if most hosts have crashed and none comes back under its name.
+    /// Sets the lease duration, which is how long a node keeps running actors after its last successful read
+    /// of the register.
+    ///
+    /// The default is five seconds, and the value is clamped to between half a second and one day.
+    ///
+    /// All actors stop if the register is unavailable for more than half of the lease. After a crash, the
+    /// node's keys are unavailable for the longest lease of any host. They are unavailable for three times as
+    /// long if most hosts have crashed and none restarts under the same name.
     #[must_use]
     pub fn lease(mut self, lease: Duration) -> Self {
         let lease = lease.clamp(MIN_LEASE, MAX_LEASE);
-        // The other nodes learn it in milliseconds.
+        // Round down, because offers carry the lease in milliseconds.
         self.numbering.lease = Duration::from_millis(lease.as_millis() as u64);
         self
     }
 
-    /// [`Services::keyed`] for actors that get a [`Term`]. `start` should raise the fence of its key in
-    /// storage to that term, and read in the same statement or after it: a read before might miss the
-    /// last write of the former actor.
+    /// Returns a builder for keyed actors with fenced placement.
+    ///
+    /// This works like [`Services::keyed`], but `start` also receives a [`Term`]. `start` should raise the
+    /// key's fencing token in storage to that term, and load the state in the same statement or afterwards.
+    /// An earlier read could miss the last write of the previous actor.
     pub fn keyed<A: Actor<Context = Context<A>>>(
         &self,
         name: &str,
@@ -75,7 +85,7 @@ impl Numbered {
         let start = Rc::new(start);
         let start: Start<A> = Box::new(move |key, term| {
             let start = start.clone();
-            Box::pin(async move { start(key, term.ok_or("it has no term")?).await })
+            Box::pin(async move { start(key, term.ok_or("no fencing token was issued")?).await })
         });
         KeyedBuilder::new(&self.inner, name, Some(self.numbering.clone()), start)
     }

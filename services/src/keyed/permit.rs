@@ -1,4 +1,4 @@
-//! The right of a host to run actors. The host and all its activations share it.
+//! A host's permission to run actors, which the host shares with all its activations.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ pub(super) struct Permit {
 }
 
 pub(super) enum Basis {
-    /// The node is in touch with its peers, and has been since the host last asked them.
+    /// Best-effort placement: the node must have had uninterrupted contact with its peers since the host last
+    /// asked them.
     View {
         services: Arc<Inner>,
         was_out_of_touch: Cell<bool>,
@@ -28,7 +29,7 @@ pub(super) enum Basis {
 }
 
 impl Permit {
-    /// Whether actors may continue the work that they have begun.
+    /// Returns whether actors may continue the work that they have begun.
     pub(super) fn may_run(&self) -> bool {
         !self.presence.is_revoked()
             && match &self.basis {
@@ -37,19 +38,20 @@ impl Permit {
             }
     }
 
-    /// Whether actors may start, and begin requests.
+    /// Returns whether actors may start and begin new requests.
     pub(super) fn may_begin(&self) -> bool {
         let Basis::View { services, was_out_of_touch } = &self.basis else { return self.may_run() };
         was_out_of_touch.update(|was| was || !services.is_up_to_date());
         !was_out_of_touch.get() && self.may_run()
     }
 
-    /// The end of the current lease. A later lease does not cover a slot that has moved.
+    /// Returns the expiry of the current lease. A later lease does not cover a slot that has moved.
     pub(super) fn lease_end(&self) -> Option<Instant> {
         if let Basis::Lease { end, .. } = &self.basis { end.get() } else { None }
     }
 
-    /// The time by which an actor that is told to stop now must have stopped, so that its slot can still be sent.
+    /// Returns the deadline for an actor that starts stopping now. The deadline leaves time to hand off its
+    /// slot.
     pub(super) fn stop_deadline(&self) -> Option<Instant> {
         let by_lease = match &self.basis {
             Basis::Lease { end, length } => end.get().map(|end| end - *length / 20),

@@ -1,8 +1,9 @@
-//! Which host has which slot, now and in the last seconds.
+//! The current and recent assignment of slots to hosts.
 //!
-//! A placement lists each host with the numbers from and until which it takes part. The owners of
-//! all slots follow from that alone, for the present number and for each earlier one whose owners may
-//! still be at work. So a node that has missed some numbers knows whom to wait for all the same.
+//! A placement lists each host with the range of placement numbers in which it takes part. This list alone
+//! determines the owner of every slot, for the current number and for each earlier number whose owners may
+//! still be running actors. A node that has missed some numbers therefore still knows which hosts to wait
+//! for.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::Hasher;
@@ -16,13 +17,13 @@ use siphasher::sip::SipHasher13;
 /// The number of slots into which the keys of a name are divided.
 pub(super) const SLOTS: u16 = 1024;
 
-/// The longest lease.
+/// The maximum lease duration.
 pub(super) const MAX_LEASE: Duration = Duration::from_secs(86_400);
 
-/// The number of a slot.
+/// The index of a slot.
 pub(super) type Slot = u16;
 
-/// A hash that is the same on all nodes and in all versions.
+/// Returns a hash that is stable across nodes and versions.
 fn hash(text: &str) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(text.as_bytes());
@@ -33,12 +34,12 @@ pub(super) fn slot_of(key: &str) -> Slot {
     (hash(key) % u64::from(SLOTS)) as Slot
 }
 
-/// One start of the hosting of a name, on one instance of a node.
+/// Identifies one start of a host on one node instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct HostId {
     name: Arc<str>,
     run: u64,
-    /// The number of its handlers on its node.
+    /// The registration number that addresses the host's handlers.
     pub(super) number: u64,
 }
 
@@ -52,8 +53,8 @@ impl HostId {
     }
 }
 
-/// Hosts among which slots are divided by rendezvous hashing. Only the names of their nodes count, so
-/// a node that is restarted gets the same slots again.
+/// Assigns slots to hosts by rendezvous hashing. Only the node names are hashed, so a restarted node gets the
+/// same slots again.
 #[derive(Default)]
 pub(super) struct Rendezvous(Vec<(u64, HostId)>);
 
@@ -63,7 +64,7 @@ impl Rendezvous {
     }
 
     pub(super) fn owner(&self, slot: Slot) -> Option<&HostId> {
-        // The last step of SplitMix64.
+        // The SplitMix64 finalizer.
         let weight = |name: u64| {
             let mixed = name.wrapping_add(u64::from(slot).wrapping_mul(0x9e37_79b9_7f4a_7c15));
             let mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -74,12 +75,12 @@ impl Rendezvous {
     }
 }
 
-/// How slots are given to hosts.
+/// The strategy for assigning slots to hosts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rule {
-    /// [`SLOTS`] slots, spread over all hosts: for keyed actors.
+    /// Keyed actors: [`SLOTS`] slots are spread over all hosts.
     Hashed,
-    /// One slot, for the first host on the list: for a job.
+    /// Jobs: a single slot belongs to the first host in the list.
     Seniority,
 }
 
@@ -93,20 +94,21 @@ impl Rule {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Offer {
     pub(super) host: HostId,
-    /// How long the host works on after it has asked the register. Others wait that long for it.
+    /// How long the host keeps running actors after it starts a register call. Peers wait this long before
+    /// they take over its slots.
     pub(super) lease: Duration,
 }
 
-/// One time of a host on the list.
+/// One period during which a host is listed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Listed {
     offer: Offer,
-    /// The first number with the host, and the first one without it.
+    /// The first placement number that includes the host, and the first that no longer includes it.
     from: u64,
     until: Option<u64>,
-    /// Whether the host has taken itself off the list.
+    /// Whether the host removed itself from the list.
     has_resigned: bool,
-    /// Whether the host has said that all its actors have stopped.
+    /// Whether the host has recorded that all its actors have stopped.
     has_released: bool,
 }
 
@@ -116,7 +118,7 @@ impl Listed {
     }
 }
 
-/// The time for which a host owned a slot: from one number to just before another.
+/// The placement numbers `from..until` during which a host owned a slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct OwnershipPeriod {
     pub(super) host: HostId,
@@ -124,17 +126,18 @@ pub(super) struct OwnershipPeriod {
     pub(super) until: u64,
 }
 
-/// The hosts of a name, now and lately. It is the value in the register.
+/// The current and recent hosts of a name. This is the value stored in the register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Placement {
-    /// The leases of all numbers before this one have ended.
+    /// All leases under lower placement numbers have expired.
     pub(super) oldest: u64,
-    /// In the order in which they were listed, except that a job's new hosts follow its owner.
+    /// The hosts in the order in which they were added, except that a job's new hosts directly follow its
+    /// owner.
     hosts: Vec<Listed>,
 }
 
 impl Placement {
-    /// The hosts that are listed now, in the order of the list.
+    /// Returns the currently listed hosts, in list order.
     pub(super) fn listed(&self) -> impl Iterator<Item = &Offer> {
         self.hosts.iter().filter(|listed| listed.until.is_none()).map(|listed| &listed.offer)
     }
@@ -143,7 +146,7 @@ impl Placement {
         self.listed().any(|offer| offer.host == *host)
     }
 
-    /// The hosts that were listed after `host`, and after the number `oldest`.
+    /// Returns the hosts that were added after `host` and after the placement number `oldest`.
     pub(super) fn newer_than(&self, host: &HostId, oldest: u64) -> impl Iterator<Item = &Offer> {
         let current = self.hosts.iter().filter(|listed| listed.until.is_none());
         let own =
@@ -151,34 +154,35 @@ impl Placement {
         current.filter(move |listed| listed.from > own.max(oldest)).map(|listed| &listed.offer)
     }
 
-    /// Whether exactly these hosts are listed. `offers` is sorted.
+    /// Returns whether exactly these hosts are listed. `offers` must be sorted.
     pub(super) fn lists_exactly(&self, offers: &[Offer]) -> bool {
         self.listed().count() == offers.len()
             && self.listed().all(|offer| offers.binary_search(offer).is_ok())
     }
 
-    /// Whether both say the same about each host.
+    /// Returns whether both placements have identical host lists.
     pub(super) fn has_hosts_of(&self, other: &Self) -> bool {
         self.hosts == other.hosts
     }
 
-    /// Whether others may have to wait for a host: it is listed or was, and has not released all.
+    /// Returns whether peers may have to wait for a host, because it is or was listed and has not released
+    /// all its slots.
     pub(super) fn waits_for(&self, host: &HostId) -> bool {
         self.hosts.iter().any(|listed| listed.offer.host == *host && !listed.has_released)
     }
 
-    /// Whether an ownership period has ended by its host's own word.
+    /// Returns whether the host of an ownership period has recorded the release of its slots.
     pub(super) fn is_released(&self, period: &OwnershipPeriod) -> bool {
         let is_it = |listed: &&Listed| listed.offer.host == period.host && listed.is_at(period.from);
         self.hosts.iter().find(is_it).is_some_and(|listed| listed.has_released)
     }
 
-    /// The longest lease of the hosts that may be at work.
+    /// Returns the longest lease among the hosts that may still be running actors.
     pub(super) fn longest_lease(&self) -> Duration {
         self.hosts.iter().map(|listed| listed.offer.lease).max().unwrap_or_default()
     }
 
-    /// The placement for the number `number`, with these hosts. `offers` is sorted.
+    /// Returns the placement with the given number and hosts. `offers` must be sorted.
     pub(super) fn next(&self, number: u64, offers: &[Offer], oldest: u64) -> Self {
         let oldest = oldest.max(self.oldest);
         let mut hosts = self.hosts.clone();
@@ -208,7 +212,7 @@ impl Placement {
         }
     }
 
-    /// Notes that a host has taken itself off the list, and whether it has stopped all its actors.
+    /// Records that a host has removed itself from the list, and whether all its actors have stopped.
     pub(super) fn resign(&mut self, host: &HostId, has_released: bool) {
         for listed in
             self.hosts.iter_mut().filter(|listed| listed.offer.host == *host && listed.until.is_some())
@@ -218,15 +222,15 @@ impl Placement {
         }
     }
 
-    /// The offers without those of hosts that have resigned since the number `oldest`: the register is
-    /// faster than the registry, which may still have them.
+    /// Returns the offers, excluding hosts that have resigned since the placement number `oldest`. The
+    /// registry lags behind the register, and may still contain their offers.
     pub(super) fn without_resigned(&self, offers: &[Offer], oldest: u64) -> Vec<Offer> {
         let resigned = self.hosts.iter().filter(|listed| listed.has_resigned && listed.until > Some(oldest));
         let resigned: BTreeSet<_> = resigned.map(|listed| &listed.offer.host).collect();
         offers.iter().filter(|offer| !resigned.contains(&offer.host)).cloned().collect()
     }
 
-    /// Whether a host can have written this under that number.
+    /// Returns whether this placement is consistent with the register number under which it is stored.
     pub(super) fn is_valid(&self, number: u64) -> bool {
         let is_valid = |listed: &Listed| {
             listed.until.unwrap_or(listed.from) <= number && listed.offer.lease <= MAX_LEASE
@@ -234,7 +238,7 @@ impl Placement {
         self.oldest <= number && self.hosts.iter().all(is_valid)
     }
 
-    /// The owners from [`oldest`](Self::oldest) on.
+    /// Returns the owners for all placement numbers from [`oldest`](Self::oldest) onwards.
     pub(super) fn owners(&self, rule: Rule) -> Owners {
         let changes = self.hosts.iter().flat_map(|listed| [Some(listed.from), listed.until]).flatten();
         let changes: BTreeSet<u64> = changes.chain([0]).map(|number| number.max(self.oldest)).collect();
@@ -247,7 +251,7 @@ impl Placement {
     }
 }
 
-/// The hosts of each number at which they have changed.
+/// The hosts at each placement number at which they changed.
 pub(super) struct Owners(Vec<(u64, Rendezvous)>);
 
 impl Owners {
@@ -255,7 +259,7 @@ impl Owners {
         self.0.last()?.1.owner(slot)
     }
 
-    /// The ownership periods of a slot before the last change of hosts, oldest first.
+    /// Returns the ownership periods of a slot before the last change of hosts, oldest first.
     pub(super) fn before(&self, slot: Slot) -> impl Iterator<Item = OwnershipPeriod> {
         self.0.iter().zip(self.0.iter().skip(1)).filter_map(move |((from, hosts), (until, _))| {
             Some(OwnershipPeriod { host: hosts.owner(slot)?.clone(), from: *from, until: *until })
@@ -263,21 +267,22 @@ impl Owners {
     }
 }
 
-/// When a node has first seen each of the last numbers.
+/// Tracks when each recent placement number takes full effect, which is when no host can still be acting on
+/// an earlier number.
 #[derive(Default)]
 pub(super) struct Seen {
     numbers: VecDeque<(u64, Instant)>,
-    /// The highest number that was seen long enough ago.
+    /// The highest number that has taken full effect.
     passed: u64,
 }
 
 impl Seen {
-    /// Notes a number that will have passed at that time.
+    /// Records that `number` takes full effect at the time `passes`.
     pub(super) fn note(&mut self, number: u64, passes: Instant) {
         self.numbers.push_back((number, passes));
     }
 
-    /// The highest number that was seen so long ago that nobody works by an earlier one.
+    /// Returns the highest number that has taken full effect.
     pub(super) fn passed(&mut self, now: Instant) -> u64 {
         while let Some((number, _)) = self.numbers.front().filter(|(_, passes)| *passes <= now) {
             self.passed = *number;
@@ -286,7 +291,7 @@ impl Seen {
         self.passed
     }
 
-    /// The time at which the next number passes.
+    /// Returns the time at which the next number takes full effect.
     pub(super) fn next(&self) -> Option<Instant> {
         self.numbers.front().map(|(_, passes)| *passes)
     }

@@ -17,21 +17,21 @@ use super::stats::{KeyedStats, SharedStats};
 /// The minimum time between two warnings with the same message.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Lost states are collected for this long, so that a move logs a few lines and not one for each actor.
+/// Lost states are batched for this long, so that a move logs a few lines instead of one per actor.
 const LOSS_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// It outlives the restarts of its host.
+/// Publishes the statistics and warnings of a host. The reporter outlives restarts of the host.
 pub(super) struct Reporter {
     /// The current values. Handles and the node's metrics see them after [`publish`](Self::publish).
     pub(super) stats: KeyedStats,
     pub(super) published: SharedStats,
     metrics: Arc<Mutex<KeyedMetrics>>,
-    /// The states that the watchdog has added to the metrics, and that the host has not dropped yet.
+    /// The number of states that the watchdog has counted as lost, but that the host has not dropped yet.
     written_off: Arc<AtomicU64>,
     node: Box<str>,
     name: Box<str>,
     warned: BTreeMap<&'static str, Instant>,
-    /// The number of lost states that are not logged yet, and the details of the first.
+    /// For each reason, the number of lost states that are not logged yet, and the details of the first loss.
     unlogged: BTreeMap<Loss, (usize, String)>,
     next_loss_log: Instant,
 }
@@ -79,8 +79,8 @@ impl Reporter {
         }
     }
 
-    /// Returns a function for the watchdog of a new host. It counts all published states as lost, because a hung host
-    /// may never do so itself, and returns their number.
+    /// Returns a function for the watchdog of a new host. The function counts all published states as lost,
+    /// because a hung host may never do so itself, and returns their number.
     pub(super) fn write_off(&self) -> impl Fn() -> u64 + Send + use<> {
         self.written_off.store(0, Relaxed);
         let (published, metrics, written_off) =

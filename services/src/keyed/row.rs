@@ -1,4 +1,4 @@
-//! The placement of one name as a register keeps it.
+//! Reads and writes the placement of one name in a register.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use super::messages::{decode, encode};
 use super::placement::Placement;
 use crate::register::{Register, RegisterFailure};
 
-/// The first byte of a value in the register.
+/// The format version, which is the first byte of a value in the register.
 const FORMAT: u8 = 1;
 
-/// A [`Register`] of any type.
+/// An object-safe version of [`Register`].
 pub(crate) trait DynRegister {
     fn read<'a>(&'a self, name: &'a str) -> Call<'a, (u64, Vec<u8>)>;
     fn compare_and_swap<'a>(&'a self, name: &'a str, number: u64, value: Vec<u8>) -> Call<'a, bool>;
@@ -32,18 +32,18 @@ impl<R: Register> DynRegister for R {
     }
 }
 
-/// A register, and the length of leases.
+/// The settings for fenced placement.
 #[derive(Clone)]
 pub(crate) struct Numbering {
     pub(crate) register: Rc<dyn DynRegister>,
     pub(crate) lease: Duration,
 }
 
-/// The number and the placement that a call has found or written. `None` if another host has written
-/// first.
+/// The number and placement that a register call read or wrote. `None` means that another host won the
+/// compare-and-swap.
 pub(super) type Answered = Result<Option<(u64, Placement)>, String>;
 
-/// A register, and a name in it.
+/// The row for one name in a register.
 #[derive(Clone)]
 pub(super) struct Row {
     register: Rc<dyn DynRegister>,
@@ -63,15 +63,16 @@ impl Row {
         Box::pin(async move {
             let (number, value) = register.read(&name).await.map_err(|error| error.to_string())?;
             let placement = match &value[..] {
-                _ if number >= Term::MAX_NUMBER => Err(format!("its number {number} is too high")),
+                _ if number >= Term::MAX_NUMBER => Err(format!("the register number {number} is too high")),
                 [] => Ok(Placement::default()),
                 [FORMAT, rest @ ..] => decode(rest).and_then(|placement: Placement| {
-                    placement
-                        .is_valid(number)
-                        .then_some(placement)
-                        .ok_or_else(|| format!("it does not fit the number {number}"))
+                    placement.is_valid(number).then_some(placement).ok_or_else(|| {
+                        format!("the placement is inconsistent with the register number {number}")
+                    })
                 }),
-                [format, ..] => Err(format!("it has the format {format}, and this version reads {FORMAT}")),
+                [format, ..] => {
+                    Err(format!("unsupported format {format} (this version reads format {FORMAT})"))
+                }
             };
             Ok(Some((
                 number,
@@ -80,7 +81,7 @@ impl Row {
         })
     }
 
-    /// Writes the placement that follows the number `number`.
+    /// Writes a placement, provided that the register's number is still `number`.
     pub(super) fn propose(&self, number: u64, placement: Placement) -> LocalBoxFuture<'static, Answered> {
         let Self { register, name } = self.clone();
         Box::pin(async move {

@@ -1,16 +1,16 @@
-//! One slot at one host, and the rules of its hand-over.
+//! The state machine of one slot on one host, including its handoff.
 //!
 //! ```text
 //!              the placement assigns it to this host
 //!  Elsewhere ─────────────────────────────────────► Waiting ── each previous owner has released it,
-//!      ▲                                             │  ▲      is gone (by view), or has no lease
-//!      ├───────────── assigned to another ───────────┘  │ by view: out of touch,       │
+//!      ▲                                             │  ▲      is gone (best-effort), or has no lease
+//!      ├───────────── assigned to another ───────────┘  │ best-effort: lost contact,   │
 //!      │                                                │ or another host had it too   ▼
 //!      └───────────── assigned to another ──────────────┴─────────────────────────── Open
 //! ```
 //!
-//! In any phase, a slot is *draining* while its actors are being stopped. It is neither opened nor released before they
-//! have ended.
+//! In any phase, a slot is *draining* while its actors are being stopped. A draining slot is neither opened
+//! nor released.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,7 +30,8 @@ pub(super) const MAX_SLOT_STATES: usize = 4 << 20;
 /// How long a host keeps the states of a slot that has moved, for the next owner that asks.
 const STATE_RETENTION: Duration = Duration::from_secs(30);
 
-/// By view: how long a host that a peer has named may take to appear among the members, or to answer a precaution.
+/// Best-effort placement: how long to wait for a host that a peer has named to appear among the members, or
+/// for a host to answer a precautionary request.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,12 +48,12 @@ pub(super) enum Phase {
     Open,
 }
 
-/// What the host has to do with the keys of a slot.
+/// An action that the host must apply to the keys of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Let actors start, and take requests.
+    /// Allow actors to start and to begin requests.
     Open,
-    /// Let the actors take no request for now.
+    /// Keep the actors, but do not let them begin requests.
     Pause,
     Stop(StopReason),
 }
@@ -61,9 +62,10 @@ pub(super) enum Step {
 #[derive(Debug)]
 pub(super) struct PreviousOwner {
     pub(super) period: OwnershipPeriod,
-    /// By view: the time until which the slot waits for it even if it is not a member.
+    /// Best-effort placement: until this time, the slot waits for the host even if it is not a member.
     pub(super) grace_until: Option<Instant>,
-    /// By view: nothing shows that it had the slot, so the wait ends with the grace period in any case.
+    /// Best-effort placement: whether the host is asked without evidence that it had the slot. The wait then
+    /// always ends with the grace period.
     pub(super) is_precaution: bool,
 }
 
@@ -74,7 +76,7 @@ enum Custody {
     #[default]
     Unknown,
     Held,
-    /// This host, until the receiver acknowledges them.
+    /// The states were sent, and this host stays responsible until the receiver acknowledges them.
     Sent {
         to: HostId,
         at: Instant,
@@ -85,55 +87,56 @@ enum Custody {
     },
 }
 
-/// The answers that a waiting slot needs before it opens.
+/// The releases that a waiting slot needs before it opens.
 #[derive(Debug, Default)]
 enum Awaiting {
     #[default]
     PreviousOwners,
-    /// By view: this host does not know who had the slot. `asked` is sorted.
+    /// Best-effort placement: the previous owner is unknown, so all hosts are asked. `asked` is sorted.
     AllHosts { asked: Vec<HostId> },
-    /// By view: the host with custody has released the slot.
+    /// Best-effort placement: the host with custody has released the slot.
     Nobody,
 }
 
-/// What a host knows of one slot.
+/// The state of one slot on one host.
 #[derive(Default)]
 pub(super) struct SlotState {
     pub(super) owner: Option<HostId>,
     pub(super) phase: Phase,
-    /// The time from which its states expire.
+    /// The time from which the age of the states is measured.
     since: Option<Instant>,
     running: usize,
     is_draining: bool,
 
-    /// Counts the waits, so that an answer to an earlier wait is not taken for the current one.
+    /// Incremented for each wait, so that a response to an earlier wait can be recognized.
     pub(super) wait: u64,
     awaiting: Awaiting,
     pub(super) previous_owners: Vec<PreviousOwner>,
-    /// By view: the senders and generations whose `given_to` this wait has followed. Two hosts may name each other.
+    /// Best-effort placement: the senders and generations whose `given_to` this wait has followed. This
+    /// prevents a loop when two hosts name each other.
     followed: Vec<(HostId, u64)>,
-    /// States of a lower generation are outdated, because a later owner has not passed its own on.
+    /// States of a lower generation are stale, because a later owner did not hand off its states.
     min_generation: u64,
-    /// Numbered: the same for copies only. A later owner has resigned with all slots released, so it never had states
-    /// whose custody is still to be passed on.
+    /// Fenced placement: like `min_generation`, but only for copies. A later owner has resigned with all
+    /// slots released, so it never had any states whose custody is still pending.
     min_copy_generation: u64,
 
     custody: Custody,
-    /// Grows with each owner that opens the slot.
+    /// Increases with each owner that opens the slot.
     generation: u64,
-    /// Whether any actor has run in the slot, here or on the hosts that handed it over.
+    /// Whether any actor has run in the slot, on this host or on the hosts that handed it off.
     is_used: bool,
     states: BTreeMap<Arc<str>, HandedState>,
     state_bytes: usize,
-    /// The sender and the generation of the last fresh hand-off, which may arrive again.
+    /// The sender and generation of the last fresh handoff, for detecting duplicates.
     received: Option<(HostId, u64)>,
     /// The numbers of lost states that the host has not counted yet.
     pub(super) losses: Vec<(Loss, usize)>,
 }
 
-/// Changes of the owner.
+/// Ownership changes.
 impl SlotState {
-    /// Begins to wait for the previous owners.
+    /// Takes ownership of the slot, and starts waiting for the previous owners.
     pub(super) fn gain(&mut self, previous: Vec<OwnershipPeriod>, asks_all: bool, min_generation: u64) {
         self.begin_wait(if asks_all {
             Awaiting::AllHosts { asked: Vec::new() }
@@ -148,7 +151,7 @@ impl SlotState {
         self.previous_owners = previous.into_iter().map(owner).collect();
     }
 
-    /// Gives the slot up. This host has owned it up to the placement number `last`.
+    /// Gives up the slot, which this host owned up to the placement number `last`.
     pub(super) fn give_up(&mut self, mode: PlacementMode, last: u64, now: Instant) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
@@ -161,7 +164,8 @@ impl SlotState {
         self.previous_owners.clear();
     }
 
-    /// By view: waits for all other hosts again. The actors stay, unless one of those hosts has had the slot.
+    /// Best-effort placement: waits for all other hosts again. The actors keep running, unless another host
+    /// has used the slot.
     pub(super) fn pause(&mut self) {
         if self.phase == Phase::Open {
             self.custody = Custody::Held;
@@ -169,7 +173,8 @@ impl SlotState {
         self.begin_wait(Awaiting::AllHosts { asked: Vec::new() });
     }
 
-    /// By view: if the slot was never used, forgets that it was opened, and asks hosts that may have had it all along.
+    /// Best-effort placement: if the slot was never used, returns it to `Waiting` and asks `hosts`, which may
+    /// have owned it all along.
     pub(super) fn reconsider_if_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         if self.is_used || self.phase == Phase::Elsewhere {
             return;
@@ -187,7 +192,7 @@ impl SlotState {
         self.followed.clear();
     }
 
-    /// Drops the states if another host may have had newer ones.
+    /// Ends the wait, and drops the states if another host may have had newer states.
     fn end_wait(&mut self, mode: PlacementMode) {
         let for_copies = std::mem::take(&mut self.min_copy_generation);
         let min_generation =
@@ -201,7 +206,7 @@ impl SlotState {
         self.awaiting = Awaiting::PreviousOwners;
     }
 
-    /// Opens the slot if no other host can have it. Returns whether it has.
+    /// Opens the slot if no other host can own it. Returns whether the slot was opened.
     pub(super) fn try_open(&mut self, mode: PlacementMode, is_settled: bool, now: Instant) -> bool {
         let is_free =
             matches!(self.awaiting, Awaiting::Nobody) || is_settled && self.previous_owners.is_empty();
@@ -218,9 +223,9 @@ impl SlotState {
     }
 }
 
-/// The new owner's side of a hand-over.
+/// The new owner's side of a handoff.
 impl SlotState {
-    /// By view: waits for these hosts too, if the slot asks all hosts.
+    /// Best-effort placement: adds `hosts` to the previous owners, if the slot is waiting for all hosts.
     pub(super) fn ask_all<'h>(&mut self, hosts: impl Iterator<Item = &'h HostId>) {
         for host in hosts {
             let Awaiting::AllHosts { asked } = &mut self.awaiting else { return };
@@ -260,14 +265,15 @@ impl SlotState {
         }
     }
 
-    /// Numbered: stops waiting for previous owners that have recorded the release of all slots in the register.
+    /// Fenced placement: stops waiting for previous owners that have recorded the release of all slots in the
+    /// register.
     pub(super) fn forget_released(&mut self, is_released: impl Fn(&OwnershipPeriod) -> bool) {
         for owner in self.previous_owners.extract_if(.., |owner| is_released(&owner.period)) {
             self.min_copy_generation = self.min_copy_generation.max(owner.period.from);
         }
     }
 
-    /// Clears `is_fresh` if this hand-off has arrived before.
+    /// Clears `is_fresh` if this handoff is a duplicate.
     pub(super) fn deduplicate(&mut self, from: &HostId, handoff: &mut HandoffState) {
         if handoff.is_fresh {
             let this = Some((from.clone(), handoff.generation));
@@ -275,7 +281,7 @@ impl SlotState {
         }
     }
 
-    /// Numbered: handles the release by a previous owner.
+    /// Fenced placement: handles a release from a previous owner.
     pub(super) fn receive_numbered(&mut self, from: &HostId, handoff: HandoffState) {
         self.previous_owners.retain(|owner| owner.period.host != *from);
         let is_later = (handoff.generation, handoff.is_fresh) >= (self.generation, self.has_custody());
@@ -286,8 +292,9 @@ impl SlotState {
         }
     }
 
-    /// By view: handles the release by a previous owner, which may have `given_to` another host before. Returns whether
-    /// both hosts have used the slot concurrently. The actors here must then stop.
+    /// Best-effort placement: handles a release from a previous owner, which may already have handed the slot
+    /// to `given_to`. Returns whether both hosts have used the slot concurrently, in which case the local
+    /// actors must stop.
     pub(super) fn receive_by_view(
         &mut self,
         from: &HostId,
@@ -304,7 +311,8 @@ impl SlotState {
         }
         let has_used = self.running > 0 || self.is_used && (is_open || self.has_custody());
         if handoff.is_fresh && handoff.is_used {
-            // Only after a pause of this host are the other host's states known to be the newer ones.
+            // The other host's states are known to be newer only if this host was paused. Otherwise both sets
+            // are dropped.
             if has_used && is_open {
                 self.lose(Loss::Conflict, std::mem::take(&mut handoff.states).len());
             }
@@ -324,8 +332,8 @@ impl SlotState {
         false
     }
 
-    /// Whether this host should take custody of a hand-off that arrives after the slot has moved on. Its sender would
-    /// otherwise refer the next owner to this host, which may have left by then.
+    /// Returns whether this host should take custody of a handoff that arrives after the slot has moved on.
+    /// The sender would otherwise refer the next owner to this host, which may have left by then.
     pub(super) fn forwards(&self, mode: PlacementMode, handoff: &HandoffState) -> bool {
         let is_latest = mode == PlacementMode::ByView || handoff.generation >= self.generation;
         self.phase == Phase::Elsewhere && handoff.is_fresh && is_latest && !self.is_responsible()
@@ -340,10 +348,10 @@ impl SlotState {
     }
 }
 
-/// The previous owner's side of a hand-over.
+/// The previous owner's side of a handoff.
 impl SlotState {
-    /// Whether the slot can be released to that host now. Custody goes only to the owner, because any other host that
-    /// asks will soon learn that it is not the owner.
+    /// Returns whether the slot can be released to the host `to` now. Custody goes only to the owner, because
+    /// any other host that asks will soon learn that it is not the owner.
     pub(super) fn may_release(&self, mode: PlacementMode, to: &HostId) -> bool {
         let may_ask = self.owner.as_ref() == Some(to) || mode == PlacementMode::ByView && !self.has_custody();
         self.phase == Phase::Elsewhere && !self.is_draining && may_ask
@@ -360,7 +368,7 @@ impl SlotState {
             self.has_custody() || matches!(&self.custody, Custody::Sent { to: first, .. } if first == to);
         if is_fresh {
             self.custody = Custody::Sent { to: to.clone(), at: now };
-            // If that host returns the slot once more, it is no repetition.
+            // If that host hands the slot back later, the handoff must not count as a duplicate.
             self.received.take_if(|(from, _)| from == to);
         }
         let (generation, is_used, states) = (self.generation, self.is_used, self.states.clone());
@@ -376,12 +384,13 @@ impl SlotState {
         }
     }
 
-    /// Whether the slot has moved, runs nothing, and no other host has confirmed its custody.
+    /// Returns whether the slot has moved and runs no actors, but no other host has confirmed custody.
     pub(super) fn is_unclaimed(&self) -> bool {
         self.phase == Phase::Elsewhere && !self.is_draining && self.is_responsible()
     }
 
-    /// Whether the slot has moved, runs nothing, and has no states that this host is responsible for.
+    /// Returns whether the slot has moved, runs no actors, and has no states that this host is responsible
+    /// for.
     pub(super) fn is_drained(&self) -> bool {
         self.phase == Phase::Elsewhere && !self.is_draining && self.held_states() == 0
     }
@@ -401,7 +410,8 @@ impl SlotState {
         self.phase == Phase::Open || matches!(self.custody, Custody::Held | Custody::Sent { .. })
     }
 
-    /// The number of states without an actor that this host is responsible for.
+    /// Returns the number of saved states that this host is responsible for. States inside running actors are
+    /// excluded.
     pub(super) fn held_states(&self) -> usize {
         if self.is_responsible() { self.states.len() } else { 0 }
     }
@@ -414,7 +424,7 @@ impl SlotState {
         &self.states
     }
 
-    /// Records the start of an actor. Returns the state that was handed over for its key.
+    /// Records the start of an actor. Returns the state that was handed off for its key.
     pub(super) fn started(&mut self, key: &str) -> Option<HandedState> {
         self.running += 1;
         self.is_used = true;
@@ -429,7 +439,7 @@ impl SlotState {
         self.running == 0 && std::mem::take(&mut self.is_draining)
     }
 
-    /// Counts the age of the states from now, because they have only just become available.
+    /// Resets the age of the states, because they have only just become available.
     pub(super) fn reset_age(&mut self, now: Instant) {
         self.since = Some(now);
     }
@@ -463,7 +473,7 @@ impl SlotState {
         }
     }
 
-    /// Drops the states whose keys have had no request for the idle time. Returns their number.
+    /// Drops the states whose keys have had no request within the idle timeout, and returns their number.
     pub(super) fn expire_if_idle(&mut self, idle: Duration, now: Instant) -> usize {
         if self.phase != Phase::Open || !self.is_older_than(idle, now) {
             return 0;
@@ -476,7 +486,7 @@ impl SlotState {
         self.state_bytes > 0 && self.since.is_some_and(|since| now.saturating_duration_since(since) >= age)
     }
 
-    /// Drops all states. Those that are only copies are no loss.
+    /// Drops all states. Copies do not count as lost.
     pub(super) fn drop_states(&mut self, loss: Loss) {
         self.lose(loss, self.held_states());
         self.states.clear();

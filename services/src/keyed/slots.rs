@@ -1,4 +1,4 @@
-//! All slots of a name at one host: which it gains and gives up, and what it asks and tells others.
+//! Applies placements and handoff messages to all slots of a name on one host.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -8,7 +8,7 @@ use super::messages::{HandoffState, Released};
 use super::placement::{HostId, Placement, Rule, Slot};
 use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotState, Step};
 
-/// All slots of a name, as one host has them.
+/// The slots of one name on one host.
 pub(super) struct Slots {
     pub(super) me: HostId,
     mode: PlacementMode,
@@ -17,7 +17,7 @@ pub(super) struct Slots {
     number: u64,
     all: Vec<SlotState>,
     steps: Vec<(Slot, Step)>,
-    /// Whether all slots were lost since.
+    /// Whether all slots have been lost since the last placement was applied.
     is_lost: bool,
 }
 
@@ -35,7 +35,7 @@ impl Slots {
         self.all[usize::from(slot)].owner.as_ref()
     }
 
-    /// A slot, for the starts and ends of its actors.
+    /// Returns the mutable state of a slot.
     pub(super) fn at(&mut self, slot: Slot) -> &mut SlotState {
         &mut self.all[usize::from(slot)]
     }
@@ -44,13 +44,13 @@ impl Slots {
         self.all.iter().filter(|state| state.phase == phase).count()
     }
 
-    /// What the host has to do since the last call, in this order.
+    /// Takes the steps produced since the last call. The host must execute them in order.
     pub(super) fn take_steps(&mut self) -> Vec<(Slot, Step)> {
         std::mem::take(&mut self.steps)
     }
 
-    /// Gives up the slots that a placement gives to others, and waits for those that it gives to this
-    /// host. A host that `is_new` does not know who has had them, and asks all.
+    /// Applies a placement: gives up the slots assigned to other hosts, and starts waiting for the newly
+    /// assigned slots. A host that `is_new` does not know the previous owners, so it asks all hosts.
     pub(super) fn apply(&mut self, number: u64, placement: &Placement, is_new: bool, now: Instant) {
         self.is_lost = false;
         let owners = placement.owners(self.rule);
@@ -64,7 +64,7 @@ impl Slots {
             if is_own {
                 former.extend(owners.before(slot).filter(|period| period.host != self.me));
             }
-            // Another host has owned it under a number that this one has missed.
+            // Check whether another host owned the slot under a placement number that this host missed.
             let was_away = former.iter().any(|period| period.until > before);
             if state.phase != Phase::Elsewhere && (!is_own || was_away) {
                 state.give_up(self.mode, before, now);
@@ -76,12 +76,12 @@ impl Slots {
         }
     }
 
-    /// [`apply`](Self::apply) for a placement with the same hosts as the last one.
+    /// Applies a placement whose hosts have not changed. This is cheaper than [`apply`](Self::apply).
     pub(super) fn renew(&mut self, number: u64, placement: &Placement, now: Instant) {
         if self.is_lost { self.apply(number, placement, false, now) } else { self.number = number }
     }
 
-    /// Gives up all slots at once, without a hand-over.
+    /// Gives up all slots immediately, without a handoff.
     pub(super) fn lose_all(&mut self, loss: Loss, now: Instant) {
         self.is_lost = true;
         for (slot, state) in (0..).zip(&mut self.all) {
@@ -94,7 +94,7 @@ impl Slots {
         }
     }
 
-    /// By view: waits for all other hosts again, which may have taken this one for dead.
+    /// Best-effort placement: waits for all other hosts again, because they may have declared this node dead.
     pub(super) fn pause_all(&mut self) {
         for (slot, state) in (0..).zip(&mut self.all).filter(|(_, state)| state.phase != Phase::Elsewhere) {
             state.pause();
@@ -102,20 +102,22 @@ impl Slots {
         }
     }
 
-    /// By view: asks unknown hosts for the slots that were never used here. These hosts may have been
-    /// running apart from this one, for example because its first dial failed.
+    /// Best-effort placement: asks newly discovered hosts for the slots that were never used here. Those
+    /// hosts may have been running in isolation from this host, for example because its first connection
+    /// attempt failed.
     pub(super) fn reconsider_unused(&mut self, hosts: &[HostId], is_precaution: bool, now: Instant) {
         self.all.iter_mut().for_each(|state| state.reconsider_if_unused(hosts, is_precaution, now));
     }
 
-    /// By view: waits for these hosts too, in the slots that ask all hosts.
+    /// Best-effort placement: adds `hosts` to the previous owners of the slots that are waiting for all
+    /// hosts.
     pub(super) fn ask_all(&mut self, hosts: &[HostId]) {
         for state in &mut self.all {
             state.ask_all(hosts.iter().filter(|host| **host != self.me));
         }
     }
 
-    /// By view: waits for a host that reports that it has had these slots.
+    /// Best-effort placement: waits for a host that reports that it used to own `slots`.
     pub(super) fn ask_for(&mut self, host: &HostId, slots: &[Slot], now: Instant) {
         for slot in slots {
             let state = self.all.get_mut(usize::from(*slot)).filter(|state| state.phase != Phase::Elsewhere);
@@ -125,7 +127,7 @@ impl Slots {
         }
     }
 
-    /// The previous owners, each with the slots to ask it for and the present wait of each slot.
+    /// Returns the previous owners, each with the slots to request and their current wait counters.
     pub(super) fn wanted(&self) -> BTreeMap<HostId, BTreeMap<Slot, u64>> {
         let mut wanted = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (slot, state) in (0..).zip(&self.all) {
@@ -136,15 +138,15 @@ impl Slots {
         wanted
     }
 
-    /// Waits no more for the previous owners that cannot be at work, though they have not answered.
+    /// Stops waiting for previous owners that have not answered, but cannot be running actors.
     pub(super) fn forget_previous_owners(&mut self, is_over: impl Fn(&PreviousOwner) -> bool) {
         for state in self.all.iter_mut().filter(|state| !state.previous_owners.is_empty()) {
             state.forget_previous_owners(self.mode, &is_over);
         }
     }
 
-    /// Handles the release of a slot, in answer to the wait `wait`. `filter` removes the states that this host cannot
-    /// read. Returns whether the answer was used, and so can be acknowledged.
+    /// Handles the release of a slot that was requested during the wait `wait`. `filter` removes the states
+    /// that this host cannot read. Returns whether the release was applied and can be acknowledged.
     pub(super) fn released(
         &mut self,
         by: &HostId,
@@ -170,8 +172,8 @@ impl Slots {
         true
     }
 
-    /// Opens the slots that nobody else can have. Unless this host `is_settled`, it may not know all
-    /// others yet, and opens only those that were handed to it.
+    /// Opens the slots that no other host can own. Until this host `is_settled`, it may not know all other
+    /// hosts, and opens only the slots that were handed off to it.
     pub(super) fn open_ready(&mut self, is_settled: bool, now: Instant) {
         for (slot, state) in (0..).zip(&mut self.all) {
             if state.try_open(self.mode, is_settled, now) {
@@ -180,7 +182,7 @@ impl Slots {
         }
     }
 
-    /// Releases those of `slots` that can go to another host now, with at most `max_bytes` of states.
+    /// Releases the requested slots that can go to the host `to` now, with at most `max_bytes` of states.
     pub(super) fn release(
         &mut self,
         to: &HostId,
@@ -201,7 +203,7 @@ impl Slots {
         released
     }
 
-    /// Handles that a host has got the hand-offs of these slots and generations.
+    /// Records that a host has acknowledged the handoffs of the given slots and generations.
     pub(super) fn acknowledged(&mut self, by: &HostId, handoffs: &[(Slot, u64)]) {
         for (slot, generation) in handoffs {
             self.all
@@ -211,7 +213,7 @@ impl Slots {
         }
     }
 
-    /// The slots whose hand-offs nobody has acknowledged, by their owners.
+    /// Returns the slots with unacknowledged handoffs, grouped by owner.
     pub(super) fn unclaimed(&self) -> BTreeMap<HostId, Vec<Slot>> {
         let mut unclaimed = BTreeMap::<_, Vec<_>>::new();
         for (slot, state) in (0..).zip(&self.all).filter(|(_, state)| state.is_unclaimed()) {
@@ -220,7 +222,7 @@ impl Slots {
         unclaimed
     }
 
-    /// Whether this host owns nothing, runs nothing, and has no states that an owner has not got.
+    /// Returns whether this host owns no slots, runs no actors, and has no states left to hand off.
     pub(super) fn is_drained(&self) -> bool {
         self.all.iter().all(SlotState::is_drained)
     }
@@ -229,7 +231,8 @@ impl Slots {
         self.all.get(usize::from(slot)).is_some_and(SlotState::has_custody)
     }
 
-    /// The number of states without an actor that this host is responsible for.
+    /// Returns the number of saved states that this host is responsible for. States inside running actors are
+    /// excluded.
     pub(super) fn held_states(&self) -> usize {
         self.all.iter().map(SlotState::held_states).sum()
     }

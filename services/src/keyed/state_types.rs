@@ -1,4 +1,4 @@
-//! The types of the states that a host can restore: that of `hand_over`, and older ones with their migrations.
+//! The state types that a host can restore: the type of `hand_over`, and older types with their migrations.
 
 use std::any::{Any, TypeId};
 
@@ -64,7 +64,7 @@ impl StateTypes {
         self.current.as_ref().is_some_and(|current| current.id == id)
     }
 
-    /// Returns the migrations that follow each other from the type `id`. A cycle is cut off.
+    /// Returns the chain of migrations that starts at the type `id`. A cyclic chain is truncated.
     fn chain(&self, id: TypeId) -> impl Iterator<Item = &Migration> {
         let next = |id| self.migrations.iter().find(|step| step.from.id == id && !self.is_current(id));
         std::iter::successors(next(id), move |step| next(step.to)).take(self.migrations.len())
@@ -102,7 +102,7 @@ impl StateTypes {
                 .and_then(|()| (known.decode)(&state.bytes))
             {
                 Ok(value) => return Ok((known.id, value)),
-                Err(why) => error = Some(format!("it does not fit {}: {why}", known.described.name())),
+                Err(why) => error = Some(format!("it does not match {}: {why}", known.described.name())),
             }
         }
         Err(error

@@ -1,53 +1,55 @@
-//! The figures of one host of keyed actors.
+//! Statistics for one host of keyed actors.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What a node does for the keyed actors of one name, at most a quarter of a second ago.
+/// Statistics for the keyed actors of one name on this node. The values are at most 250 ms old.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyedStats {
-    /// The slots that are open here, of 1,024.
+    /// The number of slots that are open on this node, out of 1,024.
     pub open_slots: usize,
-    /// The slots that belong to this node, and wait for their former owners.
+    /// The number of slots that are assigned to this node but are waiting for their previous owners.
     pub waiting_slots: usize,
-    /// The keys that have an actor here, or requests that wait for one.
+    /// The number of keys that have an actor or queued requests on this node.
     pub keys: usize,
-    /// The requests that wait or are being handled.
+    /// The number of requests that are queued or being handled.
     pub requests: usize,
-    /// How many actors were started.
+    /// The number of actors started.
     pub started: u64,
-    /// How many of those failed or panicked before their first message.
+    /// The number of actors that failed or panicked before their first message.
     pub failed_starts: u64,
-    /// How many actors panicked later.
+    /// The number of actors that panicked after a successful start.
     pub panics: u64,
-    /// How many actors were stopped because their keys moved.
+    /// The number of actors stopped because their keys moved.
     pub moved: u64,
-    /// How many actors were stopped because another node had their keys too.
+    /// The number of actors stopped because another node owned their keys at the same time.
     pub replaced: u64,
-    /// How many actors were dropped because they had not stopped in time.
+    /// The number of actors dropped because they did not stop in time.
     pub stopped_late: u64,
-    /// How often a request was sent back for lack of room.
+    /// The number of times that a request was refused because the host or the key was at capacity.
     pub refused: u64,
-    /// How many states were lost on this node, for any reason. The log and the metric `memberlist_keyed_lost_states`
-    /// name the reasons.
+    /// The number of states lost on this node, for any reason. The log and the metric
+    /// `memberlist_keyed_lost_states` give the reasons.
     pub dropped_states: u64,
-    /// How many calls of the register have failed.
+    /// The number of failed register calls.
     pub register_errors: u64,
-    /// How often this node has lost its lease.
+    /// The number of times that this node lost its lease.
     pub lost_leases: u64,
-    /// The states that a crash of this node would lose: those of running actors, and those that were handed over.
+    /// The number of states that a crash of this node would lose, both in running actors and saved from a
+    /// handoff.
     pub states: usize,
-    /// How many requests were still being handled after their deadline.
+    /// The number of requests that were still being handled after their deadline.
     pub overdue_requests: u64,
-    /// How many other hosts disappeared without a hand-over. Their states are lost, and they cannot count them.
+    /// The number of other hosts that disappeared without a handoff. Their states are lost, but are not
+    /// counted anywhere.
     pub lost_hosts: u64,
-    /// How often this host was restarted, because it panicked or its thread hung.
+    /// The number of times that this host was restarted because it panicked or its thread hung.
     pub restarts: u64,
     /// Whether this host takes part in the placement, and has received all slots that it owns.
     pub is_ready: bool,
 }
 
-/// The figures that a host has published last, for its handles on any thread.
+/// The statistics that a host last published, which handles on any thread can read.
 #[derive(Clone, Default)]
 pub(super) struct SharedStats(Arc<Mutex<KeyedStats>>);
 

@@ -1,22 +1,24 @@
-//! Gives the runtime a turn between handlers that block the thread.
+//! Yields to the runtime between handlers that block the thread.
 //!
-//! tokio polls dozens of ready tasks before it looks at timers and sockets. If each of them blocks, a host can neither
-//! renew its lease nor leave. All hosts on a thread share this state, because each is blocked by the actors of all.
+//! tokio polls dozens of ready tasks before it checks timers and sockets. If each of those tasks blocks, a
+//! host can neither renew its lease nor leave. All hosts on a thread share this state, because any actor on
+//! the thread blocks every host.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use crate::state::now;
 
-/// How long actors may block the thread before they rest.
+/// How long actors may block the thread before they must yield.
 pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
 
-/// The resolution of tokio's timers. Shorter polls do not count as blocking, so ordinary actors never rest.
+/// The resolution of tokio's timers. Shorter polls do not count as blocking, so ordinary actors are never
+/// delayed.
 const MIN_REST: Duration = Duration::from_millis(1);
 
 thread_local! {
     static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// The start of the current rest, and its latest end.
+    /// The start and the latest possible end of the current pause.
     static REST: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
     static REGISTER_CALLS: Cell<usize> = const { Cell::new(0) };
 }
@@ -35,13 +37,14 @@ pub(super) fn record_poll(began: Instant) {
     }
 }
 
-/// Returns how long an actor must wait before it asks again, or `None` if it may run.
+/// Returns how long an actor must pause before it checks again, or `None` if it may run.
 ///
-/// A call of the register needs several turns, so the rest lasts until it ends. The rest is never longer than the
-/// blocking before it, so a register that is down takes at most half of the thread's time.
+/// A register call needs several runtime iterations, so the pause lasts until the call ends. The pause is
+/// never longer than the blocking that caused it, so an unavailable register costs at most half of the
+/// thread's time.
 pub(super) fn rest(now: Instant) -> Option<Duration> {
     let (began, latest_end) = REST.get()?;
-    // A rest in the future belongs to an earlier test runtime on this thread.
+    // A pause that starts in the future belongs to an earlier test runtime on this thread.
     let rested = now.checked_duration_since(began);
     let rested = rested.filter(|rested| *rested < MIN_REST || REGISTER_CALLS.get() > 0 && now < latest_end);
     if rested.is_none() {
@@ -50,7 +53,7 @@ pub(super) fn rest(now: Instant) -> Option<Duration> {
     rested.map(|rested| (rested / 2).max(MIN_REST))
 }
 
-/// Marks a call of the register as in flight, until it is dropped.
+/// A guard that marks a register call as in flight.
 pub(super) struct RegisterCall(());
 
 impl RegisterCall {

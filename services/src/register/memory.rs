@@ -1,14 +1,14 @@
-//! A register in the memory of one process.
+//! An in-memory register.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::{Register, RegisterFailure};
 
-/// The number and the value of a name.
+/// The version number and value of a name.
 type Row = (u64, Vec<u8>);
 
-/// A register for tests, whose nodes are in one process. Clones are the same register.
+/// An in-memory [`Register`] for tests whose nodes run in one process. Clones share the same data.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryRegister(Arc<Mutex<BTreeMap<String, Row>>>);
 

@@ -1,4 +1,4 @@
-//! The register in a table of PostgreSQL.
+//! A register backed by a PostgreSQL table.
 
 use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,12 +14,13 @@ use tokio_postgres::{Client, Config, NoTls, Row, Socket};
 
 use super::{Register, RegisterFailure};
 
-/// How many connections are kept between calls. A node needs more than one only while calls overlap.
+/// The maximum number of idle connections. A node needs more than one connection only while calls overlap.
 const IDLE: usize = 4;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
                       (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)";
-/// Each read asks whether the server is read-only: behind a pooler, the server of a connection can change.
+/// Each read checks whether the server is read-only, because a pooler can move a connection to another
+/// server.
 const READ: &str = "SELECT current_setting('transaction_read_only')::bool, coalesce(number, 0), coalesce(value, '') \
                     FROM (SELECT) AS one LEFT JOIN memberlist_register ON name = $1";
 const INSERT: &str = "INSERT INTO memberlist_register (name, number, value) VALUES ($1, $2 + 1, $3) \
@@ -27,16 +28,18 @@ const INSERT: &str = "INSERT INTO memberlist_register (name, number, value) VALU
 const UPDATE: &str = "UPDATE memberlist_register SET number = number + 1, value = $3 \
                       WHERE name = $1 AND number = $2 RETURNING number";
 
-/// A [`Register`] in PostgreSQL: one row for each name in the table `memberlist_register`.
+/// A [`Register`] backed by PostgreSQL, with one row per name in the table `memberlist_register`.
 ///
-/// It connects at the first call, and again after an error or a call that was given up. Clones share their
-/// connections. Each call is one unnamed statement outside of a transaction, so a frozen node holds no lock, and
-/// a pooler such as PgBouncer may stand in between.
+/// The register connects on the first call, and reconnects after an error or a cancelled call. Clones share
+/// their connections. Each call is a single unnamed statement outside a transaction, so a paused node holds
+/// no locks, and poolers such as PgBouncer are supported.
 ///
-/// A standby or read-only server is refused, since it may answer with an old number. Of several hosts, the first
-/// that allows writes is taken. Failover needs a synchronous standby, or a number can be given twice.
+/// A standby or read-only server is rejected, because it may return a stale version number. If the connection
+/// string lists several hosts, the first host that allows writes is used. Failover requires a synchronous
+/// standby; otherwise a version number can be issued twice.
 ///
-/// The table is created if it is missing. If it exists, the rights `SELECT`, `INSERT` and `UPDATE` are enough:
+/// The table is created if it is missing. If it already exists, the `SELECT`, `INSERT` and `UPDATE`
+/// privileges are sufficient:
 ///
 /// ```sql
 /// CREATE TABLE memberlist_register (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)
@@ -48,20 +51,22 @@ pub struct PostgresRegister {
 }
 
 impl PostgresRegister {
-    /// A register without TLS. The connection string is a URL (`postgres://user:password@host/database`) or has
-    /// the form `host=.. user=..`.
+    /// Creates a register that connects without TLS. The connection string is either a URL
+    /// (`postgres://user:password@host/database`) or has the form `host=.. user=..`.
     ///
     /// # Errors
-    /// The connection string is invalid, or names no host. The error does not show the password.
+    /// Returns an error if the connection string is invalid or names no host. The error never contains the
+    /// password.
     pub fn new(connection_string: &str) -> io::Result<Self> {
         Self::with_tls(connection_string, NoTls)
     }
 
-    /// A register with the TLS of a crate such as `tokio-postgres-rustls` or `postgres-native-tls`. Unless the
-    /// connection string has `sslmode=require`, a server without TLS is accepted too.
+    /// Creates a register that uses a TLS connector from a crate such as `tokio-postgres-rustls` or
+    /// `postgres-native-tls`. A server without TLS is also accepted, unless the connection string has
+    /// `sslmode=require`.
     ///
     /// # Errors
-    /// Those of [`PostgresRegister::new`].
+    /// Returns the same errors as [`PostgresRegister::new`].
     pub fn with_tls<T>(connection_string: &str, tls: T) -> io::Result<Self>
     where
         T: MakeTlsConnect<Socket, Stream: Send, TlsConnect: Send> + Clone + Send + Sync + 'static,
@@ -84,7 +89,7 @@ impl PostgresRegister {
         Ok(Self { connect: Arc::new(connect), idle: Arc::default() })
     }
 
-    /// Runs a statement on a connection that no other call uses meanwhile, and returns its row.
+    /// Runs a statement on an exclusively held connection, and returns the resulting row.
     async fn query(&self, statement: &str, values: &Values<'_>) -> Result<Option<Row>, RegisterFailure> {
         let mut call = Call { register: self, succeeded: false };
         let mut connection = match self.take_idle() {
@@ -106,7 +111,7 @@ impl PostgresRegister {
         Ok(row)
     }
 
-    /// An idle connection that the server has not closed.
+    /// Takes an idle connection that the server has not closed.
     fn take_idle(&self) -> Option<Connection> {
         loop {
             let mut connection = self.idle().pop()?;
@@ -124,13 +129,15 @@ impl PostgresRegister {
 impl Register for PostgresRegister {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
         let row =
-            self.query(READ, &[(&name, Type::TEXT)]).await?.ok_or("PostgreSQL: no row in the answer")?;
+            self.query(READ, &[(&name, Type::TEXT)]).await?.ok_or("PostgreSQL: the query returned no row")?;
         if row.try_get(0).map_err(explain)? {
             self.idle().clear();
             return Err("PostgreSQL: database does not allow writes".into());
         }
         let number: i64 = row.try_get(1).map_err(explain)?;
-        let number = number.try_into().map_err(|_| format!("PostgreSQL: {name} has the number {number}"))?;
+        let number = number
+            .try_into()
+            .map_err(|_| format!("PostgreSQL: {name} has the negative version number {number}"))?;
         Ok((number, row.try_get(2).map_err(explain)?))
     }
 
@@ -140,7 +147,7 @@ impl Register for PostgresRegister {
         number: u64,
         value: Vec<u8>,
     ) -> Result<bool, RegisterFailure> {
-        // No row has a number beyond a bigint.
+        // No row can have a number that exceeds a `bigint`.
         let Ok(number) = i64::try_from(number) else { return Ok(false) };
         let statement = if number == 0 { INSERT } else { UPDATE };
         let values: &Values = &[(&name, Type::TEXT), (&number, Type::INT8), (&value, Type::BYTEA)];
@@ -148,24 +155,25 @@ impl Register for PostgresRegister {
     }
 }
 
-/// It shows nothing of the connection string: a password that lacks its escapes ends up in other fields.
+/// Omits the whole connection string, because parts of an unescaped password can end up in other fields.
 impl fmt::Debug for PostgresRegister {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresRegister").finish_non_exhaustive()
     }
 }
 
-/// The parameters of a statement. With their types it need not be prepared under a name.
+/// The parameters of a statement with their types, which avoids a named prepared statement.
 type Values<'a> = [(&'a (dyn ToSql + Sync), Type)];
 
-/// A connection to the server. The call that uses it polls its traffic, so the socket closes with a dropped call.
+/// A connection to the server. The call that uses the connection also drives its I/O, so dropping the call
+/// closes the socket.
 struct Connection {
     client: Client,
     traffic: BoxFuture<'static, Result<(), tokio_postgres::Error>>,
 }
 
-/// A call in progress. If it fails or is given up, the idle connections are closed: they lead to the same server,
-/// and each would cost a later call its time limit.
+/// A guard for a call in progress. If the call fails or is cancelled, the guard closes the idle connections.
+/// They lead to the same server, and each could make a later call time out.
 struct Call<'a> {
     register: &'a PostgresRegister,
     succeeded: bool,
@@ -190,7 +198,8 @@ async fn query_or_create(
         Err(error) if missing(&error) => {}
         answer => return answer,
     }
-    // `IF NOT EXISTS` fails if another node creates the table at the same time. Then it is there all the same.
+    // `IF NOT EXISTS` fails if another node creates the table concurrently. The table then exists anyway, so
+    // retry the statement.
     let created = client.batch_execute(CREATE).await;
     match client.query_typed_opt(statement, values).await {
         Err(error) if missing(&error) => created.and(Err(error)),
@@ -198,13 +207,14 @@ async fn query_or_create(
     }
 }
 
-/// Reads a connection string. The error quotes nothing of it, since any part may belong to the password.
+/// Parses a connection string. The error never quotes the string, because any part may belong to the
+/// password.
 fn parse(connection_string: &str) -> Result<Config, String> {
     let mut config = connection_string.parse::<Config>().map_err(|error| {
         match error.source().map(ToString::to_string).unwrap_or_default() {
             why if why.starts_with("invalid value for option") => why,
             why if why.starts_with("unknown option") => {
-                "it has an option that tokio-postgres does not know".into()
+                "it contains an option that tokio-postgres does not support".into()
             }
             _ => "write it as postgres://USER:PASSWORD@HOST/DATABASE or as host=HOST user=USER ..".into(),
         }
@@ -216,7 +226,7 @@ fn parse(connection_string: &str) -> Result<Config, String> {
     Ok(config)
 }
 
-/// An error with its cause in the text. tokio-postgres itself shows no more than "db error".
+/// Converts an error and includes its cause in the message, because tokio-postgres displays only "db error".
 fn explain(error: tokio_postgres::Error) -> RegisterFailure {
     match (error.as_db_error(), error.source()) {
         (Some(server), _) => format!("PostgreSQL: {}", server.message()),

@@ -1,4 +1,5 @@
-//! A host that takes its slots from the register: it reads it, and proposes in its turn.
+//! Fenced placement: the host reads its slots from the register, and takes turns with other hosts to propose
+//! changes.
 
 use std::panic::AssertUnwindSafe;
 use std::time::{Duration, Instant};
@@ -22,21 +23,21 @@ use crate::keyed::row::{Answered, Numbering, Row};
 use crate::keyed::slot::Loss;
 use crate::keyed::turns::RegisterCall;
 
-/// The state of a host that follows a register.
+/// The state of a host in fenced placement.
 pub(super) struct ByRegister {
     pub(super) lease: Lease,
     row: Row,
     next_read: Instant,
-    /// The highest number that other hosts have spoken of.
+    /// The highest register number that peers have reported.
     peers_number: u64,
     is_proposing: bool,
     /// Whether the last proposal has failed, and the register has not been read since.
     is_behind: bool,
-    /// The actors that were started under the present number.
+    /// The number of actors started under the current register number.
     starts: u64,
-    /// Why there is no lease, if there is none.
+    /// The reason to report while the host has no lease.
     pub(super) problem: String,
-    /// When the host last had a turn on its thread, and the longest time without one since the last renewal.
+    /// When the host last ran, and the longest gap between two runs since the last lease renewal.
     last_turn: Instant,
     longest_block: Duration,
     join_gate: JoinGate,
@@ -63,7 +64,7 @@ impl ByRegister {
         self.next_read = self.next_read.min(at);
     }
 
-    /// Has the register read at once if another host knows a later number.
+    /// Schedules an immediate read of the register if a peer reports a higher number.
     pub(super) fn learn_number(&mut self, number: u64, now: Instant) {
         if number > self.peers_number.max(self.lease.number) {
             self.peers_number = number;
@@ -71,20 +72,21 @@ impl ByRegister {
         }
     }
 
-    /// Whether others may wait for this host by the register, and it can tell them not to.
+    /// Returns whether the register makes peers wait for this host, and this host still has the lease to
+    /// record its release.
     pub(super) fn may_be_awaited(&self, me: &HostId) -> bool {
         self.lease.end.is_some() && self.lease.placement.waits_for(me)
     }
 
-    /// The term of the next actor.
+    /// Returns the fencing token for the next actor.
     pub(super) fn next_term(&mut self) -> Option<Term> {
         self.starts += 1;
         Term::new(self.lease.number, self.starts)
     }
 }
 
-/// What a node sees of the listed hosts. One whose node has left, or is there as another instance, is
-/// on no other side of a partition.
+/// Summarizes the health of the listed hosts. A host whose node has left or restarted does not count as
+/// unreachable, because it cannot be on the other side of a partition.
 fn peer_view<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_touch: bool) -> PeerView<'a> {
     let (mut unreachable, mut is_abandoned) = (0, true);
     for node in placement.listed().map(|offer| offer.host.node()) {
@@ -98,8 +100,8 @@ fn peer_view<'a>(view: &View, placement: &Placement, offers: &'a [Offer], is_in_
 }
 
 impl Host {
-    /// Ends a lease that is over, opens the slots that nobody else can have, and calls the register if
-    /// that is due.
+    /// Expires the lease, opens the slots that no other host can own, and calls the register when a call is
+    /// due.
     pub(super) fn follow_register(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         self.expire_lease(now, ctx);
         let Source::Register(by_register) = &mut self.source else { return };
@@ -110,7 +112,8 @@ impl Host {
         self.slots.forget_previous_owners(|owner| {
             owner.period.until <= oldest && !self.handoffs.is_transferring(&owner.period.host, now)
         });
-        // A refused node may have the name of a running one, whose slots it would take for abandoned.
+        // A refused node may have the same name as a running node, and would treat that node's slots as
+        // abandoned.
         let has_joined = match self.settings.hosting {
             Hosting::Job => {
                 self.leaving.is_some() || by_register.join_gate.is_open(node, &self.settings.name)
@@ -119,7 +122,7 @@ impl Host {
                 Some(error @ JoinError::Refused(_)) => {
                     self.reporter
                         .borrow_mut()
-                        .warn("this node hosts no keyed actors while it is refused", error);
+                        .warn("not hosting keyed actors while the cluster refuses this node", error);
                     false
                 }
                 _ => true,
@@ -127,7 +130,7 @@ impl Host {
         };
         self.slots.open_ready(true, now);
         let read = (by_register.next_read <= now).then(|| {
-            // Until one is answered, reads follow each other closely.
+            // Repeat the read at short intervals until one succeeds.
             by_register.next_read = now + lease / if has_lease { 10 } else { 5 };
             by_register.row.read()
         });
@@ -160,7 +163,7 @@ impl Host {
         let Source::Register(by_register) = &self.source else { return };
         let problem = by_register.problem.clone();
         self.reporter.borrow_mut().stats.lost_leases += 1;
-        self.warn("this node has lost its lease, and stops its numbered actors", &problem);
+        self.warn("lease lost; stopping fenced actors", &problem);
         self.slots.lose_all(Loss::LostLease, now);
         self.take_steps(ctx);
         self.set_lease_end(None);
@@ -224,7 +227,7 @@ impl Host {
             Err(why) => {
                 by_register.problem.clone_from(&why);
                 self.reporter.borrow_mut().stats.register_errors += 1;
-                return self.warn("the register has failed", &why);
+                return self.warn("register call failed", &why);
             }
         };
         let lease = &mut by_register.lease;
@@ -234,7 +237,7 @@ impl Host {
             Renewal::Late => {}
             Renewal::WentBack => {
                 by_register.problem =
-                    format!("the register has lost writes: it has number {number}, and had {known}");
+                    format!("the register has lost writes: its number went back from {known} to {number}");
                 self.reporter.borrow_mut().stats.register_errors += 1;
                 let problem = by_register.problem.clone();
                 self.warn("the register cannot be used until its number is raised", &problem);
@@ -245,7 +248,8 @@ impl Host {
             Renewal::Granted => {
                 let end = lease.end;
                 by_register.next_read = end.map_or(now, |end| end - lease.length * 2 / 3);
-                // A read that was under way when another host spoke may have missed its number.
+                // A read that was already in flight when a peer reported its number may have missed that
+                // number.
                 if by_register.peers_number > number && std::mem::take(&mut by_register.peers_number) > 0 {
                     by_register.next_read = now;
                 }
@@ -257,7 +261,7 @@ impl Host {
                 } else {
                     self.slots.renew(number, &lease.placement, now);
                 }
-                // Actors of slots that have moved stop under the old lease.
+                // Stop the actors of moved slots first, so that the old lease limits their stop time.
                 self.take_steps(ctx);
                 self.set_lease_end(end);
                 if has_changed {

@@ -1,4 +1,4 @@
-//! A host that takes its slots from the offers that its own node knows.
+//! Best-effort placement: the host derives its slots from the offers in the local registry.
 
 use std::time::{Duration, Instant};
 
@@ -10,28 +10,28 @@ use crate::keyed::permit::Basis;
 use crate::keyed::placement::{Offer, Placement, Seen};
 use crate::keyed::slot::PreviousOwner;
 
-/// For how long a former owner may still be at work, and so is asked for a slot.
+/// How long a previous owner may still be running actors, and is therefore asked to release a slot.
 const PREVIOUS_OWNER_RETENTION: Duration = Duration::from_secs(30);
 
-/// How long a new host lets pass before it opens a slot that nobody has handed to it: hosts that are
-/// started together learn of each other in that time.
+/// How long a new host waits before it opens a slot that was not handed off to it. Hosts that start together
+/// discover each other in this time.
 const SETTLING_TIME: Duration = Duration::from_millis(500);
 
-/// The same for a host that started before its node had joined. The first members that it meets may be other newcomers,
-/// which know no more of the cluster than it does.
+/// The settling time for a host that started before its node had joined. The first members that it meets may
+/// also be joining, and know just as little about the cluster.
 const LATE_JOIN_SETTLING_TIME: Duration = Duration::from_secs(3);
 
-/// How long a new host waits before it takes slots from others: until they all know its node, requests
-/// would not find it.
+/// How long a new host waits before it takes slots from other hosts. Requests cannot reach the host until all
+/// peers know its node.
 const OFFER_DELAY: Duration = Duration::from_secs(1);
 
-/// The placements that this host has made of its view. No other node knows their numbers.
+/// The state of a host in best-effort placement. The placement numbers are local to this host.
 pub(super) struct ByView {
     number: u64,
     pub(super) placement: Placement,
     seen: Seen,
     started: Instant,
-    /// Until this time, only slots that were handed over are opened.
+    /// Until this time, the host opens only the slots that were handed off to it.
     settles: Instant,
     /// Whether the node had not joined at the last advance.
     pub(super) is_detached: bool,
@@ -49,14 +49,14 @@ impl ByView {
         }
     }
 
-    /// Whether slots may have had owners that this host has never seen.
+    /// Returns whether slots may have had owners that this host has never seen.
     pub(super) fn is_new(&self, now: Instant) -> bool {
         self.is_detached || now < self.settles + PREVIOUS_OWNER_RETENTION
     }
 }
 
 impl Host {
-    /// Applies the offers if they have changed, and opens the slots that nobody else can have.
+    /// Updates the placement if the offers have changed, and opens the slots that no other host can own.
     pub(super) fn follow_view(&mut self, node: &Cluster, now: Instant, ctx: &mut Context<Self>) {
         let permit = self.permit.clone();
         let Basis::View { was_out_of_touch, .. } = &permit.basis else { return };
@@ -106,8 +106,8 @@ impl Host {
         }
     }
 
-    /// The offers. Its own one counts until the others have heard that it leaves, since they would not
-    /// take its slots before.
+    /// Returns the offers. A leaving host keeps counting its own offer until peers have learned of the leave,
+    /// because they would not take its slots before then.
     fn offers_by_view(&mut self, now: Instant, ctx: &mut Context<Self>) -> Vec<Offer> {
         let mut offers = self.hosts.offers.clone();
         let announced = self.leaving.as_ref().map(|leaving| leaving.announced);

@@ -1,4 +1,5 @@
-//! The messages between hosts: a new owner asks the previous owners for slots, and they notify it when to ask again.
+//! The handoff protocol between hosts. A new owner asks the previous owners to release slots, and they notify
+//! the new owner when to retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,45 +16,47 @@ use crate::keyed::messages::{
 use crate::keyed::placement::{HostId, Slot};
 use crate::keyed::slot::{Loss, MAX_SLOT_STATES, Phase};
 
-/// The time limit for the response of a previous owner, which may have megabytes of states.
+/// The timeout for a previous owner's response, which may carry megabytes of states.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Numbered: how long after its last release a previous owner is awaited although its lease has ended.
+/// Fenced placement: how long to keep waiting for a previous owner after its last release, even if its lease
+/// has expired.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The number of hosts that are remembered as waiting. Further ones ask again by themselves.
+/// The maximum number of waiting hosts to notify. Further hosts retry on a timer.
 const MAX_WAITING_HOSTS: usize = 4096;
 
 const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
 
-/// The requests of this host to one previous owner.
+/// The state of this host's requests to one previous owner.
 #[derive(Default)]
 struct Requests {
-    /// The slots of the request in flight, each with the number of its wait.
+    /// The slots of the request in flight, each with its `SlotState::wait` counter.
     in_flight: Option<BTreeMap<Slot, u64>>,
-    /// When to ask again, unless an update arrives first.
+    /// When to retry, unless an update arrives first.
     retry_at: Option<Instant>,
     unanswered_since: Option<Instant>,
     last_release: Option<Instant>,
-    /// Whether it runs release 0.1.2, which does not describe its states.
+    /// Whether the previous owner runs version 0.1.2, which does not describe the types of its states.
     is_untyped: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Handoffs {
     requests: BTreeMap<HostId, Requests>,
-    /// The hosts that have asked for more than they received.
+    /// The hosts that requested more slots than this host could release.
     waiting: BTreeSet<HostId>,
-    /// The hosts that get an update with the next advance, each with the slots and generations to acknowledge.
+    /// The hosts to update in the next `advance`, each with the slots and generations to acknowledge.
     updates: BTreeMap<HostId, Vec<(Slot, u64)>>,
-    /// How often a response has been too large. Nodes may have any `max_message_size`.
+    /// The number of oversized responses so far. Each halves the requested size, because nodes may have any
+    /// `max_message_size`.
     too_large: u32,
-    /// By view: when the owners of unclaimed slots were last reminded.
+    /// Best-effort placement: when the owners of unclaimed slots were last reminded.
     reminded: Option<Instant>,
 }
 
 impl Handoffs {
-    /// Handles a change of the owners: all previous owners are asked, and all waiting hosts are notified.
+    /// Handles a change of owners by asking all previous owners again and notifying all waiting hosts.
     pub(super) fn start_over(&mut self) {
         self.requests.values_mut().for_each(|requests| requests.retry_at = None);
         self.has_more();
@@ -108,7 +111,7 @@ async fn request_release(
 }
 
 impl Host {
-    /// The register's number, as far as this host knows it; 0 by view.
+    /// Returns the latest known register number, or 0 in best-effort placement.
     fn number(&self) -> u64 {
         if let Source::Register(by_register) = &self.source { by_register.lease.number } else { 0 }
     }
@@ -150,7 +153,7 @@ impl Host {
         match response {
             Ok(releases) => {
                 (requests.unanswered_since, requests.is_untyped) = (None, is_untyped);
-                // The response may have had no capacity for all slots.
+                // Ask again immediately, because the size limit may have excluded some slots.
                 if !releases.0.is_empty() {
                     (requests.retry_at, requests.last_release) = (None, Some(now));
                 }
@@ -160,14 +163,15 @@ impl Host {
                 self.handoffs.too_large += 1;
                 requests.retry_at = None;
             }
-            // Its node runs, and the host has ended with all its actors.
+            // The node is running, but the host and all its actors have stopped.
             Err(NO_HANDLER) => self.slots.forget_previous_owners(|owner| owner.period.host == *host),
             Err(error) if requests.unanswered_since.is_some_and(|since| since + RELEASE_TIMEOUT <= now) => {
                 let (own, other, slots) = (self.slots.me.node(), host.node(), waits.len());
                 let cause = format_args!(
-                    "{own} gets no answer from {other} for {slots} slots ({error}); check the network between them"
+                    "{own} received no response from {other} for {slots} slots ({error}); check the \
+                        network between them"
                 );
-                self.warn("keyed actors wait for their previous host", &cause);
+                self.warn("keyed actors are waiting for their previous host", &cause);
             }
             Err(error) => tracing::debug!(?host, %error, "previous owner did not release its slots"),
         }
@@ -183,7 +187,7 @@ impl Host {
         waits: &BTreeMap<Slot, u64>,
         is_untyped: bool,
     ) {
-        // This host is reachable, so it is worth waiting for, however long its slots take to drain.
+        // The previous owner is reachable, so wait for it however long its slots take to drain.
         let owners = self.slots.iter_mut().flat_map(|slot| &mut slot.previous_owners);
         owners.filter(|owner| owner.period.host == *host).for_each(|owner| owner.is_precaution = false);
         let mut refused = 0;
@@ -193,7 +197,7 @@ impl Host {
                 let is_fresh = handoff.is_fresh;
                 handoff.states.retain(|_, state| {
                     let Err(why) = self.settings.state_types.check(state) else { return true };
-                    // The host with custody counts the loss of a copy.
+                    // Count only a fresh handoff. If this is a copy, the host with custody counts the loss.
                     refused += u32::from(is_fresh);
                     let details = || format!("a state from {}: {why}", host.node());
                     self.reporter.borrow_mut().count_lost(Loss::Incompatible, is_fresh.into(), details);
@@ -214,8 +218,8 @@ impl Host {
         }
     }
 
-    /// Notifies the waiting hosts that they can ask again. By view, this includes owners that do not know that this host
-    /// has had slots of theirs.
+    /// Notifies the waiting hosts that they can retry. In best-effort placement, also notifies the owners
+    /// that are unaware that this host has held their slots.
     pub(super) fn send_updates(&mut self, node: &Cluster, now: Instant) {
         let mut unclaimed = BTreeMap::new();
         if matches!(self.source, Source::View(_))
@@ -229,7 +233,7 @@ impl Host {
             let unclaimed = unclaimed.remove(&host).unwrap_or_default();
             let update =
                 HostUpdate { from: self.slots.me.clone(), number: self.number(), unclaimed, acknowledged };
-            // A host that misses it asks, or reads the register, a little later.
+            // A host that misses the update retries, or reads the register, slightly later.
             let _ = peer_of(node, &host).filter(|_| host != self.slots.me).map(|peer| peer.send(&update));
         }
     }
@@ -249,12 +253,12 @@ impl Handler<Release> for Host {
             leaving.announced = leaving.announced.min(now);
         }
         self.advance(ctx);
-        // Under an earlier number this host might still open the slots.
+        // If this host is behind the requester's register number, it might still open the slots.
         let may_release = number <= self.number()
             && !self.permit.presence.is_revoked()
             && (self.held_states() == 0
                 || self.leaving.as_ref().is_none_or(|leaving| leaving.may_send_states(now)));
-        // "Nothing here" would be wrong for a slot whose states are on their way to this host.
+        // Do not report a slot as empty while its states are in flight to this host.
         slots.retain(|slot| {
             may_release && (self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot))
         });

@@ -1,4 +1,4 @@
-//! The keys of a host: their queues, and the starts and ends of their actors.
+//! The keys on a host: their request queues and the lifecycle of their actors.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -19,22 +19,21 @@ use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
 use crate::keyed::slot::{Loss, Phase, Step};
 
-/// The most keys that have an actor or requests at one host.
+/// The maximum number of keys with an actor or queued requests on one host.
 const MAX_KEYS: usize = 1_000_000;
 
-/// The most requests of one key, waiting or begun.
+/// The maximum number of requests per key, queued or in progress.
 const MAX_REQUESTS_PER_KEY: usize = 4096;
 
-/// A key takes no further request once it has this many bytes: a quarter of its host's budget.
+/// The size, in bytes, at which a key stops accepting requests. This is a quarter of the host's budget.
 const MAX_BYTES_PER_KEY: usize = 16 << 20;
 
-/// The least and the most time between two looks for requests that have expired, while any wait.
+/// The minimum and maximum interval between sweeps for expired requests, while any requests are queued.
 const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
-/// The longest reason of a failed start that an caller is told, in characters.
+/// The maximum length of a start error that is sent to a caller, in characters.
 const MAX_REASON: usize = 1000;
 
-/// What a host has of one key.
 #[derive(Default)]
 struct KeyState {
     queue: Rc<Queue>,
@@ -42,13 +41,13 @@ struct KeyState {
     is_in_backlog: bool,
 }
 
-/// The keys that have an actor, or requests that wait for one.
+/// The keys that have an actor or queued requests.
 pub(super) struct Keys {
     by_slot: Vec<BTreeMap<Arc<str>, KeyState>>,
     len: usize,
     /// The number of activations that have a state.
     with_state: Rc<Cell<usize>>,
-    /// The keys that may have requests in their queues. The others cost nothing in a sweep.
+    /// The keys that may have queued requests. A sweep visits only these keys.
     backlog: Vec<(Slot, Arc<str>)>,
     /// The time of the next sweep.
     sweep_at: Option<Instant>,
@@ -72,7 +71,7 @@ impl Keys {
         self.len
     }
 
-    /// Whether there is room for one more request of a key.
+    /// Returns whether a key can accept another request.
     pub(super) fn has_capacity(&self, slot: Slot, key: &str) -> bool {
         self.by_slot[usize::from(slot)].get(key).map_or(self.len < MAX_KEYS, |entry| {
             let begun =
@@ -94,7 +93,7 @@ impl Keys {
         })
     }
 
-    /// Forgets a key that has neither an actor nor requests.
+    /// Removes a key if it has neither an actor nor requests.
     fn remove_if_unused(&mut self, slot: Slot, key: &str) {
         if self.get(slot, key).is_some_and(|entry| entry.activation.is_none() && entry.queue.is_empty()) {
             self.by_slot[usize::from(slot)].remove(key);
@@ -110,7 +109,7 @@ impl Keys {
         self.by_slot.iter().flat_map(BTreeMap::values).flat_map(|entry| &entry.activation)
     }
 
-    /// Stops all actors, and sends all waiting requests back.
+    /// Stops all actors and refuses all queued requests.
     pub(super) fn stop_all(&self, reason: StopReason) {
         for entry in self.by_slot.iter().flat_map(BTreeMap::values) {
             entry.queue.refuse_all(&Refusal::Elsewhere(None));
@@ -118,7 +117,8 @@ impl Keys {
         }
     }
 
-    /// Drops the actors that still have a state, and counts those states without waiting for the actors' end.
+    /// Drops the actors that still have a state, and counts those states as lost without waiting for the
+    /// actors to end.
     pub(super) fn abandon_states(&self, loss: Loss, reporter: &mut Reporter) {
         reporter.count_lost(loss, self.with_state(), String::new);
         for activation in self.activations().filter(|activation| activation.has_state()) {
@@ -154,14 +154,14 @@ impl Host {
         self.sweep_by(clock::now() + left.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1), ctx);
     }
 
-    /// Has the next sweep take place at that time, or earlier.
+    /// Schedules the next sweep for `at` at the latest.
     fn sweep_by(&mut self, at: Instant, ctx: &mut Context<Self>) {
         let at = self.keys.sweep_at.map_or(at, |planned| planned.min(at));
         self.keys.sweep_at = Some(at);
         self.advance_at(at, ctx);
     }
 
-    /// Starts the actor of a key that has none, if requests wait for it and its slot is open.
+    /// Starts the actor for a key if the key has queued requests, has no actor, and its slot is open.
     fn start_if_wanted(&mut self, slot: Slot, key: &Arc<str>, ctx: &mut Context<Self>) {
         let is_job = self.settings.hosting == Hosting::Job;
         if self.keys.get(slot, key).is_some_and(|entry| is_job || !entry.queue.is_empty()) {
@@ -195,7 +195,8 @@ impl Host {
             Source::View(_) => None,
             Source::Register(by_register) => {
                 let Some(term) = by_register.next_term() else {
-                    // The next number of the register has terms again.
+                    // The fencing tokens for this register number are exhausted. The next number provides
+                    // more.
                     entry.queue.refuse_all(&Refusal::Busy);
                     return None;
                 };
@@ -217,7 +218,7 @@ impl Host {
         Some(activation)
     }
 
-    /// Carries out what the rules of the slots have decided.
+    /// Executes the steps that the slot state machines have produced.
     pub(super) fn take_steps(&mut self, ctx: &mut Context<Self>) {
         for (slot, step) in self.slots.take_steps() {
             if step == Step::Open && self.settings.hosting == Hosting::Job {
@@ -253,7 +254,7 @@ impl Host {
         }
     }
 
-    /// Sends back the requests whose time is nearly over, each with what it has waited for.
+    /// Refuses the requests that are about to time out, and reports what each was waiting for.
     pub(super) fn sweep(&mut self, now: Instant, ctx: &mut Context<Self>) {
         if self.keys.sweep_at.take_if(|at| *at <= now).is_none() {
             return self.keys.sweep_at.into_iter().for_each(|at| self.advance_at(at, ctx));
@@ -308,11 +309,11 @@ impl Handler<ActivationEnded> for Host {
             }
             Ending::Panicked(why) => {
                 self.reporter.borrow_mut().stats.panics += 1;
-                self.warn("a keyed actor has ended, and its next message starts another one", &why);
+                self.warn("a keyed actor panicked; its next message starts a new actor", &why);
             }
             Ending::Late => {
                 self.reporter.borrow_mut().stats.stopped_late += 1;
-                self.warn("a keyed actor was dropped", &"it had not stopped in time");
+                self.warn("a keyed actor was dropped", &"it did not stop in time");
             }
         }
         let reason = activation.key.stop_reason();

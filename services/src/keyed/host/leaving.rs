@@ -1,6 +1,7 @@
-//! A host that hands all its slots to others: before its node leaves, or permanently.
+//! The handoff of all of a host's slots, before its node leaves or when it stops hosting.
 //!
-//! All limits of a leave derive from its deadline, so that the states of the actors that have stopped can still be sent.
+//! All deadlines derive from the deadline of the leave, and reserve time to send the states of the stopped
+//! actors.
 
 use std::time::{Duration, Instant};
 
@@ -13,31 +14,32 @@ use crate::keyed::clock::{self, MAX_DURATION};
 use crate::keyed::key::StopReason;
 use crate::keyed::slot::{Loss, Phase};
 
-/// How long peers may take to learn of a change of the offers. By view, a host keeps its slots this long unless a peer
-/// asks for them.
+/// The time allowed for peers to learn that the offers have changed. In best-effort placement, a leaving host
+/// keeps its slots this long unless a peer asks for them.
 const ANNOUNCEMENT_TIME: Duration = Duration::from_millis(300);
 
-/// How long a host stays after it has released everything. Its last answers must leave, and the owner of a slot may
-/// change again if several hosts leave together.
+/// How long a host keeps running after it has released everything. Its last responses must be sent, and a
+/// slot may change owner again if several hosts leave together.
 const LINGER: Duration = Duration::from_millis(50);
 
-/// The most time that is reserved for sending states.
+/// The maximum time reserved for sending states.
 const MAX_SENDING_TIME: Duration = Duration::from_secs(1);
 
 /// How long `stop_hosting`, which has no deadline, waits for a successor.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The limits of a leave, in the order in which they pass.
+/// The deadlines of a leave, in chronological order.
 #[derive(Clone, Copy)]
 struct Schedule {
-    /// Numbered: the actors are told to stop, even if the register has not accepted the resignation.
+    /// Fenced placement: the actors are stopped at this time, even if the register has not accepted the
+    /// resignation.
     suspend: Instant,
     stop_actors: Instant,
     find_successor: Instant,
-    /// Later states could not be confirmed, so it would be unknown whether they are lost.
+    /// States sent after this time could not be acknowledged, so it would be unknown whether they were lost.
     send_states: Instant,
     finish: Instant,
-    /// The host takes slots again, unless its node has left.
+    /// The host takes slots again at this time, unless its node has left.
     cancel: Instant,
 }
 
@@ -57,14 +59,14 @@ impl Schedule {
 
 pub(super) struct Leaving {
     began: Instant,
-    /// By view: the time at which the peers know of the leave.
+    /// Best-effort placement: the time by which peers know of the leave.
     pub(super) announced: Instant,
-    /// `None` unless the node leaves.
+    /// `None` unless the node is leaving.
     schedule: Option<Schedule>,
-    /// Numbered: whether the actors were stopped while the register still lists this host.
+    /// Fenced placement: whether the actors were stopped while the register still listed this host.
     is_suspended: bool,
     drained_since: Option<Instant>,
-    /// Whether the host ends afterwards.
+    /// Whether the host stops after the handoff.
     is_permanent: bool,
     waiting: Vec<oneshot::Sender<()>>,
 }
@@ -96,8 +98,8 @@ impl Host {
         self.leaving.as_ref().is_some_and(|leaving| leaving.is_suspended)
     }
 
-    /// Numbered: whether this host stays on the register's list for now. A successor asks only hosts that were listed
-    /// within the last lease.
+    /// Returns whether this host must stay listed in the register until a successor appears. A successor asks
+    /// only the hosts that were listed within the last lease.
     pub(super) fn awaits_successor(&self, now: Instant) -> bool {
         let may_have_states = || self.held_states() > 0 || self.slots.count(Phase::Waiting) > 0;
         self.leaving.as_ref().is_some_and(|leaving| now < leaving.successor_deadline())
@@ -115,7 +117,7 @@ impl Host {
         }
     }
 
-    /// Enforces the limits of a leave, and answers those who wait for it once the hand-over is done.
+    /// Enforces the deadlines of a leave, and notifies the waiters when the handoff is complete.
     pub(super) fn follow_leave(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) {
         let Some(leaving) = &self.leaving else { return };
         let (schedule, successor_deadline) = (leaving.schedule, leaving.successor_deadline());
@@ -146,7 +148,7 @@ impl Host {
     }
 
     fn is_handed_over(&mut self, is_member: bool, now: Instant, ctx: &mut Context<Self>) -> bool {
-        // A response that is on its way may make this host responsible for further states.
+        // A response in flight may make this host responsible for more states.
         let may_receive = self.settings.state_types.has_state() && self.handoffs.is_expecting_states();
         let is_drained = self.slots.is_drained() && !may_receive;
         let Some(leaving) = &mut self.leaving else { return false };
@@ -191,7 +193,8 @@ impl Host {
         self.resume_all(ctx);
     }
 
-    /// Begins the hand-over. `within` is the time that a leaving node allows. Without it, the host ends afterwards.
+    /// Begins the handoff. `within` is the timeout of the node's leave. If it is `None`, the host stops
+    /// permanently afterwards.
     pub(super) fn leave(
         &mut self,
         within: Option<Duration>,

@@ -1,4 +1,4 @@
-//! What other nodes can see of a host, and the watchdog that withdraws it when the host's thread hangs.
+//! A host's registry entries and handlers, and the watchdog that withdraws them when the host's thread hangs.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,7 +12,8 @@ use crate::inner::Inner;
 use crate::keyed::hosts::{Hosting, Hosts};
 use crate::registration::Registration;
 
-/// By view there is no lease, and a failover loses all states, so the watchdog waits much longer.
+/// The watchdog timeout in best-effort placement. It is much longer than a lease, because no lease forces a
+/// failover, and a failover loses all states.
 pub(super) const HUNG_TIMEOUT_BY_VIEW: Duration = Duration::from_secs(30);
 
 /// The number of consecutive checks without a heartbeat after which a thread counts as hung. The watchdog counts checks
@@ -48,8 +49,8 @@ impl Presence {
         self.has_heartbeat.store(true, Relaxed);
     }
 
-    /// Removes the host from the cluster. Other hosts take the end of its handlers for a release of all slots, so no
-    /// actor of this host is polled afterwards.
+    /// Removes the host from the cluster. Peers treat the removal of its handlers as a release of all slots,
+    /// so no actor of this host is polled afterwards.
     pub(super) fn revoke(&self) {
         self.is_revoked.store(true, Relaxed);
         let entries = self.entries().take();
@@ -96,7 +97,7 @@ pub(super) async fn watchdog(
                 name,
                 ?limit,
                 states,
-                "the thread of keyed actors or a job is blocked; they move without their states"
+                "the thread of keyed actors or a job is blocked; moving them without their states"
             );
         } else if missed == CHECKS {
             tracing::error!(

@@ -1,4 +1,4 @@
-//! How requests come to a host, and how their outcomes go back.
+//! Admission of requests on a host, and delivery of their outcomes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,13 +22,14 @@ use crate::keyed::placement::{Slot, slot_of};
 use crate::keyed::slot::Phase;
 use crate::state::now;
 
-/// The most requests whose responses wait for the outcome: half of what a handler may have at once.
+/// The maximum number of responses that are held open for the outcome. This is half of a handler's limit on
+/// requests in flight.
 const MAX_HELD: usize = 32;
 
-/// The time limit of a request that has come without one.
+/// The timeout for a request that arrives without a deadline.
 const NO_DEADLINE: Duration = Duration::from_secs(60);
 
-/// A type of messages that the actors of a host handle.
+/// A message type that the actors of a host handle.
 pub(in crate::keyed) struct RequestType {
     kind: &'static str,
     pub(super) check: fn(&Inner) -> Result<(), RegisterError>,
@@ -47,7 +48,7 @@ impl RequestType {
     }
 }
 
-/// A request of any type.
+/// A request whose message type is erased.
 struct Incoming {
     from: NodeId,
     deadline: Instant,
@@ -73,7 +74,7 @@ impl<M: PeerMessage> Handler<Request<Deliver<M>>> for Host {
 }
 
 impl Host {
-    /// Queues a request for its key. If `respond` is dropped, the response is that an answer follows.
+    /// Queues a request for its key. Dropping `respond` tells the caller that an [`Answer`] will follow.
     fn receive(&mut self, request: Incoming, respond: oneshot::Sender<Outcome>, ctx: &mut Context<Self>) {
         let slot = slot_of(&request.key);
         let handler = self.settings.served.iter().position(|served| served.kind == request.kind);
@@ -98,10 +99,12 @@ impl Host {
         self.queue(slot, key, Envelope { handler, body, expires, deadline, caller, span }, ctx);
     }
 
-    /// By view: whether this node has just met peers, whose hosts may have the states of the slots that are open here.
+    /// Returns whether this node has just met peers whose hosts may hold states for locally open slots. This
+    /// applies only to best-effort placement.
     fn may_miss_hosts(&self) -> bool {
         let Source::View(by_view) = &self.source else { return false };
-        // Nodes that join together may complete each other's registries before they have those of the cluster.
+        // Nodes that join together may mark their registries complete by syncing with each other, before they
+        // have the entries of the cluster.
         let lacks_entries =
             || by_view.is_new(clock::now()) && !self.inner.read().registry.unsure().is_empty();
         let has_just_joined =
@@ -112,7 +115,7 @@ impl Host {
             || lacks_entries()
     }
 
-    /// Checks that a request can wait here.
+    /// Checks that this host can queue a request.
     fn admit(&mut self, slot: Slot, request: &Incoming) -> Result<(), Refusal> {
         if self.permit.presence.is_revoked() {
             return Err(Refusal::Elsewhere(None));
@@ -139,7 +142,7 @@ impl Host {
     }
 }
 
-/// Sends an outcome as a message of its own. If that fails, the caller's time runs out.
+/// Sends an outcome as a separate message. If sending fails, the caller times out.
 fn answer(node: &WeakCluster, room: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
     let Some(node) = node.upgrade() else { return };
     let is_own = *to == node.view().local().id;

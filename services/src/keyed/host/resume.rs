@@ -1,4 +1,4 @@
-//! Starts the actors of moved keys without a request, at a limited pace.
+//! Starts the actors of moved keys without waiting for a request, at a limited rate.
 
 use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
@@ -13,7 +13,7 @@ use crate::keyed::clock;
 use crate::keyed::placement::{SLOTS, Slot};
 use crate::keyed::slot::Phase;
 
-/// A start often reads from a database, which a whole host's keys at once could overload.
+/// A start often reads from a database, which could be overloaded if all keys of a host started concurrently.
 const MAX_CONCURRENT_STARTS: usize = 64;
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ impl Host {
         }
     }
 
-    /// Notes that a state may be left without an actor.
+    /// Schedules a retry, because a state may be left without an actor.
     pub(super) fn resume_later(&mut self) {
         if self.settings.resumes_after_move {
             self.resuming.next_retry.get_or_insert_with(|| clock::now() + RETRY_INTERVAL);

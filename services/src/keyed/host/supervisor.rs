@@ -1,7 +1,7 @@
 //! The task that runs a host, and replaces it after a panic or a hung thread.
 //!
-//! The replacement is another host, with a new number and a new mailbox. Peers therefore treat the old one as ended, and
-//! none of its messages or actors can affect the new one.
+//! The replacement is a different host, with a new number and a new mailbox. Peers therefore treat the old
+//! host as ended, and none of its messages or actors can affect the replacement.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -25,20 +25,20 @@ use crate::keyed::reporter::Reporter;
 use crate::keyed::stats::{KeyedStats, SharedStats};
 use crate::state::now;
 
-/// The first and the longest delay before a restart.
+/// The initial and maximum backoff before a restart.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
 /// The application's handle of a host. Dropping it does not stop the host.
 #[derive(Clone)]
 pub(in crate::keyed) struct HostHandle {
     stop: watch::Sender<bool>,
-    /// Its sender is dropped when the supervisor ends.
+    /// Closed when the supervisor ends.
     running: watch::Receiver<()>,
     stats: SharedStats,
 }
 
 impl HostHandle {
-    /// Makes the host hand all slots over, and end.
+    /// Asks the host to hand off all slots and then stop.
     pub(in crate::keyed) fn request_stop(&self) {
         self.stop.send_replace(true);
     }
@@ -109,7 +109,7 @@ async fn supervise(first: (Context<Host>, Host), setup: &HostSetup) {
                 name,
                 cause,
                 ?delay,
-                "host of keyed actors failed, and is restarted"
+                "host of keyed actors failed; restarting"
             );
         });
         sleep(delay).await;

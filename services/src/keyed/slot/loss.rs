@@ -1,4 +1,4 @@
-//! The reasons for which the state of an actor is lost.
+//! The reasons why the state of an actor can be lost.
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::keyed) enum Loss {
@@ -28,7 +28,7 @@ impl Loss {
         Self::HostStopped,
     ];
 
-    /// The value of the metric's label `reason`.
+    /// Returns the value of the metric label `reason`.
     pub(in crate::keyed) fn label(self) -> &'static str {
         match self {
             Self::NoSuccessor => "no_successor",
@@ -60,11 +60,12 @@ impl Loss {
             }
             Self::TooLarge => "the states of one slot must fit into 4 MiB and into `max_message_size`",
             Self::Panic => "their actors panicked",
-            Self::FailedStart => "their actors could not be resumed within the idle time",
+            Self::FailedStart => "their actors could not be resumed within the idle timeout",
             Self::Conflict => "another host had the same keys, so they may be outdated",
-            Self::LostLease => "the lease ended",
+            Self::LostLease => "the lease expired",
             Self::HostStopped => {
-                "the host stopped without a hand-over, after a panic, a hung thread or a shutdown without `leave`"
+                "the host stopped without a handoff, after a panic, a hung thread or a shutdown \
+                    without `leave`"
             }
         }
     }

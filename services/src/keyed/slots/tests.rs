@@ -5,7 +5,7 @@ use crate::keyed::messages::HandedState;
 use crate::keyed::placement::tests::{host, offers};
 use crate::keyed::slot::MAX_SLOT_STATES;
 
-/// The placements that give the only slot to these hosts in turn, under the numbers from 1 on.
+/// Returns placements, numbered from 1, that assign the only slot to each of `owners` in turn.
 fn placements(owners: &[usize]) -> Vec<Placement> {
     let mut all = vec![Placement::default()];
     for (number, owner) in (1..).zip(owners) {
@@ -14,7 +14,7 @@ fn placements(owners: &[usize]) -> Vec<Placement> {
     all
 }
 
-/// A host that has applied one of the placements, and opened what it can.
+/// Returns the slots of host `i` after it has applied placement `number` and opened the slots that are ready.
 fn host_at(i: usize, mode: PlacementMode, all: &[Placement], number: usize) -> Slots {
     let mut slots = Slots::new(host(i), mode, Rule::Seniority);
     apply(&mut slots, all, number);
@@ -26,7 +26,7 @@ fn apply(slots: &mut Slots, all: &[Placement], number: usize) {
     slots.open_ready(true, Instant::now());
 }
 
-/// Has one host ask another one for the slot. Returns whether that has released it.
+/// Makes `new` request the slot from `old`. Returns whether `old` released it.
 fn ask(new: &mut Slots, old: &mut Slots) -> bool {
     let wait = new.wanted()[&old.me][&0];
     let released = old.release(&new.me, &[0], MAX_SLOT_STATES, Instant::now()).pop();
@@ -44,7 +44,7 @@ fn state(size: usize) -> HandedState {
     HandedState { kind: "s".into(), bytes: vec![0; size].into(), description: Bytes::new() }
 }
 
-/// Ends the actor of the key, which hands a state over.
+/// Ends the key's actor and saves its state for the handoff.
 fn end_with_state(slots: &mut Slots) {
     slots.at(0).keep_state("key".into(), state(0));
     slots.at(0).ended();
@@ -56,9 +56,9 @@ fn slot_is_released_only_after_its_last_actor_has_ended() {
         let all = placements(&[0, 1]);
         let (mut old, mut new) = (host_at(0, mode, &all, 1), host_at(1, mode, &all, 2));
         old.at(0).started("key");
-        assert!(!ask(&mut new, &mut old), "it is open");
+        assert!(!ask(&mut new, &mut old), "the slot is open");
         apply(&mut old, &all, 2);
-        assert!(!ask(&mut new, &mut old), "it is draining");
+        assert!(!ask(&mut new, &mut old), "the slot is draining");
         assert_eq!(new.phase(0), Phase::Waiting);
         end_with_state(&mut old);
         assert!(ask(&mut new, &mut old));
