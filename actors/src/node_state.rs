@@ -1,6 +1,8 @@
-//! **NodeState** owns the membership table. It receives updates about members, decides on them by
-//! the rules of `memberlist-protocol`, and sends the changes on: updates to BroadcastQueue, events
-//! to Delegates, and a new [`View`] to all parts of the node.
+//! The **NodeState** actor owns the membership table.
+//!
+//! It receives membership updates and applies the rules of `memberlist-protocol` to them. It then sends
+//! updates to BroadcastQueue, sends events to Delegates, and publishes a new [`View`] to all parts of the
+//! node.
 //!
 //! [`View`]: memberlist_protocol::membership::view::View
 
@@ -55,14 +57,14 @@ pub(crate) struct MembershipState {
     unpublished: Vec<(u64, Change)>,
     /// The suspicions that are timed for the metrics, by member.
     suspected: BTreeMap<Name, Suspected>,
-    /// The version of the table that the view shows.
+    /// The version of the table in the published view.
     published: u64,
     schedule: PushPullSchedule,
     reconnect: Reconnect,
-    /// The evidence for and against that other members reach this node.
+    /// Tracks whether peers can reach this node.
     reachability: Reachability,
     network: Arc<dyn Network>,
-    /// A reference count: a running attempt to reconnect holds one more.
+    /// A reference count. A running reconnect attempt holds a clone.
     attempt: Rc<()>,
 }
 
@@ -89,7 +91,7 @@ impl MembershipState {
         }
     }
 
-    /// The leave message of this node. A node that gives up after too many panics sends it, too.
+    /// Returns this node's leave message. A node that stops after too many panics also sends this message.
     pub(crate) fn leave_message(&self) -> Message {
         Message::Dead(Dead::farewell(self.members.local()))
     }
@@ -103,14 +105,14 @@ pub(crate) struct StateNode {
 
 deref_to!(StateNode.node: Rc<NodeLocal>);
 
-/// The actor.
+/// The actor that owns the membership table.
 pub(crate) struct NodeState {
     node: Rc<StateNode>,
     state: Rc<RefCell<MembershipState>>,
     timer: Timer,
     /// The source of the update that is being handled.
     source: Cell<UpdateSource>,
-    /// The highest incarnation in which others declared this node dead, so that each is logged once.
+    /// The highest incarnation in which peers declared this node dead, so that each death is logged once.
     last_death: Cell<u32>,
 }
 
@@ -129,7 +131,7 @@ impl NodeState {
         self.note_source(&item);
         match item {
             ToState::Alive { alive, answered } => {
-                // The answer of a node that claims a member's name only confirms its claim.
+                // If a node that claims a member's name answers a probe, the answer only confirms the claim.
                 if !answered || !self.state.borrow_mut().members.answered(&alive.id, now) {
                     let quiet = self.state.borrow().schedule.is_learning(now);
                     self.apply(Remembered { alive: *alive, state: MemberState::Alive }, quiet, None, now);
@@ -138,7 +140,7 @@ impl NodeState {
             ToState::DigestDiffers(name) => self.start_anti_entropy(&name, now),
             ToState::Suspect(m) => {
                 self.note_suspicion(&m.id, now);
-                if self.judge(now, |members, rng| members.suspect(&m, now, rng)) {
+                if self.decide_and_apply(now, |members, rng| members.suspect(&m, now, rng)) {
                     self.report_own_suspicion(&m.from, m.evidence);
                 }
             }
@@ -147,11 +149,13 @@ impl NodeState {
                     self.note_death(&m.id, &m.from, now);
                     self.report_own_death(&m.id, m.incarnation, Some((&m.by, m.evidence)));
                 }
-                let _ = self.judge(now, |members, rng| members.dead(&m, now, rng));
+                let _ = self.decide_and_apply(now, |members, rng| members.dead(&m, now, rng));
             }
             ToState::Accuse(missed) => {
                 let FailedProbe { id, incarnation, evidence, .. } = *missed;
-                let _ = self.judge(now, |members, rng| members.accuse(&id, incarnation, evidence, now, rng));
+                let _ = self.decide_and_apply(now, |members, rng| {
+                    members.accuse(&id, incarnation, evidence, now, rng)
+                });
             }
             ToState::OwnState { join, reply } => drop(reply.send(self.own_state(join))),
             ToState::Merge { peer, admitted, why, millis, reply } => {
@@ -182,7 +186,7 @@ impl NodeState {
         }
     }
 
-    /// Asks a rule, which changes nothing yet and may panic.
+    /// Evaluates a membership rule without changing the table. The rule may panic.
     fn decide(
         &self,
         rule: impl FnOnce(&Members, &mut Xoshiro256PlusPlus) -> Result<Decision, UpdateDropReason>,
@@ -190,9 +194,9 @@ impl NodeState {
         rule(&self.state.borrow().members, &mut self.node.rng.borrow_mut())
     }
 
-    /// Asks a rule and carries its decision out. Returns whether this node refutes an accusation by
-    /// that.
-    fn judge(
+    /// Evaluates a membership rule and applies its decision. Returns whether this node refuted a report about
+    /// itself.
+    fn decide_and_apply(
         &self,
         now: Instant,
         rule: impl FnOnce(&Members, &mut Xoshiro256PlusPlus) -> Result<Decision, UpdateDropReason>,
@@ -210,7 +214,7 @@ impl NodeState {
         }
     }
 
-    /// Changes the table, and carries out all actions that follow. From here on nothing may fail.
+    /// Applies a decision to the table and performs the resulting actions. Nothing in this function may fail.
     fn carry_out(&self, decision: Decision, now: Instant) {
         let (actions, local, members) = {
             let members = &mut self.state.borrow_mut().members;
@@ -231,7 +235,7 @@ impl NodeState {
         let joined = changes().any(|change| matches!(change, Change::Joined(_)));
         let returned = returned_members(changes(), about_other);
         let refuted = || actions.iter().any(|action| matches!(action, MembershipAction::LowerHealth));
-        // Counted as in HashiCorp's memberlist: refutations too, and this node's own answer to an
+        // Count as HashiCorp's memberlist does, which includes refutations and this node's own response to an
         // alive message.
         if about_other || joined || (self.source.get() == UpdateSource::Alive && refuted()) {
             up(&self.node.counters.msg_alive);
@@ -244,7 +248,6 @@ impl NodeState {
         }
     }
 
-    /// Carries out one action.
     fn act(&self, action: MembershipAction, local: &Name, members: usize, now: Instant) {
         let node = &self.node;
         match action {
@@ -257,7 +260,7 @@ impl NodeState {
                 }
                 state.unpublished.push((rev, change));
             }
-            MembershipAction::Broadcast { about, message } => match self.written(&about, message) {
+            MembershipAction::Broadcast { about, message } => match self.encode_for_gossip(&about, message) {
                 // An update about this node itself must not be lost.
                 Some(update) if about == *local => node.command(update),
                 Some(update) => node.news(update),
@@ -276,7 +279,7 @@ impl NodeState {
             MembershipAction::ProbeOnProbation(name) => {
                 up(&node.counters.probations);
                 let member = logs::name(&name);
-                log!(node, LogLine::Change, info, %member, "speaks again, and is on probation: it flaps");
+                log!(node, LogLine::Change, info, %member, "flapping member is back; delaying its return (probation)");
                 node.news(ToDetector::Newcomer { name, members });
             }
             MembershipAction::ProbeHolder(id) => node.news(ToDetector::ProbeHolder(Box::new(id))),
@@ -287,11 +290,11 @@ impl NodeState {
         }
     }
 
-    /// A message in the form in which it waits for gossip. A dead message that is too long for a
-    /// packet omits the members that confirmed the death.
-    fn written(&self, name: &Name, message: Message) -> Option<ToQueue> {
+    /// Prepares a message for the gossip queue. If a dead message is too large for a packet, the list of
+    /// confirming members is omitted.
+    fn encode_for_gossip(&self, name: &Name, message: Message) -> Option<ToQueue> {
         if let Message::Alive(alive) = &message
-            // Tags would be encoded again for each packet.
+            // A record with tags is encoded once here, to avoid encoding the tags for each packet.
             && alive.tags.as_bytes().is_empty()
             && let Some(record) = self.state.borrow().members.roster().get(alive.id.name())
             && Alive::of(record) == *alive
@@ -344,7 +347,7 @@ impl NodeState {
             self.node.node_events.publish(&NodeEvent::Oldest { member: view.oldest().cloned() });
         }
         if !changes.is_empty() {
-            // The link of this node to itself stays when it leaves.
+            // The node's link to itself stays open after a leave.
             let is_own = |change: &Change| matches!(change, Change::Left { member, .. } if member.id == view.local().id);
             for (_, change) in changes.iter().filter(|(_, change)| !is_own(change)) {
                 self.node.links.apply(change);
@@ -399,14 +402,14 @@ impl Child for NodeState {
 impl StreamHandler<Wakeup> for NodeState {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
         let now = now();
-        // First the changes that an instance before this one did not publish.
+        // First publish any changes that were left unpublished when the actor restarted.
         self.publish();
         self.node.turn(STATE, &self.node.mailboxes.state, |item| self.on_message(item, now));
         self.node.hooks.fail_point(STATE, "tick");
         self.merge_some(now);
         self.on_timer(now);
         self.publish();
-        // Requests of one turn share the encoded state; later ones would seldom find it unchanged.
+        // Requests in the same turn share the encoded state. By the next turn, the state has usually changed.
         self.state.borrow_mut().own_state.forget();
         self.set_timer(now);
     }

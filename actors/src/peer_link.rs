@@ -1,6 +1,8 @@
-//! **PeerLink** owns the connections to one peer. There is one for each peer that is sent messages
-//! over streams. It receives notice of waiting messages, of connections that have ended, and of
-//! changes of the peer; it dials with a back-off, and fails messages that have waited for too long.
+//! The **PeerLink** actor owns the connections to one peer.
+//!
+//! There is one PeerLink for each peer that this node sends reliable messages to. The actor is notified when
+//! messages are queued, when a connection ends, and when the peer's membership changes. It dials with
+//! backoff, and fails messages that have waited too long.
 //!
 //! ```text
 //!   Peer::send ──► Link: queue, requests  ◄── connection (a task) ──► the peer's node
@@ -9,8 +11,8 @@
 //!                                   ▲ "the peer has moved, is back, is gone" from NodeState
 //! ```
 //!
-//! The queue belongs to the link, and so outlives both the connections and the actor. The rules are in
-//! [`memberlist_protocol::link`].
+//! The queue belongs to the link, so it outlives both the connections and the actor. The protocol rules are
+//! in [`memberlist_protocol::link`].
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -46,14 +48,14 @@ mod serving;
 
 use inbound::Inbounds;
 
-/// The links that may dial at once.
-const DIALS: usize = 32;
+/// Maximum number of concurrent dials.
+const MAX_CONCURRENT_DIALS: usize = 32;
 
-/// The state of one of the two connections, which survives a restart of the actor.
+/// The state of one of a link's two connections, which survives a restart of the actor.
 #[derive(Default)]
 struct ConnectionState {
     redial: RedialBackoff,
-    /// The time since which messages wait and none gets through.
+    /// The time since which queued messages have made no progress.
     unreachable_since: Option<Instant>,
 }
 
@@ -64,12 +66,12 @@ pub(crate) struct LinkNode {
     senders: Rc<Senders>,
     /// The receiving sides of links.
     inbounds: Inbounds,
-    /// The last time that a peer was refused for want of room. For a while after that, silent
+    /// The last time that a peer was refused because of the link limit. For a short time afterwards, idle
     /// connections are closed.
-    crowded: Cell<Option<Instant>>,
-    /// Permits to dial.
+    last_refused_at_limit: Cell<Option<Instant>>,
+    /// Permits for concurrent dials.
     dials: Semaphore,
-    /// Permits for links that have a connection.
+    /// Permits for outbound connections, limited by `max_links`.
     room: Semaphore,
 }
 
@@ -78,8 +80,16 @@ deref_to!(LinkNode.node: Rc<NodeLocal>);
 impl LinkNode {
     pub(crate) fn new(node: Rc<NodeLocal>, handlers: Rc<Handlers>, senders: Rc<Senders>) -> Self {
         let room = Semaphore::new(node.config.max_links);
-        let dials = Semaphore::new(DIALS);
-        Self { node, handlers, senders, inbounds: Inbounds::default(), crowded: Cell::default(), dials, room }
+        let dials = Semaphore::new(MAX_CONCURRENT_DIALS);
+        Self {
+            node,
+            handlers,
+            senders,
+            inbounds: Inbounds::default(),
+            last_refused_at_limit: Cell::default(),
+            dials,
+            room,
+        }
     }
 }
 
@@ -106,7 +116,7 @@ impl LinkService for LinkNode {
     }
 }
 
-/// The actor.
+/// The actor that owns the connections to one peer.
 pub(crate) struct PeerLink {
     node: Rc<LinkNode>,
     link: Arc<Link>,
@@ -130,7 +140,7 @@ impl PeerLink {
                 }
                 let connection = &mut state[carrier as usize];
                 connection.redial.failed(up, now(), &mut *self.node.rng.borrow_mut());
-                // A connection over which no message got through does not count.
+                // A connection that delivered no message does not reset the timer.
                 connection.unreachable_since = connection
                     .unreachable_since
                     .filter(|_| !self.link.has_progressed(carrier))
@@ -146,12 +156,12 @@ impl PeerLink {
                     connection.redial.hurry(now());
                 }
             }
-            // The end of the link is handled in every turn.
+            // `on_timer` checks in every turn whether the peer is gone.
             ToLink::Gone => {}
         }
     }
 
-    /// Ends the link, since the peer is gone.
+    /// Ends the link because the peer is gone.
     fn end(&self, cause: Cause) {
         self.node.links.remove(&self.link);
         if self.link.status().active_since.is_some() {
@@ -160,8 +170,7 @@ impl PeerLink {
         self.link.end(&self.node, cause);
     }
 
-    /// Dials if messages wait and the back-off is over, and fails messages that have waited for too
-    /// long.
+    /// Dials if messages are queued and the backoff has expired. Fails messages that have waited too long.
     fn on_timer(&self) {
         if let Some(cause) = self.link.gone() {
             return self.end(cause);
@@ -175,7 +184,7 @@ impl PeerLink {
                 .unreachable_since
                 .is_some_and(|since| now.saturating_duration_since(since) >= window)
             {
-                // Messages are not given up while a connection is up, nor if one was acknowledged of late.
+                // Keep the messages if the connection is up or has recently made progress.
                 if self.link.has_progressed(carrier) || self.link.give_up(&self.node, carrier) {
                     connection.unreachable_since = None;
                 }

@@ -1,5 +1,8 @@
-//! The core of a node, which every part may use from any thread: settings, the view of the members, randomness, counters,
-//! the log, and events about the node itself.
+//! Basic services that every part of a node may use from any thread.
+//!
+//! [`Core`] holds the configuration, the membership view, the random number generator, the counters, the log
+//! and the event publishers. The submodules provide actor inboxes, clocks and timers, subscriber queues, task
+//! restarts, threads and storage.
 
 pub(crate) mod clock;
 pub(crate) mod inbox;
@@ -46,30 +49,30 @@ use crate::runtime::subscribers::Publisher;
 use crate::runtime::timers::Timers;
 use crate::test_hooks::fail_points::Hooks;
 
-/// The core of one node.
+/// The state and services that all parts of one node share.
 pub(crate) struct Core {
     pub(crate) config: Arc<Config>,
-    /// The members, as NodeState published them last.
+    /// The membership view that NodeState published most recently.
     pub(crate) view: Latest<View>,
     pub(crate) counters: Counters,
     pub(crate) logs: Arc<Logs>,
     pub(crate) refused: RefusedPeers,
-    /// The random generator for code that may run on any thread.
+    /// The random number generator for code that may run on any thread.
     pub(crate) shared_rng: Mutex<Xoshiro256PlusPlus>,
-    /// The entry points of tests.
+    /// Test hooks.
     pub(crate) hooks: Hooks,
     pub(crate) trace_hook: Option<AssertUnwindSafe<Box<dyn TraceHook>>>,
     pub(crate) clock: NodeClock,
-    /// Time limits for callers.
+    /// Timers for callers' timeouts.
     pub(crate) timers: Timers,
     pub(crate) contact: ContactClock,
     pub(crate) node_events: Publisher<NodeEvent>,
     pub(crate) link_events: Publisher<LinkEvent>,
-    /// Answered probes.
+    /// Publishes an event for each answered probe.
     pub(crate) pings: Publisher<Pinged>,
-    /// A flag that the node stops.
+    /// Set when the node starts to shut down.
     pub(crate) closing: Latest<bool>,
-    /// The same flag, for handles that outlive the node.
+    /// A copy of `closing` for handles that outlive the node.
     pub(crate) stopped: Arc<AtomicBool>,
     numbers: AtomicU64,
 }
@@ -105,48 +108,48 @@ impl Core {
         }
     }
 
-    /// The current members.
+    /// Returns the current membership view.
     pub(crate) fn view(&self) -> View {
         self.view.borrow().clone()
     }
 
-    /// A number that is unique within this node.
+    /// Returns a number that is unique within this node.
     pub(crate) fn number(&self) -> u64 {
         self.numbers.fetch_add(1, Relaxed)
     }
 
-    /// The member with exactly this name and instance, if it is present.
+    /// Returns the member with this name and instance, if it is alive or suspect.
     pub(crate) fn present(&self, id: &NodeId) -> Option<Arc<Member>> {
         let view = self.view.borrow();
         view.get(id.name()).filter(|member| member.id == *id && member.state.is_present()).cloned()
     }
 
-    /// Whether this node and a member send each other the time of their clocks. Both ends of a link
-    /// have to decide alike.
+    /// Returns whether this node and `member` exchange clock readings. Both ends of a link must reach the
+    /// same result.
     pub(crate) fn exchanges_clocks(&self, member: &Member) -> bool {
         let wire = self.config.wire;
         wire.has_version_3(member.versions) && wire.has_version_3(self.view.borrow().local().versions)
     }
 
-    /// Random members that are present, besides this node.
+    /// Returns up to `count` random peers that are alive or suspect.
     pub(crate) fn some_others(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
         let view = self.view();
         view.roster().sample(count, rng, |m| m.state.is_present() && m.id != view.local().id)
     }
 
-    /// The number of times that each broadcast is gossiped.
+    /// Returns the number of times that each broadcast is gossiped.
     pub(crate) fn retransmit_limit(&self) -> u32 {
         self.config.retransmit_limit(self.view.borrow().alive_count())
     }
 
-    /// Publishes an event about a link.
+    /// Publishes a link event.
     pub(crate) fn link_event(&self, event: &LinkEvent) {
         if !self.link_events.publish(event) {
             self.counters.drop(DropReason::LinkUnheard);
         }
     }
 
-    /// Hands an actor the messages of one turn, at most [`BATCH`].
+    /// Passes up to [`BATCH`] messages from an actor's inbox to `handle`.
     pub(crate) fn turn<T: Item>(&self, actor: &'static str, inbox: &Inbox<T>, mut handle: impl FnMut(T)) {
         for _ in 0..BATCH {
             let Some(item) = inbox.take() else { return };
@@ -155,7 +158,8 @@ impl Core {
         }
     }
 
-    /// Records an answer to a message sent at `sent`. Returns how long there had been none, if that was too long.
+    /// Records an answer to a message sent at `sent`. Returns the time without contact if peers may have
+    /// declared this node dead in that time.
     pub(crate) fn answered(&self, sent: std::time::Instant, members: usize) -> Option<std::time::Duration> {
         self.contact.answered(sent, &self.config, members)
     }

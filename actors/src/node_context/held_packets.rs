@@ -1,4 +1,4 @@
-//! The retry queue for packets of the membership that the network did not take.
+//! The retry queue for membership packets that could not be sent because the socket would block.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,45 +9,46 @@ use bytes::Bytes;
 use crate::network::Endpoint;
 use crate::runtime::inbox::keep_waker;
 
-/// The most packets that wait: those of a few rounds, since older ones say nothing new.
+/// Maximum number of queued packets. This covers a few rounds, after which packets are out of date.
 const MAX_HELD: usize = 64;
 
-/// A complete packet that waits to be sent again. `report` is the sequence number of the ping in
-/// it.
+/// An encoded packet that is waiting for a retry. `report` is the sequence number of the ping in the packet,
+/// if any.
 pub(crate) struct HeldPacket {
     pub(crate) to: SocketAddr,
     pub(crate) bytes: Bytes,
     pub(crate) report: Option<u32>,
 }
 
-/// The packets that wait, and whether the network takes any.
+/// The retry queue, and whether the socket is blocked.
 #[derive(Default)]
 pub(crate) struct HeldPackets {
     blocked: bool,
     held: VecDeque<HeldPacket>,
-    /// The waker of Transport, which watches for the network to take packets again.
+    /// Wakes Transport, which waits for the socket to become writable.
     waker: Option<Waker>,
 }
 
 impl HeldPackets {
-    /// Whether the network takes packets, as far as is known. If not, the waker is called once it does.
+    /// Returns whether the socket is believed to be writable. If not, the task is woken when the socket
+    /// becomes writable.
     pub(crate) fn is_open(&mut self, endpoint: &dyn Endpoint, cx: &mut Context<'_>) -> bool {
         self.blocked = self.blocked && endpoint.poll_writable(cx).is_pending();
         keep_waker(&mut self.waker, cx.waker());
         !self.blocked
     }
 
-    /// Whether the network has refused the last packet.
+    /// Returns whether the last send would have blocked.
     pub(crate) fn is_blocked(&self) -> bool {
         self.blocked
     }
 
-    /// Whether packets wait.
+    /// Returns whether any packets are queued.
     pub(crate) fn holds(&self) -> bool {
         !self.held.is_empty()
     }
 
-    /// Holds a packet. Returns false if there is no room for it.
+    /// Queues a packet. Returns false if the queue is full.
     pub(crate) fn hold(&mut self, held: HeldPacket) -> bool {
         let has_room = self.held.len() < MAX_HELD;
         if has_room {
@@ -56,17 +57,17 @@ impl HeldPackets {
         has_room
     }
 
-    /// The next packet that may leave.
+    /// Takes the next packet, unless the socket is blocked.
     pub(crate) fn next(&mut self) -> Option<HeldPacket> {
         if self.blocked { None } else { self.held.pop_front() }
     }
 
-    /// Puts a packet back in front that the network did not take after all.
+    /// Returns a packet that could not be sent to the front of the queue.
     pub(crate) fn put_back(&mut self, held: HeldPacket) {
         self.held.push_front(held);
     }
 
-    /// Notes that the network takes no more, and wakes Transport to watch for it.
+    /// Marks the socket as blocked, and wakes Transport to wait until it is writable.
     pub(crate) fn block(&mut self) {
         if !std::mem::replace(&mut self.blocked, true)
             && let Some(transport) = &self.waker

@@ -1,5 +1,5 @@
-//! The parts of a node that stay on its thread, where all of its actors and their tasks run. They
-//! survive the restart of an actor that panicked.
+//! The state that stays on the node's thread, where the node's actors and their tasks run. This state
+//! survives actor restarts.
 
 use std::cell::{OnceCell, RefCell, RefMut};
 use std::pin::Pin;
@@ -22,22 +22,22 @@ use crate::security::keyring::CurrentCredentials;
 use crate::send_queues::delivery::QueuedBroadcast;
 use crate::supervisor::Supervisor;
 
-/// The memory for reading from all streams together, in frames of the largest size.
+/// Memory budget for reading from all streams together, as a multiple of the maximum frame size.
 const STREAM_BODIES: usize = 4;
 
-/// The parts of one node that stay on its thread.
+/// The state of one node that is confined to the node's thread.
 pub(crate) struct NodeLocal {
     pub(crate) shared: Arc<NodeShared>,
-    /// The packet codec, and the number of changes of [`NodeShared::credentials`] that it reflects.
+    /// The packet codec, with the version of [`NodeShared::credentials`] that it reflects.
     codec: RefCell<(u64, PacketCodec)>,
     pub(crate) endpoint: Arc<dyn Endpoint>,
-    /// Packets that the network does not take just now, to be sent again: its backpressure.
+    /// Packets waiting for a retry because the socket would block.
     pub(crate) held_packets: RefCell<HeldPackets>,
     pub(crate) rng: RefCell<Xoshiro256PlusPlus>,
     pub(crate) supervisor: OnceCell<Supervisor>,
     /// The number of tasks that forward events to subscribers.
     pub(crate) pumps: Rc<Latest<usize>>,
-    /// The rules of BroadcastQueue. Every packet that is sent piggybacks some of the gossip.
+    /// The gossip queue that BroadcastQueue manages. Outgoing packets piggyback messages from this queue.
     pub(crate) gossip: RefCell<Gossip<QueuedBroadcast>>,
     /// Memory for frames that are being read from streams, in KiB.
     pub(crate) stream_memory: Semaphore,
@@ -52,8 +52,8 @@ impl NodeLocal {
         endpoint: Arc<dyn Endpoint>,
         rng: Xoshiro256PlusPlus,
     ) -> Self {
-        // Drawn from a copy, so that the node's next random number stays the same, and with it the
-        // trace of a seed.
+        // Draw from a clone, so that the node's random sequence, and therefore the trace for a given seed, is
+        // unaffected.
         let key = rng.clone().random();
         let gossip = Gossip::new(&shared.config, codec.overhead(), key, now());
         shared.max_broadcast.store(gossip.max_len(), Relaxed);
@@ -70,40 +70,41 @@ impl NodeLocal {
         }
     }
 
-    /// The KiB of [`NodeLocal::stream_memory`] that the streams of one address may hold: half of all.
+    /// Returns how much of [`NodeLocal::stream_memory`] the streams from one address may hold, in KiB. The
+    /// limit is half of the total.
     pub(crate) fn memory_of_source(&self) -> usize {
         STREAM_BODIES / 2 * largest_body(self)
     }
 
-    /// The packet codec, with the current keys and labels.
+    /// Returns the packet codec, updated with the current keys and labels.
     pub(crate) fn codec(&self) -> RefMut<'_, PacketCodec> {
         let mut codec = self.codec.borrow_mut();
         let changes = self.credentials.changes();
         if codec.0 != changes {
             let CurrentCredentials { labels, sealing, keys, .. } = self.credentials.read();
-            // Labels were checked when they were set.
+            // Cannot fail, because labels are validated when they are set.
             let _ = codec.1.change(labels, &keys, sealing);
             codec.0 = changes;
         }
         RefMut::map(codec, |(_, codec)| codec)
     }
 
-    /// Records a ping for this node as proof that others reach it. Only a ping that names this
-    /// instance counts: its sender took instance and address from the membership table, so it used
-    /// the address that this node advertises.
+    /// Records a ping as evidence that this node is reachable.
+    ///
+    /// Only a ping that names this instance counts. Its sender took the instance from the membership table,
+    /// and therefore used this node's advertised address.
     pub(crate) fn note_probe(&self, target: &NodeId) {
         if target.run() == self.run() {
             self.contact.probed();
         }
     }
 
-    /// The number of this node's instance, which is new at each start.
+    /// Returns this node's instance number, which changes with each start.
     pub(crate) fn run(&self) -> u64 {
         self.view.borrow().local().id.run()
     }
 
-    /// Starts a task that is not an actor and ends with the node at the latest. Its panic is caught
-    /// and reported.
+    /// Spawns a task that is cancelled when the node stops. A panic in the task is caught and reported.
     pub(crate) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + 'static) {
         let mut closing = self.closing.follow();
         if let Some(supervisor) = self.supervisor.get() {
@@ -118,14 +119,15 @@ impl NodeLocal {
         }
     }
 
-    /// Starts a task as [`spawn`](Self::spawn) does, and starts it again after each panic.
+    /// Spawns a task like [`spawn`](Self::spawn), and restarts it after each panic.
     pub(crate) fn spawn_restarting(&self, name: &'static str, task: impl AsyncFnMut() + 'static) {
         self.spawn(name, Restarts::new(&self.core, name).run_task(task));
     }
 
-    /// Starts a task that forwards events to a subscriber. It may outlive the node for a moment,
-    /// for the last events. It is boxed, so that a program does not compile the runtime's tasks
-    /// once more for each type that it subscribes to.
+    /// Spawns a task that forwards events to a subscriber. The task may briefly outlive the node to deliver
+    /// the last events.
+    ///
+    /// The future is boxed to avoid monomorphizing the runtime's task code for each event type.
     pub(crate) fn spawn_pump(&self, pump: Pin<Box<dyn Future<Output = ()>>>) {
         let Some(supervisor) = self.supervisor.get() else { return };
         self.pumps.modify(|running| *running += 1);
@@ -137,12 +139,12 @@ impl NodeLocal {
     }
 }
 
-/// The size of the largest frame, in KiB.
+/// Returns the maximum frame size, in KiB.
 fn largest_body(node: &NodeShared) -> usize {
     node.config.max_state_size.max(node.config.max_message_size).div_ceil(1024)
 }
 
-/// A forwarding task's place in [`NodeLocal::pumps`], for as long as it runs.
+/// A guard that counts a forwarding task in [`NodeLocal::pumps`] while the task runs.
 struct RunningPump(Rc<Latest<usize>>);
 
 impl Drop for RunningPump {

@@ -1,7 +1,8 @@
-//! Packets on their way out. Each actor hands its own to the network at once, since another actor
-//! in between would cost a task switch for each packet. When the network takes no more, users'
-//! messages wait in their queue; a few packets of the membership are held, and Transport sends them
-//! first.
+//! Sends packets.
+//!
+//! Each actor writes to the socket directly, because an intermediate actor would cost a task switch per
+//! packet. When the socket would block, user messages stay in their queue. A few membership packets are held
+//! for a retry, and Transport sends these first.
 
 use memberlist_protocol::wire::message::Message;
 
@@ -22,15 +23,16 @@ use crate::runtime::{LogLine, log};
 use crate::send_queues::delivery::QueuedBroadcast;
 
 thread_local! {
-    /// The buffer in which packets are written. The nodes of a thread share it, since it is used
-    /// for one call only.
+    /// Scratch buffer for encoding packets. All nodes on a thread can share it, because it is used only
+    /// within one call.
     pub(crate) static OUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
 impl NodeLocal {
-    /// Sends messages to one node, with gossip behind them. `run` is the instance that is meant, if
-    /// it is known. `report` is the sequence number of the ping in the packet: FailureDetector
-    /// learns if it cannot be sent.
+    /// Sends messages to one node, with piggybacked gossip.
+    ///
+    /// `run` is the target instance, if known. `report` is the sequence number of the ping in the packet,
+    /// which is reported to FailureDetector if the send fails.
     pub(crate) fn send_messages(
         &self,
         to: SocketAddr,
@@ -55,21 +57,21 @@ impl NodeLocal {
         }
     }
 
-    /// Sets the metrics of the broadcast queue's length.
+    /// Updates the metrics for the length of the broadcast queue.
     pub(crate) fn show_len(&self, gossip: &Gossip<QueuedBroadcast>) {
         let (news, users) = gossip.len();
         self.counters.broadcasts_queued.store((news + users) as u64, Relaxed);
         self.counters.news_queued.store(news as u64, Relaxed);
     }
 
-    /// Counts and logs a message that fits into no packet.
+    /// Counts and logs a message that is too large for a packet.
     pub(crate) fn no_room(&self) {
         self.counters.drop(DropReason::NoRoom);
-        log!(self, LogLine::NoRoom, warn, "no packet has room for a message: see udp_buffer_size");
+        log!(self, LogLine::NoRoom, warn, "message dropped: too large for a packet; check udp_buffer_size");
     }
 
-    /// Sends a packet with this body, for that instance if it is known. A packet that the network
-    /// does not take just now is held for a retry, if there is room for that.
+    /// Sends `body` in a packet for the instance `run`, if known. If the socket would block, the packet is
+    /// held for a retry, unless the retry queue is full.
     pub(crate) fn send(&self, to: SocketAddr, run: u64, body: &[u8], report: Option<u32>) {
         OUT.with_borrow_mut(|out| {
             if !self.wrap(run, body, out) {
@@ -88,7 +90,7 @@ impl NodeLocal {
         });
     }
 
-    /// The same without a retry. Returns whether the network took the packet.
+    /// Sends `body` in a packet, without retrying. Returns whether the packet was sent.
     pub(crate) fn send_now(&self, to: SocketAddr, run: u64, body: &[u8]) -> bool {
         OUT.with_borrow_mut(|out| {
             self.wrap(run, body, out)
@@ -96,7 +98,7 @@ impl NodeLocal {
         })
     }
 
-    /// Writes the packet around a body: label, encryption, checksum. Returns whether that worked.
+    /// Wraps `body` in a packet, applying the label, encryption and checksum. Returns whether that succeeded.
     pub(crate) fn wrap(&self, run: u64, body: &[u8], out: &mut Vec<u8>) -> bool {
         let run = (run != NodeId::ANY_RUN).then_some(run);
         let wrapped = self.codec().wrap(self.run(), run, body, out);
@@ -106,17 +108,17 @@ impl NodeLocal {
         wrapped.is_ok()
     }
 
-    /// Hands a complete packet to the network.
+    /// Writes an encoded packet to the socket.
     fn hand_over(&self, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
         self.hand_over_many(to, bytes, bytes.len()).map(drop)
     }
 
-    /// Hands complete packets to the network that lie one behind the other, each `len` bytes long
-    /// but for the last, which may be shorter. Returns how many it took.
+    /// Writes consecutive encoded packets to the socket, and returns how many were sent. Each packet is `len`
+    /// bytes long, but the last may be shorter.
     pub(crate) fn hand_over_many(&self, to: SocketAddr, bytes: &[u8], len: usize) -> io::Result<usize> {
         let mut sent = self.endpoint.try_send_many(bytes, len, to);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {
-            // On Windows this is the answer to a packet that was sent to another host before.
+            // On Windows, this error refers to an earlier packet to a different host, so retry.
             sent = self.endpoint.try_send_many(bytes, len, to);
         }
         match &sent {
@@ -137,17 +139,17 @@ impl NodeLocal {
         let len = bytes.len();
         if error.kind() == io::ErrorKind::WouldBlock {
             self.counters.drop(DropReason::WouldBlock);
-            log!(self, LogLine::WouldBlock, debug, %to, "packet not sent: the network takes no more just now");
+            log!(self, LogLine::WouldBlock, debug, %to, "packet dropped: send buffer is full");
         } else {
             self.counters.drop(DropReason::SendFailed);
-            log!(self, LogLine::NotSent, warn, %to, %error, len, "packet not sent");
+            log!(self, LogLine::NotSent, warn, %to, %error, len, "failed to send packet");
         }
         if let Some(seq) = report {
             self.command(ToDetector::SendFailed { seq });
         }
     }
 
-    /// Retries held packets, as far as the network takes them.
+    /// Retries held packets until the queue is empty or the socket would block.
     pub(crate) fn send_held(&self) {
         loop {
             let next = self.held_packets.borrow_mut().next();

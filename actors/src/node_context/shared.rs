@@ -1,5 +1,4 @@
-//! The parts of a node that any thread may use: the handle, and the program's threads that call it,
-//! share them with the actors.
+//! The node state that the actors share with the cluster handle and with application threads.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicUsize;
@@ -19,29 +18,28 @@ use crate::security::Credentials;
 use crate::send_queues::datagrams::{Target, UserDatagrams};
 use crate::send_queues::link::{Link, Links};
 
-/// The parts of one node that any thread may use.
+/// The state of one node that any thread may use.
 pub(crate) struct NodeShared {
     pub(crate) core: Arc<Core>,
     pub(crate) mailboxes: Mailboxes,
-    /// Users' messages that wait to be sent in datagrams.
+    /// User messages queued for sending as datagrams.
     pub(crate) datagrams: UserDatagrams,
-    /// The links to peers: users' messages that go over streams.
+    /// The links to peers, which carry user messages over streams.
     pub(crate) links: Links,
-    /// A reference count: each broadcast of this node that is still to be gossiped holds one more.
+    /// A reference count. Each of this node's broadcasts holds a clone while it is queued for gossip.
     pub(crate) broadcasts: Arc<()>,
     /// Keys, labels and encryption.
     pub(crate) credentials: Credentials,
-    /// Dead members that other nodes list and this node's table does not, as of the last time that
-    /// they were asked.
+    /// Dead members that peers listed when last queried, but that are missing from this node's table.
     pub(crate) unmet: Mutex<Vec<Arc<Member>>>,
-    /// The accusations against members, and what became of them.
+    /// Recent suspicions and deaths of members, with their outcomes.
     history: Mutex<AccusationHistory>,
     /// The payload of this node's acks.
     ping_payload: Mutex<Bytes>,
     pub(crate) max_broadcast: AtomicUsize,
     /// The last result of [`all_have_version_4`](Self::all_have_version_4), and the revision of its view.
     all_have_version_4: Mutex<Option<(u64, bool)>>,
-    /// Whether the application decides on the admission of newcomers.
+    /// Whether the application controls the admission of joining nodes.
     pub(crate) gated: bool,
     /// The faults that a test injects into this node's network.
     #[cfg(feature = "testing")]
@@ -91,8 +89,8 @@ impl NodeShared {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether an operator has declared that the member of that name is gone for good (a forced
-    /// leave), and it has not come back since.
+    /// Returns whether an operator has forced the named member to leave, and the member has not returned
+    /// since.
     pub(crate) fn is_declared_gone(&self, name: &str) -> bool {
         let history = self.history();
         let last = history.of(name).and_then(|why| why.accusations.last());
@@ -103,29 +101,35 @@ impl NodeShared {
         self.ping_payload.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a command for its actor. One that is refused because the inbox is full is counted and
-    /// logged.
+    /// Queues a command for its actor. If the inbox is full, the command is dropped, counted and logged.
     pub(crate) fn command<T: Addressed>(&self, item: T) {
         if T::inbox(&self.mailboxes).command(item) == Err(InboxRefusal::Busy) {
             self.counters.drop(DropReason::InboxControl);
             let item = kind_of::<T>();
-            log!(self, LogLine::InboxFull, warn, inbox = item, "an inbox is full: a message was refused");
+            log!(self, LogLine::InboxFull, warn, inbox = item, "actor inbox is full; dropped a command");
         }
     }
 
-    /// Queues an update for its actor. Older ones that are dropped to make room are counted and logged.
+    /// Queues an update for its actor. If the inbox is full, the oldest updates are dropped, counted and
+    /// logged.
     pub(crate) fn news<T: Addressed>(&self, item: T) {
         if T::inbox(&self.mailboxes).news(item) {
             self.counters.drop(DropReason::InboxNews);
             let item = kind_of::<T>();
-            log!(self, LogLine::InboxFull, warn, inbox = item, "an inbox is full: older news was dropped");
+            log!(
+                self,
+                LogLine::InboxFull,
+                warn,
+                inbox = item,
+                "actor inbox is full; dropped the oldest updates"
+            );
         }
     }
 
-    /// The link to a peer. For a new one, its PeerLink is started.
+    /// Returns the link to a peer. If the link is new, starts its PeerLink.
     ///
     /// # Errors
-    /// [`SendError`] for a peer that is not present, and for a node that leaves or has stopped.
+    /// Returns [`SendError`] if the peer is gone, or if this node is leaving or has stopped.
     pub(crate) fn link_to(&self, peer: &NodeId) -> Result<Arc<Link>, SendError> {
         let (link, is_new) = self.links.to(self, peer)?;
         if is_new {
@@ -135,29 +139,30 @@ impl NodeShared {
         Ok(link)
     }
 
-    /// The longest message that a datagram has room for, in bytes. Not every network path carries it.
+    /// Returns the maximum size of a datagram message, in bytes. Not every network path can carry a datagram
+    /// of this size.
     pub(crate) fn longest_datagram(&self) -> usize {
         self.max_broadcast.load(Relaxed) + self.config.udp_buffer_size - self.config.packet_size()
     }
 
-    /// Sends bytes without a type in a datagram.
+    /// Sends untyped bytes in a datagram.
     pub(crate) fn cast(&self, to: &Target, bytes: &[u8]) -> Result<(), SendError> {
         self.datagrams.push_bytes(to, bytes, self.max_broadcast.load(Relaxed), self.longest_datagram())
     }
 
-    /// Checks that the cluster's wire protocol can name the type of a user's message.
+    /// Checks that `kind` is empty or that the cluster's wire protocol supports typed messages.
     pub(crate) fn check_kind(&self, kind: &'static str) -> Result<(), SendError> {
         let known = kind.is_empty() || self.config.wire.has_typed_messages();
         if known { Ok(()) } else { Err(SendError::Untyped(kind)) }
     }
 
-    /// Returns whether this node and the member both have version 4 of the wire.
+    /// Returns whether both this node and `member` support version 4 of the wire protocol.
     pub(crate) fn both_have_version_4(&self, member: &Member) -> bool {
         [member, self.view.borrow().local()].iter().all(|node| self.config.wire.has_version_4(node.versions))
     }
 
-    /// Returns whether all present members have version 4 of the wire. The result is cached, because each broadcast
-    /// needs it.
+    /// Returns whether all present members support version 4 of the wire protocol. The result is cached,
+    /// because each broadcast needs it.
     pub(crate) fn all_have_version_4(&self) -> bool {
         let view = self.view();
         let mut cached = self.all_have_version_4.lock().unwrap_or_else(PoisonError::into_inner);
@@ -166,27 +171,27 @@ impl NodeShared {
         cached.get_or_insert_with(|| (view.rev(), has_it(view.local()) && view.alive().all(has_it))).1
     }
 
-    /// The longest message of a user, in bytes. HashiCorp's memberlist drops longer ones without
-    /// telling their sender.
+    /// Returns the maximum size of a user message, in bytes. HashiCorp's memberlist silently drops larger
+    /// messages.
     pub(crate) fn max_message(&self) -> usize {
         let has_keys = self.credentials.keyring.is_some();
-        // Also while nothing is encrypted: that may begin before the message leaves.
+        // Allow for encryption even while it is off, because it may be enabled before the message is sent.
         let max = self.config.wire.max_message(self.config.hashicorp_protocol, has_keys);
         self.config.max_message_size.min(max)
     }
 
-    /// The size limit of all shared states together, in bytes.
+    /// Returns the size limit for all shared states together, in bytes.
     pub(crate) fn max_shares(&self) -> usize {
         let state = self.config.max_state_size.min(self.config.wire.max_state());
         self.config.max_shared_state.min(state / 2)
     }
 
-    /// The size limit of the state under `key` if it is the only one, in bytes.
+    /// Returns the size limit for the state under `key`, in bytes, assuming that no other state is shared.
     pub(crate) fn max_share(&self, key: &str) -> usize {
         self.max_shares().saturating_sub(shared_state::OVERHEAD + key.len())
     }
 
-    /// Closes all queues between the actors and their callers. Callers that wait get errors.
+    /// Closes all queues between the actors and their callers. Waiting callers get errors.
     pub(crate) fn close(&self) {
         self.closing.replace(true);
         self.stopped.store(true, Relaxed);
@@ -196,7 +201,7 @@ impl NodeShared {
     }
 }
 
-/// The name of the message type of an inbox, for the log.
+/// Returns the name of an inbox's message type, for the log.
 fn kind_of<T>() -> &'static str {
     let name = std::any::type_name::<T>();
     name.rsplit("::").next().unwrap_or(name)

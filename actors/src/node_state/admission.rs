@@ -1,4 +1,4 @@
-//! Updates about members, and the admission of newcomers by the application.
+//! Applies membership updates, and asks the application to admit joining nodes.
 
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::runtime::{LogLine, log, logs};
 use super::NodeState;
 
 impl NodeState {
-    /// Counts an update by the state that it finds the member in, for tests.
+    /// Counts an update by the member's current state, for tests.
     pub(super) fn count_update(&self, kind: &'static str, id: &NodeId) {
         self.node.hooks.count_news(kind, || {
             let state = self.state.borrow();
@@ -32,8 +32,8 @@ impl NodeState {
         });
     }
 
-    /// Applies an update about a member. A newcomer waits until the application has admitted it;
-    /// `admitted` is admitted already. A `quiet` update is not gossiped on.
+    /// Applies an update about a member. An update about a new member waits for the application's approval,
+    /// unless the member is `admitted`. A `quiet` update is not gossiped.
     pub(super) fn apply(&self, update: Remembered, quiet: bool, admitted: Option<&NodeId>, now: Instant) {
         if update.state == MemberState::Dead {
             self.report_own_death(&update.alive.id, update.alive.incarnation, None);
@@ -51,11 +51,12 @@ impl NodeState {
         }
     }
 
-    /// Asks the application to admit a newcomer, unless it was asked or has refused already.
+    /// Asks the application to admit a new member, unless a request is pending or the application has already
+    /// refused.
     pub(super) fn request_admission(&self, update: Remembered, quiet: bool, question: Admit, now: Instant) {
         let node = &self.node;
         let name = update.alive.id.shared_name().clone();
-        // Delegates has a time limit for the application. This one is for a failure of Delegates
+        // Delegates enforces the application's timeout. This longer timeout covers a failure of Delegates
         // itself.
         let until = now + 2 * node.config.question_limit();
         let admission = self.state.borrow_mut().admission.request(update, quiet, until, now);
@@ -70,7 +71,7 @@ impl NodeState {
         }
     }
 
-    /// Applies the application's verdict on a newcomer.
+    /// Applies the application's decision about a new member.
     pub(super) fn admitted(&self, name: &str, number: u64, verdict: Result<(), String>, now: Instant) {
         let waited = self.state.borrow_mut().admission.answer(name, number, verdict.is_ok(), now);
         let Some(waited) = waited else { return };
@@ -79,7 +80,7 @@ impl NodeState {
             Ok(()) => self.apply(waited.news, waited.quiet, Some(&id), now),
             Err(reason) => {
                 self.node.counters.drop(UpdateDropReason::Vetoed);
-                log!(self.node, LogLine::Vetoed, info, member = %logs::node(&id), reason, "not let in");
+                log!(self.node, LogLine::Vetoed, info, member = %logs::node(&id), reason, "application refused to admit a node");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The merging of full states that other nodes have sent, a few members in each turn.
+//! Merges the full states that peers send, in batches that keep each turn short.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -13,17 +13,17 @@ use memberlist_protocol::wire::state::{OwnBytes, Question, Refusal, State};
 
 use super::{MembershipState, NodeState, UpdateSource};
 
-/// The members of full states that are merged in one turn: a millisecond of work.
+/// Number of member records merged per turn, which is about a millisecond of work.
 const MERGED_PER_TURN: usize = 1024;
 
 /// A full state that is being merged.
 pub(super) struct Merging {
     peer: Box<State>,
-    /// The peer itself, if the application has admitted it.
+    /// The sending peer, if the application has admitted it.
     admitted: Option<NodeId>,
-    /// The reason for the push/pull, and its duration in milliseconds; none if the peer dialled.
+    /// The reason for the push/pull and its duration in milliseconds. `None` if the peer dialled.
     why: Option<(PushPull, u32)>,
-    /// The number of members when it began, the digest of those that were present, and the table's version.
+    /// The member count, the digest of present members, and the table's version before the merge.
     before: (usize, u32, u64),
     reply: Option<Reply<Result<NodeId, Refusal>>>,
 }
@@ -44,7 +44,7 @@ impl MembershipState {
     }
 }
 
-/// The kind of an update in a full state, for tests.
+/// Returns the name under which tests count an update from a full state.
 fn update_kind(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive => "told-alive",
@@ -55,7 +55,7 @@ fn update_kind(state: MemberState) -> &'static str {
 }
 
 impl NodeState {
-    /// This node's own full state, encoded.
+    /// Returns this node's encoded full state.
     pub(super) fn own_state(&self, join: bool) -> OwnBytes {
         let MembershipState { members, own_state, .. } = &mut *self.state.borrow_mut();
         let own = own_state.at(members, join, now());
@@ -64,7 +64,8 @@ impl NodeState {
         own
     }
 
-    /// The state with which this node answers a peer's: its own, or the part that the peer asks for.
+    /// Returns the reply to a peer's state, which is this node's full state or the part that the peer
+    /// requested.
     pub(super) fn answer_state(&self, peer: &State) -> OwnBytes {
         match peer.question() {
             Some(Question::Known(known)) => push_pull::rest(&self.state.borrow().members, known),
@@ -88,9 +89,10 @@ impl NodeState {
         }
     }
 
-    /// Checks the state of a peer, and that there is memory for it: all states that wait to be
-    /// merged may have four times that of the largest one. `why` is the reason for the push/pull;
-    /// none if the peer dialled.
+    /// Checks that a peer's state is acceptable and fits into the merge queue, which is limited to four times
+    /// `max_state_size`.
+    ///
+    /// `why` is the reason for the push/pull, or `None` if the peer dialled.
     pub(super) fn admit(&self, peer: &State, why: Option<PushPull>) -> Result<(), Refusal> {
         let state = self.state.borrow();
         push_pull::admit(&state.members, &peer.header)?;
@@ -100,8 +102,8 @@ impl NodeState {
                 push_pull::admit_name(&state.members, &sender.alive)?;
             }
         }
-        // On a wire without instances the state of a peer that dialled may have an old record of
-        // this node itself.
+        // If the wire protocol has no instances, a dialling peer's state may contain an outdated record of
+        // this node.
         if self.node.config.wire.has_instances() || why == Some(PushPull::Join) {
             push_pull::admit_state(state.members.local(), peer)?;
         }
@@ -110,16 +112,16 @@ impl NodeState {
             return Ok(());
         }
         self.node.counters.drop(UpdateDropReason::Merging);
-        Err(Refusal::Vetoed("too many states wait to be taken in".into()))
+        Err(Refusal::Vetoed("too many states are waiting to be merged".into()))
     }
 
-    /// Merges members of the waiting states, as many as one turn has time for.
+    /// Merges one batch of member records from the queued states.
     pub(super) fn merge_some(&self, now: Instant) {
         self.source.set(UpdateSource::State);
         let (mut left, mut learned) = (MERGED_PER_TURN, 0);
         while left > 0 {
             let Some(mut merging) = self.state.borrow_mut().merging.pop_front() else { return };
-            let quiet = self.follows_up() && self.is_behind(&merging, now);
+            let quiet = self.is_push_pull_enabled() && self.is_behind(&merging, now);
             while left > 0 {
                 let Some(remembered) = merging.peer.next_member() else { break };
                 left -= 1;
@@ -147,8 +149,8 @@ impl NodeState {
         }
     }
 
-    /// Adds a member that only this node did not know yet, if there is nothing else to decide about
-    /// it. In a large cluster that is nearly all that a joiner does.
+    /// Fast path that adds an alive member that is new only to this node. Returns false if the record needs
+    /// the full rules. When a node joins a large cluster, nearly all records take this path.
     fn learn(&self, remembered: &Remembered, now: Instant) -> bool {
         if remembered.state != MemberState::Alive || self.node.gated {
             return false;
@@ -160,10 +162,11 @@ impl NodeState {
         true
     }
 
-    /// Whether the other nodes know the members of that state already, and only this node has to
-    /// learn them. A joiner does not gossip the members that its seed lists, nor those that others
-    /// list while it learns the members of the cluster. Else n nodes that join at once would gossip
-    /// n * n records.
+    /// Returns whether the cluster already knows the members in this state, so that only this node needs to
+    /// learn them.
+    ///
+    /// A joining node does not gossip the members that it learns from its seed, or from other peers while it
+    /// is catching up. Otherwise, n nodes that join together would gossip n * n records.
     fn is_behind(&self, merging: &Merging, now: Instant) -> bool {
         match merging.why.map(|(why, _)| why) {
             Some(PushPull::Join | PushPull::Rejoin | PushPull::FollowUp { .. }) => true,
@@ -174,7 +177,7 @@ impl NodeState {
         }
     }
 
-    /// Schedules what follows a merged state, and replies once the view shows it.
+    /// Schedules follow-up work after a merge, and replies once the published view includes the merged state.
     fn finish_merge(&self, merging: Merging, now: Instant) {
         let (len, digest, version) = merging.before;
         let changes = self.state.borrow().members.version() - version;
@@ -183,8 +186,7 @@ impl NodeState {
         let (why, millis) = merging.why.unzip();
         match why {
             Some(PushPull::Join | PushPull::Rejoin) => {
-                // The seed gossips this node to the others. In case the seed fails, the node does
-                // so itself.
+                // The seed gossips this node's arrival. This node also gossips it, in case the seed fails.
                 let announced = self.state.borrow().members.announced();
                 self.carry_out(announced, now);
                 let took = Duration::from_millis(millis.unwrap_or_default().into());

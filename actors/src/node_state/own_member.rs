@@ -1,5 +1,7 @@
-//! The commands of callers to the node as a member: update its record, leave, rejoin, and declare
-//! that a dead member has left. Each reply comes after the view that shows its effect.
+//! Commands that change this node's membership: update, leave and rejoin. This module also forces dead
+//! members to leave.
+//!
+//! Each command publishes the resulting view before it replies.
 
 use std::sync::PoisonError;
 use std::time::Instant;
@@ -18,7 +20,7 @@ impl NodeState {
     /// Changes this node's own record.
     pub(super) fn update(&self, update: OwnUpdate, now: Instant) -> Result<(), UpdateError> {
         let OwnUpdate { tags, meta, ip } = update;
-        // The caller has checked that too, but another update may have come in between.
+        // The caller has checked the size, but another update may have been applied since.
         let (local, wire) = (self.state.borrow().members.local().clone(), self.node.config.wire);
         let (tags, meta) = wire.own_words(tags, meta);
         let len = wire.words_len(tags.as_ref().unwrap_or(&local.tags), meta.as_ref().unwrap_or(&local.meta));
@@ -34,8 +36,7 @@ impl NodeState {
         updated
     }
 
-    /// Declares that a dead member has left. It may be one that only other members or the rejoin
-    /// file list.
+    /// Marks a dead member as having left. The member may be known only to peers or to the rejoin file.
     pub(super) fn force_leave(&self, name: &str, now: Instant) -> Result<(), UpdateError> {
         let is_dead =
             self.node.view.borrow().get(name).is_some_and(|member| member.state == MemberState::Dead);
@@ -66,8 +67,8 @@ impl NodeState {
         })
     }
 
-    /// Notes that a member is declared gone whose record does not change by that: it has left
-    /// already, or has none.
+    /// Records a forced leave that does not change the table, because the member has already left or has no
+    /// record.
     fn note_gone(&self, name: &str, now: Instant) {
         let (node, view) = (&self.node, self.node.view.borrow().clone());
         let id =
@@ -78,13 +79,13 @@ impl NodeState {
         node.joining.forgotten.notify_one();
     }
 
-    /// Comes back as another instance, if the node has left.
+    /// Rejoins as a new instance, if the node has left.
     pub(super) fn rejoin(&self, now: Instant) {
         self.node.command(ToTransport::FormerRun(self.state.borrow().members.local().id.run()));
         if let Ok(decision) = self.decide(|members, rng| members.rejoin(now, rng)) {
             self.carry_out(decision, now);
         }
-        // All that follows has to carry the new instance.
+        // Publish immediately, because all later messages must carry the new instance.
         self.publish();
     }
 

@@ -1,5 +1,5 @@
-//! The schedule of push/pulls, which exchange full states: periodic ones, those after a join, and
-//! those that repair what gossip has missed (anti-entropy) or has no room for.
+//! Schedules push/pulls, which exchange full states. They run periodically, after a join, and to repair
+//! updates that gossip missed (anti-entropy) or cannot keep up with.
 
 use std::time::{Duration, Instant};
 
@@ -16,44 +16,42 @@ use crate::metrics::up;
 
 use super::{MembershipState, NodeState};
 
-/// The largest number of push/pulls that follow a join. After one that finds no new member there is
-/// one more.
+/// Maximum number of follow-up push/pulls after a join. After a follow-up that finds no new member, only one
+/// more runs.
 const MAX_FOLLOW_UPS: u32 = 8;
 
-/// The number of members that have come back after which a push/pull is moved forward, if views are
-/// not compared.
-const RETURNED: u32 = 3;
+/// Number of returning members that triggers an early push/pull, if `compare_views` is off.
+const RETURN_THRESHOLD: u32 = 3;
 
-/// The least rounds of gossip from a join to the push/pull that finds the nodes which joined at the
-/// same time, and from one that finds some to the next.
-const SOON: f64 = 1.0;
+/// Minimum delay before a follow-up push/pull, in gossip rounds. Follow-ups find the nodes that joined at the
+/// same time.
+const MIN_FOLLOW_UP_ROUNDS: f64 = 1.0;
 
-/// The rounds of gossip after which an update has spread, and a push/pull finds those that were
-/// missed.
-const SETTLED: f64 = 10.0;
+/// Number of gossip rounds after which an update has spread, so that a push/pull finds only missed updates.
+const SETTLE_ROUNDS: f64 = 10.0;
 
-/// While gossip is behind: the changes by one exchange after which the next one follows soon, and the part of the
-/// usual pause that is. A node has to hear of a restart before it gives up on the former instance.
+/// While gossip has a backlog, an exchange with this many changes shortens the delay before the next exchange
+/// by the factor [`FAST_CATCH_UP_FACTOR`]. A node must learn of a restart before it declares the previous instance dead.
 const MANY_CHANGES: u64 = 16;
-const HURRY: f64 = 0.2;
+const FAST_CATCH_UP_FACTOR: f64 = 0.2;
 
-/// The schedule of one node.
+/// The push/pull schedule of one node.
 pub(super) struct PushPullSchedule {
     pub(super) next: Option<Instant>,
-    /// The push/pulls that are still to follow a join.
+    /// Number of follow-up push/pulls that remain after a join.
     pub(super) follow_ups: u32,
-    /// The member by which this node has joined, which knows all others that joined by it. The next
-    /// push/pull is with that one.
+    /// The member through which this node joined. It is the partner for the next push/pull, because it knows
+    /// all other nodes that joined through it.
     seed: Option<Name>,
     /// The start of the last join.
     joined: Instant,
-    /// The time until which this node learns the members of the cluster that it has joined.
+    /// The end of the period after a join in which this node is still learning the cluster's members.
     learning: Option<Instant>,
     pub(super) anti_entropy: AntiEntropyBackoff,
-    /// The time of the next exchange of differences, while gossip is behind.
+    /// The time of the next exchange of differences, while gossip has a backlog.
     pub(super) catch_up: Option<Instant>,
-    /// The members that have come back since a push/pull was last moved forward for that, and the
-    /// earliest time at which it may be again.
+    /// Number of members that have returned since returns last triggered an early push/pull. `next_return` is
+    /// the earliest time for the next trigger.
     returned: u32,
     next_return: Instant,
 }
@@ -74,15 +72,16 @@ impl PushPullSchedule {
         }
     }
 
-    /// Whether this node is still learning the members of the cluster that it has joined. It does
-    /// not gossip those, since the others know them.
+    /// Returns whether this node is still learning the cluster's members after a join. It does not gossip
+    /// these members, because its peers already know them.
     pub(super) fn is_learning(&self, now: Instant) -> bool {
         self.learning.is_some_and(|until| now < until)
     }
 }
 
 impl NodeState {
-    /// Starts a push/pull, if one is due: with the seed of a join, or else with a random member.
+    /// Starts a push/pull if one is due. The partner is the seed of a recent join, or otherwise a random
+    /// member.
     pub(super) fn push_pull_if_due(&self, now: Instant) {
         let MembershipState { members, schedule, own_state, .. } = &mut *self.state.borrow_mut();
         if schedule.next.is_none_or(|at| now < at) {
@@ -105,8 +104,9 @@ impl NodeState {
         }
     }
 
-    /// Exchanges differences with a random member every few seconds while gossip is behind, as when thousands
-    /// have restarted. Digests do not show then what is missing, since they never settle.
+    /// Exchanges differences with a random member every few seconds while gossip has a backlog, for example
+    /// after thousands of restarts. Digests cannot detect missed updates in that situation, because they
+    /// never stabilize.
     pub(super) fn catch_up(&self, now: Instant) {
         let MembershipState { members, schedule, .. } = &mut *self.state.borrow_mut();
         let is_due = schedule.catch_up.take_if(|at| *at <= now).is_some();
@@ -114,9 +114,9 @@ impl NodeState {
             return;
         }
         let (config, rng) = (&self.node.config, &mut *self.node.rng.borrow_mut());
-        let may_begin = self.follows_up() && !schedule.is_learning(now) && !members.is_leaving();
+        let may_begin = self.is_push_pull_enabled() && !schedule.is_learning(now) && !members.is_leaving();
         schedule.catch_up = (may_begin && self.node.gossip.borrow().is_behind(config))
-            .then(|| now + catch_up_pause(config, if is_due { 1.0 } else { HURRY }, rng));
+            .then(|| now + catch_up_delay(config, if is_due { 1.0 } else { FAST_CATCH_UP_FACTOR }, rng));
         if !is_due || schedule.catch_up.is_none() {
             return;
         }
@@ -131,52 +131,60 @@ impl NodeState {
         }
     }
 
-    /// Moves the next catching up forward if an exchange has made many changes.
+    /// Brings the next catch-up exchange forward if an exchange produced many changes.
     pub(super) fn note_changes(&self, changes: u64, now: Instant) {
         if let Some(at) =
             self.state.borrow_mut().schedule.catch_up.as_mut().filter(|_| changes >= MANY_CHANGES)
         {
-            *at = (*at).min(now + catch_up_pause(&self.node.config, HURRY, &mut self.node.rng.borrow_mut()));
+            *at = (*at).min(
+                now + catch_up_delay(
+                    &self.node.config,
+                    FAST_CATCH_UP_FACTOR,
+                    &mut self.node.rng.borrow_mut(),
+                ),
+            );
         }
     }
 
-    /// Whether this node does push/pulls by itself, and not only to join.
-    pub(super) fn follows_up(&self) -> bool {
+    /// Returns whether periodic push/pulls are enabled. If not, the node uses push/pull only to join.
+    pub(super) fn is_push_pull_enabled(&self) -> bool {
         !self.node.config.push_pull_interval.is_zero()
     }
 
-    /// Schedules the push/pulls that follow a join, which has taken that long.
+    /// Schedules the follow-up push/pulls after a join. `took` is the duration of the join.
     pub(super) fn joined(&self, from: &Name, took: Duration, now: Instant) {
         self.state.borrow_mut().schedule.joined = now.checked_sub(took).unwrap_or(now);
-        self.learn_more(from, MAX_FOLLOW_UPS, now);
+        self.follow_up_with_seed(from, MAX_FOLLOW_UPS, now);
     }
 
-    /// Schedules the next of `left` push/pulls that follow a join, which is with the same member.
-    /// Many others may use that one at the same time, and the longer the joins have taken so far,
-    /// the longer they will take: the pause is half of that time.
-    fn learn_more(&self, from: &Name, left: u32, now: Instant) {
+    /// Schedules the next of `left` follow-up push/pulls with the seed.
+    ///
+    /// The delay is half of the time since the join started, because a slow join suggests that many other
+    /// nodes are joining through the same seed.
+    fn follow_up_with_seed(&self, from: &Name, left: u32, now: Instant) {
         let so_far = now.saturating_duration_since(self.state.borrow().schedule.joined);
         let rounds = so_far.as_secs_f64() / 2.0 / self.node.config.gossip_round().as_secs_f64();
-        self.follow_up(left, rounds.max(SOON), now);
+        self.follow_up(left, rounds.max(MIN_FOLLOW_UP_ROUNDS), now);
         let schedule = &mut self.state.borrow_mut().schedule;
         schedule.seed = Some(from.clone());
-        // By then the push/pull has ended, or failed.
+        // By this time, the push/pull has completed or timed out.
         schedule.learning = schedule.next.map(|at| at + self.node.config.tcp_timeout);
     }
 
-    /// Schedules what comes after a push/pull that followed a join, in which new members were
-    /// `found` or not.
+    /// Schedules the next step after a follow-up push/pull. `found` is whether the push/pull found new
+    /// members.
     pub(super) fn followed_up(&self, from: &Name, found: bool, now: Instant) {
         let left = self.state.borrow().schedule.follow_ups.saturating_sub(1);
         if found && left > 0 {
-            return self.learn_more(from, left, now);
+            return self.follow_up_with_seed(from, left, now);
         }
-        // One more, with a random member, when gossip has settled: it may miss some.
-        self.follow_up(left.min(1), SETTLED, now);
+        // Run a final push/pull with a random member once gossip has settled, because gossip may miss some
+        // updates.
+        self.follow_up(left.min(1), SETTLE_ROUNDS, now);
         self.state.borrow_mut().schedule.learning = None;
     }
 
-    /// Schedules `times` more push/pulls after a join, the first after about `rounds` of gossip.
+    /// Schedules `times` more follow-up push/pulls, the first after about `rounds` gossip rounds.
     fn follow_up(&self, times: u32, rounds: f64, now: Instant) {
         self.state.borrow_mut().schedule.follow_ups = times;
         if times > 0 {
@@ -184,10 +192,9 @@ impl NodeState {
         }
     }
 
-    /// Moves the next push/pull forward to `rounds` of gossip from now, or up to half of that
-    /// later.
+    /// Brings the next push/pull forward to `rounds` gossip rounds from now, plus up to 50 % jitter.
     fn push_pull_within(&self, rounds: f64, now: Instant) {
-        if !self.follows_up() {
+        if !self.is_push_pull_enabled() {
             return;
         }
         let round = self.node.config.gossip_round();
@@ -196,13 +203,13 @@ impl NodeState {
         *next = Some(next.map_or(at, |next| next.min(at)));
     }
 
-    /// Starts anti-entropy with a member whose digest differs from this node's, although there has
-    /// been no update for a while: this node has missed some, and gossip does not repeat them.
+    /// Starts anti-entropy with a member whose digest differs although there have been no recent updates. In
+    /// that case, an update was missed and gossip will not repeat it.
     pub(super) fn start_anti_entropy(&self, name: &str, now: Instant) {
         let mut state = self.state.borrow_mut();
         let MembershipState { members, schedule, .. } = &mut *state;
         let Some(partner) = members.roster().get(name) else { return };
-        if self.follows_up()
+        if self.is_push_pull_enabled()
             && !members.is_leaving()
             && schedule.anti_entropy.begins(&self.node.config, members.roster().present(), now)
         {
@@ -212,30 +219,33 @@ impl NodeState {
         }
     }
 
-    /// Schedules a push/pull when several members have come back at once, as after a partition.
-    /// Each update misses a few members in ten thousand, and where views are not compared,
-    /// anti-entropy does not find those.
+    /// Schedules a push/pull when several members return together, as after a partition.
+    ///
+    /// Each gossiped update misses a few members in ten thousand. If views are not compared, anti-entropy
+    /// does not detect these misses.
     pub(super) fn count_returned(&self, members: u32, now: Instant) {
         {
             let schedule = &mut self.state.borrow_mut().schedule;
             schedule.returned += members;
-            if schedule.returned < RETURNED || now < schedule.next_return {
+            if schedule.returned < RETURN_THRESHOLD || now < schedule.next_return {
                 return;
             }
             schedule.returned = 0;
             schedule.next_return = now + self.node.config.push_pull_interval;
         }
-        self.push_pull_within(SETTLED, now);
+        self.push_pull_within(SETTLE_ROUNDS, now);
     }
 }
 
-/// About that part of the shortest pause of anti-entropy.
-fn catch_up_pause(config: &Config, part: f64, rng: &mut Xoshiro256PlusPlus) -> Duration {
+/// Returns the fraction `part` of the minimum anti-entropy delay, with jitter.
+fn catch_up_delay(config: &Config, part: f64, rng: &mut Xoshiro256PlusPlus) -> Duration {
     shortest_pause(config).mul_f64(part * (0.5 + rng.random::<f64>()))
 }
 
-/// The number of members that these changes bring back. Without changes it is one if a newer
-/// incarnation was `raised`: this node has missed the suspicion or the death before it.
+/// Returns the number of members that these changes bring back.
+///
+/// An incarnation that was `raised` without any change counts as one member, because this node missed the
+/// preceding suspicion or death.
 pub(super) fn returned_members<'a>(changes: impl Iterator<Item = &'a Change>, raised: bool) -> u32 {
     let (mut all, mut back) = (0, 0);
     for change in changes {

@@ -1,4 +1,4 @@
-//! The reachability of this node: it warns when the packets of other members do not get through to it.
+//! Detects and reports that packets from peers do not reach this node.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ impl NodeState {
         }
     }
 
-    /// Records that a member has declared `id` dead, if that is this node.
+    /// Records that member `by` has declared `id` dead, if `id` is this node.
     pub(super) fn note_death(&self, id: &NodeId, by: &Name, now: Instant) {
         let mut state = self.state.borrow_mut();
         if *id == state.members.local().id && !state.members.is_leaving() {
@@ -28,8 +28,8 @@ impl NodeState {
         }
     }
 
-    /// Checks whether this node was probed after others suspected it or declared it dead. Reports
-    /// when it becomes unreachable, and when it is reached again.
+    /// Checks whether this node has been probed since peers suspected it or declared it dead. Reports when
+    /// the node becomes unreachable or reachable again.
     pub(super) fn check_reachability(&self, now: Instant) {
         let node = &self.node;
         let probed = node.contact.take_probed();
@@ -45,7 +45,7 @@ impl NodeState {
             if state.reachability.probed() {
                 node.joining.attempts.set_unreachable(None);
                 node.history().refuted(&id, now);
-                log!(node, LogLine::Reachable, info, "this node is reached again");
+                log!(node, LogLine::Reachable, info, "this node is reachable again");
                 node.node_events.publish(&NodeEvent::Reachable);
             }
         } else if state.reachability.on_time(now)
@@ -55,7 +55,8 @@ impl NodeState {
             node.joining.attempts.set_unreachable(Some(why.clone()));
             log!(
                 node, LogLine::Unreachable, warn, addr = %state.members.local().addr,
-                "nobody reaches this node: {}; check that address, and that UDP and TCP get through to it",
+                "this node is unreachable: {}; check the advertised address and that UDP and TCP \
+                    traffic can reach it",
                 Unreachable(&why)
             );
             node.node_events.publish(&NodeEvent::Unreachable { why });
@@ -64,8 +65,8 @@ impl NodeState {
 }
 
 impl MembershipState {
-    /// The accusation that this node, which listens at `port`, is unreachable: none without members
-    /// that declared it dead.
+    /// Returns the report that this node, which listens on `port`, is unreachable. Returns `None` if no
+    /// member has declared this node dead.
     fn unreachable(&self, port: u16, now: Instant) -> Option<Accusation> {
         let at = self.members.local().addr;
         let (by, confirmed_by) = self.reachability.witnesses().split_first()?;

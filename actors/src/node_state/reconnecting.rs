@@ -1,4 +1,4 @@
-//! Reconnects with missing members after a partition, one attempt at a time.
+//! Reconnects to missing members after a partition, one attempt at a time.
 
 use std::rc::Rc;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use crate::node_state::StateNode;
 use crate::runtime::{LogLine, log, logs};
 
 impl NodeState {
-    /// Starts an attempt to reconnect, if one is due.
+    /// Starts a reconnect attempt if one is due.
     pub(super) fn reconnect(&self, now: Instant) {
         let node = &self.node;
         let (attempt, held) = {
@@ -40,16 +40,16 @@ impl NodeState {
         let shared = node.clone();
         node.spawn("heal", async move {
             let _held = held;
-            if find(&shared, attempt).await.is_some() {
+            if try_reconnect(&shared, attempt).await.is_some() {
                 up(&shared.counters.heals);
             }
         });
     }
 }
 
-/// Carries out an attempt. Most fail: the missing member does not answer, or comes back in the
-/// meantime.
-async fn find(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Option<()> {
+/// Runs a reconnect attempt. Most attempts end early, because the missing member does not answer or returns
+/// in the meantime.
+async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Option<()> {
     let addr = attempt.addr;
     if let (ReconnectMethod::Ping, ReconnectTarget::Member(name)) = (attempt.way, &attempt.whom) {
         let (reply, answer) = oneshot::channel();
@@ -76,7 +76,7 @@ async fn find(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Option<()> {
         Ok((addr, whom, why)) => {
             let (reply, answer) = oneshot::channel();
             node.command(ToTransport::Join { addr, whom, why, reply });
-            // The exchange has time limits of its own: a large state may take long.
+            // No timeout here. The push/pull has its own timeouts, and a large state may take a long time.
             (addr, answer.await.ok()?)
         }
         Err(error) => (addr, Err(error)),
@@ -84,12 +84,12 @@ async fn find(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Option<()> {
     match answer {
         Ok(id) => {
             let member = logs::node(&id);
-            log!(node, LogLine::Found, info, %member, %addr, "a member that was missing answers again");
+            log!(node, LogLine::Found, info, %member, %addr, "reconnected to a missing member");
             Some(())
         }
         Err(error) => {
             let error = logs::text(error);
-            log!(node, LogLine::NoExchange, debug, %addr, %error, "no exchange of states");
+            log!(node, LogLine::NoExchange, debug, %addr, %error, "push/pull failed");
             None
         }
     }

@@ -1,4 +1,4 @@
-//! The changes of members, as the log, the metrics and the history of accusations show them.
+//! Reports membership changes to the log, the metrics and the suspicion history.
 
 use std::time::Instant;
 
@@ -20,11 +20,11 @@ pub(super) enum UpdateSource {
     Alive,
     /// Any other message about a member.
     Gossip,
-    /// This node's own failure detector, and the start of the probe that failed.
+    /// This node's failure detector, with the start time of the failed probe.
     Probe(Instant),
     /// Another node's full state.
     State,
-    /// The user of this node.
+    /// The application on this node.
     User,
     /// A timer.
     Time,
@@ -42,19 +42,19 @@ impl UpdateSource {
     }
 }
 
-/// A running suspicion, for the metrics.
+/// The timing of an open suspicion, for the metrics.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Suspected {
     at: Instant,
-    /// The start of the probe that failed, if it was this node's own.
+    /// The start time of the failed probe, if this node sent the probe.
     probed: Option<Instant>,
 }
 
-/// The largest number of suspicions that are timed at once, a bound on memory.
+/// Maximum number of suspicions that are timed concurrently, which bounds memory use.
 const MAX_TIMED: usize = 4096;
 
 impl MembershipState {
-    /// Counts a change in the metrics, and the duration of a suspicion that ends with it.
+    /// Counts a change in the metrics. If the change ends a suspicion, records the suspicion's duration.
     pub(super) fn measure(
         &mut self,
         change: &Change,
@@ -71,7 +71,7 @@ impl MembershipState {
                     && let Some(before) =
                         self.suspected.insert(member.id.shared_name().clone(), Suspected { at: now, probed })
                 {
-                    // It has refuted the suspicion before this one, and this node has missed that.
+                    // The member refuted the previous suspicion, but this node missed the refutation.
                     up(&counters.refuted_by_others);
                     counters.suspicion_refuted.observe(now.saturating_duration_since(before.at));
                 }
@@ -100,7 +100,7 @@ impl MembershipState {
 }
 
 impl NodeState {
-    /// Notes the source of a message, for the log and the metrics of what follows from it.
+    /// Records the source of a message, for the log lines and metrics that the message causes.
     pub(super) fn note_source(&self, item: &ToState) {
         self.source.set(match item {
             ToState::Alive { .. } => UpdateSource::Alive,
@@ -117,8 +117,7 @@ impl NodeState {
         }
     }
 
-    /// Logs a change, and adds it to the history of accusations. A new member is announced to
-    /// FailureDetector.
+    /// Logs a change and adds it to the suspicion history. Notifies FailureDetector of a new member.
     pub(super) fn report(&self, change: &Change, members: usize, now: Instant) {
         let (node, source) = (&self.node, self.source.get().name());
         macro_rules! log_change {
@@ -167,7 +166,7 @@ impl NodeState {
                 let member = logs::node(&kept.id);
                 log!(
                     node, LogLine::Conflict.of(Subject::At(*other)), warn, %member, addr = %kept.addr, %other,
-                    "another node claims the name of a member: give it another name"
+                    "name conflict: another node uses a member's name; give each node a unique name"
                 );
             }
         }
@@ -179,15 +178,16 @@ impl NodeState {
         log!(self.node, LogLine::Change, info, member = %id, source, addr = %member.addr, incarnation, "joined");
     }
 
-    /// Logs that this node was suspected, which it has refuted.
+    /// Logs that this node has refuted a suspicion.
     pub(super) fn report_own_suspicion(&self, by: &Name, evidence: Evidence) {
         let (node, by) = (&self.node, logs::name(by));
-        log!(node, LogLine::Suspected, info, %by, %evidence, "this node was suspected, and tells the others that it runs");
+        log!(node, LogLine::Suspected, info, %by, %evidence, "a peer suspected this node; refuting");
     }
 
-    /// Logs that others have declared this node dead, if `id` is this node: once for each
-    /// incarnation, also if it refuted a suspicion in that one before. A full state does not tell
-    /// who declared it first, so it comes without an accuser.
+    /// Logs that peers have declared this node dead, if `id` is this node. The line is logged once per
+    /// incarnation, even if the node already refuted a suspicion in that incarnation.
+    ///
+    /// `accuser` is `None` for a full state, which does not record who declared the death.
     pub(super) fn report_own_death(&self, id: &NodeId, incarnation: u32, accuser: Option<(&Name, Evidence)>) {
         let node = &self.node;
         let is_self = {
@@ -205,12 +205,13 @@ impl NodeState {
             by = by.map(|by| display(logs::name(by))),
             evidence = evidence.map(display),
             source = self.source.get().name(),
-            "others held this node for dead, and it tells them that it runs: was it paused or overloaded, or its network cut?"
+            "peers declared this node dead; refuting (possible causes: process pause, overload, \
+                partition)"
         );
     }
 }
 
-/// One line about a change, for traces.
+/// Describes a change in one line, for test traces.
 pub(super) fn kind(change: &Change) -> String {
     match change {
         Change::Joined(m) => format!("joined {} {}", m.id, m.incarnation),
@@ -234,10 +235,12 @@ pub(super) fn kind(change: &Change) -> String {
     }
 }
 
-/// The instance that an update is about: it replaces older updates about the same one. If a node
-/// has restarted under its name, the death of the old instance is gossiped beside the alive message
-/// of the new one. Without it, members that still list the old instance would take the new one for
-/// a name conflict.
+/// Returns the instance that an update is about. An update replaces older queued updates about the same
+/// instance.
+///
+/// If a node restarts under the same name, the old instance's death is therefore gossiped alongside the new
+/// instance's alive message. Otherwise, members that still list the old instance would report a name
+/// conflict.
 pub(super) fn subject(name: &Name, message: &Message) -> NodeId {
     match message {
         Message::Alive(m) => m.id.clone(),

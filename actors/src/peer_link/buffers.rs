@@ -1,5 +1,5 @@
-//! The buffers of a link's connection, which make many small frames into few system calls and copy
-//! no large one.
+//! Read and write buffers for a link's connection. They batch small frames into few system calls and avoid
+//! copying large payloads.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,37 +15,38 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::network::channel::Channel;
 use crate::streams::StreamError;
 
-/// The most bytes that are read at once.
-const READ: usize = 256 * 1024;
+/// Maximum number of bytes per read.
+const MAX_READ_SIZE: usize = 256 * 1024;
 
-/// The size of the read buffer of a connection on which little arrives.
-const FIRST_READ: usize = 4 * 1024;
+/// Initial size of the read buffer, in bytes. An idle connection shrinks its buffer back to this size.
+const INITIAL_READ_SIZE: usize = 4 * 1024;
 
-/// Bytes that are gathered before they are written.
-const WRITE: usize = 256 * 1024;
+/// Number of bytes to batch into one write.
+const WRITE_BATCH_SIZE: usize = 256 * 1024;
 
-/// The longest payload that is copied to be gathered.
-const COPIED: usize = 4 * 1024;
+/// Maximum size of a payload that is copied into the write buffer, in bytes.
+const MAX_COPIED_PAYLOAD: usize = 4 * 1024;
 
-/// The most slices that are written at once.
-const PIECES: usize = 64;
+/// Maximum number of slices per vectored write.
+const MAX_WRITE_SLICES: usize = 64;
 
-/// Frames to be written: small payloads are copied into one buffer, large ones are kept as they are.
+/// Frames waiting to be written. Small payloads are copied into one buffer, and large payloads are
+/// referenced.
 #[derive(Default)]
 pub(super) struct WriteBuffer {
     small: Vec<u8>,
-    /// Large payloads, each with its place in `small`.
+    /// Large payloads, each with the offset in `small` at which it belongs.
     large: VecDeque<(usize, Bytes)>,
     large_bytes: usize,
-    /// Bytes written already, of `small` and of the first large payload.
+    /// Number of bytes already written from `small` and from the first large payload.
     at: (usize, usize),
 }
 
 impl WriteBuffer {
-    /// Adds a frame, of which `begin` writes all but the payload.
+    /// Appends a frame. `begin` writes the frame's header.
     pub(super) fn push(&mut self, payload: &Bytes, begin: impl FnOnce(&mut Vec<u8>)) {
         begin(&mut self.small);
-        if payload.len() <= COPIED {
+        if payload.len() <= MAX_COPIED_PAYLOAD {
             self.small.extend_from_slice(payload);
         } else {
             self.large.push_back((self.small.len(), payload.clone()));
@@ -53,30 +54,30 @@ impl WriteBuffer {
         }
     }
 
-    /// The buffer to which a frame without a payload is appended.
+    /// Returns the buffer for appending frames without a payload.
     pub(super) fn frames(&mut self) -> &mut Vec<u8> {
         &mut self.small
     }
 
-    /// Whether enough is gathered for one write.
+    /// Returns whether the buffer holds enough data for one write.
     pub(super) fn is_full(&self) -> bool {
-        self.small.len() + self.large_bytes >= WRITE || self.large.len() >= PIECES / 2
+        self.small.len() + self.large_bytes >= WRITE_BATCH_SIZE || self.large.len() >= MAX_WRITE_SLICES / 2
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.at.0 == self.small.len() && self.large.is_empty()
     }
 
-    /// Writes as much as the connection takes. Returns the number of bytes.
+    /// Writes as much as the connection accepts, and returns the number of bytes written.
     pub(super) fn poll_write(
         &mut self,
         channel: &mut Channel,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        let mut slices = [IoSlice::new(&[]); PIECES];
+        let mut slices = [IoSlice::new(&[]); MAX_WRITE_SLICES];
         let (mut from, mut count) = (self.at.0, 0);
         for (i, (place, bytes)) in self.large.iter().enumerate() {
-            if count + 2 >= PIECES {
+            if count + 2 >= MAX_WRITE_SLICES {
                 break;
             }
             if from < *place {
@@ -87,7 +88,7 @@ impl WriteBuffer {
             slices[count] = IoSlice::new(&bytes[if i == 0 { self.at.1 } else { 0 }..]);
             count += 1;
         }
-        if from < self.small.len() && count + 1 < PIECES {
+        if from < self.small.len() && count + 1 < MAX_WRITE_SLICES {
             slices[count] = IoSlice::new(&self.small[from..]);
             count += 1;
         }
@@ -125,35 +126,43 @@ impl WriteBuffer {
     }
 }
 
-/// Bytes that have arrived and are not handled yet.
+/// Received bytes that have not been handled yet.
 pub(super) struct ReadBuffer {
     buffer: Vec<u8>,
-    /// The place of those bytes in `buffer`.
+    /// Range of the unhandled bytes in `buffer`.
     from: usize,
     to: usize,
-    /// Bytes still to come of a frame that is thrown away.
-    unwanted: usize,
-    /// Whether the last read has filled the buffer: more would have come with a longer one.
+    /// Remaining bytes of a frame that is being discarded.
+    discard_len: usize,
+    /// Whether the last read filled the buffer, in which case the buffer should grow.
     was_filled: bool,
-    /// The longest frame, and the longest that is read without asking the end of the link.
+    /// Maximum frame length, in bytes. Frames longer than `long` are read only if the link end accepts them.
     max: usize,
     long: usize,
 }
 
-/// The longest head of a frame, which is that of an answer.
-const HEAD: usize = 1 + 8 + 1 + 8 + 1;
+/// Maximum length of a frame header, in bytes. Answer frames have the longest header.
+const MAX_HEADER_LEN: usize = 1 + 8 + 1 + 8 + 1;
 
 impl ReadBuffer {
     pub(super) fn new(long: usize, max: usize) -> Self {
-        Self { buffer: vec![0; FIRST_READ], from: 0, to: 0, unwanted: 0, was_filled: false, max, long }
+        Self {
+            buffer: vec![0; INITIAL_READ_SIZE],
+            from: 0,
+            to: 0,
+            discard_len: 0,
+            was_filled: false,
+            max,
+            long,
+        }
     }
 
-    /// Whether nothing of a frame is missing, so that the connection may end here.
+    /// Returns whether the buffer is at a frame boundary, where the connection may close cleanly.
     pub(super) fn is_complete(&self) -> bool {
-        self.from == self.to && self.unwanted == 0
+        self.from == self.to && self.discard_len == 0
     }
 
-    /// Reads what has arrived. Returns the number of bytes, which is 0 at the end of the stream.
+    /// Reads available data. Returns the number of bytes read, or 0 at the end of the stream.
     pub(super) fn poll_read(
         &mut self,
         channel: &mut Channel,
@@ -165,46 +174,46 @@ impl ReadBuffer {
         let len = buf.filled().len();
         self.to += len;
         self.was_filled = self.to == self.buffer.len();
-        let unwanted = self.unwanted.min(self.to - self.from);
-        self.from += unwanted;
-        self.unwanted -= unwanted;
+        let discard_len = self.discard_len.min(self.to - self.from);
+        self.from += discard_len;
+        self.discard_len -= discard_len;
         Poll::Ready(Ok(len))
     }
 
-    /// Gives the memory back that a quiet connection does not need.
+    /// Releases the memory that an idle connection does not need.
     pub(super) fn shrink(&mut self) {
-        if self.from == self.to && self.buffer.len() > FIRST_READ {
+        if self.from == self.to && self.buffer.len() > INITIAL_READ_SIZE {
             (self.from, self.to) = (0, 0);
-            self.buffer = vec![0; FIRST_READ];
+            self.buffer = vec![0; INITIAL_READ_SIZE];
         }
     }
 
-    /// The bytes of the next frame, if all of it has arrived.
+    /// Returns the next frame if it has been received completely.
     pub(super) fn next(&mut self) -> Result<Option<&[u8]>, WireError> {
         let Some((at, to)) = self.frame()? else { return Ok(None) };
         self.from = to;
         Ok(Some(&self.buffer[at..to]))
     }
 
-    /// The length of the next frame, if it is known.
+    /// Returns the length of the next frame if its length prefix has been received.
     fn length(&self) -> Result<Option<usize>, WireError> {
         let Some(len) = self.buffer[self.from..self.to].first_chunk::<LENGTH>() else { return Ok(None) };
         let len = u32::from_le_bytes(*len) as usize;
         if len > self.max { Err(WireError::TooLong) } else { Ok(Some(len)) }
     }
 
-    /// The place of the next frame, if all of it has arrived.
+    /// Returns the range of the next frame if it has been received completely.
     pub(super) fn frame(&self) -> Result<Option<(usize, usize)>, WireError> {
         let at = self.from + LENGTH;
         Ok(self.length()?.map(|len| (at, at + len)).filter(|(_, to)| *to <= self.to))
     }
 
-    /// Makes room for reading: twice as much where the last read has filled it, within bounds.
+    /// Makes space for the next read. If the last read filled the buffer, the buffer doubles, up to a limit.
     fn make_room(&mut self) -> Result<(), WireError> {
         if self.from == self.to {
             (self.from, self.to) = (0, 0);
-            // The memory of a long frame is not kept for the next one.
-            let usual = READ.max(LENGTH + self.long);
+            // Release the memory that an unusually long frame required.
+            let usual = MAX_READ_SIZE.max(LENGTH + self.long);
             if self.buffer.len() > usual {
                 self.buffer = vec![0; usual];
             }
@@ -214,32 +223,31 @@ impl ReadBuffer {
             self.buffer.copy_within(self.from..self.to, 0);
             (self.from, self.to) = (0, self.to - self.from);
         }
-        if self.to == self.buffer.len() || self.was_filled && self.buffer.len() < READ {
-            let len = (self.buffer.len() * 2).clamp(FIRST_READ, READ.max(LENGTH + self.max));
+        if self.to == self.buffer.len() || self.was_filled && self.buffer.len() < MAX_READ_SIZE {
+            let len = (self.buffer.len() * 2).clamp(INITIAL_READ_SIZE, MAX_READ_SIZE.max(LENGTH + self.max));
             self.buffer.resize(len, 0);
             self.was_filled = false;
         }
         Ok(())
     }
 
-    /// The beginning of a long frame that has only begun to arrive, once its head is there, and the
-    /// frame's length.
-    pub(super) fn begun(&self) -> Result<Option<(Frame<'_>, usize)>, WireError> {
+    /// Returns the start and the total length of a long frame, once its header has been received.
+    pub(super) fn partial_frame(&self) -> Result<Option<(Frame<'_>, usize)>, WireError> {
         let there = &self.buffer[self.from..self.to];
         match self.length()? {
-            Some(len) if len > self.long && there.len() >= LENGTH + HEAD => {
-                let begun = read(&there[LENGTH..there.len().min(LENGTH + len)])?;
-                Ok(Some((begun, len)))
+            Some(len) if len > self.long && there.len() >= LENGTH + MAX_HEADER_LEN => {
+                let partial_frame = read(&there[LENGTH..there.len().min(LENGTH + len)])?;
+                Ok(Some((partial_frame, len)))
             }
             _ => Ok(None),
         }
     }
 
-    /// Throws the next frame away, however much of it has arrived.
+    /// Discards the next frame, including the part that has not been received yet.
     pub(super) fn skip(&mut self) -> Result<(), WireError> {
         let (len, there) = (self.length()?.map_or(0, |len| LENGTH + len), self.to - self.from);
         self.from += len.min(there);
-        self.unwanted = len.saturating_sub(there);
+        self.discard_len = len.saturating_sub(there);
         Ok(())
     }
 }

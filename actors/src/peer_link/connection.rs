@@ -1,5 +1,5 @@
-//! The loop of a link's connection, which reads and writes at once: frames that have arrived are
-//! handled, and those that are due are written, in as few system calls as they fit into.
+//! The I/O loop of a link's connection. It reads and writes concurrently, and batches frames into as few
+//! system calls as possible.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,75 +17,76 @@ use crate::metrics::Counters;
 use crate::network::channel::Channel;
 use crate::streams::StreamError;
 
-/// Rounds after which a connection that has more to do lets other tasks have their turn.
-const TURNS: usize = 8;
+/// Number of loop iterations after which a busy connection yields to other tasks.
+const MAX_ITERATIONS: usize = 8;
 
-/// The time after which a silent peer is pinged.
-pub(super) const SILENT: Duration = Duration::from_secs(5);
+/// Time without incoming data after which the peer is pinged.
+pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Silences in a row after which the peer counts as gone.
+/// Number of consecutive silent intervals after which the connection times out.
 pub(super) const MAX_SILENCES: u32 = 3;
 
-/// The longest time that an acknowledgement waits for something that it can share a packet with.
-pub(super) const DELAY: Duration = Duration::from_millis(5);
+/// Maximum time that an acknowledgement is delayed so that it can share a packet with other frames.
+pub(super) const ACK_DELAY: Duration = Duration::from_millis(5);
 
-/// The time after which a connection that has nothing to send is closed.
-pub(super) const IDLE: Duration = Duration::from_secs(60);
+/// Time after which a connection with nothing to send is closed.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// One end of a link's connection: it handles the frames that arrive, and provides those that leave.
+/// One end of a link's connection. It handles incoming frames and produces outgoing frames.
 pub(super) trait LinkEnd {
     /// Handles a frame.
     fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError>;
 
-    /// Handles a frame of flow control, which only the end that sends messages gets.
+    /// Handles a flow control frame. Only the sending end receives these frames.
     fn flow_control(&mut self, _: FlowControl<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
-    /// Handles a frame about a type of messages.
+    /// Handles a frame that describes a message type.
     fn type_frame(&mut self, _: TypeFrame<'_>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
-    /// Handles the trace context of the next message, which only the receiving end gets.
+    /// Handles the trace context of the next message. Only the receiving end receives these frames.
     fn trace(&mut self, _: Result<TraceFrame, WireError>) -> Result<(), StreamError> {
         Err(WireError::Kind.into())
     }
 
-    /// Handles a frame about the clock of the receiving end.
+    /// Handles a frame that refers to the receiving end's clock.
     fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError>;
 
-    /// Whether the rest of a long frame is wanted, of which only the beginning has arrived. If not,
-    /// [`Self::frame`] gets the beginning alone, and what follows is thrown away.
-    fn takes_long(&self, _: &Frame<'_>, _len: usize) -> Result<bool, StreamError> {
+    /// Returns whether to read the rest of a long, partially received frame. If this returns false,
+    /// [`Self::frame`] receives only the start of the frame, and the rest is discarded.
+    fn accepts_long_frame(&self, _: &Frame<'_>, _len: usize) -> Result<bool, StreamError> {
         Err(WireError::TooLong.into())
     }
 
-    /// Adds frames to `out` until that is full. It is called again when `cx` is woken, or something
-    /// has arrived.
+    /// Appends frames to `out` until the buffer is full. Called again when `cx` is woken or data arrives.
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError>;
 
-    /// The time at which [`fill`](Self::fill) has to be called even if nothing happens: a frame
-    /// that could share a packet with another one has waited for long enough.
+    /// Returns the deadline for delayed frames. [`fill`](Self::fill) must be called by then, even without
+    /// other activity.
     fn due(&self) -> Option<Instant> {
         None
     }
 
-    /// Whether it has to send an acknowledgement before it can handle another frame, which is the
-    /// peer's backpressure.
+    /// Returns whether this end must send an acknowledgement before it handles another frame. This applies
+    /// backpressure to the peer.
     fn must_acknowledge(&self) -> bool {
         false
     }
 
-    /// Called when nothing has arrived for [`SILENT`], for the `silences`th time in a row.
+    /// Called when nothing has been received for [`KEEPALIVE_INTERVAL`]. `silences` counts the consecutive silent
+    /// intervals.
     fn silent(&mut self, silences: u32, out: &mut WriteBuffer) -> Result<(), StreamError>;
 }
 
-/// The frames that are handled in one turn.
+/// Maximum number of frames handled before yielding.
 const FRAMES_PER_TURN: usize = 64;
 
-/// Runs a connection until it breaks, the peer violates the protocol, or the end of the link closes
-/// it. Frames have at most `max` bytes; for those above `long`, the end is asked first.
+/// Runs a connection until it fails, the peer violates the protocol, or `end` closes it.
+///
+/// Frames are limited to `max` bytes. A frame longer than `long` is read only if `end` accepts it.
 pub(super) async fn run(
     counters: &Counters,
     channel: &mut Channel,
@@ -94,13 +95,13 @@ pub(super) async fn run(
     max: usize,
 ) -> Result<(), StreamError> {
     let (mut input, mut out) = (ReadBuffer::new(long, max), WriteBuffer::default());
-    let mut timer = std::pin::pin!(sleep_until(Instant::now() + SILENT));
+    let mut timer = std::pin::pin!(sleep_until(Instant::now() + KEEPALIVE_INTERVAL));
     let mut delay = std::pin::pin!(sleep_until(Instant::now()));
     let (mut silences, mut received) = (0, false);
     poll_fn(|cx| {
-        for _ in 0..TURNS {
+        for _ in 0..MAX_ITERATIONS {
             let mut progress = false;
-            // Frames that have arrived and were not handled go first.
+            // Handle buffered frames before reading more.
             if input.frame()?.is_none()
                 && let Poll::Ready(len) = input.poll_read(channel, cx)?
             {
@@ -113,7 +114,7 @@ pub(super) async fn run(
             }
             progress |= handle(&mut input, end)?;
             if !end.must_acknowledge() && input.frame()?.is_some() {
-                // The handlers get these frames before more are read into other memory.
+                // Yield, so that the handlers process these frames before more data is buffered.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
@@ -136,10 +137,11 @@ pub(super) async fn run(
                 progress = true;
             }
             if out.is_empty() {
-                // Reading goes on before the rest has left: the peer may wait for that.
+                // Keep reading while the flush is pending, because the peer may be blocked until this end
+                // reads.
                 let _ = Pin::new(&mut *channel).poll_flush(cx)?;
             }
-            // A frame that is due has to wait, too, while nothing can be written.
+            // While the write buffer is full, delayed frames cannot be sent either.
             let due = if out.is_full() { None } else { end.due() };
             if !progress && !poll_due(delay.as_mut(), due, cx) {
                 return Poll::Pending;
@@ -151,7 +153,7 @@ pub(super) async fn run(
     .await
 }
 
-/// Handles the frames that have arrived, as far as their end can. Returns whether there were any.
+/// Passes buffered frames to `end` for as long as it accepts them. Returns whether any frame was handled.
 fn handle(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, StreamError> {
     let mut handled = 0;
     while handled < FRAMES_PER_TURN
@@ -159,13 +161,13 @@ fn handle(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, Stream
         && let Some(bytes) = input.next()?
     {
         match read(bytes) {
-            Err(WireError::Kind) => handle_later_frame(bytes, end)?,
+            Err(WireError::Kind) => handle_extension_frame(bytes, end)?,
             frame => end.frame(frame?)?,
         }
         handled += 1;
     }
-    if let Some((frame, len)) = input.begun()?
-        && !end.takes_long(&frame, len)?
+    if let Some((frame, len)) = input.partial_frame()?
+        && !end.accepts_long_frame(&frame, len)?
     {
         end.frame(frame)?;
         input.skip()?;
@@ -173,8 +175,8 @@ fn handle(input: &mut ReadBuffer, end: &mut impl LinkEnd) -> Result<bool, Stream
     Ok(handled > 0)
 }
 
-/// Handles a frame that the first version does not have.
-fn handle_later_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), StreamError> {
+/// Handles a frame type that was added after version 1 of the wire protocol.
+fn handle_extension_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), StreamError> {
     if let Some(flow) = FlowControl::read(bytes) {
         end.flow_control(flow?)
     } else if let Some(of) = TypeFrame::read(bytes) {
@@ -188,8 +190,8 @@ fn handle_later_frame(bytes: &[u8], end: &mut impl LinkEnd) -> Result<(), Stream
     }
 }
 
-/// Whether the time has come at which a frame is due. The timer is set once for all frames that are
-/// due within a [`DELAY`].
+/// Returns whether the deadline for delayed frames has passed. The timer is set once for all frames that are
+/// due within one [`ACK_DELAY`].
 fn poll_due(mut delay: Pin<&mut Sleep>, due: Option<Instant>, cx: &mut Context<'_>) -> bool {
     let Some(due) = due else { return false };
     if delay.is_elapsed() || delay.deadline() > due {
@@ -198,13 +200,13 @@ fn poll_due(mut delay: Pin<&mut Sleep>, due: Option<Instant>, cx: &mut Context<'
     delay.poll(cx).is_ready()
 }
 
-/// Whether nothing was received since the timer was last set.
+/// Returns whether the timer has fired without any data being received since it was set.
 fn poll_silence(mut sleep: Pin<&mut Sleep>, received: &mut bool, cx: &mut Context<'_>) -> bool {
     if sleep.as_mut().poll(cx).is_pending() {
         return false;
     }
-    sleep.as_mut().reset(Instant::now() + SILENT);
-    // The timer is set once in each period and not with each packet.
+    sleep.as_mut().reset(Instant::now() + KEEPALIVE_INTERVAL);
+    // The timer is reset once per interval rather than for each packet.
     let _ = sleep.as_mut().poll(cx);
     !std::mem::take(received)
 }
@@ -216,15 +218,15 @@ mod tests {
 
     use super::*;
 
-    /// An end that handles three frames before it has to acknowledge them.
+    /// A link end that must acknowledge after every three frames.
     #[derive(Default)]
-    struct Three {
+    struct AckEveryThird {
         handled: u64,
         unacknowledged: u64,
         acknowledged: Vec<u64>,
     }
 
-    impl LinkEnd for Three {
+    impl LinkEnd for AckEveryThird {
         fn frame(&mut self, frame: Frame<'_>) -> Result<(), StreamError> {
             assert_eq!(frame, Frame::Ping(self.handled));
             assert!(self.unacknowledged < 3);
@@ -233,7 +235,7 @@ mod tests {
         }
 
         fn clock(&mut self, _: ClockFrame<'_>) -> Result<(), StreamError> {
-            panic!("it was sent none")
+            panic!("unexpected clock frame")
         }
 
         fn fill(&mut self, out: &mut WriteBuffer, _: &mut Context<'_>) -> Result<(), StreamError> {
@@ -249,7 +251,7 @@ mod tests {
         }
 
         fn silent(&mut self, _: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
-            panic!("it has things to do")
+            panic!("the connection should never be idle")
         }
     }
 
@@ -262,7 +264,7 @@ mod tests {
         }
         there.write_all(&all).await.unwrap();
         there.shutdown().await.unwrap();
-        let (mut channel, mut end) = (Channel::new(Box::new(here)), Three::default());
+        let (mut channel, mut end) = (Channel::new(Box::new(here)), AckEveryThird::default());
         run(&Counters::default(), &mut channel, &mut end, 100, 100).await.unwrap();
         assert_eq!((end.handled, end.acknowledged.iter().max()), (1000, Some(&3)), "{:?}", end.acknowledged);
     }

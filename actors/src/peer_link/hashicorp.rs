@@ -1,6 +1,7 @@
-//! A link to a node of HashiCorp's memberlist, which has no links: each message goes over a stream
-//! of its own, one after the other, and counts as delivered once it is written, since that wire has
-//! no acknowledgements.
+//! Links to nodes that run HashiCorp's memberlist.
+//!
+//! That protocol has neither links nor acknowledgements. Messages are sent sequentially, each over its own
+//! stream, and count as delivered once they are written.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use memberlist_protocol::wire::native as codec;
 use memberlist_protocol::wire::stream::StreamKind;
 use tokio::time::timeout;
 
-use super::connection::IDLE;
+use super::connection::IDLE_TIMEOUT;
 use crate::network::Connection;
 use crate::peer_link::LinkNode;
 use crate::runtime::now;
@@ -21,8 +22,8 @@ use crate::send_queues::link::message::{MessageKind, OutboundMessage, assumed_we
 use crate::send_queues::link::peer_queue::Link;
 use crate::streams::{FramedStream, StreamError, dial};
 
-/// Sends messages to a peer, the first one over `connection`, until none has waited for a while.
-/// `up` is set to the time at which that begins.
+/// Sends queued messages to a peer until the link is idle. The first message uses `connection`. Sets `up` to
+/// the start time.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
@@ -36,11 +37,11 @@ pub(super) async fn run(
     let mut connection = Some(connection);
     loop {
         link.purge(node, now());
-        // An idle link gives its room to others.
-        if timeout(IDLE, link.waits(carrier)).await.is_err() || link.is_ended() {
+        // An idle link releases its permit for other links.
+        if timeout(IDLE_TIMEOUT, link.waits(carrier)).await.is_err() || link.is_ended() {
             return Err(StreamError::Unserved);
         }
-        // The peer may have another address by now, or be gone.
+        // The peer may have changed its address or left the cluster.
         if node.present(&link.peer).is_none_or(|member| member.addr != addr) {
             return Err(StreamError::Unserved);
         }
@@ -59,12 +60,12 @@ pub(super) async fn run(
     }
 }
 
-/// The next message.
+/// Takes the next message from the link's queue.
 fn take(link: &Link, carrier: Carrier) -> Option<(Lane, u64, Bytes)> {
     let mut next = None;
     link.next(carrier, std::task::Waker::noop(), |lane, number, OutboundMessage { what, bytes, .. }| {
         let around = match what {
-            // That wire has no address in front of a broadcast.
+            // HashiCorp's protocol has no address prefix on broadcasts.
             MessageKind::Broadcast => codec::decode_address(bytes).map_or(0, |(_, used)| used),
             MessageKind::Tell(_) | MessageKind::Ask(..) => 0,
         };

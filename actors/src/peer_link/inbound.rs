@@ -1,5 +1,5 @@
-//! The receiver's state of links, which outlives their connections: which messages have arrived
-//! from each peer, and the answers that go back to it.
+//! The receiver's state for each link: the messages received from the peer and the answers queued for it.
+//! This state outlives connections.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ use crate::send_queues::answers::{Answer, AnswerSink, HandlerResult};
 use crate::send_queues::link::types::ReceivedTypes;
 use crate::streams::StreamError;
 
-/// The most peers whose state is kept. Beyond that, one without a connection makes room.
+/// Maximum number of peers whose state is kept. At the limit, a peer without a connection is evicted.
 const MAX_INBOUND: usize = 8192;
 
 /// The receiver's state of the link from one peer.
@@ -41,29 +41,31 @@ pub(super) struct Inbound {
     pub(super) incoming: RefCell<LinkReceiver>,
     pub(super) answers: RefCell<Arc<AnswerBox>>,
     pub(super) paused: PausedKinds,
-    /// Notified when a connection has taken the place of another one.
-    pub(super) taken_over: Notify,
-    /// The number of open connections, and the time at which the last one was closed.
+    /// Notified when a new connection replaces an older connection.
+    pub(super) connection_replaced: Notify,
+    /// Number of open connections. `closed` is the time at which the last connection closed.
     pub(super) open: Cell<usize>,
     pub(super) closed: Cell<Option<Instant>>,
 }
 
-/// The place of a connection in its link, and the sender of its messages.
-pub(super) struct ConnectionPlace {
+/// The state of one inbound connection: its identity within the link, its sender and the sender's
+/// capabilities.
+pub(super) struct InboundConnection {
     pub(super) at: ConnectionId,
     pub(super) from: Sender,
-    /// Whether the peer understands flow control, and can pause a kind of message.
+    /// Whether the peer supports flow control, and can therefore pause a message kind.
     pub(super) can_pause: bool,
-    /// The types of its messages.
+    /// The message types that the peer has described.
     pub(super) types: ReceivedTypes,
-    /// Whether the peer understands frames about the clock of this node.
+    /// Whether the peer supports clock frames.
     pub(super) reads_clock: bool,
     /// The trace context of the next message.
     pub(super) trace: Cell<Option<TraceContext>>,
 }
 
-impl ConnectionPlace {
-    /// Keeps a trace context for the next message. An invalid context is only logged, so that the message is not lost.
+impl InboundConnection {
+    /// Stores the trace context for the next message. An invalid context is only logged, so that the message
+    /// is not lost.
     pub(super) fn set_trace(&self, core: &Core, frame: Result<TraceFrame, WireError>) {
         if let Err(error) = &frame {
             let peer = self.from.id().map(|id| tracing::field::display(logs::node(id)));
@@ -72,15 +74,15 @@ impl ConnectionPlace {
         self.trace.set(frame.ok().map(|frame| frame.0));
     }
 
-    /// Must follow each message, including a duplicate, so that the next message does not get its trace context.
+    /// Clears the trace context. Must be called after each message, including a duplicate, so that the next
+    /// message does not inherit the context.
     pub(super) fn clear_trace(&self) {
         self.trace.set(None);
     }
 }
 
-/// Converts a request whose deadline is a time of this node's clock to one with the time that is
-/// left.
-pub(super) fn own_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Result<Frame<'a>, WireError> {
+/// Converts a request with an absolute deadline on this node's clock into a request with a relative timeout.
+pub(super) fn to_relative_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Result<Frame<'a>, WireError> {
     match frame {
         ClockFrame::Request { lane, number, kind, until, payload } => {
             let what = frames::MessageKind::Ask(kind, core.clock.left(until));
@@ -90,18 +92,19 @@ pub(super) fn own_deadline<'a>(core: &Core, frame: ClockFrame<'a>) -> Result<Fra
     }
 }
 
-/// The receiver's state of all links. A peer that proves its identity, by encryption or by its
-/// address, shares nothing with one that only claims the same name.
+/// The receiver's state for all links. A peer that is authenticated, by encryption or by its address, shares
+/// no state with a sender that only claims the same name.
 #[derive(Default)]
 pub(crate) struct Inbounds {
     all: RefCell<BTreeMap<(NodeId, bool), Rc<Inbound>>>,
 }
 
 impl Inbounds {
-    /// The state of the link from a peer, unless there is no room for one more.
+    /// Returns the state of the link from a peer, creating it if necessary. Returns `None` if the table is
+    /// full.
     pub(super) fn of(&self, core: &Arc<Core>, from: NodeId, proven: bool) -> Option<Rc<Inbound>> {
         let mut all = self.all.borrow_mut();
-        // The sender keeps its side for one window.
+        // The sender keeps its state for one `link_window`, so two windows are enough here.
         let (now, window) = (now(), core.config.link_window);
         all.retain(|_, inbound| {
             inbound.closed.get().is_none_or(|closed| now.saturating_duration_since(closed) <= 2 * window)
@@ -115,7 +118,7 @@ impl Inbounds {
                 incoming: RefCell::default(),
                 answers: RefCell::new(AnswerBox::new(core)),
                 paused: PausedKinds::default(),
-                taken_over: Notify::new(),
+                connection_replaced: Notify::new(),
                 open: Cell::default(),
                 closed: Cell::default(),
             })
@@ -127,25 +130,25 @@ impl Inbounds {
 impl Inbound {
     pub(super) fn receive(
         &self,
-        place: &ConnectionPlace,
+        conn: &InboundConnection,
         lane: Lane,
         number: u64,
     ) -> Result<Received, StreamError> {
-        let received = self.incoming.borrow().receive(place.at, lane, number);
+        let received = self.incoming.borrow().receive(conn.at, lane, number);
         received.map_err(|overtaken| match overtaken {
             StaleConnection::Replaced => StreamError::Unserved,
             StaleConnection::Gap => WireError::Replayed.into(),
         })
     }
 
-    /// Waits until a later connection has taken the place of this one.
-    pub(super) async fn replaced(&self, place: &ConnectionPlace) {
+    /// Waits until a newer connection replaces this connection.
+    pub(super) async fn replaced(&self, conn: &InboundConnection) {
         loop {
-            let taken_over = self.taken_over.notified();
-            if !self.incoming.borrow().is_current(place.at) {
+            let connection_replaced = self.connection_replaced.notified();
+            if !self.incoming.borrow().is_current(conn.at) {
                 return;
             }
-            taken_over.await;
+            connection_replaced.await;
         }
     }
 
@@ -153,11 +156,11 @@ impl Inbound {
         self.incoming.borrow_mut().ack(lane)
     }
 
-    /// Puts a message into its handler's queue.
+    /// Queues a message for its handler.
     pub(super) fn deliver(
         &self,
         node: &LinkNode,
-        place: &ConnectionPlace,
+        conn: &InboundConnection,
         lane: Lane,
         number: u64,
         what: frames::MessageKind<'_>,
@@ -176,9 +179,9 @@ impl Inbound {
             }
         };
         let len = bytes.len();
-        let paused = place.can_pause.then_some(&self.paused);
-        let (from, name) = (&place.from, HandlerName::read(name));
-        let (types, trace) = (Some(&place.types), place.trace.get());
+        let paused = conn.can_pause.then_some(&self.paused);
+        let (from, name) = (&conn.from, HandlerName::read(name));
+        let (types, trace) = (Some(&conn.types), conn.trace.get());
         let arrived =
             IncomingMessage { from, name, bytes, reliable: true, answer, until, paused, types, trace };
         let receipt = node.handlers.deliver(node, arrived);
@@ -194,7 +197,7 @@ struct AnswerQueue {
     out: LinkSender<QueuedAnswer>,
     waker: Option<Waker>,
     fresh: bool,
-    /// The longest answer that the peer takes, in bytes.
+    /// Maximum size of an answer that the peer accepts, in bytes.
     longest: usize,
 }
 
@@ -207,8 +210,8 @@ struct QueuedAnswer {
 
 impl AnswerBox {
     pub(super) fn new(core: &Arc<Core>) -> Arc<Self> {
-        // A peer that has as many requests under way as it may sends the next ones before it has
-        // acknowledged the answers to these.
+        // The queue must be deeper than the request limit, because a peer sends new requests before it
+        // acknowledges the previous answers.
         let depth = core.config.peer_queue_depth.saturating_mul(4);
         let out = LinkSender::new(depth, core.config.peer_queue_bytes);
         let queue = AnswerQueue { out, waker: None, fresh: true, longest: usize::MAX };
@@ -219,7 +222,8 @@ impl AnswerBox {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins a connection. The hello says which answers the peer has, and how long one may be.
+    /// Prepares the queue for a new connection. The hello reports which answers the peer has received, and
+    /// its maximum answer size.
     pub(super) fn begin(&self, hello: &Hello) -> Result<(), InvalidAck> {
         let mut now = self.lock();
         let next = hello.answers;
@@ -240,8 +244,8 @@ impl AnswerBox {
         self.lock().out.acked(Lane::Ordered, next, &[], |_, _, _| ())
     }
 
-    /// Writes the answers that are there. Returns whether there were any. If not, `waker` is woken
-    /// when there are.
+    /// Writes queued answers to `out`, and returns whether there were any. If there were none, `waker` is
+    /// woken when an answer is queued.
     pub(super) fn next(&self, waker: &Waker, out: &mut WriteBuffer) -> bool {
         let (mut now, mut any) = (self.lock(), false);
         while !out.is_full()
@@ -264,12 +268,13 @@ impl AnswerSink for AnswerBox {
         let (how, bytes) = answered.split();
         let lane = Lane::of((question & 3) as u8).unwrap_or(Lane::Ordered);
         let mut now = self.lock();
-        let (how, bytes) = if bytes.len() <= now.longest { (how, bytes) } else { unfit(&bytes, now.longest) };
+        let (how, bytes) =
+            if bytes.len() <= now.longest { (how, bytes) } else { oversized_answer(&bytes, now.longest) };
         let given = QueuedAnswer { lane, question: question >> 2, how, bytes };
         let len = given.bytes.len();
         if let Err((_, given)) = now.out.push(Lane::Ordered, given, len) {
-            // A peer that sends requests and does not read the answers gets an error in their
-            // place, as long as there is room for that.
+            // If the peer sends requests without reading the answers, reply with a short error instead, as
+            // long as the queue has capacity for it.
             self.1.counters.drop(DropReason::AnswerUnfit);
             let why = Bytes::from_static(b"too many bytes of answers wait to be read");
             let _ =
@@ -281,8 +286,8 @@ impl AnswerSink for AnswerBox {
     }
 }
 
-/// The replacement for an answer that is longer than the peer takes.
-fn unfit(bytes: &Bytes, max: usize) -> (AnswerKind, Bytes) {
-    let why = format!("the reply has {} bytes; the asker takes {max}", bytes.len());
+/// Returns the error that replaces an answer that exceeds the peer's size limit.
+fn oversized_answer(bytes: &Bytes, max: usize) -> (AnswerKind, Bytes) {
+    let why = format!("reply too large for the requester: {} bytes (max {max})", bytes.len());
     (AnswerKind::Unfit, Bytes::from(why))
 }

@@ -1,6 +1,9 @@
-//! Large messages, one after the other on a connection of their own, so that small ones do not wait
-//! for them. Each is acknowledged before the next is sent, except for small ones among them. TCP's
-//! window is the backpressure, and memory for incoming ones comes from what all streams share.
+//! The bulk connection of a link. Large messages use a separate connection so that they do not delay small
+//! messages.
+//!
+//! Each large message is acknowledged before the next is sent, but small messages on this connection are
+//! pipelined. The TCP window provides backpressure. Incoming messages use the memory budget that all streams
+//! share.
 
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
@@ -18,7 +21,7 @@ use memberlist_protocol::wire::{WireError, link as frames, native as codec};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::inbound::{ConnectionPlace, Inbound, own_deadline};
+use super::inbound::{Inbound, InboundConnection, to_relative_deadline};
 use crate::actor_messages::ToDelegates;
 use crate::handlers::Payload;
 use crate::metrics::DropReason;
@@ -31,16 +34,16 @@ use crate::streams::limits::StreamPermit;
 use crate::streams::{FramedStream, StreamError};
 
 /// The time after which an idle connection is closed.
-const IDLE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The slowest transfer that is not given up, in bytes a second: 20 MiB get 80 s.
-const SLOWEST: u32 = 256 * 1024;
+/// Minimum transfer rate, in bytes per second. Slower transfers are aborted. At this rate, 20 MiB take 80 s.
+const MIN_TRANSFER_RATE: u32 = 256 * 1024;
 
-/// Bytes that are sent before an acknowledgement is read. That concerns small messages only:
-/// broadcasts of others for a member that gossip does not reach.
-const AHEAD: usize = 64 << 10;
+/// Number of bytes that are sent before waiting for acknowledgements. This affects only small messages, which
+/// are broadcasts relayed to a member that gossip does not reach.
+const MAX_UNACKED_BYTES: usize = 64 << 10;
 
-/// Sends the large messages of a link, until none has waited for a while.
+/// Sends the large messages of a link until the link is idle.
 pub(super) async fn send(
     stream: &mut FramedStream<'_>,
     link: &Link,
@@ -48,8 +51,8 @@ pub(super) async fn send(
     sends_traces: bool,
 ) -> Result<(), StreamError> {
     let node = stream.node;
-    stream.pace = Some(SLOWEST);
-    while let Ok(first) = timeout(IDLE, poll_fn(|cx| next(link, &mut types, cx.waker()))).await {
+    stream.pace = Some(MIN_TRANSFER_RATE);
+    while let Ok(first) = timeout(IDLE_TIMEOUT, poll_fn(|cx| next(link, &mut types, cx.waker()))).await {
         let (mut waiting, mut ahead, mut unanswered) = (Poll::Ready(first), 0, 0);
         while let Poll::Ready((number, what, bytes, described, trace)) = waiting {
             if let Some(described) = described {
@@ -62,7 +65,8 @@ pub(super) async fn send(
             what.begin_frame(place, bytes.len(), now(), link.clock().as_ref(), &mut [0; MAX_KIND], &mut out);
             stream.write(&[&out[LENGTH..], &bytes]).await?;
             (ahead, unanswered) = (ahead + out.len() + bytes.len(), unanswered + 1);
-            waiting = if ahead < AHEAD { next(link, &mut types, Waker::noop()) } else { Poll::Pending };
+            waiting =
+                if ahead < MAX_UNACKED_BYTES { next(link, &mut types, Waker::noop()) } else { Poll::Pending };
         }
         while unanswered > 0 {
             let answer = stream.answer(MAX_SCHEMA + MAX_AROUND).await?;
@@ -87,11 +91,12 @@ pub(super) async fn send(
     Ok(())
 }
 
-/// A message with its number, the frame that describes its type if that has to go first, and its trace context.
-type Next = (u64, MessageKind, Bytes, Option<Vec<u8>>, Option<TraceContext>);
+/// A message with its sequence number, the type description that must precede it (if any), and its trace
+/// context.
+type NextMessage = (u64, MessageKind, Bytes, Option<Vec<u8>>, Option<TraceContext>);
 
-/// The next message; without one, the waker is called once there is.
-fn next(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<Next> {
+/// Takes the next message. If the queue is empty, `waker` is woken when a message is queued.
+fn next(link: &Link, types: &mut SentTypes, waker: &Waker) -> Poll<NextMessage> {
     let mut found = None;
     link.next(Carrier::Bulk, waker, |_, number, message| {
         let mut described = None;
@@ -108,10 +113,10 @@ pub(super) async fn serve(
     permit: &StreamPermit,
     stream: &mut FramedStream<'_>,
     inbound: &Inbound,
-    place: &ConnectionPlace,
+    place: &InboundConnection,
 ) -> Result<(), StreamError> {
     let max = node.config.max_message_size.max(MAX_SCHEMA) + MAX_AROUND;
-    stream.pace = Some(SLOWEST);
+    stream.pace = Some(MIN_TRANSFER_RATE);
     while let Some(bytes) = stream.next_frame_unless_wanted(max, permit).await? {
         if let Some(Ok(TypeFrame::Sent(name, schema))) = TypeFrame::read(&bytes) {
             place.types.describe(name, schema)?;
@@ -122,7 +127,7 @@ pub(super) async fn serve(
             continue;
         }
         let frame = match ClockFrame::read(&bytes).transpose()? {
-            Some(frame) => own_deadline(node, frame)?,
+            Some(frame) => to_relative_deadline(node, frame)?,
             None => frames::read(&bytes)?,
         };
         let Frame::Message { lane, number, what, payload } = frame else {
@@ -142,8 +147,8 @@ pub(super) async fn serve(
                 }
                 _ => inbound.deliver(node, place, lane, number, what, Payload::Own(payload)),
             };
-            // A later connection may have taken its place meanwhile: the peer sends the message
-            // again there, and a broadcast is known by its number.
+            // A newer connection may have replaced this connection in the meantime. The peer then resends the
+            // message there, and a duplicate broadcast is recognized by its ID.
             inbound.receive(place, lane, number)?;
             inbound.incoming.borrow_mut().settle(lane, receipt);
         }
@@ -167,21 +172,21 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// The bytes of one frame.
+/// Returns the bytes that `write` produces for one frame.
 fn encoded(write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut frame = Vec::new();
     write(&mut frame);
     frame
 }
 
-/// Hands a broadcast to Delegates, which drops duplicates.
+/// Passes a broadcast to Delegates, which drops duplicates.
 async fn broadcast(node: &LinkNode, mut payload: Bytes) -> Result<Receipt, StreamError> {
     let (address, used) = codec::decode_address(&payload)?;
     let PayloadAddress::Broadcast { origin, id, kind } = address else { return Err(WireError::Kind.into()) };
     let broadcast = UserBroadcast { origin, id, kind, bytes: payload.split_off(used) };
     let (reply, receipt) = oneshot::channel();
     match node.mailboxes.delegates.command(ToDelegates::Deliver { broadcast, reply }) {
-        // Without an answer it is not known whether a handler has got it.
+        // Without a reply, it is unknown whether a handler received the broadcast.
         Ok(()) => receipt.await.map_err(|_| StreamError::Unserved),
         Err(InboxRefusal::Busy) => {
             node.counters.drop(DropReason::InboxControl);

@@ -1,5 +1,5 @@
-//! The link of a node to itself: the queue, order, outcomes and backpressure of any link, without a
-//! connection.
+//! The link from a node to itself. It has the same queue, ordering, outcomes and backpressure as any other
+//! link, but no connection.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -15,7 +15,7 @@ use memberlist_protocol::wire::link::{FlowControl, TypeFrame};
 use memberlist_protocol::wire::message::{MAX_KIND, Receipt};
 use tokio::time::timeout_at;
 
-use super::connection::{IDLE, SILENT};
+use super::connection::{IDLE_TIMEOUT, KEEPALIVE_INTERVAL};
 use super::inbound::Inbound;
 use crate::handlers::{IncomingMessage, Payload};
 use crate::peer_link::LinkNode;
@@ -27,11 +27,11 @@ use crate::send_queues::link::peer_queue::Link;
 use crate::send_queues::link::types::{ReceivedTypes, SentTypes};
 use crate::streams::StreamError;
 
-/// The messages that are handed over before other tasks have their turn.
-const TURN: usize = 64;
+/// Maximum number of messages delivered before yielding to other tasks.
+const MAX_MESSAGES_PER_TURN: usize = 64;
 
-/// Hands the messages of one carrier to their handlers, until none has waited for a while. `up` is
-/// set to the time at which that begins.
+/// Delivers the messages of one carrier to their handlers until the link is idle. Sets `up` to the start
+/// time.
 pub(super) async fn run(
     node: &LinkNode,
     link: &Arc<Link>,
@@ -47,7 +47,7 @@ pub(super) async fn run(
         link,
         carrier,
         from: Sender::Member(link.peer.clone()),
-        answers: Arc::new(Answers { link: link.clone(), core: node.core.clone() }),
+        answers: Arc::new(LoopbackAnswers { link: link.clone(), core: node.core.clone() }),
         inbound: node.inbounds.of(&node.core, link.peer.clone(), true).ok_or(StreamError::Unserved)?,
         sent: RefCell::new(SentTypes::new(true)),
         types: ReceivedTypes::default(),
@@ -58,17 +58,17 @@ pub(super) async fn run(
     let (mut looked, mut busy) = (now(), now());
     loop {
         let turn = poll_fn(|cx| if loopback.turn(cx.waker()) { Poll::Ready(()) } else { Poll::Pending });
-        if timeout_at((looked + SILENT).into(), turn).await.is_ok() {
+        if timeout_at((looked + KEEPALIVE_INTERVAL).into(), turn).await.is_ok() {
             busy = now();
             tokio::task::yield_now().await;
         }
         let at = now();
-        if at.saturating_duration_since(looked) >= SILENT {
+        if at.saturating_duration_since(looked) >= KEEPALIVE_INTERVAL {
             looked = at;
             link.purge(node, at);
             link.end_pauses(node, at);
         }
-        let idle = link.is_idle(carrier) && at.saturating_duration_since(busy) >= IDLE;
+        let idle = link.is_idle(carrier) && at.saturating_duration_since(busy) >= IDLE_TIMEOUT;
         if idle || link.is_ended() {
             return Err(StreamError::Unserved);
         }
@@ -80,30 +80,29 @@ struct Loopback<'a> {
     link: &'a Arc<Link>,
     carrier: Carrier,
     from: Sender,
-    answers: Arc<Answers>,
+    answers: Arc<LoopbackAnswers>,
     /// The state that both carriers share.
     inbound: Rc<Inbound>,
-    /// The types of the messages, as sent and as received.
+    /// The message types, as tracked by the sending side and by the receiving side.
     sent: RefCell<SentTypes>,
     types: ReceivedTypes,
 }
 
 impl Loopback<'_> {
-    /// Delivers the messages that wait to their handlers. Returns whether there were any, or the
-    /// link has ended; if not, `waker` is woken when there are.
+    /// Delivers queued messages to their handlers. Returns true if there were any, or if the link has ended.
+    /// Otherwise, `waker` is woken when a message is queued.
     fn turn(&self, waker: &Waker) -> bool {
-        // They are handed over later, since a handler's code must not run under the lock of the
-        // link.
+        // Collect the messages first, because handler code must not run while the link is locked.
         let mut taken: Vec<(Lane, u64, MessageKind, Bytes, Option<TraceContext>)> = Vec::new();
         self.link.next(self.carrier, waker, |lane, number, message| {
             self.sent.borrow_mut().before(message, |of| {
                 if let TypeFrame::Sent(name, schema) = of {
-                    // A sender describes no more types than are accepted.
+                    // Cannot fail, because a sender never describes more types than a receiver accepts.
                     let _ = self.types.describe(name, schema);
                 }
             });
             taken.push((lane, number, message.what, message.bytes.clone(), message.trace()));
-            taken.len() < TURN
+            taken.len() < MAX_MESSAGES_PER_TURN
         });
         let any = !taken.is_empty();
         let mut refused = Vec::new();
@@ -117,12 +116,12 @@ impl Loopback<'_> {
                 next = Some(number + 1);
             }
             if let Some(next) = next {
-                // These numbers are its own.
+                // Cannot fail, because these sequence numbers came from the same link.
                 let _ = self.link.acknowledged(self.node, *lane, next, &refused);
                 refused.clear();
             }
         }
-        // Both types are in this node's log already.
+        // This node has already logged both types.
         self.types.send_differing(|_| ());
         let paused = &self.inbound.paused;
         if self.carrier == Carrier::Main {
@@ -132,7 +131,7 @@ impl Loopback<'_> {
                 _ => {}
             });
         } else {
-            // The main connection resumes them.
+            // Only the main connection resumes paused kinds.
             let mut room = [0; MAX_KIND];
             paused.unsent().into_iter().for_each(|kind| self.link.pause(kind.write(&mut room), now()));
         }
@@ -167,13 +166,13 @@ impl Loopback<'_> {
     }
 }
 
-/// The receiver of handlers' answers, which passes them to the requests that wait in the link.
-struct Answers {
+/// Passes handlers' answers to the link's pending requests.
+struct LoopbackAnswers {
     link: Arc<Link>,
     core: Arc<Core>,
 }
 
-impl AnswerSink for Answers {
+impl AnswerSink for LoopbackAnswers {
     fn answer(&self, question: u64, answered: HandlerResult) {
         let lane = Lane::of((question & 3) as u8).unwrap_or(Lane::Ordered);
         let (how, bytes) = answered.split();

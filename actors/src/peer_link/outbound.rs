@@ -1,5 +1,5 @@
-//! The sending end of a link's connection: it dials the peer, agrees with it on what has arrived,
-//! and sends what waits.
+//! The sending end of a link's connection. It dials the peer, learns which messages the peer has received,
+//! and sends the queued messages.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -21,7 +21,7 @@ use crate::actor_messages::ToLink;
 use crate::metrics::up;
 use crate::peer_link::LinkNode;
 use crate::peer_link::buffers::WriteBuffer;
-use crate::peer_link::connection::{DELAY, LinkEnd, MAX_SILENCES, SILENT};
+use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::peer_link::{connection, hashicorp, large_messages, loopback};
 use crate::public_types::LinkEvent;
 use crate::runtime::{LogLine, log, logs, now};
@@ -30,21 +30,22 @@ use crate::send_queues::link::peer_queue::Link;
 use crate::send_queues::link::types::SentTypes;
 use crate::streams::{FramedStream, StreamError, count, dial};
 
-/// The longest welcome, in bytes: it lists the refused messages of two priority classes.
+/// Maximum size of a welcome, in bytes. A welcome lists the refused messages of two priority classes.
 const MAX_WELCOME: usize = 256 * 1024;
 
-/// The answers, and their bytes, that are acknowledged without delay: the peer keeps them until then.
-const MAX_ANSWERS: u64 = 256;
-const MAX_ANSWERED: usize = 1 << 20;
+/// Number of unacknowledged answers that triggers an immediate acknowledgement. The peer buffers answers
+/// until they are acknowledged. The next constant is the same threshold in bytes.
+const MAX_UNACKED_ANSWERS: u64 = 256;
+const MAX_UNACKED_ANSWER_BYTES: usize = 1 << 20;
 
-/// The time after which a connection that is in use asks again for the peer's clock.
-const CLOCK_CHECK: Duration = Duration::from_secs(10);
+/// Interval at which an active connection requests a new reading of the peer's clock.
+const CLOCK_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The time after which a slow dial lets the next one begin.
-const TURN: Duration = Duration::from_millis(500);
+/// Time after which a slow dial releases its permit, so that the next dial can start.
+const DIAL_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A report to PeerLink that a connection has ended, which is sent however it ends.
-struct Ending {
+/// A guard that notifies PeerLink when the connection ends, for any reason.
+struct ConnectionEndGuard {
     node: Rc<LinkNode>,
     link: Arc<Link>,
     carrier: Carrier,
@@ -52,7 +53,7 @@ struct Ending {
     remote: Option<SocketAddr>,
 }
 
-impl Drop for Ending {
+impl Drop for ConnectionEndGuard {
     fn drop(&mut self) {
         self.link.down(self.carrier);
         if self.up.is_some() {
@@ -62,9 +63,10 @@ impl Drop for Ending {
     }
 }
 
-/// Runs one connection, from the dial to its end.
+/// Dials the peer and runs the connection until it ends.
 pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
-    let mut ending = Ending { node: node.clone(), link: link.clone(), carrier, up: None, remote: None };
+    let mut ending =
+        ConnectionEndGuard { node: node.clone(), link: link.clone(), carrier, up: None, remote: None };
     let Err(failure) = connected(&node, &link, &mut ending).await else { return };
     count(&node, &failure);
     if let StreamError::Refused(why) = &failure {
@@ -76,25 +78,29 @@ pub(crate) async fn run(node: Rc<LinkNode>, link: Arc<Link>, carrier: Carrier) {
         node.link_event(&LinkEvent::Refused { peer, remote, why });
     }
     let (peer, why) = (logs::node(&link.peer), logs::text(&failure));
-    log!(node, LogLine::LinkLost, debug, %peer, %why, "a link to a peer has no connection");
+    log!(node, LogLine::LinkLost, debug, %peer, %why, "link connection failed or closed");
 }
 
-async fn connected(node: &Rc<LinkNode>, link: &Arc<Link>, ending: &mut Ending) -> Result<(), StreamError> {
+async fn connected(
+    node: &Rc<LinkNode>,
+    link: &Arc<Link>,
+    ending: &mut ConnectionEndGuard,
+) -> Result<(), StreamError> {
     let carrier = ending.carrier;
     if node.view.borrow().local().id == link.peer {
         return loopback::run(node, link, carrier, &mut ending.up).await;
     }
     let limit = node.config.tcp_timeout;
     let _room = node.room.acquire().await.map_err(|_| StreamError::Unserved)?;
-    // Many links that come up at once dial in turns.
+    // Limit the number of concurrent dials when many links start together.
     let mut turn = Some(node.dials.acquire().await.map_err(|_| StreamError::Unserved)?);
     let Some(member) = node.present(&link.peer) else { return Ok(()) };
     ending.remote = Some(member.addr);
     let mut dialling = std::pin::pin!(dial(node, member.addr, limit));
-    let channel = match timeout(TURN, &mut dialling).await {
+    let channel = match timeout(DIAL_PERMIT_TIMEOUT, &mut dialling).await {
         Ok(channel) => channel?,
         Err(_) => {
-            // A peer that does not answer keeps no other from being dialled.
+            // An unresponsive peer must not delay dials to other peers.
             turn = None;
             dialling.await?
         }
@@ -115,10 +121,10 @@ async fn connected(node: &Rc<LinkNode>, link: &Arc<Link>, ending: &mut Ending) -
     let welcome = welcome.map_err(StreamError::Refused)?;
     if node.exchanges_clocks(&member) {
         let answer = stream.answer(frames::MAX_AROUND).await?;
-        let Some(ClockFrame::Now(shown)) = ClockFrame::read(&answer).transpose()? else {
+        let Some(ClockFrame::Now(reading)) = ClockFrame::read(&answer).transpose()? else {
             return Err(WireError::Kind.into());
         };
-        link.update_clock(shown, now(), None);
+        link.update_clock(reading, now(), None);
     }
     let at = now();
     link.welcomed(node, &hello, &welcome, member.addr, at)?;
@@ -128,7 +134,7 @@ async fn connected(node: &Rc<LinkNode>, link: &Arc<Link>, ending: &mut Ending) -
     let sends_traces = node.both_have_version_4(&member);
     match carrier {
         Carrier::Main => {
-            // An answer, or an ack of as many refusals as are kept.
+            // The largest frame is an answer, or an ack that lists the maximum number of refusals.
             let max = node.config.max_message_size.max(MAX_WELCOME) + frames::MAX_AROUND;
             let long = Limits::of(&node.config).over(Carrier::Main).max(MAX_SCHEMA) + frames::MAX_AROUND;
             let mut sending_end =
@@ -144,27 +150,27 @@ struct SendingEnd<'a> {
     node: &'a Rc<LinkNode>,
     link: &'a Link,
     addr: SocketAddr,
-    /// Answers below the first number have arrived; those below the second are acknowledged.
+    /// The number of answers received, and the number of answers acknowledged.
     answers: (u64, u64),
-    /// The bytes of those that are not, and the time at which they have to be.
+    /// Total size of the unacknowledged answers, in bytes. They must be acknowledged by `answers_due`.
     unacknowledged: usize,
     answers_due: Option<tokio::time::Instant>,
-    /// The ping that waits for its answer.
+    /// The token and send time of the outstanding ping.
     ping: Option<(u64, Instant)>,
-    /// The time of the last ping, and the round trip that it has measured.
+    /// Send time of the last ping. `round_trip` is the round-trip time that this ping measured.
     pinged: Option<Instant>,
     round_trip: Option<Duration>,
     /// The last time that the peer acknowledged something, or had nothing to acknowledge.
     acknowledged: Instant,
-    /// The time since which nothing has been under way.
+    /// The time at which the link became idle.
     idle: Option<Instant>,
-    /// The time at which messages may have been paused for too long.
+    /// The next time to check whether paused messages have expired.
     pauses_end: Option<Instant>,
-    /// The types that the peer knows.
+    /// The message types that have been described to the peer.
     types: SentTypes,
-    /// Whether the peer understands trace contexts.
+    /// Whether the peer supports trace contexts.
     sends_traces: bool,
-    /// A copy of the link's estimate, since each write would have to lock the link.
+    /// A copy of the link's estimate of the peer's clock, which avoids locking the link for each write.
     clock: Option<PeerClock>,
 }
 
@@ -210,7 +216,7 @@ impl LinkEnd for SendingEnd<'_> {
             Frame::Answer { number, lane, question, how, payload } => {
                 self.answers.0 = self.link.answered(self.node, number, (lane, question), how, payload)?;
                 self.unacknowledged += payload.len();
-                self.answers_due.get_or_insert_with(|| tokio::time::Instant::from_std(at) + DELAY);
+                self.answers_due.get_or_insert_with(|| tokio::time::Instant::from_std(at) + ACK_DELAY);
             }
             Frame::Pong(token) => {
                 if let Some((sent, since)) = self.ping.take()
@@ -225,9 +231,9 @@ impl LinkEnd for SendingEnd<'_> {
             _ => return Err(WireError::Kind.into()),
         }
         self.end_pauses(at);
-        let stalled = self.node.config.link_window.max(SILENT * MAX_SILENCES);
+        let stalled = self.node.config.link_window.max(KEEPALIVE_INTERVAL * MAX_SILENCES);
         if at.saturating_duration_since(self.acknowledged) >= stalled {
-            // The peer is not silent, but it takes nothing.
+            // The peer sends frames but does not acknowledge any messages.
             if !self.link.is_acknowledged(Carrier::Main) {
                 return Err(StreamError::Timeout);
             }
@@ -241,7 +247,7 @@ impl LinkEnd for SendingEnd<'_> {
             FlowControl::Pause(kind) => {
                 let at = now();
                 self.link.pause(kind, at);
-                self.pauses_end.get_or_insert(at + SILENT);
+                self.pauses_end.get_or_insert(at + KEEPALIVE_INTERVAL);
             }
             FlowControl::Resume(kind) => self.link.resume(kind),
             _ => return Err(WireError::Kind.into()),
@@ -259,8 +265,8 @@ impl LinkEnd for SendingEnd<'_> {
 
     fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {
         match (frame, self.round_trip.take()) {
-            (ClockFrame::Now(shown), Some(round_trip)) => {
-                self.link.update_clock(shown, now(), Some(round_trip));
+            (ClockFrame::Now(reading), Some(round_trip)) => {
+                self.link.update_clock(reading, now(), Some(round_trip));
                 self.clock = self.link.clock();
                 Ok(())
             }
@@ -268,7 +274,7 @@ impl LinkEnd for SendingEnd<'_> {
         }
     }
 
-    fn takes_long(&self, frame: &Frame<'_>, len: usize) -> Result<bool, StreamError> {
+    fn accepts_long_frame(&self, frame: &Frame<'_>, len: usize) -> Result<bool, StreamError> {
         match frame {
             Frame::Ack { .. } if len <= MAX_WELCOME => Ok(true),
             Frame::Answer { lane, question, .. } => Ok(self.link.awaits((*lane, *question))),
@@ -277,13 +283,13 @@ impl LinkEnd for SendingEnd<'_> {
     }
 
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError> {
-        // The peer may have a new link by now.
+        // A new link to the peer may have replaced this link.
         if self.link.is_ended() {
             return Err(StreamError::Unserved);
         }
         let at = now();
-        // The first ping measures the round trip, and those that follow how the clocks drift apart.
-        if self.pinged.is_none_or(|last| at.saturating_duration_since(last) >= CLOCK_CHECK) {
+        // The first ping measures the round-trip time. Later pings track clock drift.
+        if self.pinged.is_none_or(|last| at.saturating_duration_since(last) >= CLOCK_SYNC_INTERVAL) {
             self.ping(out);
         }
         let (clock, types, mut room) = (self.clock.as_ref(), &mut self.types, [0; MAX_KIND]);
@@ -298,7 +304,8 @@ impl LinkEnd for SendingEnd<'_> {
             out.push(bytes, |out| message.what.begin_frame(place, bytes.len(), at, clock, &mut room, out));
             !out.is_full()
         });
-        let many = self.answers.0 - self.answers.1 >= MAX_ANSWERS || self.unacknowledged >= MAX_ANSWERED;
+        let many = self.answers.0 - self.answers.1 >= MAX_UNACKED_ANSWERS
+            || self.unacknowledged >= MAX_UNACKED_ANSWER_BYTES;
         let is_due = |due: &mut tokio::time::Instant| many || !out.is_empty() || due.into_std() <= at;
         if self.answers_due.take_if(is_due).is_some() {
             (self.answers.1, self.unacknowledged) = (self.answers.0, 0);
@@ -321,15 +328,17 @@ impl LinkEnd for SendingEnd<'_> {
         if silences >= MAX_SILENCES {
             return Err(StreamError::Timeout);
         }
-        // The peer may have another address by now, or be gone.
+        // The peer may have changed its address or left the cluster.
         if self.node.present(&self.link.peer).is_none_or(|member| member.addr != self.addr) {
             return Err(StreamError::Unserved);
         }
-        // Idle connections are closed when there is no room for further links.
+        // At the `max_links` limit, close idle connections early.
         let wanted = self.node.room.available_permits() == 0;
         if !self.link.is_idle(Carrier::Main) {
             self.idle = None;
-        } else if wanted || at.saturating_duration_since(*self.idle.get_or_insert(at)) >= connection::IDLE {
+        } else if wanted
+            || at.saturating_duration_since(*self.idle.get_or_insert(at)) >= connection::IDLE_TIMEOUT
+        {
             return Err(StreamError::Unserved);
         }
         self.ping(out);
@@ -341,7 +350,7 @@ impl SendingEnd<'_> {
     /// Fails the messages that have been paused for too long.
     fn end_pauses(&mut self, at: Instant) {
         if self.pauses_end.is_some_and(|end| end <= at) {
-            self.pauses_end = self.link.end_pauses(self.node, at).then_some(at + SILENT);
+            self.pauses_end = self.link.end_pauses(self.node, at).then_some(at + KEEPALIVE_INTERVAL);
         }
     }
 

@@ -1,12 +1,12 @@
-//! The receiving end of a link's connection: it admits the peer, hands its messages to handlers,
+//! The receiving end of a link's connection. It admits the peer, delivers the peer's messages to handlers,
 //! and acknowledges them.
 
-use super::inbound::{AnswerBox, ConnectionPlace, Inbound, own_deadline};
+use super::inbound::{AnswerBox, Inbound, InboundConnection, to_relative_deadline};
 use crate::handlers::Payload;
 use crate::metrics::up;
 use crate::peer_link::LinkNode;
 use crate::peer_link::buffers::WriteBuffer;
-use crate::peer_link::connection::{DELAY, LinkEnd, MAX_SILENCES, SILENT};
+use crate::peer_link::connection::{ACK_DELAY, KEEPALIVE_INTERVAL, LinkEnd, MAX_SILENCES};
 use crate::peer_link::{connection, large_messages};
 use crate::public_types::{LinkEvent, Sender};
 use crate::runtime::{Core, now};
@@ -32,16 +32,16 @@ use std::task::Context;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// The longest hello, in bytes.
+/// Maximum size of a hello, in bytes.
 const MAX_HELLO: usize = 1024;
 
-/// The time for which a peer that is not a known member waits, until an update about it arrives.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// How long a connection from an unknown peer waits for a membership update about that peer.
+const UNKNOWN_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A connection that is open, and counted for as long.
-struct Opened(Rc<Inbound>, Arc<Core>);
+/// A guard that counts a connection as open until it is dropped.
+struct OpenConnectionGuard(Rc<Inbound>, Arc<Core>);
 
-impl Opened {
+impl OpenConnectionGuard {
     fn new(inbound: Rc<Inbound>, node: Arc<Core>) -> Self {
         inbound.open.set(inbound.open.get() + 1);
         inbound.closed.set(None);
@@ -50,7 +50,7 @@ impl Opened {
     }
 }
 
-impl Drop for Opened {
+impl Drop for OpenConnectionGuard {
     fn drop(&mut self) {
         self.0.open.set(self.0.open.get() - 1);
         self.1.counters.links_open.fetch_sub(1, Relaxed);
@@ -71,7 +71,7 @@ pub(crate) async fn serve(
     stream.met_member(from, &hello.from).await?;
     let mut admitted = admit(node, stream.key().is_some(), &hello, from).await;
     if admitted.is_ok() && !permit.becomes_link() {
-        node.crowded.set(Some(now()));
+        node.last_refused_at_limit.set(Some(now()));
         admitted = Err(Refusal::Crowded);
     }
     let answer = admitted.as_ref().map(|(_, _, welcome)| welcome.clone()).map_err(Clone::clone);
@@ -103,23 +103,24 @@ pub(crate) async fn serve(
     };
     tokio::select! {
         biased;
-        // Its room is given back at once, or a peer that dials again and again would hold all of it.
+        // Release a replaced connection's permit immediately. Otherwise a peer that keeps redialling could
+        // hold all permits.
         () = inbound.replaced(&place) => Err(StreamError::Unserved),
         served = served => served,
     }
 }
 
-/// Admits a connection, and finds the state of its link.
+/// Admits a connection and looks up the state of its link.
 async fn admit(
     node: &LinkNode,
     sealed: bool,
     hello: &Hello,
     from: SocketAddr,
-) -> Result<(Opened, ConnectionPlace, Welcome), Refusal> {
+) -> Result<(OpenConnectionGuard, InboundConnection, Welcome), Refusal> {
     if node.view.borrow().local().id != hello.to {
         return Err(Refusal::NotMe);
     }
-    // A node has no link to itself.
+    // A node never dials itself.
     if hello.from == hello.to {
         return Err(Refusal::Stranger);
     }
@@ -133,10 +134,10 @@ async fn admit(
         return Err(Refusal::Removed);
     }
     if !there(&found) {
-        // An update about it may be on its way.
+        // An update about the peer may still be in flight.
         let mut views = node.view.follow();
         let known = async { while !there(&state(node)) && views.changed().await.is_ok() {} };
-        let _ = timeout(PATIENCE, known).await;
+        let _ = timeout(UNKNOWN_PEER_TIMEOUT, known).await;
         found = state(node);
     }
     let member = found.filter(|member| member.state.is_present()).ok_or(Refusal::Stranger)?;
@@ -144,7 +145,7 @@ async fn admit(
     let inbound = node.inbounds.of(&node.core, hello.from.clone(), proven).ok_or(Refusal::Crowded)?;
     let before = inbound.incoming.borrow().link();
     let lanes = inbound.incoming.borrow_mut().begin(hello).map_err(|_| Refusal::Overtaken)?;
-    inbound.taken_over.notify_waiters();
+    inbound.connection_replaced.notify_waiters();
     let welcome = Welcome { lanes, limits: Limits::of(&node.config) };
     if before != hello.link {
         *inbound.answers.borrow_mut() = AnswerBox::new(&node.core);
@@ -156,10 +157,10 @@ async fn admit(
     let can_pause = node.config.wire.has_version_2(member.versions);
     let reads_clock = node.exchanges_clocks(&member);
     let from = if proven { Sender::Member(hello.from.clone()) } else { Sender::Address(from) };
-    // The state of the link is kept from here on, although the welcome is not written yet.
+    // Count the connection as open before the welcome is written, so that the link's state cannot be evicted.
     Ok((
-        Opened::new(inbound, node.core.clone()),
-        ConnectionPlace {
+        OpenConnectionGuard::new(inbound, node.core.clone()),
+        InboundConnection {
             at: hello.place(),
             from,
             can_pause,
@@ -175,11 +176,11 @@ async fn admit(
 struct ReceivingEnd<'a> {
     node: &'a LinkNode,
     inbound: &'a Inbound,
-    place: &'a ConnectionPlace,
+    place: &'a InboundConnection,
     pong: Option<u64>,
-    /// Whether something has to be acknowledged at once.
+    /// Whether an acknowledgement must be sent immediately.
     ack_now: bool,
-    /// The time at which requests have to be acknowledged. Until then that can go along with their
+    /// Deadline for acknowledging requests. Until then, the acknowledgement waits to share a packet with the
     /// answers.
     ack_due: Option<Instant>,
 }
@@ -195,18 +196,19 @@ impl LinkEnd for ReceivingEnd<'_> {
                     self.inbound.incoming.borrow_mut().settle(lane, receipt);
                     can_wait = receipt == Receipt::Taken && matches!(what, MessageKind::Ask(..));
                 } else {
-                    // The welcome has told the peer what has arrived, so this is no retry.
+                    // This is a replay rather than a retry, because the welcome told the peer which messages
+                    // had arrived.
                     self.node.counters.drop(WireError::Replayed);
                 }
                 self.place.clear_trace();
                 if can_wait {
-                    self.ack_due.get_or_insert_with(|| Instant::now() + DELAY);
+                    self.ack_due.get_or_insert_with(|| Instant::now() + ACK_DELAY);
                 } else {
                     self.ack_now = true;
                 }
                 Ok(())
             }
-            // The answers may belong to another link by now.
+            // The answer queue may belong to a newer link.
             Frame::Answered(_) if !self.is_current() => Err(StreamError::Unserved),
             Frame::Answered(next) => Ok(self.inbound.answers.borrow().arrived(next)?),
             Frame::Ping(token) => {
@@ -231,7 +233,7 @@ impl LinkEnd for ReceivingEnd<'_> {
     }
 
     fn clock(&mut self, frame: ClockFrame<'_>) -> Result<(), StreamError> {
-        self.frame(own_deadline(self.node, frame)?)
+        self.frame(to_relative_deadline(self.node, frame)?)
     }
 
     fn fill(&mut self, out: &mut WriteBuffer, cx: &mut Context<'_>) -> Result<(), StreamError> {
@@ -245,8 +247,8 @@ impl LinkEnd for ReceivingEnd<'_> {
                 ClockFrame::Now(self.node.clock.read()).begin(0, out.frames());
             }
         }
-        // Pauses go ahead of acknowledgements, since the peer may send as much again as is
-        // acknowledged.
+        // Send pauses before acknowledgements, because each acknowledgement allows the peer to send more
+        // messages.
         self.inbound
             .paused
             .send_changes(&self.node.handlers, cx.waker(), |change| change.write(out.frames()));
@@ -280,8 +282,9 @@ impl LinkEnd for ReceivingEnd<'_> {
 
     fn silent(&mut self, silences: u32, _: &mut WriteBuffer) -> Result<(), StreamError> {
         let idle = self.inbound.answers.borrow().is_empty();
-        let crowded = self.node.crowded.get();
-        let wanted = crowded.is_some_and(|at| now().saturating_duration_since(at) <= SILENT);
+        let last_refused_at_limit = self.node.last_refused_at_limit.get();
+        let wanted =
+            last_refused_at_limit.is_some_and(|at| now().saturating_duration_since(at) <= KEEPALIVE_INTERVAL);
         if silences > MAX_SILENCES {
             return Err(StreamError::Timeout);
         }

@@ -1,8 +1,13 @@
-//! The bounded inbox of an actor, which it reads instead of its mailbox: actix's mailbox starves timers when it is full. It
-//! lies outside of the actor, so messages that wait in it survive a restart.
+//! Bounded actor inboxes.
 //!
-//! It has two priority classes, each with its own backpressure. Control comes first: acks, commands, and updates about this
-//! node itself. A command beyond the bound is refused. News is the rest; beyond its bounds the oldest item is dropped.
+//! Actors read an inbox instead of their actix mailbox, because a full mailbox starves timers. The inbox is
+//! stored outside the actor, so queued messages survive a restart.
+//!
+//! An inbox has two priority classes:
+//!
+//! - Control messages are handled first. They are acks, commands, and updates about this node. When the queue
+//!   is full, a new command is refused.
+//! - Updates (`news`) are all other messages. When the queue is full, the oldest update is dropped.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -20,32 +25,32 @@ use crate::metrics::InboxMetrics;
 use crate::public_types::SendError;
 use crate::supervisor::lock;
 
-/// The items that an actor takes in one turn, before other actors have theirs.
+/// Maximum number of items that an actor handles before it yields to other actors.
 pub(crate) const BATCH: usize = 64;
 
-/// The memory limit for the news of one inbox, in bytes.
-const MAX_NEWS_BYTES: usize = 8 << 20;
+/// Memory limit for the queued updates of one inbox, in bytes.
+const MAX_UPDATE_BYTES: usize = 8 << 20;
 
-/// The capacity that an empty queue keeps, in items. In a calm cluster one or two wait; the memory of a burst is given back,
-/// since a node has ten such queues.
+/// Capacity that an empty queue may keep, in items. A stable cluster queues only one or two items. Memory
+/// from a burst is released because a node has ten such queues.
 const IDLE_CAPACITY: usize = 4;
 
-/// The sender for the reply to a message. If it is dropped, the other side gets an error.
+/// The sender for the reply to a message. Dropping it gives the caller an error.
 pub(crate) type Reply<T> = oneshot::Sender<T>;
 
-/// A message whose kind has a name, in traces and fail points.
+/// A message whose kind has a name for use in traces and fail points.
 pub(crate) trait Named {
     /// The names of all kinds.
-    #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "tests go through all of them"))]
+    #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only tests iterate over all kinds"))]
     const KINDS: &'static [&'static str];
 
-    /// The name of this item's kind.
+    /// Returns the name of this item's kind.
     fn kind(&self) -> &'static str;
 }
 
-/// A message that can wait in an inbox.
+/// A message that can be queued in an inbox.
 pub(crate) trait Item: Named + 'static {
-    /// The memory that it holds beyond its own size, about, in bytes.
+    /// Returns the approximate heap memory that the item holds, in bytes.
     fn weight(&self) -> usize {
         0
     }
@@ -72,10 +77,11 @@ pub(crate) enum InboxRefusal {
 struct Queues<T> {
     control: VecDeque<T>,
     news: VecDeque<T>,
-    news_bytes: usize,
-    /// The one accusation against this node itself that matters: that of the highest incarnation.
+    update_bytes: usize,
+    /// The pending suspect or dead message about this node. Only the message with the highest incarnation is
+    /// kept.
     accusation: Option<(u32, T)>,
-    /// Whether the actor is to have a turn even if no item waits.
+    /// Whether the actor should run even if the inbox is empty.
     nudged: bool,
     waker: Option<Waker>,
     closed: bool,
@@ -86,13 +92,13 @@ struct Queues<T> {
 pub(crate) struct Traffic {
     /// Items queued.
     pub(crate) offered: AtomicU64,
-    /// Items given to the actor.
+    /// Items passed to the actor.
     pub(crate) taken: AtomicU64,
-    /// News dropped to make room for newer.
+    /// Updates dropped in favour of newer updates.
     pub(crate) dropped: AtomicU64,
-    /// Items refused for want of room.
+    /// Items refused because the inbox was full.
     pub(crate) refused: AtomicU64,
-    /// Accusations that gave way to one of a higher incarnation.
+    /// Suspect or dead messages about this node that were superseded.
     pub(crate) coalesced: AtomicU64,
 }
 
@@ -100,30 +106,31 @@ pub(crate) struct Traffic {
 pub(crate) struct Inbox<T> {
     queues: Mutex<Queues<T>>,
     max_control: usize,
-    max_news: usize,
+    max_updates: usize,
     pub(crate) traffic: Traffic,
 }
 
 impl<T: Item> Inbox<T> {
-    pub(crate) fn new(max_control: usize, max_news: usize) -> Arc<Self> {
+    pub(crate) fn new(max_control: usize, max_updates: usize) -> Arc<Self> {
         let queues = Queues {
             control: VecDeque::new(),
             news: VecDeque::new(),
-            news_bytes: 0,
+            update_bytes: 0,
             accusation: None,
             nudged: false,
             waker: None,
             closed: false,
         };
-        Arc::new(Self { queues: Mutex::new(queues), max_control, max_news, traffic: Traffic::default() })
+        Arc::new(Self { queues: Mutex::new(queues), max_control, max_updates, traffic: Traffic::default() })
     }
 
-    /// Queues control. A refused item is dropped, and with it its [`Reply`].
+    /// Queues a control message. A refused item is dropped together with its [`Reply`].
     pub(crate) fn command(&self, item: T) -> Result<(), InboxRefusal> {
         self.control(item, self.max_control)
     }
 
-    /// Queues control without a bound. This is for items that only this process can cause, so no peer can multiply them.
+    /// Queues a control message, ignoring the limit. Use this only for items that originate in this process,
+    /// so that peers cannot flood the inbox.
     pub(crate) fn insist(&self, item: T) -> Result<(), InboxRefusal> {
         self.control(item, usize::MAX)
     }
@@ -143,20 +150,20 @@ impl<T: Item> Inbox<T> {
         Ok(())
     }
 
-    /// Queues news. Returns true if older news was dropped for it.
+    /// Queues an update. Returns true if older updates were dropped to make space.
     pub(crate) fn news(&self, item: T) -> bool {
         let mut queues = lock(&self.queues);
         if queues.closed {
             return false;
         }
-        queues.news_bytes += item.weight();
+        queues.update_bytes += item.weight();
         queues.news.push_back(item);
         let mut old = Vec::new();
-        while queues.news.len() > self.max_news
-            || (queues.news_bytes > MAX_NEWS_BYTES && queues.news.len() > 1)
+        while queues.news.len() > self.max_updates
+            || (queues.update_bytes > MAX_UPDATE_BYTES && queues.news.len() > 1)
         {
             let Some(oldest) = queues.news.pop_front() else { break };
-            queues.news_bytes -= oldest.weight();
+            queues.update_bytes -= oldest.weight();
             old.push(oldest);
         }
         self.wake(queues);
@@ -164,7 +171,8 @@ impl<T: Item> Inbox<T> {
         !old.is_empty()
     }
 
-    /// Queues an accusation against this node itself. Of several, only the one with the highest incarnation is kept.
+    /// Queues a suspect or dead message about this node. Only the message with the highest incarnation is
+    /// kept.
     pub(crate) fn accusation(&self, incarnation: u32, item: T) {
         let mut queues = lock(&self.queues);
         if queues.closed {
@@ -186,7 +194,7 @@ impl<T: Item> Inbox<T> {
         }
     }
 
-    /// Gives the actor a turn without an item.
+    /// Wakes the actor without queueing an item.
     pub(crate) fn nudge(&self) {
         let mut queues = lock(&self.queues);
         queues.nudged = true;
@@ -197,14 +205,15 @@ impl<T: Item> Inbox<T> {
         }
     }
 
-    /// The next item, in the order accusation, control, news.
+    /// Takes the next item. A suspect or dead message about this node comes first, then control messages,
+    /// then updates.
     pub(crate) fn take(&self) -> Option<T> {
         let mut queues = lock(&self.queues);
         queues.nudged = false;
         let accusation = queues.accusation.take().map(|(_, item)| item);
         let item = accusation.or_else(|| next(&mut queues.control)).or_else(|| {
             let item = next(&mut queues.news)?;
-            queues.news_bytes -= item.weight();
+            queues.update_bytes -= item.weight();
             Some(item)
         });
         drop(queues);
@@ -214,7 +223,7 @@ impl<T: Item> Inbox<T> {
         item
     }
 
-    /// Takes control that cannot wait for its turn: each item that is `wanted`, whatever waits before it.
+    /// Takes all control messages that match `wanted`, regardless of their position in the queue.
     pub(crate) fn take_early(&self, wanted: impl Fn(&T) -> bool) -> VecDeque<T> {
         let mut queues = lock(&self.queues);
         if !queues.control.iter().any(&wanted) {
@@ -228,7 +237,7 @@ impl<T: Item> Inbox<T> {
         early
     }
 
-    /// Closes the inbox and drops all items, so that callers which wait for a reply get an error.
+    /// Closes the inbox and drops all items, so that callers waiting for a reply get an error.
     pub(crate) fn close(&self) {
         let mut queues = lock(&self.queues);
         queues.closed = true;
@@ -238,7 +247,7 @@ impl<T: Item> Inbox<T> {
         drop(rest);
     }
 
-    /// The counters, and the number of waiting items.
+    /// Returns the counters and the number of queued items.
     pub(crate) fn metrics(&self) -> InboxMetrics {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         InboxMetrics {
@@ -251,7 +260,7 @@ impl<T: Item> Inbox<T> {
         }
     }
 
-    /// The number of waiting items.
+    /// Returns the number of queued items.
     pub(crate) fn len(&self) -> usize {
         let queues = lock(&self.queues);
         queues.control.len() + queues.news.len() + usize::from(queues.accusation.is_some())
@@ -277,7 +286,7 @@ impl<T: Item> Inbox<T> {
     }
 }
 
-/// Stores a waker. Mostly it is the one that is there, and nothing is cloned.
+/// Stores a waker, and avoids the clone if the same waker is already stored.
 pub(crate) fn keep_waker(place: &mut Option<Waker>, waker: &Waker) {
     match place {
         Some(known) => known.clone_from(waker),
@@ -285,7 +294,7 @@ pub(crate) fn keep_waker(place: &mut Option<Waker>, waker: &Waker) {
     }
 }
 
-/// The first item of a queue.
+/// Pops the first item, and releases the memory of a large queue that becomes empty.
 fn next<T>(queue: &mut VecDeque<T>) -> Option<T> {
     let item = queue.pop_front()?;
     if queue.is_empty() && queue.capacity() > IDLE_CAPACITY {
@@ -298,25 +307,25 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// The start of a turn: items wait, the inbox was nudged, or the timer is due.
+/// Starts an actor's turn. Sent when items are queued, the inbox is nudged, or the timer fires.
 pub(crate) struct Wakeup;
 
-/// The timer of an actor, for a turn without new items.
+/// A timer that wakes an actor without a new item.
 #[derive(Clone, Default)]
 pub(crate) struct Timer(Rc<Cell<Option<Instant>>>);
 
 impl Timer {
-    /// Sets the time of the next turn, or none.
+    /// Sets the time of the next wakeup. `None` cancels the timer.
     pub(crate) fn set(&self, due: Option<std::time::Instant>) {
         self.0.set(due.map(Instant::from_std));
     }
 }
 
-/// Another source of turns, such as a socket: it returns true when it is ready.
+/// An additional source of wakeups, such as a socket. Returns true when the source is ready.
 pub(crate) type ReadyCheck = Box<dyn FnMut(&mut Context<'_>) -> bool>;
 
-/// The turns of one actor, as a stream that never ends. It is the only future in the actor's context, since actix polls all
-/// of them whenever it polls one.
+/// The endless stream of wakeups for one actor. It is the only future in the actor's context, because actix
+/// polls all of a context's futures whenever it polls any.
 pub(crate) struct Wakeups<T> {
     inbox: Arc<Inbox<T>>,
     timer: Timer,
@@ -327,7 +336,7 @@ pub(crate) struct Wakeups<T> {
 }
 
 impl<T: Item> Wakeups<T> {
-    /// Turns for the items of `inbox`, at the times of `timer`, and when `other` is ready.
+    /// Creates a stream that yields when `inbox` has items, `timer` fires, or `other` is ready.
     pub(crate) fn new(inbox: Arc<Inbox<T>>, timer: Timer, other: Option<ReadyCheck>) -> Self {
         let sleep = Box::pin(tokio::time::sleep_until(Instant::now()));
         Self { inbox, timer, armed: None, sleep, other, had_turn: false }
@@ -343,7 +352,7 @@ impl<T: Item> Wakeups<T> {
             self.armed = Some(due);
             self.sleep.as_mut().reset(due);
         }
-        // The timer has a resolution of a millisecond, and may be due while the clock is not yet.
+        // The timer has millisecond resolution, and may fire before the clock reaches the deadline.
         self.sleep.as_mut().poll(cx).is_ready() && {
             self.armed = None;
             true
@@ -361,7 +370,7 @@ impl<T: Item> Stream for Wakeups<T> {
             return Poll::Pending;
         }
         if std::mem::take(&mut this.had_turn) {
-            // Other actors first.
+            // Yield to other actors between turns.
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
@@ -370,8 +379,8 @@ impl<T: Item> Stream for Wakeups<T> {
     }
 }
 
-/// Makes the enum of an actor's messages, each with its name in traces and fail points. The actor's
-/// inbox comes first.
+/// Defines the enum of an actor's messages. Each variant has a name for traces and fail points. The optional
+/// `=> field` after the type selects the actor's inbox in `Mailboxes`.
 macro_rules! messages {
     (
         $(#[$about:meta])* $type:ident $(=> $inbox:ident)?;
@@ -425,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_gives_the_accusation_first_then_control_then_news() {
+    fn inbox_yields_accusation_then_control_then_updates() {
         let inbox = Inbox::new(8, 8);
         inbox.news(item(1));
         inbox.command(item(2)).unwrap();
@@ -434,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_that_is_nudged_gives_one_turn_without_an_item() {
+    fn nudge_wakes_the_actor_once_without_an_item() {
         let inbox = Inbox::new(8, 8);
         inbox.nudge();
         assert!(inbox.is_ready(Waker::noop()));
@@ -443,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn inbox_drops_the_oldest_news_beyond_its_bound() {
+    fn full_inbox_drops_the_oldest_updates() {
         let inbox = Inbox::new(8, 3);
         let dropped: Vec<bool> = (0..5).map(|n| inbox.news(item(n))).collect();
         assert_eq!(dropped, [false, false, false, true, true]);
@@ -452,12 +461,12 @@ mod tests {
     }
 
     #[test]
-    fn inbox_news_is_bounded_in_bytes_too() {
+    fn queued_updates_are_bounded_in_bytes() {
         let inbox = Inbox::new(8, 1000);
         for _ in 0..20 {
             inbox.news(vec![0; 1 << 20]);
         }
-        assert_eq!(inbox.len(), MAX_NEWS_BYTES >> 20);
+        assert_eq!(inbox.len(), MAX_UPDATE_BYTES >> 20);
     }
 
     #[test]
@@ -475,7 +484,7 @@ mod tests {
         assert!(room(&inbox).0 <= IDLE_CAPACITY && room(&inbox).1 <= IDLE_CAPACITY, "{:?}", room(&inbox));
         inbox.news(item(1));
         assert_eq!(all(&inbox), [1]);
-        assert!(room(&inbox).1 > 0, "what a calm cluster needs stays");
+        assert!(room(&inbox).1 > 0, "a small capacity should be kept");
     }
 
     #[test]

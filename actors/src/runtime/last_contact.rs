@@ -1,4 +1,5 @@
-//! The last contact with other members: after a long silence they may have declared this node dead.
+//! Tracks the last contact with peers. After a long time without contact, peers may have declared this node
+//! dead.
 
 use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
@@ -14,11 +15,12 @@ use crate::supervisor::lock;
 /// The node's wall clock. It may be stepped in either direction at any time.
 pub(crate) type TimeOfDay = Box<dyn Fn() -> SystemTime + Send + Sync>;
 
-/// The last contact, by the node's clock and by the wall clock, which goes on while a host is suspended.
+/// The time of the last contact, by both the monotonic clock and the wall clock. The wall clock keeps running
+/// while the host is suspended.
 pub(crate) struct ContactClock {
     time_of_day: TimeOfDay,
     last: Mutex<(LastContact, Option<SystemTime>)>,
-    /// Whether others have reached this node since the last call of [`take_probed`](Self::take_probed).
+    /// Whether a peer has pinged this node since the last call to [`take_probed`](Self::take_probed).
     probed: AtomicBool,
 }
 
@@ -27,27 +29,28 @@ impl ContactClock {
         Self { time_of_day, last: Mutex::default(), probed: AtomicBool::new(false) }
     }
 
-    /// Records an answer to a message sent at `sent`. Returns how long there had been none, if that was long enough for the
-    /// others to declare this node dead.
+    /// Records an answer to a message sent at `sent`. Returns the time without contact if it was long enough
+    /// for peers to declare this node dead.
     pub(crate) fn answered(&self, sent: Instant, config: &Config, members: usize) -> Option<Duration> {
         let wall = (self.time_of_day)();
         let mut contact = lock(&self.last);
         contact.0.answered(sent, now(), config, members);
-        let silent = has_slept(contact.1, wall, config, members);
+        let silent = long_silence(contact.1, wall, config, members);
         if silent.is_some() {
             contact.0.doubt(now(), config, members);
         }
-        // Not the maximum of both: after a step backwards, that would hide every suspension until the clock has caught up.
+        // Do not keep the later of the two times. After a backward step, that would hide every suspension
+        // until the clock catches up.
         contact.1 = Some(wall);
         silent
     }
 
-    /// Records a ping that has reached this node at the address that it advertises.
+    /// Records that a ping reached this node at its advertised address.
     pub(crate) fn probed(&self) {
         self.probed.store(true, Relaxed);
     }
 
-    /// Whether there was such a ping since the last call.
+    /// Returns whether a ping reached the advertised address since the last call.
     pub(crate) fn take_probed(&self) -> bool {
         self.probed.swap(false, Relaxed)
     }
@@ -55,13 +58,14 @@ impl ContactClock {
     /// Returns true if the other members cannot have declared this node dead.
     pub(crate) fn is_recent(&self, config: &Config, members: usize) -> bool {
         let (contact, since) = *lock(&self.last);
-        has_slept(since, (self.time_of_day)(), config, members).is_none()
+        long_silence(since, (self.time_of_day)(), config, members).is_none()
             && contact.is_sure(now(), config, members)
     }
 }
 
-/// The time since the last contact by the wall clock, if the others may have declared this node dead since then.
-fn has_slept(
+/// Returns the wall-clock time since the last contact, if it is long enough for peers to have declared this
+/// node dead.
+fn long_silence(
     since: Option<SystemTime>,
     wall: SystemTime,
     config: &Config,

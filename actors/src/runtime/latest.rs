@@ -1,5 +1,7 @@
-//! A watch channel: the latest value, for any number of tasks that wait for changes. They wake in the order in which they
-//! began to wait, so that a test run can be repeated. With `tokio::sync::watch` that order is random.
+//! A watch channel with a deterministic wake order.
+//!
+//! Tasks wake in the order in which they started to wait, which makes test runs reproducible.
+//! `tokio::sync::watch` wakes tasks in random order.
 
 use std::sync::atomic::Ordering::{Acquire, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -7,7 +9,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
 use tokio::sync::Notify;
 
-/// The error of a follower whose [`Latest`] was dropped.
+/// The error that a [`Follower`] returns after its [`Latest`] was dropped.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gone;
 
@@ -24,7 +26,7 @@ impl<T> LatestState<T> {
     }
 }
 
-/// The sending side: a value, and the right to change it.
+/// The sending side, which holds and updates the value.
 pub(crate) struct Latest<T>(Arc<LatestState<T>>);
 
 impl<T> Latest<T> {
@@ -51,7 +53,7 @@ impl<T> Latest<T> {
         self.0.changed.notify_waiters();
     }
 
-    /// A follower that has seen the current value.
+    /// Creates a receiver for which the current value is marked as seen.
     pub(crate) fn follow(&self) -> Follower<T> {
         Follower { shared: self.0.clone(), seen: self.0.changes.load(Acquire) }
     }
@@ -75,19 +77,20 @@ impl<T> Follower<T> {
         self.shared.borrow()
     }
 
-    /// The value, which counts as seen.
+    /// Returns the value and marks it as seen.
     pub(crate) fn see(&mut self) -> RwLockReadGuard<'_, T> {
-        // Before the value: a change in between is then reported once too often, and not missed.
+        // Read the counter before the value, so that a concurrent change is reported twice rather than
+        // missed.
         self.seen = self.shared.changes.load(Acquire);
         self.shared.borrow()
     }
 
-    /// Waits for a value that was not seen yet, and marks it as seen.
+    /// Waits for an unseen value, and marks it as seen.
     pub(crate) async fn changed(&mut self) -> Result<(), Gone> {
         loop {
             let waits = self.shared.changed.notified();
             let mut waits = std::pin::pin!(waits);
-            // From here on no change is missed.
+            // Register before checking, so that no change is missed.
             waits.as_mut().enable();
             let changes = self.shared.changes.load(Acquire);
             if changes != self.seen {
@@ -101,10 +104,11 @@ impl<T> Follower<T> {
         }
     }
 
-    /// Waits until `is_so` is true for the value, whether that was seen or not.
-    pub(crate) async fn until(&mut self, mut is_so: impl FnMut(&T) -> bool) -> Result<(), Gone> {
+    /// Waits until the value satisfies the predicate. The current value is checked even if it is marked as
+    /// seen.
+    pub(crate) async fn until(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Result<(), Gone> {
         loop {
-            if is_so(&self.see()) {
+            if predicate(&self.see()) {
                 return Ok(());
             }
             self.changed().await?;
@@ -123,8 +127,8 @@ mod tests {
 
     use super::*;
 
-    /// The result of a future that is ready at once.
-    fn at_once<T>(what: impl Future<Output = T>) -> Option<T> {
+    /// Polls a future once, and returns its output if it is ready.
+    fn poll_once<T>(what: impl Future<Output = T>) -> Option<T> {
         match pin!(what).poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(done) => Some(done),
             Poll::Pending => None,
@@ -132,7 +136,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[allow(clippy::disallowed_methods, reason = "the tasks of a test")]
+    #[allow(clippy::disallowed_methods, reason = "test tasks")]
     async fn followers_wake_in_the_order_in_which_they_began_to_wait() {
         LocalSet::new()
             .run_until(async {
@@ -158,19 +162,19 @@ mod tests {
     async fn follower_sees_each_change_once_and_then_the_end() {
         let latest = Latest::new(1);
         let mut follower = latest.follow();
-        assert!(at_once(follower.changed()).is_none(), "it has seen that");
+        assert!(poll_once(follower.changed()).is_none(), "the initial value should be marked as seen");
         latest.replace(2);
-        assert!(at_once(follower.changed()).unwrap().is_ok());
+        assert!(poll_once(follower.changed()).unwrap().is_ok());
         assert_eq!(*follower.borrow(), 2);
-        assert!(at_once(follower.changed()).is_none());
+        assert!(poll_once(follower.changed()).is_none());
         latest.modify(|value| *value += 1);
         assert_eq!(*follower.see(), 3);
-        assert!(at_once(follower.changed()).is_none());
+        assert!(poll_once(follower.changed()).is_none());
         latest.replace(4);
         drop(latest);
-        assert!(at_once(follower.changed()).unwrap().is_ok());
-        assert!(at_once(follower.changed()).unwrap().is_err());
-        assert!(at_once(follower.until(|value| *value == 4)).unwrap().is_ok());
-        assert!(at_once(follower.until(|value| *value == 5)).unwrap().is_err());
+        assert!(poll_once(follower.changed()).unwrap().is_ok());
+        assert!(poll_once(follower.changed()).unwrap().is_err());
+        assert!(poll_once(follower.until(|value| *value == 4)).unwrap().is_ok());
+        assert!(poll_once(follower.until(|value| *value == 5)).unwrap().is_err());
     }
 }

@@ -1,6 +1,8 @@
-//! The node's log, with a rate limit: peers and strangers must not be able to flood it. Each kind of line ([`LogLine`]) is
-//! written at once, once for each of the first few subjects ([`LogLine::of`]), and then only counted for a minute. Text that
-//! comes from others is escaped and shortened.
+//! Rate-limited logging, which prevents peers and unknown senders from flooding the log.
+//!
+//! The first line of each kind ([`LogLine`]) is written immediately, or one line for each of the first few
+//! subjects ([`LogLine::of`]). Further lines are counted for a minute and then summarized. Text from
+//! untrusted sources is escaped and truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -32,118 +34,120 @@ use crate::runtime::clock::now;
 use crate::runtime::latest::Follower;
 use crate::supervisor::lock;
 
-/// The interval of the rate limit: each kind is written once in it.
+/// The interval of the rate limit. Most kinds of line are written once per interval.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The changes of members that are written in one interval: all, in any cluster that is not under attack.
-const CHANGES: u32 = 10_000;
+/// Maximum number of membership changes logged per interval. Only a cluster under attack reaches this limit.
+const MAX_CHANGE_LINES: u32 = 10_000;
 
-/// The commands about keys, labels and encryption that are written in one interval: those of several rotations in a row.
-const ORDERS: u32 = 20;
+/// Maximum number of key, label and encryption commands logged per interval. This covers several consecutive
+/// rotations.
+const MAX_COMMAND_LINES: u32 = 20;
 
-/// The length to which other texts from outside are cut, in characters.
-const TEXT: usize = 200;
+/// Maximum length of untrusted text other than names, in characters.
+const MAX_TEXT_LEN: usize = 200;
 
-/// Makes [`LogLine`] of the kinds without a value: the level of each, and its name in the summary at the end of an interval.
+/// Defines [`LogLine`] from a table. Each row has a variant, its level, and its description in the summary of
+/// suppressed lines.
 macro_rules! log_lines {
     ($( $line:ident $level:ident $summary:literal )*) => {
-        /// A kind of line, with a rate limit of its own.
+        /// A kind of log line. Each kind has its own rate limit.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum LogLine {
             /// A packet that was dropped.
             Packet(WireError),
-            /// A stream that was dropped for its content.
+            /// A stream that was dropped because of invalid content.
             Stream(WireError),
-            /// An actor or, by any other name, a task that panicked.
+            /// A panic in the named actor. Names that are not in [`PANICKING`] count as tasks.
             Panicked(&'static str),
             $( $line, )*
         }
 
-        /// The kinds without a value, each with its level and its name in the summary.
+        /// The variants without a field, with their levels and summary descriptions.
         const PLAIN: &[(LogLine, Level, &str)] = &[$( (LogLine::$line, Level::$level, $summary), )*];
     };
 }
 
 log_lines! {
-    Change INFO "changes of members"
-    FormerRun DEBUG "packets for this node before its last start"
-    NotOpened INFO "packets that did not open just after the start"
-    Suspected INFO "suspicions of this node, which it has refuted"
-    HeldDead WARN "words that this node is dead, which it has refuted"
-    Silent WARN "times that nobody had answered this node for long"
-    Conflict WARN "claims of the name of a member"
-    Refused WARN "states of peers that were refused"
-    RefusedBy WARN "peers that refuse this node for its key or its label"
-    OtherKey WARN "changes to the key of the configuration"
-    NoExchange DEBUG "exchanges of states that failed"
-    StreamTimeout DEBUG "streams that took too long"
-    StreamBroken DEBUG "streams that broke"
-    StreamEnded DEBUG "streams that ended before all was said"
+    Change INFO "membership changes"
+    FormerRun DEBUG "packets addressed to a previous instance of this node"
+    NotOpened INFO "packets that could not be decrypted shortly after startup"
+    Suspected INFO "suspicions of this node (refuted)"
+    HeldDead WARN "reports that this node is dead (refuted)"
+    Silent WARN "long periods without contact with any peer"
+    Conflict WARN "node name conflicts"
+    Refused WARN "refused joins and push/pulls"
+    RefusedBy WARN "peers that refuse this node's key or label"
+    OtherKey WARN "switches to another installed key"
+    NoExchange DEBUG "failed push/pulls"
+    StreamTimeout DEBUG "stream timeouts"
+    StreamBroken DEBUG "stream I/O errors"
+    StreamEnded DEBUG "streams closed prematurely by the peer"
     NoTls WARN "streams without TLS"
-    TlsCertificate WARN "streams with certificates that are not accepted"
-    TlsAlert WARN "streams that the other side ended with a TLS alert"
-    TlsCut DEBUG "streams that ended without TLS's farewell"
-    TlsBroken WARN "streams whose TLS is broken"
-    LinkLost DEBUG "connections of links that have ended"
-    StreamUnserved DEBUG "streams that the node had no time for"
-    TooManyStreams WARN "streams for which there was no room"
-    TooManyOfSource WARN "streams beyond those that one address may have"
-    WouldBlock DEBUG "packets that the network did not take"
-    NotSent WARN "packets that could not be sent"
-    NotRead WARN "errors on reading datagrams"
-    NotAccepted WARN "errors on accepting streams"
-    InboxFull WARN "messages that found their inbox full"
-    Pruned WARN "broadcasts that had to make room"
-    NoRoom WARN "messages that no packet has room for"
-    Lagged WARN "events that a subscriber missed"
-    HandlerBusy WARN "messages that a handler missed"
-    HandlerBlocks WARN "blocked threads of actors that handle messages"
-    HandlerPanicked WARN "panics of actors that handle messages"
-    TraceHookPanicked WARN "panics of the trace hook"
+    TlsCertificate WARN "streams with a rejected certificate"
+    TlsAlert WARN "streams closed by the peer with a TLS alert"
+    TlsCut DEBUG "streams closed without TLS close_notify"
+    TlsBroken WARN "streams with TLS errors"
+    LinkLost DEBUG "failed or closed link connections"
+    StreamUnserved DEBUG "streams that this node could not serve"
+    TooManyStreams WARN "streams over the max_streams limit"
+    TooManyOfSource WARN "streams over the max_streams_per_source limit"
+    WouldBlock DEBUG "packets dropped because the send buffer was full"
+    NotSent WARN "packet send errors"
+    NotRead WARN "packet receive errors"
+    NotAccepted WARN "stream accept errors"
+    InboxFull WARN "messages dropped because an inbox was full"
+    Pruned WARN "broadcasts dropped because the gossip queue was full"
+    NoRoom WARN "messages too large for a packet"
+    Lagged WARN "events dropped for slow subscribers"
+    HandlerBusy WARN "messages dropped for slow handlers"
+    HandlerBlocks WARN "blocked handler threads"
+    HandlerPanicked WARN "message handler panics"
+    TraceHookPanicked WARN "trace hook panics"
     InvalidTrace WARN "invalid trace contexts"
-    Undecodable WARN "messages that their handler cannot read"
-    BroadcastRefused WARN "broadcasts that members have not taken"
-    RecipientLost WARN "messages to Recipients of peers that were lost"
-    Unread WARN "messages that a peer cannot read"
-    TypesDiffer WARN "types of messages that differ between two nodes"
-    TypesChanged WARN "types of messages in two versions"
-    Unanswered WARN "questions that the application did not answer"
-    Unshared WARN "shared states without room"
-    NotHandedOver WARN "shared values that no member has taken over"
-    MapRefused WARN "batches of writes to shared values that this node refused"
-    MapNotTaken WARN "batches of writes to shared values that holders refused"
+    Undecodable WARN "messages that could not be decoded"
+    BroadcastRefused WARN "broadcasts refused by members"
+    RecipientLost WARN "lost messages to remote Recipients"
+    Unread WARN "messages that a peer could not decode"
+    TypesDiffer WARN "incompatible message types"
+    TypesChanged WARN "message types whose version differs on a peer"
+    Unanswered WARN "callbacks that the application did not answer"
+    Unshared WARN "shared states over the size limit"
+    NotHandedOver WARN "shared values whose handoff was not confirmed"
+    MapRefused WARN "write batches for shared values refused by this node"
+    MapNotTaken WARN "write batches for shared values refused by holders"
     MapDiffers WARN "shared values whose copies differ"
     MapNotPulled WARN "failed pulls of shared values"
     MapNearlyFull WARN "shared values that are nearly full"
-    MapClock WARN "wrong clocks on holders of shared values"
+    MapClock WARN "clock problems on holders of shared values"
     MapOutdated WARN "shared values with outdated entries from a file"
     MapNotSaved WARN "shared values that could not be saved"
     MapKeys WARN "keys of shared values without a stable encoding"
-    Vetoed INFO "newcomers that the application did not let in"
-    SourceFailed WARN "sources of seeds that failed"
-    SourceLate WARN "sources of seeds that did not answer in time"
-    SourcePanicked WARN "sources of seeds that panicked"
-    SourceSilent WARN "sources of seeds that block their thread"
-    TooManySeeds WARN "sources with too many seeds"
-    NoSeeds WARN "sources without seeds"
-    NoneJoined WARN "sources of whose seeds none was joined"
-    SeedNotJoined DEBUG "seeds that were not joined"
-    OnlyOneself WARN "sources that know this node alone"
-    LeftAlone WARN "times that this node was left alone"
-    Found INFO "missing ones that were found"
-    NotKept WARN "writes of the rejoin file that failed"
-    KeptLate WARN "writes of the rejoin file that took too long"
-    UdpLost WARN "members that answered over a stream only"
-    Elsewhere WARN "messages in a member's name from elsewhere"
-    Stalled WARN "handlers that hung"
-    Order INFO "orders about keys, labels or seals"
+    Vetoed INFO "joining nodes rejected by the application"
+    SourceFailed WARN "seed source failures"
+    SourceLate WARN "seed source timeouts"
+    SourcePanicked WARN "seed source panics"
+    SourceSilent WARN "seed sources that block their thread"
+    TooManySeeds WARN "seed sources with too many seeds"
+    NoSeeds WARN "seed sources with no seeds"
+    NoneJoined WARN "seed sources with no joinable seed"
+    SeedNotJoined DEBUG "failed attempts to join a seed"
+    OnlyOneself WARN "seed sources that list only this node"
+    LeftAlone WARN "losses of all peers"
+    Found INFO "reconnections to missing members"
+    NotKept WARN "failed writes of the rejoin file"
+    KeptLate WARN "slow writes of the rejoin file"
+    UdpLost WARN "members that answer pings only over TCP"
+    Elsewhere WARN "messages from an unverified address for a member"
+    Stalled WARN "stalled handlers"
+    Order INFO "key, label and encryption commands"
     AllRestarted ERROR "restarts of all actors"
-    Address INFO "changes of this node's own address"
-    Unreachable WARN "times that nobody reached this node"
-    Reachable INFO "times that this node was reached again"
+    Address INFO "changes of this node's advertised address"
+    Unreachable WARN "reports that this node is unreachable"
+    Reachable INFO "reports that this node is reachable again"
 }
 
-/// The actors whose panics are counted separately. The last entry stands for all others, and for tasks.
+/// The actors whose panics are rate-limited separately. The last entry covers all other actors and tasks.
 const PANICKING: [&str; 8] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, NODE, "a task"];
 
 const STREAM: usize = WireError::ALL.len();
@@ -164,23 +168,24 @@ impl LogLine {
         }
     }
 
-    /// The rate limit: the lines in one interval.
+    /// Returns the maximum number of lines per interval.
     fn limit(self) -> u32 {
         match self {
-            Self::Change => CHANGES,
-            // Commands need the key, so strangers cannot cause them.
-            Self::Order => ORDERS,
+            Self::Change => MAX_CHANGE_LINES,
+            // Commands require the key, so unknown senders cannot trigger these lines.
+            Self::Order => MAX_COMMAND_LINES,
             _ => 1,
         }
     }
 
-    /// The line about one subject. It has a limit of its own, so it is written even after lines about others.
+    /// Attaches a subject. Each subject is rate-limited separately, so lines about other subjects do not
+    /// suppress this line.
     pub(crate) fn of(self, who: Subject) -> About {
         About { line: self, who: Some(who) }
     }
 }
 
-/// A kind of line, and the subject of this one.
+/// A kind of log line with an optional subject.
 pub(crate) struct About {
     line: LogLine,
     who: Option<Subject>,
@@ -192,12 +197,12 @@ impl From<LogLine> for About {
     }
 }
 
-/// The level and the name of a kind of line, by its number.
+/// Returns the level and summary description of the line kind with this index.
 fn summary(index: usize) -> (Level, String) {
     match index {
         0..STREAM => (Level::WARN, format!("packets dropped: {}", WireError::ALL[index])),
         STREAM..PANICKED => (Level::WARN, format!("streams dropped: {}", WireError::ALL[index - STREAM])),
-        PANICKED..OTHERS => (Level::ERROR, format!("panics of {}", PANICKING[index - PANICKED])),
+        PANICKED..OTHERS => (Level::ERROR, format!("panics in {}", PANICKING[index - PANICKED])),
         _ => {
             let (_, level, text) = PLAIN[(index - OTHERS).min(PLAIN.len() - 1)];
             (level, text.to_owned())
@@ -205,26 +210,27 @@ fn summary(index: usize) -> (Level, String) {
     }
 }
 
-/// The lines of the current interval.
+/// The rate limit state for the current interval.
 struct LogState {
     throttle: LogRateLimit<LINES>,
-    /// The subjects, by the number of the line.
+    /// The subjects of each line kind, by the kind's index.
     subjects: BTreeMap<usize, Subjects>,
 }
 
 impl LogState {
-    /// Begins the next interval of a line. Returns the subjects for which it was left out.
+    /// Starts the next interval for a line kind. Returns the formatted list of subjects whose lines were
+    /// suppressed.
     fn begin(&mut self, index: usize, view: &View) -> String {
         self.subjects.get_mut(&index).map(|subjects| subjects.begin(view)).unwrap_or_default()
     }
 }
 
-/// The node's log.
+/// The node's rate-limited log.
 pub(crate) struct Logs {
     node: Name,
     view: Follower<View>,
     state: Mutex<LogState>,
-    /// A notice that a summary is due at the end of the interval.
+    /// Notified when a summary becomes due at the end of the interval.
     wake: Notify,
     left_out: AtomicU64,
 }
@@ -241,17 +247,18 @@ impl Logs {
         }
     }
 
-    /// The name of this node.
+    /// Returns this node's name, escaped for logging.
     pub(crate) fn node(&self) -> Shown<'_> {
         name(&self.node)
     }
 
-    /// The number of lines that were only counted.
+    /// Returns the total number of suppressed lines.
     pub(crate) fn left_out(&self) -> u64 {
         self.left_out.load(Relaxed)
     }
 
-    /// Applies the rate limit. Returns true if a line may be written now; if not, it is counted.
+    /// Applies the rate limit. Returns true if the line may be written. Otherwise, counts the line as
+    /// suppressed.
     pub(crate) fn may_write(&self, about: impl Into<About>) -> bool {
         let About { line, who } = about.into();
         let (index, now) = (line.index(), now());
@@ -264,7 +271,7 @@ impl Logs {
         let limit = match &who {
             None => line.limit(),
             Some(who) if state.subjects.get(&index).is_some_and(|subjects| subjects.is_done(who)) => 0,
-            Some(_) => subjects::EACH,
+            Some(_) => subjects::MAX_LINES_PER_INTERVAL,
         };
         let left_out = state.throttle.say(index, limit, now);
         if let Some(who) = who {
@@ -288,19 +295,19 @@ impl Logs {
         }
     }
 
-    /// The name of the member at the address of a subject, if it is known.
+    /// Returns the name of the member that a subject refers to, if known.
     pub(crate) fn member(&self, who: &Subject) -> Option<DisplayValue<String>> {
         who.member(&self.view.borrow()).map(|member| display(name(member.name()).to_string()))
     }
 
     /// Writes the summary of an interval.
-    fn write_summary(&self, index: usize, left_out: u64, whom: &str) {
+    fn write_summary(&self, index: usize, left_out: u64, subject_list: &str) {
         let (level, what) = summary(index);
         let (node, seconds) = (self.node(), INTERVAL.as_secs());
-        // The macros of tracing need the level at compile time.
+        // The `tracing` macros require a constant level.
         macro_rules! summarize {
             ($level:ident) => {
-                tracing::$level!(name: LogCause::Summary.event_name(), %node, left_out, "and {left_out} more like it in the last {seconds} s: {what}{whom}")
+                tracing::$level!(name: LogCause::Summary.event_name(), %node, left_out, "suppressed {left_out} similar log lines in the last {seconds} s: {what}{subject_list}")
             };
         }
         match level {
@@ -311,24 +318,24 @@ impl Logs {
         }
     }
 
-    /// Writes the summaries of the lines that `next` returns, each with the number of those left out.
+    /// Writes a summary for each line kind and suppressed count that `next` returns.
     fn write_summaries(&self, next: impl Fn(&mut LogRateLimit<LINES>) -> Option<(usize, u64)>) {
         loop {
             let mut state = lock(&self.state);
             let Some((index, left_out)) = next(&mut state.throttle) else { return };
-            let whom = state.begin(index, &self.view.borrow());
+            let subject_list = state.begin(index, &self.view.borrow());
             drop(state);
-            self.write_summary(index, left_out, &whom);
+            self.write_summary(index, left_out, &subject_list);
         }
     }
 
-    /// Writes the summaries that are still due when the node ends.
+    /// Writes the pending summaries when the node stops.
     pub(crate) fn write_last_summaries(&self) {
         self.write_summaries(LogRateLimit::last_words);
     }
 }
 
-/// Writes a summary at the end of each interval in which lines were left out, and sleeps in between.
+/// Runs the task that writes a summary after each interval in which lines were suppressed.
 pub(crate) async fn summarize(logs: Arc<Logs>) {
     loop {
         logs.write_summaries(|throttle| throttle.left_out(now()));
@@ -360,7 +367,7 @@ macro_rules! log {
 }
 pub(crate) use log;
 
-/// A node's name and instance as in [`NodeId`]'s own format, but escaped and shortened.
+/// Formats a [`NodeId`] as its `Display` implementation does, but with the name escaped and truncated.
 pub(crate) fn node(id: &NodeId) -> impl Display + '_ {
     struct ShownId<'a>(&'a NodeId);
     impl Display for ShownId<'_> {
@@ -371,18 +378,18 @@ pub(crate) fn node(id: &NodeId) -> impl Display + '_ {
     ShownId(id)
 }
 
-/// The first few of some names.
+/// Formats the first few names of a list.
 pub(crate) fn names(names: &[Name]) -> impl Display + '_ {
-    /// The number of names in a line.
-    const SHOWN: usize = 5;
+    /// Maximum number of names per line.
+    const MAX_NAMES: usize = 5;
     struct Names<'a>(&'a [Name]);
     impl Display for Names<'_> {
         fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             f.write_char('[')?;
-            for (i, each) in self.0.iter().take(SHOWN).enumerate() {
+            for (i, each) in self.0.iter().take(MAX_NAMES).enumerate() {
                 write!(f, "{}{}", if i == 0 { "" } else { ", " }, name(each))?;
             }
-            match self.0.len().saturating_sub(SHOWN) {
+            match self.0.len().saturating_sub(MAX_NAMES) {
                 0 => f.write_char(']'),
                 more => write!(f, ", and {more} more]"),
             }
@@ -391,7 +398,7 @@ pub(crate) fn names(names: &[Name]) -> impl Display + '_ {
     Names(names)
 }
 
-/// The difference between two records of a member: the parts that changed, and the size of the metadata.
+/// Describes the fields that differ between two records of a member. Metadata is described by its size.
 pub(crate) fn difference(before: &Member, after: &Member) -> impl Display {
     let mut parts = Vec::new();
     if before.addr != after.addr {
@@ -412,9 +419,9 @@ pub(crate) fn difference(before: &Member, after: &Member) -> impl Display {
     parts.join(", ")
 }
 
-/// A text that may come from outside, escaped and shortened.
+/// Escapes and truncates untrusted text.
 pub(crate) fn text(text: impl Display) -> impl Display {
-    Shown(&text.to_string(), TEXT).to_string()
+    Shown(&text.to_string(), MAX_TEXT_LEN).to_string()
 }
 
 #[cfg(test)]
@@ -430,13 +437,13 @@ mod tests {
         indices.sort_unstable();
         assert_eq!(indices, (0..LINES).collect::<Vec<_>>());
         assert_eq!(LogLine::Panicked("stream ping").index(), LogLine::Panicked("a task").index());
-        assert_eq!(summary(LogLine::UdpLost.index()).1, "members that answered over a stream only");
+        assert_eq!(summary(LogLine::UdpLost.index()).1, "members that answer pings only over TCP");
     }
 
     #[test]
-    fn log_text_from_others_is_escaped_and_cut() {
+    fn untrusted_text_is_escaped_and_truncated() {
         assert_eq!(name("a\u{202e}b\n\u{1b}[31m").to_string(), "a\\u{202e}b\\n\\u{1b}[31m");
-        assert_eq!(text("\0".repeat(1000)).to_string(), "\\0".repeat(TEXT) + "…");
+        assert_eq!(text("\0".repeat(1000)).to_string(), "\\0".repeat(MAX_TEXT_LEN) + "…");
         assert_eq!(node(&NodeId::new("größe", 0x1_2345)).to_string(), "größe#2345");
     }
 }

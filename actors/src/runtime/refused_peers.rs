@@ -1,4 +1,5 @@
-//! The peers whose packets and streams this node refuses, with the reasons: a short list for operators.
+//! A bounded list of the peers whose packets or streams this node has refused, with the reasons, for
+//! operators.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -10,28 +11,29 @@ use memberlist_protocol::util::text;
 use crate::runtime::{Subject, now};
 use crate::supervisor::lock;
 
-/// The most peers in the list. Beyond it, the one that was refused least often is removed.
-const MOST: usize = 64;
+/// Maximum number of peers in the list. At the limit, the peer with the fewest refusals is evicted.
+const MAX_PEERS: usize = 64;
 
-/// The time for which a refusal stays in the list.
-const LATELY: Duration = Duration::from_secs(3600);
+/// How long a peer stays in the list after its last refusal.
+const RETENTION: Duration = Duration::from_secs(3600);
 
-/// The shortest time between two updates of a reason, since one peer may be refused thousands of times
-/// a second.
-const EXPLAINED: Duration = Duration::from_secs(1);
+/// Minimum interval between updates of a peer's reason, because a peer may be refused thousands of times per
+/// second.
+const REASON_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A peer whose packets or streams this node has refused within the last hour
-/// ([`Cluster::refused_peers`](crate::Cluster::refused_peers)).
+/// A peer whose packets or streams this node has refused within the last hour.
+///
+/// Returned by [`Cluster::refused_peers`](crate::Cluster::refused_peers).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RefusedPeer {
-    /// Its host.
+    /// The peer's IP address.
     pub host: IpAddr,
-    /// Its port, unless only streams of it are known, each of which has another one.
+    /// The peer's port. `None` if only streams were refused, because each stream has a different source port.
     pub port: Option<u16>,
-    /// Its name, if it has sent one.
+    /// The peer's name, if the peer sent it.
     pub name: Option<String>,
-    /// The difference between its settings and those of this node, and what to check.
+    /// How the peer's settings differ from this node's settings, and what to check.
     pub why: String,
     /// The number of refusals.
     pub times: u64,
@@ -55,7 +57,7 @@ impl fmt::Display for RefusedPeer {
 struct Entry {
     who: Subject,
     peer: RefusedPeer,
-    explained: Instant,
+    reason_updated_at: Instant,
 }
 
 /// The list of refused peers.
@@ -63,7 +65,7 @@ struct Entry {
 pub(crate) struct RefusedPeers(Mutex<Vec<Entry>>);
 
 impl RefusedPeers {
-    /// Adds a refusal.
+    /// Records a refusal.
     pub(crate) fn note(&self, who: &Subject, why: impl FnOnce() -> String) {
         let (host, port, name) = match who {
             Subject::At(addr) => (addr.ip(), Some(addr.port()), None),
@@ -74,14 +76,14 @@ impl RefusedPeers {
         let now = now();
         let mut known = lock(&self.0);
         if let Some(entry) = known.iter_mut().find(|entry| entry.who == *who) {
-            if now.saturating_duration_since(entry.explained) >= EXPLAINED {
-                (entry.peer.why, entry.explained) = (why(), now);
+            if now.saturating_duration_since(entry.reason_updated_at) >= REASON_UPDATE_INTERVAL {
+                (entry.peer.why, entry.reason_updated_at) = (why(), now);
             }
             entry.peer.times += 1;
             entry.peer.last = now;
             return;
         }
-        if known.len() == MOST {
+        if known.len() == MAX_PEERS {
             let rarest =
                 known.iter().enumerate().min_by_key(|(_, entry)| (entry.peer.times, entry.peer.last));
             let rarest = rarest.map(|(place, _)| place);
@@ -89,21 +91,21 @@ impl RefusedPeers {
         }
         let name = name.map(str::to_owned);
         let peer = RefusedPeer { host, port, name, why: why(), times: 1, last: now };
-        known.push(Entry { who: who.clone(), peer, explained: now });
+        known.push(Entry { who: who.clone(), peer, reason_updated_at: now });
     }
 
-    /// The peers that were refused within the last hour, the one that was refused most often first.
+    /// Returns the peers that were refused within the last hour, most frequently refused first.
     pub(crate) fn list(&self) -> Vec<RefusedPeer> {
         let now = now();
         let mut known = lock(&self.0);
-        known.retain(|entry| now.saturating_duration_since(entry.peer.last) < LATELY);
+        known.retain(|entry| now.saturating_duration_since(entry.peer.last) < RETENTION);
         let mut peers: Vec<_> = known.iter().map(|entry| entry.peer.clone()).collect();
         drop(known);
         peers.sort_by_key(|peer| std::cmp::Reverse(peer.times));
         peers
     }
 
-    /// The peers that were refused within that time.
+    /// Returns the peers that were refused within the last `time`.
     pub(crate) fn lately(&self, time: Duration) -> Vec<Subject> {
         let now = now();
         let known = lock(&self.0);
@@ -122,12 +124,12 @@ mod tests {
     fn refused_peers_keep_the_most_frequent_ones_in_a_flood() {
         let peers = RefusedPeers::default();
         let own = Subject::Host(Ipv4Addr::new(10, 0, 0, 9).into());
-        (0..10).for_each(|_| peers.note(&own, || "its key is another one".to_owned()));
+        (0..10).for_each(|_| peers.note(&own, || "wrong key".to_owned()));
         for i in 0..10_000_u32 {
             peers.note(&Subject::Host(Ipv4Addr::from_bits(i).into()), String::new);
         }
         let listed = peers.list();
-        assert_eq!(listed.len(), MOST);
-        assert_eq!(listed[0].to_string(), "10.0.0.9, refused 10 times: its key is another one");
+        assert_eq!(listed.len(), MAX_PEERS);
+        assert_eq!(listed[0].to_string(), "10.0.0.9, refused 10 times: wrong key");
     }
 }

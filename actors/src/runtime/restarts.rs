@@ -1,7 +1,8 @@
-//! Restarts of the background tasks and helper actors of a node.
+//! Restarts a node's background tasks and helper actors after a panic.
 //!
-//! Unlike the node's main actors, these run on various threads and end at various times, so they are not children of
-//! its supervisor. They use its backoff, but never give up: membership works without them, so they must not stop the node.
+//! Unlike the node's main actors, they run on various threads and end at various times, so they are not
+//! children of the supervisor. They use the supervisor's backoff but are restarted without limit. Membership
+//! works without them, so their panics must not stop the node.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::metrics::actor_names::BACKGROUND;
 use crate::public_types::NodeEvent;
 use crate::supervisor::{CatchPanic, catch};
 
-/// The panics of one task or actor so far.
+/// The panic history and restart backoff of one task or actor.
 pub(crate) struct Restarts {
     core: Arc<Core>,
     name: &'static str,
@@ -68,7 +69,7 @@ impl Restarts {
         let (core, task, nth) = (&self.core, self.name, self.panics);
         core.counters.restarted(BACKGROUND);
         core.counters.drop(DropReason::Panicked);
-        // The application's log subscriber may be what has panicked.
+        // The panic may have come from the application's log subscriber.
         let _ = catch(|| {
             let panic = logs::text(&panic);
             log!(core, LogLine::Panicked(task), error, task, %panic, nth, "background task panicked; restarting it");
@@ -85,6 +86,6 @@ impl Restarts {
 pub(crate) async fn report_panic(core: Arc<Core>, task: &'static str, future: impl Future<Output = ()>) {
     if let Err(panic) = CatchPanic(Box::pin(future)).await {
         core.counters.drop(DropReason::Panicked);
-        log!(core, LogLine::Panicked(task), error, task, panic = %logs::text(panic), "a task panicked");
+        log!(core, LogLine::Panicked(task), error, task, panic = %logs::text(panic), "task panicked");
     }
 }

@@ -1,10 +1,12 @@
-//! Storage for the snapshot with which a node rejoins after a restart: its incarnation, and the members that it knew. The
-//! keys have a [file of their own](crate::ClusterBuilder::keyring_file).
+//! Storage for the rejoin file, a membership snapshot that lets a node rejoin its cluster after a restart.
 //!
-//! Without a snapshot a node needs a seed, starts with incarnation 1, and has to refute what the others know of its former
-//! instance. With one, it starts with a higher incarnation and tries the members that it knew, until it is not alone. The
-//! cost is one small file, written at most every [`Config::rejoin_interval`](crate::Config::rejoin_interval), when
-//! something in it has changed.
+//! The snapshot holds the node's incarnation and the members that the node knew. Keys are stored in a
+//! [separate file](crate::ClusterBuilder::keyring_file).
+//!
+//! Without a snapshot, a restarted node needs a seed, starts with incarnation 1, and must refute its peers'
+//! records of its previous instance. With a snapshot, the node starts with a higher incarnation and contacts
+//! the members that it knew until it has joined one. The cost is one small file, which is rewritten when its
+//! content changes, at most once per [`Config::rejoin_interval`](crate::Config::rejoin_interval).
 //!
 //! ```
 //! # let dir = std::env::temp_dir().join(format!("rejoin-{}", std::process::id()));
@@ -22,7 +24,7 @@
 //! };
 //! let node = start().await?;
 //! assert_eq!(node.view().local().incarnation, 1);
-//! # // A slow disk may take longer than a node that ends waits for it: here and after the last shutdown.
+//! # // Shutdown may stop waiting for a slow disk before the file is written, here and below.
 //! # while !file.exists() { actix::clock::sleep(std::time::Duration::from_millis(10)).await; }
 //! node.shutdown().await;
 //!
@@ -35,21 +37,21 @@
 //! # Ok::<_, Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! No problem with the file prevents a node from starting or running. Each of these is a warning in the log with the name
-//! of the file, and is counted as `memberlist_rejoin_failures`:
+//! A problem with the file never prevents a node from starting or running. Each of the following problems is
+//! logged as a warning with the file name, and counted in `memberlist_rejoin_failures`:
 //!
-//! | problem | reaction |
+//! | Problem | Behaviour |
 //! |---|---|
-//! | the file is incomplete, damaged, or of a later version | the node starts without it, and replaces it |
-//! | it cannot be read, or not within a second | the same |
-//! | it belongs to another node, or is no snapshot at all | the node starts without it, and writes nothing |
-//! | it has another label than the node | the node starts without it, and replaces it once it has joined others under its own label |
-//! | it is a directory, a device, a pipe or a socket | the node starts without it, leaves it as it is, and retries as for a failed write |
-//! | it is older than [`Config::dead_retention`](crate::Config::dead_retention) | the node uses the incarnation, but not the members: another cluster may have their addresses by now |
-//! | it cannot be written | the node retries, less and less often, down to once in a minute |
+//! | The file is incomplete, corrupt, or from a newer version | The node ignores the file and replaces it |
+//! | The file cannot be read within one second | The node ignores the file and replaces it |
+//! | The file belongs to another node, or is not a snapshot | The node ignores the file and never writes to it |
+//! | The file has a different cluster label | The node ignores the file, and replaces it after joining peers under its own label |
+//! | The path is a directory, device, pipe or socket | The node leaves the path untouched, and retries as for a failed write |
+//! | The file is older than [`Config::dead_retention`](crate::Config::dead_retention) | The node uses the incarnation but not the members, because another cluster may have reused their addresses |
+//! | The file cannot be written | The node retries with a backoff of up to one minute |
 //!
-//! After a [leave](crate::Cluster::leave) the file has the incarnation and no members: the node comes back only by a call
-//! of the program.
+//! After a [leave](crate::Cluster::leave), the file holds the incarnation but no members, so the node rejoins
+//! only when the application asks it to.
 
 use std::io;
 use std::path::PathBuf;
@@ -66,21 +68,23 @@ pub use file::FileStore;
 pub use memory::MemoryStore;
 pub(crate) use running::RunningStore;
 
-/// A store for one small record. Its methods are called on a thread of their own, one at a time, and may block.
+/// Storage for one small record.
+///
+/// The node calls the methods one at a time on a dedicated thread, so they may block.
 pub trait Store: Send + 'static {
-    /// The complete record that was saved last; `None` if there never was one.
+    /// Returns the most recently saved record in full, or `None` if no record has been saved.
     ///
     /// # Errors
-    /// Any error; the node starts without the record.
+    /// May return any error. The node then starts without the record.
     fn load(&mut self) -> io::Result<Option<Vec<u8>>>;
 
-    /// Replaces the record. A crash at any moment must leave either the old one or the new one.
+    /// Replaces the record atomically. A crash at any moment must leave either the old or the new record.
     ///
     /// # Errors
-    /// Any error; the node retries later.
+    /// May return any error. The node then retries later.
     fn save(&mut self, record: &[u8]) -> io::Result<()>;
 
-    /// The name of the store in the log. The builder calls this once.
+    /// Returns the name that identifies the store in log messages. The builder calls this method once.
     fn place(&self) -> String;
 }
 
@@ -99,8 +103,8 @@ impl StorePlace {
         Self::Thread { thread_name: "rejoin file", place: store.place(), store: Box::new(store) }
     }
 
-    /// The file of a persistent map. Performs no I/O: the first `load` takes the lock, which can take
-    /// two seconds, and `save` fails until a `load` has succeeded.
+    /// Creates the store for a persistent map's file, without performing I/O. The first `load` acquires the
+    /// lock, which can take two seconds. `save` fails until a `load` has succeeded.
     pub(crate) fn locked_file(path: PathBuf) -> Self {
         let store = locked::LockedFile::new(path);
         Self::Thread { thread_name: "shared map file", place: store.place(), store: Box::new(store) }

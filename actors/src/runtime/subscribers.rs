@@ -1,4 +1,4 @@
-//! The bounded queues of subscribers. A slow subscriber delays neither the node nor other subscribers.
+//! Bounded subscriber queues, which prevent a slow subscriber from delaying the node or other subscribers.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,10 +9,10 @@ use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use crate::public_types::Replay;
 use crate::supervisor::lock;
 
-/// The policy of a full queue.
+/// What a full queue does with a new item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Overflow {
-    /// Drop all waiting items and report that once: the subscriber gets a new snapshot.
+    /// Drop all queued items and report the loss once. The subscriber then gets a new snapshot.
     Restart,
     /// Refuse the newest item.
     Refuse,
@@ -49,7 +49,7 @@ impl<T> SubscriberQueue<T> {
         Arc::new(Self { waiting: Mutex::new(waiting), overflow })
     }
 
-    /// Adds an item of `bytes`. Returns true if there was room.
+    /// Adds an item whose size is `bytes`. Returns false if the queue was full.
     pub(crate) fn push(&self, item: T, bytes: usize) -> bool {
         let mut waiting = lock(&self.waiting);
         if waiting.closed {
@@ -67,20 +67,20 @@ impl<T> SubscriberQueue<T> {
         fits
     }
 
-    /// Adds the last item, for which there is always room.
+    /// Adds a final item, ignoring the limits, and closes the queue.
     fn push_last(&self, item: T) {
         lock(&self.waiting).items.push_over(item, 0);
         self.close();
     }
 
-    /// Closes the queue. The subscriber still gets the waiting items.
+    /// Closes the queue. The subscriber still receives the queued items.
     pub(crate) fn close(&self) {
         let mut waiting = lock(&self.waiting);
         waiting.closed = true;
         wake(waiting);
     }
 
-    /// Closes the queue, drops the waiting items, and returns their number.
+    /// Closes the queue, drops the queued items, and returns their number.
     pub(crate) fn abandon(&self) -> usize {
         let mut waiting = lock(&self.waiting);
         let items = waiting.items.take_all();
@@ -110,7 +110,7 @@ impl<T> SubscriberQueue<T> {
     }
 }
 
-/// Wakes the subscriber, without the lock.
+/// Releases the lock and then wakes the subscriber.
 fn wake<T>(mut waiting: MutexGuard<'_, SubscriberQueueState<T>>) {
     let waker = waiting.waker.take();
     drop(waiting);
@@ -119,10 +119,10 @@ fn wake<T>(mut waiting: MutexGuard<'_, SubscriberQueueState<T>>) {
     }
 }
 
-/// The queues of subscribers, by the numbers of their subscriptions.
+/// Subscriber queues with their subscription numbers.
 pub(crate) type Subscribers<T> = Vec<(u64, Arc<SubscriberQueue<T>>)>;
 
-/// Removes the subscriber of that number and drops the items that wait for it.
+/// Removes a subscription and drops its queued items.
 pub(crate) fn unsubscribe<T>(queues: &mut Subscribers<T>, number: u64) {
     for (_, queue) in queues.extract_if(.., |(n, _)| *n == number) {
         queue.abandon();
@@ -132,7 +132,8 @@ pub(crate) fn unsubscribe<T>(queues: &mut Subscribers<T>, number: u64) {
 /// A task that forwards events from a queue to a subscriber. It runs on the node's arbiter.
 pub(crate) type Pump = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A new subscription: the queue, and the task that empties it, unless the subscriber does so itself.
+/// A new subscription. `pump` is the task that drains the queue, unless the subscriber polls the queue
+/// directly.
 pub(crate) struct Subscribing<T> {
     pub(crate) number: u64,
     pub(crate) queue: Option<Arc<SubscriberQueue<T>>>,
@@ -141,7 +142,7 @@ pub(crate) struct Subscribing<T> {
 }
 
 impl<T> Drop for Subscribing<T> {
-    /// Closes a queue that was not added to the subscriptions, so that its subscriber does not wait for ever.
+    /// Closes a queue that was never registered, so that its subscriber does not wait forever.
     fn drop(&mut self) {
         if let Some(queue) = &self.queue {
             queue.close();
@@ -149,9 +150,10 @@ impl<T> Drop for Subscribing<T> {
     }
 }
 
-/// The subscribers to events about the node itself, or about its links; `None` once they are closed.
-/// Any part of the node publishes these events directly, since an actor in between may be the one that
-/// fails.
+/// Publishes node or link events to subscribers. Holds `None` once closed.
+///
+/// Every part of the node publishes these events directly, because an intermediate actor could be the actor
+/// whose failure is being reported.
 pub(crate) struct Publisher<T>(Mutex<Option<Subscribers<T>>>);
 
 impl<T> Default for Publisher<T> {
@@ -161,7 +163,7 @@ impl<T> Default for Publisher<T> {
 }
 
 impl<T: Clone> Publisher<T> {
-    /// Adds a subscriber. After the last event it gets only `last`.
+    /// Adds a subscriber. If the publisher is closed, the subscriber receives only `last`.
     pub(crate) fn add(&self, number: u64, queue: Arc<SubscriberQueue<T>>, last: Option<T>) {
         match &mut *lock(&self.0) {
             Some(queues) => {
@@ -172,17 +174,17 @@ impl<T: Clone> Publisher<T> {
         }
     }
 
-    /// Whether there is any subscriber.
     pub(crate) fn has_subscribers(&self) -> bool {
         lock(&self.0).as_ref().is_some_and(|queues| !queues.is_empty())
     }
 
-    /// Publishes an event. Returns true if all queues had room for it.
+    /// Publishes an event. Returns false if any queue was full.
     pub(crate) fn publish(&self, event: &T) -> bool {
         self.publish_sized(event, 0)
     }
 
-    /// The same for an event that takes so many bytes of a queue's memory.
+    /// Publishes an event that counts as `bytes` against each queue's memory limit. Returns false if any
+    /// queue was full.
     pub(crate) fn publish_sized(&self, event: &T, bytes: usize) -> bool {
         let mut queues = lock(&self.0);
         let Some(queues) = &mut *queues else { return true };
@@ -190,14 +192,14 @@ impl<T: Clone> Publisher<T> {
         queues.iter().fold(true, |all, (_, queue)| queue.push(event.clone(), bytes) && all)
     }
 
-    /// Ends the subscription of that number at once, if there is one.
+    /// Ends a subscription immediately, if it exists.
     pub(crate) fn remove(&self, number: u64) {
         if let Some(queues) = &mut *lock(&self.0) {
             unsubscribe(queues, number);
         }
     }
 
-    /// Publishes the last event, if there is one, and closes all queues.
+    /// Publishes a final event, if given, and closes all queues.
     pub(crate) fn close(&self, last: Option<T>) {
         for (_, queue) in lock(&self.0).take().into_iter().flatten() {
             end(&queue, last.clone());

@@ -1,4 +1,5 @@
-//! Tasks. They are boxed, so that a program does not compile the runtime's part once more for each type of messages.
+//! Boxed tasks. Boxing avoids monomorphizing the runtime's task code for each of the application's message
+//! types.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -10,7 +11,7 @@ pub(crate) type LocalTask = Pin<Box<dyn Future<Output = ()>>>;
 /// A task that may run on any thread.
 pub(crate) type SendTask = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Runs futures side by side.
+/// Runs futures concurrently, and returns their outputs in order.
 pub(crate) async fn join_all<T>(futures: impl IntoIterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut running: Vec<_> = futures.into_iter().map(|future| Some(Box::pin(future))).collect();
     let mut done: Vec<Option<T>> = running.iter().map(|_| None).collect();

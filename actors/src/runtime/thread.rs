@@ -1,4 +1,4 @@
-//! Threads with an actix system of their own. They go on when the program's system ends.
+//! Threads with their own actix system, which keep running after the application's system stops.
 
 use std::io;
 use std::thread::JoinHandle;
@@ -6,12 +6,13 @@ use std::thread::JoinHandle;
 use actix_rt::System;
 use tokio::runtime::Builder;
 
-/// Starts a thread that runs the future of `main`, and ends with it.
+/// Spawns a thread that runs the future returned by `main` to completion.
 pub(crate) fn start<F>(name: &str, main: impl FnOnce() -> F + Send + 'static) -> io::Result<JoinHandle<()>>
 where
     F: Future<Output = ()> + 'static,
 {
-    // Here, where a failure is an error and not a panic of the new thread.
+    // Build the runtime on this thread, so that a failure is returned as an error instead of panicking the
+    // new thread.
     let runtime = Builder::new_current_thread().enable_all().build()?;
     std::thread::Builder::new()
         .name(name.to_owned())

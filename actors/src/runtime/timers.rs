@@ -1,4 +1,5 @@
-//! Time limits for callers of a node, and for handlers. They work under an executor without timers, and while the node's thread is busy.
+//! Timeouts for a node's callers and handlers. They work on executors without timers, and while the node's
+//! thread is busy.
 
 use std::future::pending;
 use std::sync::Mutex;
@@ -15,36 +16,37 @@ use crate::supervisor::lock;
 /// The timers for the callers of a node.
 pub(crate) struct Timers {
     node: ThreadId,
-    others: Handle,
+    timer_runtime: Handle,
 }
 
 impl Timers {
-    /// The timers of the node that runs on this thread.
+    /// Creates the timers for the node that runs on the current thread.
     pub(crate) fn new() -> io::Result<Self> {
-        Ok(Self { node: thread::current().id(), others: started()? })
+        Ok(Self { node: thread::current().id(), timer_runtime: shared_runtime()? })
     }
 
-    /// `future` with a time limit.
+    /// Wraps `future` in a timeout that expires at `deadline`.
     pub(crate) fn timeout_at<F: Future>(&self, deadline: Instant, future: F) -> Timeout<F> {
-        // On the node's thread its own clock applies, which a test may have paused.
+        // On the node's thread, use that thread's clock, which a test may have paused.
         let is_node = thread::current().id() == self.node && Handle::try_current().is_ok();
-        let _others = (!is_node).then(|| self.others.enter());
+        let _entered = (!is_node).then(|| self.timer_runtime.enter());
         timeout_at(deadline, future)
     }
 
-    /// Runs a task on the timer thread until the result is dropped. It must never block.
+    /// Runs a task on the timer thread until the returned set is dropped. The task must never block.
     pub(crate) fn spawn(&self, task: SendTask) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
-        tasks.spawn_on(task, &self.others);
+        tasks.spawn_on(task, &self.timer_runtime);
         tasks
     }
 }
 
-/// The runtime of the one timer thread of the process. It never ends, since timers panic once their runtime has ended.
-fn started() -> io::Result<Handle> {
+/// Returns the runtime of the process-wide timer thread, starting the thread on first use. The thread never
+/// exits, because timers panic after their runtime has shut down.
+fn shared_runtime() -> io::Result<Handle> {
     static STARTED: Mutex<Option<Handle>> = Mutex::new(None);
-    let mut started = lock(&STARTED);
-    if let Some(handle) = &*started {
+    let mut shared_runtime = lock(&STARTED);
+    if let Some(handle) = &*shared_runtime {
         return Ok(handle.clone());
     }
     let runtime = Builder::new_current_thread().enable_time().build()?;
@@ -52,5 +54,5 @@ fn started() -> io::Result<Handle> {
     thread::Builder::new()
         .name("memberlist-timers".into())
         .spawn(move || runtime.block_on(pending::<()>()))?;
-    Ok(started.insert(handle).clone())
+    Ok(shared_runtime.insert(handle).clone())
 }

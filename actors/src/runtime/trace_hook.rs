@@ -55,7 +55,7 @@ impl Core {
 
     #[cold]
     fn log_hook_panic(&self, panic: &str) {
-        // The application's subscriber may be what has panicked.
+        // The panic may have come from the application's `tracing` subscriber.
         let _ = catch(|| {
             let panic = logs::text(panic);
             log!(self, LogLine::TraceHookPanicked, warn, %panic, "trace hook panicked; message is not traced");

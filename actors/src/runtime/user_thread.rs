@@ -1,4 +1,4 @@
-//! Threads for work that may block, hang or panic: code of the application, and access to disks.
+//! Dedicated threads for work that may block, hang or panic, such as application code and disk access.
 
 use std::io;
 use std::time::Duration;
@@ -7,26 +7,26 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::supervisor::catch;
 
-/// The reason why a job on such a thread gave no result.
+/// The reason why a job on a dedicated thread produced no result.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ThreadError {
     #[error("{0}")]
     Failed(#[from] io::Error),
-    #[error("no answer within {0:?}")]
+    #[error("timed out after {0:?}")]
     Late(Duration),
-    #[error("it panicked: {0}")]
+    #[error("panicked: {0}")]
     Panicked(String),
-    #[error("its thread has ended")]
+    #[error("worker thread has exited")]
     Gone,
 }
 
-/// The sender for a job's result. It also shows whether the caller still waits.
+/// The sender for a job's result. It also shows whether the caller is still waiting.
 pub(crate) type ResultSender<R> = oneshot::Sender<Result<R, ThreadError>>;
 
 type Job<T> = Box<dyn FnOnce(&mut T) + Send>;
 
-/// A value of the application on a thread of its own. While one job runs, one more may wait. When this is dropped, the thread
-/// ends after those two.
+/// An application value that lives on a dedicated thread. One job can be queued while another job runs. When
+/// this handle is dropped, the thread finishes both jobs and exits.
 pub(crate) struct UserThread<T>(mpsc::Sender<Job<T>>);
 
 impl<T: Send + 'static> UserThread<T> {
@@ -42,7 +42,7 @@ impl<T: Send + 'static> UserThread<T> {
         Ok(Self(jobs))
     }
 
-    /// Runs a job when it is its turn. It goes on if the caller does not wait any more.
+    /// Queues a job and waits for its result. Once queued, the job runs even if the caller stops waiting.
     pub(crate) async fn run<R: Send + 'static>(
         &self,
         job: impl FnOnce(&mut T, &mut ResultSender<R>) -> Result<R, ThreadError> + Send + 'static,
@@ -57,7 +57,7 @@ impl<T: Send + 'static> UserThread<T> {
     }
 }
 
-/// Runs one job on a thread of its own. It goes on if the caller does not wait any more.
+/// Runs one job on a new thread. The job continues even if the caller stops waiting.
 pub(crate) async fn on_own_thread<R: Send + 'static>(
     name: &str,
     job: impl FnOnce() -> R + Send + 'static,

@@ -1,4 +1,4 @@
-//! The answer to a peer's request, from its handler back to the peer.
+//! Carries the answer to a peer's request from the handler back to the peer.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use crate::public_types::{AskError, readable};
 use crate::supervisor::catch;
 
-/// The answer of a node that is still to come.
+/// A node and its pending answer.
 pub(crate) type PendingAnswer<'a, A> = (NodeId, Pin<Box<dyn Future<Output = A> + Send + 'a>>);
 
 /// Removes and returns the first answer that is ready.
@@ -33,21 +33,22 @@ pub(crate) fn poll_first<A>(
 /// The result of a handler, or the reason why there is none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum HandlerResult {
-    /// The handler's result, as bytes.
+    /// The handler's encoded result.
     Reply(Bytes),
     /// The handler has stopped or panicked.
     HandlerGone,
-    /// The result cannot be encoded, or is too large; the text says why.
+    /// The result cannot be encoded or is too large. The string gives the reason.
     Unfit(String),
 }
 
 impl HandlerResult {
-    /// A handler's result as bytes, if they are not more than `max`.
+    /// Encodes a handler's result, which must not exceed `max` bytes.
     pub(crate) fn encode<R: Serialize + DeserializeOwned + 'static>(result: R, max: usize) -> Self {
         let mut out = Vec::new();
-        // serde and `Drop` call the user's code.
+        // serde and `Drop` run application code, which may panic.
         let encoded = catch(|| {
-            // As a tuple, because `R` may also be a message, which is described to peers only after its first check.
+            // Check as a tuple, because `R` may also be a message type, which is described to peers only
+            // after its first check.
             let encoded = codec::encode_payload(&result, &mut out)
                 .and_then(|()| readable::check::<(R,)>(&out).map(drop));
             drop(result);
@@ -55,12 +56,12 @@ impl HandlerResult {
         });
         match encoded {
             Ok(Ok(())) if out.len() <= max => Self::Reply(out.into()),
-            Ok(Ok(())) => Self::Unfit(format!("the reply has {} bytes; at most {max} fit", out.len())),
+            Ok(Ok(())) => Self::Unfit(format!("reply too large: {} bytes (max {max})", out.len())),
             Ok(Err(why)) | Err(why) => Self::Unfit(why),
         }
     }
 
-    /// The kind and the bytes of the answer, as they are sent.
+    /// Returns the answer's kind and payload for the wire.
     pub(crate) fn split(self) -> (AnswerKind, Bytes) {
         match self {
             Self::Reply(bytes) => (AnswerKind::Reply, bytes),
@@ -70,7 +71,7 @@ impl HandlerResult {
     }
 }
 
-/// The answer as the sender of the request gets it.
+/// Converts a received answer into the result that the requester gets.
 pub(crate) fn decode(how: AnswerKind, payload: Bytes) -> Result<Bytes, AskError> {
     match how {
         AnswerKind::Reply => Ok(payload),
@@ -82,13 +83,12 @@ pub(crate) fn decode(how: AnswerKind, payload: Bytes) -> Result<Bytes, AskError>
     }
 }
 
-/// The receiver of handlers' answers, which sends them back to the peer. It is called from any
-/// thread, and does not block.
+/// Sends handlers' answers back to the peer. May be called from any thread, and must not block.
 pub(crate) trait AnswerSink: Send + Sync {
     fn answer(&self, question: u64, answered: HandlerResult);
 }
 
-/// The pending answer to one request. If it is dropped, the peer learns that the handler is gone.
+/// The pending answer to one request. Dropping it reports to the peer that the handler is gone.
 pub(crate) struct Answer {
     to: Option<Arc<dyn AnswerSink>>,
     question: u64,
@@ -105,8 +105,8 @@ impl Answer {
         }
     }
 
-    /// Drops the pending answer without sending one: the receipt tells the peer what became of its
-    /// request.
+    /// Drops the pending answer without sending anything. The receipt reports the request's outcome to the
+    /// peer.
     pub(crate) fn discard(mut self) {
         self.to = None;
     }

@@ -1,9 +1,10 @@
-//! The queue of users' messages that leave in datagrams. Messages for one node are put into shared
-//! packets right away: each is copied once, and none has memory of its own.
+//! The queue of user messages that are sent as datagrams.
 //!
-//! Backpressure: a node whose handlers are full says so, and is sent nothing for a few
-//! milliseconds. Then this queue fills, and its callers get an error. No ping waits behind it,
-//! however much users send.
+//! Messages for the same node are packed into shared packets as they are queued, so each message is copied
+//! once and needs no allocation.
+//!
+//! A node whose handler queues are full requests a pause, and is sent nothing for a few milliseconds. This
+//! queue then fills, and senders get an error. Pings bypass this queue, so user traffic never delays them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -20,19 +21,19 @@ use memberlist_protocol::wire::native::around_direct;
 use crate::public_types::SendError;
 use crate::runtime::inbox::keep_waker;
 
-/// The most messages that wait for one node.
-const NODE_MESSAGES: usize = 8192;
+/// Maximum number of queued messages per node.
+const MAX_MESSAGES_PER_NODE: usize = 8192;
 
-/// The most bytes that wait for one node.
-const NODE_BYTES: usize = 1 << 20;
+/// Maximum number of queued bytes per node.
+const MAX_BYTES_PER_NODE: usize = 1 << 20;
 
-/// The most bytes that wait in all.
+/// Maximum number of queued bytes for all nodes together.
 const MAX_BYTES: usize = 32 << 20;
 
-/// The most buffers that are kept to be used again.
-const SPARE: usize = 64;
+/// Maximum number of buffers kept for reuse.
+const MAX_SPARE_BUFFERS: usize = 64;
 
-/// Untyped bytes that are sent once their receiver has answered a ping.
+/// An untyped message that is sent once its recipient has answered a ping.
 pub(crate) struct UntypedDatagram {
     pub(crate) to: Target,
     pub(crate) bytes: Bytes,
@@ -42,9 +43,9 @@ pub(crate) struct UntypedDatagram {
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) addr: SocketAddr,
-    /// The node that is meant; `None` means any at that address.
+    /// The intended node. `None` means any node at the address.
     pub(crate) id: Option<NodeId>,
-    /// The instance that it is encrypted for, if it is known.
+    /// The instance for which the datagram is encrypted, if known.
     pub(crate) run: u64,
 }
 
@@ -54,7 +55,7 @@ pub(crate) struct DatagramPacket {
     pub(crate) parts: Bundler,
 }
 
-/// The packets that wait for one node.
+/// The queued packets for one node.
 #[derive(Default)]
 struct NodeQueue {
     packets: VecDeque<DatagramPacket>,
@@ -62,17 +63,17 @@ struct NodeQueue {
     bytes: usize,
 }
 
-/// The address and the instance that packets are for.
+/// The destination address and instance.
 type Key = (SocketAddr, u64);
 
 /// The packets for all nodes.
 #[derive(Default)]
 struct DatagramQueue {
-    /// The queues of nodes for which something waits.
+    /// The non-empty queues, by node.
     nodes: BTreeMap<Key, NodeQueue>,
-    /// Nodes whose packets may leave, in turn.
+    /// The nodes whose packets may be sent, in round-robin order.
     ready: VecDeque<Key>,
-    /// Nodes that have asked for a pause, by its end.
+    /// The nodes that have requested a pause, ordered by the end of the pause.
     held: TimerQueue<Key>,
     bytes: usize,
     spare: Vec<Vec<u8>>,
@@ -80,7 +81,7 @@ struct DatagramQueue {
     closed: bool,
 }
 
-/// The queue of users' datagrams.
+/// The queue of user datagrams.
 pub(crate) struct UserDatagrams {
     waiting: Mutex<DatagramQueue>,
     /// The length of this node's name.
@@ -88,12 +89,13 @@ pub(crate) struct UserDatagrams {
 }
 
 impl UserDatagrams {
-    /// The queue of the node of that name.
+    /// Creates the queue for the local node with this name.
     pub(crate) fn new(name: &str) -> Self {
         Self { waiting: Mutex::default(), name: name.len() }
     }
 
-    /// Queues a message, in a packet that has room for it, or in a new one of at most `max` bytes.
+    /// Queues a message in the last packet for its target if it fits, or in a new packet of at most `max`
+    /// bytes.
     pub(crate) fn push(&self, to: &Target, kind: &str, bytes: &[u8], max: usize) -> Result<(), SendError> {
         let room = self.check(to, kind, bytes.len(), max)?;
         let mut waiting = self.lock();
@@ -111,22 +113,23 @@ impl UserDatagrams {
         Ok(())
     }
 
-    /// The room for messages in a packet for that node, if one of `len` bytes fits into it.
+    /// Checks that a message of `len` bytes fits into a packet for `to`. Returns the packet's payload
+    /// capacity.
     pub(crate) fn check(&self, to: &Target, kind: &str, len: usize, max: usize) -> Result<usize, SendError> {
-        let room = max.saturating_sub(self.around(to));
+        let room = max.saturating_sub(self.header_len(to));
         if part_len(kind.len(), len) > room {
             return Err(SendError::TooLarge { len, max: room.saturating_sub(part_len(kind.len(), 0)) });
         }
         Ok(room)
     }
 
-    /// The bytes of a packet in front of its messages.
-    fn around(&self, to: &Target) -> usize {
+    /// Returns the size of the packet header, in bytes.
+    fn header_len(&self, to: &Target) -> usize {
         around_direct(self.name, to.id.as_ref().map_or(0, |id| id.name().len()))
     }
 
-    /// Queues bytes without a type. Bytes that do not fit into a packet of the `usual` size go
-    /// alone, up to the `longest`.
+    /// Queues an untyped message. A message that does not fit into a packet of the `usual` size gets its own
+    /// packet of up to `longest` bytes.
     pub(crate) fn push_bytes(
         &self,
         to: &Target,
@@ -134,16 +137,16 @@ impl UserDatagrams {
         usual: usize,
         longest: usize,
     ) -> Result<(), SendError> {
-        let needed = self.around(to) + part_len(0, bytes.len());
+        let needed = self.header_len(to) + part_len(0, bytes.len());
         self.push(to, "", bytes, needed.clamp(usual, longest))
     }
 
-    /// The next packets, at most so many, all for one node. Nodes take turns.
-    pub(crate) fn next_some(&self, most: usize) -> VecDeque<DatagramPacket> {
+    /// Takes up to `max_packets` packets, all for the same node. Nodes are served round-robin.
+    pub(crate) fn next_some(&self, max_packets: usize) -> VecDeque<DatagramPacket> {
         let mut waiting = self.lock();
         let Some(key) = waiting.ready.pop_front() else { return VecDeque::new() };
         let Some(node) = waiting.nodes.get_mut(&key) else { return VecDeque::new() };
-        let rest = node.packets.split_off(most.min(node.packets.len()));
+        let rest = node.packets.split_off(max_packets.min(node.packets.len()));
         let packets = std::mem::replace(&mut node.packets, rest);
         let bytes = packets.iter().map(|packet| packet.parts.as_bytes().len()).sum::<usize>();
         node.messages -= packets.iter().map(|packet| packet.parts.parts()).sum::<usize>();
@@ -157,7 +160,7 @@ impl UserDatagrams {
         packets
     }
 
-    /// Puts a packet back in front that the network did not take.
+    /// Returns a packet that could not be sent to the front of its queue.
     pub(crate) fn put_back(&self, packet: DatagramPacket) {
         let mut waiting = self.lock();
         if waiting.closed {
@@ -176,7 +179,7 @@ impl UserDatagrams {
         waiting.bytes += bytes;
     }
 
-    /// Pauses the packets for a node until that time. This replaces an earlier pause.
+    /// Pauses sending to a node until `until`, replacing any earlier pause.
     pub(crate) fn hold(&self, addr: SocketAddr, run: u64, until: Instant) {
         let mut waiting = self.lock();
         if waiting.closed {
@@ -189,25 +192,25 @@ impl UserDatagrams {
         waiting.held.set(key, until);
     }
 
-    /// The end of the first pause.
+    /// Returns the time at which the earliest pause ends.
     pub(crate) fn held_until(&self) -> Option<Instant> {
         self.lock().held.next_due()
     }
 
-    /// Keeps the buffer of a packet that was sent, for another one.
+    /// Recycles the buffer of a sent packet.
     pub(crate) fn done(&self, packet: DatagramPacket) {
         let mut waiting = self.lock();
-        if waiting.spare.len() < SPARE && !waiting.closed {
+        if waiting.spare.len() < MAX_SPARE_BUFFERS && !waiting.closed {
             waiting.spare.push(packet.parts.into_bytes());
         }
     }
 
-    /// The number of messages that wait.
+    /// Returns the number of queued messages.
     pub(crate) fn len(&self) -> usize {
         self.lock().nodes.values().map(|node| node.messages).sum()
     }
 
-    /// Whether there is something to send. If not, the waker is called once there is.
+    /// Returns whether a packet is ready to send. If not, `waker` is woken when a packet is queued.
     pub(crate) fn is_ready(&self, now: Instant, waker: &Waker) -> bool {
         let mut waiting = self.lock();
         waiting.release(now);
@@ -218,7 +221,7 @@ impl UserDatagrams {
         false
     }
 
-    /// Refuses all further messages, and drops those that wait.
+    /// Drops all queued messages and refuses new messages.
     pub(crate) fn close(&self) {
         let mut waiting = self.lock();
         *waiting = DatagramQueue { closed: true, ..DatagramQueue::default() };
@@ -232,10 +235,12 @@ impl UserDatagrams {
 impl DatagramQueue {
     fn has_room(&self, key: Key, bytes: usize) -> bool {
         let node = self.nodes.get(&key).map_or((0, 0), |node| (node.messages, node.bytes));
-        self.bytes + bytes <= MAX_BYTES && node.0 < NODE_MESSAGES && node.1 + bytes <= NODE_BYTES
+        self.bytes + bytes <= MAX_BYTES
+            && node.0 < MAX_MESSAGES_PER_NODE
+            && node.1 + bytes <= MAX_BYTES_PER_NODE
     }
 
-    /// Adds a message. Returns whether its node was idle, so that the sender has to be woken.
+    /// Adds a message. Returns true if its node was idle, in which case the sending task must be woken.
     fn put(&mut self, to: &Target, kind: &str, bytes: &[u8], room: usize) -> bool {
         let Self { nodes, held, spare, .. } = self;
         let key = key(to);
@@ -265,7 +270,7 @@ impl DatagramQueue {
         first
     }
 
-    /// Ends the pauses that are over.
+    /// Ends the pauses that have expired.
     fn release(&mut self, now: Instant) {
         while let Some(key) = self.held.pop_due(now) {
             if self.nodes.contains_key(&key) {
@@ -323,18 +328,22 @@ mod tests {
     #[test]
     fn datagram_queue_refuses_the_newest_beyond_its_bounds_and_loses_nothing() {
         let datagrams = UserDatagrams::new("me");
-        let taken = (0..NODE_MESSAGES + 5).filter(|_| datagrams.push(&to(1), "", b"x", MAX).is_ok()).count();
-        assert_eq!(taken, NODE_MESSAGES);
+        let taken =
+            (0..MAX_MESSAGES_PER_NODE + 5).filter(|_| datagrams.push(&to(1), "", b"x", MAX).is_ok()).count();
+        assert_eq!(taken, MAX_MESSAGES_PER_NODE);
         assert!(matches!(datagrams.push(&to(1), "", b"x", MAX), Err(SendError::Full)));
-        assert!(datagrams.push(&to(2), "", b"x", MAX).is_ok(), "there is room for another node");
-        assert_eq!(sizes(&datagrams).iter().map(|(_, parts)| parts).sum::<usize>(), NODE_MESSAGES + 1);
+        assert!(datagrams.push(&to(2), "", b"x", MAX).is_ok(), "the limit should apply per node");
+        assert_eq!(
+            sizes(&datagrams).iter().map(|(_, parts)| parts).sum::<usize>(),
+            MAX_MESSAGES_PER_NODE + 1
+        );
         let (large, mut taken) = (vec![0; 60_000], [0; 60]);
         for host in 0..60 {
             while datagrams.push(&to(host), "", &large, 65_000).is_ok() {
                 taken[usize::from(host)] += 1;
             }
         }
-        assert_eq!(taken[0], NODE_BYTES / part_len(0, large.len()));
+        assert_eq!(taken[0], MAX_BYTES_PER_NODE / part_len(0, large.len()));
         assert_eq!(taken.iter().sum::<usize>(), MAX_BYTES / part_len(0, large.len()));
     }
 
@@ -347,22 +356,22 @@ mod tests {
         };
         assert!(datagrams.push(&to(1), "kind", &vec![0; max + 1], MAX).is_err());
         assert!(datagrams.push(&to(1), "kind", &vec![0; max], MAX).is_ok());
-        assert!(datagrams.push(&to(1), "kind", b"", 5).is_err(), "names alone may be too long");
+        assert!(datagrams.push(&to(1), "kind", b"", 5).is_err(), "the names alone can exceed the limit");
     }
 
     #[test]
-    fn message_longer_than_the_usual_packet_gets_one_of_its_own() {
+    fn oversized_message_gets_its_own_packet() {
         let datagrams = UserDatagrams::new("me");
         let long = MAX + 50;
         for len in [5, long, 5, 5, long, long] {
-            let max = if len == long { datagrams.around(&to(1)) + part_len(0, len) } else { MAX };
+            let max = if len == long { datagrams.header_len(&to(1)) + part_len(0, len) } else { MAX };
             datagrams.push(&to(1), "", &vec![7; len], max).unwrap();
         }
         assert_eq!(sizes(&datagrams), [(1, 1), (1, 1), (1, 2), (1, 1), (1, 1)]);
     }
 
     #[test]
-    fn a_packet_that_is_given_back_is_the_next_one() {
+    fn packet_that_is_put_back_is_sent_next() {
         let datagrams = UserDatagrams::new("me");
         for n in 0..10 {
             datagrams.push(&to(1), "", &[n; 50], MAX).unwrap();
@@ -379,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_for_one_node_come_together_and_those_for_others_between_them() {
+    fn nodes_are_served_round_robin_in_batches() {
         let datagrams = UserDatagrams::new("me");
         for n in 0..20 {
             datagrams.push(&to(1), "", &[n; 150], MAX).unwrap();
@@ -412,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn another_run_at_the_same_address_gets_packets_of_its_own() {
+    fn instances_at_the_same_address_get_separate_packets() {
         let datagrams = UserDatagrams::new("me");
         datagrams.push(&to(1), "", b"1", MAX).unwrap();
         let other = Target { id: None, ..to(1) };
@@ -422,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn closed_datagram_queue_takes_and_gives_nothing() {
+    fn closed_queue_refuses_messages_and_is_empty() {
         let datagrams = UserDatagrams::new("me");
         datagrams.push(&to(1), "", b"1", MAX).unwrap();
         datagrams.close();

@@ -1,4 +1,4 @@
-//! Delivery results: the sender of a message, a request or a broadcast learns whether it has arrived.
+//! Delivery reports, which tell the sender of a message, request or broadcast whether it arrived.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,16 +12,16 @@ use crate::metrics::Counters;
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::runtime::{Reply, now};
 
-/// The report on one message to its sender. If it is dropped, the sender learns that the message
-/// was lost.
+/// The destination for one message's outcome. Dropping the report tells the sender that the message was lost.
 pub(crate) enum DeliveryReport {
-    /// To the sender of one message.
+    /// Report to the sender of a single message.
     One(Reply<Result<(), NotSent>>),
-    /// To the sender of a request. Once the request has a number, the link keeps the reply.
+    /// Report to the sender of a request. The link takes the reply channel when the request gets its sequence
+    /// number.
     Ask(Option<Reply<Result<Bytes, AskError>>>),
-    /// To a broadcast that goes to many peers.
+    /// Report to a broadcast that is sent to many peers.
     Part(FanoutPart),
-    /// To no one: a lost message is only logged.
+    /// Only log the loss of the message.
     Log,
 }
 
@@ -39,13 +39,13 @@ impl DeliveryReport {
         }
     }
 
-    /// The bytes that a message of `len` takes of the room for all links. Parts of a broadcast take
-    /// none: they share their bytes, which have a limit of their own.
+    /// Returns how many bytes a message of `len` bytes counts against the budget for all links. Broadcast
+    /// parts count as zero, because they share one buffer that has a separate limit.
     pub(crate) fn queue_bytes(&self, len: usize) -> usize {
         if matches!(self, Self::Part(_)) { 0 } else { len }
     }
 
-    /// Whether the message need not be sent any more.
+    /// Returns whether the message has been cancelled and need not be sent.
     pub(crate) fn is_cancelled(&self) -> bool {
         match self {
             Self::One(_) | Self::Log => false,
@@ -55,17 +55,16 @@ impl DeliveryReport {
     }
 }
 
-/// A user's broadcast that waits to be gossiped: the time at which it was queued, and the report to
-/// its sender.
+/// A user broadcast that is queued for gossip, with its queue time and the reply channel for its outcome.
 pub(crate) struct QueuedBroadcast {
     pub(crate) at: Instant,
     pub(crate) spread: Reply<Result<(), NotSent>>,
-    /// A reference that a leave counts, to wait until no broadcast of this node is left.
+    /// A reference count that lets a leave wait until all of this node's broadcasts are sent.
     pub(crate) _own: Arc<()>,
 }
 
 impl QueuedBroadcast {
-    /// Reports the end of a broadcast to its sender, if that is on this node.
+    /// Reports a broadcast's outcome to its sender, if the broadcast originated on this node.
     pub(crate) fn ended(queued: Option<Self>, end: BroadcastOutcome) {
         let outcome = match end {
             BroadcastOutcome::Sent => Ok(()),
@@ -77,8 +76,8 @@ impl QueuedBroadcast {
         }
     }
 
-    /// Reports the end of any gossip, and measures the time until it was sent as often as the
-    /// retransmit limit says.
+    /// Reports the outcome of a gossiped update or user broadcast. If it reached the retransmit limit,
+    /// records how long that took.
     pub(crate) fn sent(counters: &Counters, ticket: Ticket<Self>, end: BroadcastOutcome) {
         let (at, spread) = match &ticket {
             Ticket::News(at) => (Some(*at), &counters.spread_news),
@@ -93,50 +92,51 @@ impl QueuedBroadcast {
     }
 }
 
-/// Whether a message was not delivered because the member refused it.
+/// Returns whether a message was not delivered because the member refused it.
 pub(crate) fn is_refusal(why: NotSent) -> bool {
     matches!(why, NotSent::Never(Cause::TooLarge | Cause::Undecodable | Cause::Busy))
 }
 
-/// The rank of one member's outcome: the highest one is the result of the whole broadcast. A
-/// refusal ranks first, since the sender can change what is refused; a missing handler ranks low,
-/// since the broadcast is for those that have one.
+/// Ranks one member's outcome. The highest-ranked outcome becomes the result of the whole broadcast.
+///
+/// Refusals rank highest, because the sender can act on them. A missing handler ranks low, because a
+/// broadcast is meant only for members with a handler.
 fn rank(outcome: Result<(), NotSent>) -> u8 {
     match outcome {
         Err(NotSent::Never(Cause::TooLarge)) => 6,
         Err(NotSent::Never(Cause::Undecodable)) => 5,
         Err(NotSent::Never(Cause::Busy)) => 4,
         Ok(()) => 3,
-        // One member that may have got it counts more than another that surely has not.
+        // An unknown outcome ranks above a definite failure to deliver.
         Err(NotSent::Unknown(_)) => 2,
         Err(NotSent::Never(Cause::NoHandler)) => 1,
         Err(NotSent::Never(_)) => 0,
     }
 }
 
-/// A broadcast that is too large for gossip, and goes to each member over its link. Its result is
-/// reported when it is dropped, which is once all its parts have ended.
+/// A broadcast that is too large for gossip and is sent over the link to each member. The result is reported
+/// on drop, after all parts have completed.
 pub(crate) struct BroadcastFanout {
-    /// The outcome of the highest rank so far.
-    most: Mutex<Option<Result<(), NotSent>>>,
-    /// The length of the broadcast, whose bytes all parts share.
+    /// The highest-ranked outcome so far.
+    highest: Mutex<Option<Result<(), NotSent>>>,
+    /// Length of the payload that all parts share, in bytes.
     pub(crate) len: usize,
     cancelled: AtomicBool,
     spread: Mutex<Option<Reply<Result<(), NotSent>>>>,
 }
 
 impl BroadcastFanout {
-    /// A broadcast of so many bytes.
+    /// Creates the fan-out for a broadcast of `len` bytes.
     pub(crate) fn new(len: usize, spread: Reply<Result<(), NotSent>>) -> Arc<Self> {
-        let (most, spread) = (Mutex::default(), Mutex::new(Some(spread)));
-        Arc::new(Self { most, len, cancelled: false.into(), spread })
+        let (highest, spread) = (Mutex::default(), Mutex::new(Some(spread)));
+        Arc::new(Self { highest, len, cancelled: false.into(), spread })
     }
 
     pub(crate) fn part(self: &Arc<Self>) -> FanoutPart {
         FanoutPart { fanout: self.clone(), outcome: Err(NotSent::Unknown(Cause::Lost)) }
     }
 
-    /// Ends the broadcast because a newer one takes its place.
+    /// Cancels the broadcast because a newer broadcast replaces it.
     pub(crate) fn invalidate(&self) {
         self.cancelled.store(true, Ordering::Relaxed);
         self.report(Err(NotSent::Never(Cause::Invalidated)));
@@ -156,13 +156,13 @@ impl BroadcastFanout {
 
 impl Drop for BroadcastFanout {
     fn drop(&mut self) {
-        if let Some(most) = *self.most.get_mut().unwrap_or_else(PoisonError::into_inner) {
-            self.report(most);
+        if let Some(highest) = *self.highest.get_mut().unwrap_or_else(PoisonError::into_inner) {
+            self.report(highest);
         }
     }
 }
 
-/// The part of a broadcast that is for one member.
+/// The delivery of a broadcast to one member.
 pub(crate) struct FanoutPart {
     fanout: Arc<BroadcastFanout>,
     outcome: Result<(), NotSent>,
@@ -177,7 +177,7 @@ impl FanoutPart {
 impl Drop for FanoutPart {
     fn drop(&mut self) {
         let fanout = &self.fanout;
-        let mut most = fanout.most.lock().unwrap_or_else(PoisonError::into_inner);
-        *most = most.filter(|most| rank(*most) >= rank(self.outcome)).or(Some(self.outcome));
+        let mut highest = fanout.highest.lock().unwrap_or_else(PoisonError::into_inner);
+        *highest = highest.filter(|highest| rank(*highest) >= rank(self.outcome)).or(Some(self.outcome));
     }
 }

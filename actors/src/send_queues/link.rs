@@ -1,11 +1,11 @@
-//! Links: reliable messages between two nodes over streams, with acknowledgements, retries and
-//! backpressure.
+//! The send queues of links. A link carries reliable messages between two nodes over streams, with
+//! acknowledgements, retries and backpressure.
 //!
 //! ```text
 //!   Peer::send ──► Link: queue, requests  ──► outbound ═════ connection ═════► inbound: serving ──► handlers
 //! ```
 //!
-//! Each connection is a task of its own. The queue belongs to the link and outlives its connections.
+//! Each connection runs as a separate task. The queue belongs to the link and outlives the connections.
 
 mod actor_messages;
 pub(crate) mod budget;

@@ -2,9 +2,9 @@
 
 use tracing::Metadata;
 
-/// The cause of a log event that `doctor` also learns of from another source, and must not report twice.
+/// The cause of a log event that `doctor` also detects by other means, and must not report twice.
 ///
-/// The cause is the name of the `tracing` event, which the usual formatters do not print.
+/// The cause is stored as the name of the `tracing` event, which the usual formatters do not print.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -13,7 +13,7 @@ pub enum LogCause {
     RefusedPeer,
     /// A peer answers pings only over TCP.
     UdpBlocked,
-    /// This node was paused or cut off, and is in contact with its peers again.
+    /// This node was paused or partitioned, and is in contact with its peers again.
     Reconnected,
     /// This node's TLS certificate is invalid or expires soon.
     Certificate,

@@ -1,5 +1,7 @@
-//! The subjects of log lines. Each subject has a line of its own, so that an operator finds all of ten nodes with a wrong
-//! key. Those that go on are named together in the summary of each interval.
+//! Per-subject rate limits for log lines.
+//!
+//! Each subject gets its own line, so that an operator can find all ten nodes with a wrong key, for example.
+//! Subjects that keep recurring are listed together in each interval's summary.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -7,28 +9,28 @@ use std::sync::Arc;
 use memberlist_protocol::membership::{Member, Name, NodeId, View};
 use memberlist_protocol::util::text::name;
 
-/// The lines of one kind in an interval, each about another subject.
-pub(super) const EACH: u32 = 16;
+/// Maximum number of lines of one kind per interval, each about a different subject.
+pub(super) const MAX_LINES_PER_INTERVAL: u32 = 16;
 
-/// The subjects that a summary names. The rest are "others".
-const NAMED: usize = 50;
+/// Maximum number of subjects listed in a summary. The rest appear as "others".
+const MAX_LISTED: usize = 50;
 
-/// The subject of a line.
+/// The node, source or value that a log line is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
-    /// The node that sends datagrams from this address, or is dialled there.
+    /// The node that sends datagrams from this address, or is dialled at it.
     At(SocketAddr),
-    /// The node that dials from this host: each of its streams has another port.
+    /// The node that dials from this host. The port is omitted because it differs for each stream.
     Host(IpAddr),
-    /// The node of this name and address.
+    /// The node with this name and address.
     Node(Name, SocketAddr),
-    /// The source of seeds of this name.
+    /// The seed source with this name.
     Source(Arc<str>),
-    /// The messages of this KIND, or the broadcasts, for the node of this name, or from there.
+    /// The messages of this KIND, or the broadcasts, exchanged with the named node.
     Messages(&'static str, Name),
-    /// The handler of this KIND.
+    /// The handler for this KIND.
     Kind(&'static str),
-    /// The shared value of this name, optionally with the name of one holder.
+    /// The shared value with this name, and optionally the name of one holder.
     Map(Name, Option<Name>),
 }
 
@@ -37,11 +39,11 @@ impl Subject {
         Self::Node(id.shared_name().clone(), addr)
     }
 
-    /// The member that it is, as far as this node knows.
+    /// Returns the member that this subject refers to, if known.
     pub(crate) fn member<'a>(&self, view: &'a View) -> Option<&'a Arc<Member>> {
         match self {
             Self::At(addr) => view.all().find(|member| member.addr == *addr),
-            // If it is the only one there besides this node.
+            // A host identifies a member only if exactly one peer runs on it.
             Self::Host(ip) => {
                 let mut there =
                     view.all().filter(|member| member.addr.ip() == *ip && member.id != view.local().id);
@@ -52,7 +54,8 @@ impl Subject {
         }
     }
 
-    /// Returns true for the same subject. A node's port is ignored, since it may be that of one of its streams.
+    /// Returns whether both values refer to the same subject. A node's port is ignored, because it may be the
+    /// ephemeral port of a stream.
     fn is(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Node(name, addr), Self::Node(other, there)) => name == other && addr.ip() == there.ip(),
@@ -60,7 +63,7 @@ impl Subject {
         }
     }
 
-    /// The subject for readers: an address comes with the name of the member there.
+    /// Describes the subject for the log. An address is shown with the name of the member at that address.
     fn description(&self, view: &View) -> String {
         let known = |at: String| match self.member(view) {
             Some(member) => format!("{} at {at}", name(member.name())),
@@ -79,25 +82,25 @@ impl Subject {
     }
 }
 
-/// The subjects of one kind of line in an interval.
+/// The subjects of one line kind in the current interval.
 #[derive(Debug, Default)]
 pub(super) struct Subjects {
-    /// Each with the number of lines about it that were left out.
+    /// The subjects, each with its number of suppressed lines.
     known: Vec<(Subject, u64)>,
-    /// A flag that a line about another subject was left out, for which there was no room.
+    /// Whether a line was suppressed for a subject that did not fit into `known`.
     others: bool,
 }
 
 impl Subjects {
-    /// Returns true if a subject has had its line, or there is no room for it.
+    /// Returns true if the subject has already been recorded, or if the list of subjects is full.
     pub(super) fn is_done(&self, who: &Subject) -> bool {
-        self.known.len() == NAMED || self.known.iter().any(|(known, _)| known.is(who))
+        self.known.len() == MAX_LISTED || self.known.iter().any(|(known, _)| known.is(who))
     }
 
     /// Records a line about a subject, and whether it was written.
     pub(super) fn note(&mut self, who: Subject, written: bool) {
         let left_out = u64::from(!written);
-        let room = self.known.len() < NAMED;
+        let room = self.known.len() < MAX_LISTED;
         match self.known.iter_mut().find(|(known, _)| known.is(&who)) {
             Some((_, count)) => *count += left_out,
             None if room => self.known.push((who, left_out)),
@@ -105,8 +108,10 @@ impl Subjects {
         }
     }
 
-    /// Begins the next interval. Subjects for which a line was left out stay known, so they get no line of their own in it.
-    /// Returns their names for the summary: ` (n4 at 10.0.0.4:7946, 10.0.0.5:7946 and others)`.
+    /// Starts the next interval. Subjects with suppressed lines stay in the list, so they do not get a new
+    /// line in that interval.
+    ///
+    /// Returns those subjects formatted for the summary: ` (n4 at 10.0.0.4:7946, 10.0.0.5:7946 and others)`.
     pub(super) fn begin(&mut self, view: &View) -> String {
         self.known.retain(|(_, left_out)| *left_out > 0);
         self.known.iter_mut().for_each(|(_, left_out)| *left_out = 0);

@@ -1,4 +1,4 @@
-//! The store in a file.
+//! The file-backed store.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -11,26 +11,30 @@ use memberlist_protocol::snapshot::MAX_RECORD;
 use super::Store;
 use super::replace::{RealDisk, replace};
 
-/// A store in a file of at most 256 KiB, which only its owner may read. A record is written to `name.new`, flushed to the disk
-/// and then renamed, so that a crash leaves the old one or the new one. A symbolic link is replaced by the file; a directory, a
-/// device, a pipe or a socket is left as it is, and nothing is stored. Two nodes must not share one.
+/// A [`Store`] backed by a file of at most 256 KiB that only its owner can read.
+///
+/// A record is written to `<name>.new`, flushed to disk and then renamed, so a crash leaves either the old or
+/// the new record. If the path is a symbolic link, the file replaces the link. If the path is a directory,
+/// device, pipe or socket, it is left untouched and nothing is stored.
+///
+/// Two nodes must not use the same file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileStore(PathBuf);
 
 impl FileStore {
-    /// A store in this file. Its directory must exist.
+    /// Creates a store for the file at `path`. The parent directory must exist.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
     }
 
-    /// The store in the file beside this one whose name is longer by `suffix`.
+    /// Returns a store whose path is this store's path with `suffix` appended.
     pub(crate) fn with_suffix(&self, suffix: &str) -> Self {
         let mut path: OsString = self.0.clone().into();
         path.push(suffix);
         Self(path.into())
     }
 
-    /// True if others than its owner may read it.
+    /// Returns whether users other than the owner have access to the file.
     pub(crate) fn is_open(&self) -> bool {
         #[cfg(unix)]
         return fs::metadata(&self.0)
@@ -42,21 +46,22 @@ impl FileStore {
     /// Reads at most `max + 1` bytes, so that the caller can detect a file that is too long.
     pub(super) fn read(&self, max: usize) -> io::Result<Option<Vec<u8>>> {
         let (file, len) = match fs::metadata(&self.0) {
-            // Opening a pipe would wait for its writer.
+            // Opening a pipe would block until a writer connects.
             Ok(data) if !data.is_file() => return Err(no_file()),
             Ok(data) => (File::open(&self.0)?, data.len()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        // Large enough from the start: the record may be a key, and a reallocation would leave a copy in memory.
+        // Allocate the full size up front. The record may contain keys, and a reallocation would leave a copy
+        // in memory.
         let mut record = Vec::with_capacity(len.min(max as u64) as usize + 1);
-        // One byte more shows that it is too long to be a record.
+        // Read one extra byte to detect an oversized file.
         file.take(max as u64 + 1).read_to_end(&mut record)?;
         Ok(Some(record))
     }
 }
 
-/// The error for a directory, a device, a pipe or a socket.
+/// Returns the error for a path that is a directory, device, pipe or socket.
 pub(super) fn no_file() -> io::Error {
     io::Error::new(io::ErrorKind::IsADirectory, "not a regular file")
 }

@@ -89,7 +89,7 @@ impl Store for LockedFile {
                 self.locked.insert((lock(&path)?, FileStore::new(path))).1.clone()
             }
         };
-        // Checking first avoids reading a gigabyte of a file that is then refused.
+        // Check the size first, to avoid reading a gigabyte of a file that is then refused.
         self.check_len(fs::metadata(&self.path).map_or(0, |data| data.len()))?;
         let record = file.read(self.max_len)?;
         self.check_len(record.as_ref().map_or(0, |record| record.len() as u64))?;

@@ -1,4 +1,4 @@
-//! A store in memory for tests, with injected failures, torn writes and delays.
+//! An in-memory store for tests, with injected failures, torn writes and delays.
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -8,11 +8,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::supervisor::lock;
 
-/// The clock's time when a store is created, in seconds since 1970.
-const MADE: u64 = 1_700_000_000;
+/// Initial time of a store's clock, in seconds since the Unix epoch.
+const INITIAL_TIME: u64 = 1_700_000_000;
 
-/// A store in memory and in tokio's (possibly paused) time, with a clock of its own. Clones are the same store, so
-/// that it outlives a node. A node calls it on its own thread, so that tests are deterministic.
+/// An in-memory store for tests, with its own wall clock.
+///
+/// The store uses tokio's time, which a test may pause. Clones share the same record, so the store can
+/// outlive a node. The node calls the store directly on the node's thread, which keeps tests deterministic.
 #[derive(Clone, Debug)]
 pub struct MemoryStore(Arc<Mutex<Inner>>);
 
@@ -21,12 +23,12 @@ struct Inner {
     record: Option<Vec<u8>>,
     saves: u64,
     fails: Option<io::ErrorKind>,
-    takes: Duration,
-    keeps: usize,
-    made: Instant,
-    /// Seconds.
+    delay: Duration,
+    max_saved_len: usize,
+    created_at: Instant,
+    /// Offset of the store's clock, in seconds.
     ahead: i64,
-    /// A store for a second record, once it is needed.
+    /// The store for a second record, created on first use.
     second: Option<MemoryStore>,
 }
 
@@ -37,22 +39,22 @@ impl Default for MemoryStore {
 }
 
 impl MemoryStore {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(Inner {
             record: None,
             saves: 0,
             fails: None,
-            takes: Duration::ZERO,
-            keeps: usize::MAX,
-            made: Instant::now(),
+            delay: Duration::ZERO,
+            max_saved_len: usize::MAX,
+            created_at: Instant::now(),
             ahead: 0,
             second: None,
         })))
     }
 
-    /// The record in it.
+    /// Returns the stored record, if any.
     #[must_use]
     pub fn record(&self) -> Option<Vec<u8>> {
         lock(&self.0).record.clone()
@@ -63,51 +65,51 @@ impl MemoryStore {
         lock(&self.0).record = record;
     }
 
-    /// The number of calls that save, successful or not.
+    /// Returns the number of attempts to save a record, including failed attempts.
     #[must_use]
     pub fn saves(&self) -> u64 {
         lock(&self.0).saves
     }
 
-    /// Makes every call fail with this error, or none.
+    /// Makes every load and save fail with the given error kind. `None` stops the failures.
     pub fn fail(&self, how: Option<io::ErrorKind>) {
         lock(&self.0).fails = how;
     }
 
-    /// Delays every call by this time.
+    /// Delays every load and save by the given duration.
     pub fn slow(&self, by: Duration) {
-        lock(&self.0).takes = by;
+        lock(&self.0).delay = by;
     }
 
-    /// Truncates every record that is saved to this number of bytes.
+    /// Simulates torn writes by truncating every saved record to `at` bytes.
     pub fn tear(&self, at: usize) {
-        lock(&self.0).keeps = at;
+        lock(&self.0).max_saved_len = at;
     }
 
-    /// Sets the clock forward.
+    /// Advances the store's wall clock, so that the record appears older.
     pub fn age(&self, by: Duration) {
         self.turn(i64::try_from(by.as_secs()).unwrap_or(i64::MAX));
     }
 
-    /// Sets the clock forward or back by this number of seconds.
+    /// Moves the store's wall clock by `by` seconds. A negative value moves the clock back.
     pub fn turn(&self, by: i64) {
         let mut inner = lock(&self.0);
         inner.ahead = inner.ahead.saturating_add(by);
     }
 
-    /// Returns whether both are clones of one store.
+    /// Returns whether `self` and `other` are clones of the same store.
     pub(crate) fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// The store of the file beside this one.
+    /// Returns the store that simulates a sibling file.
     pub(crate) fn second(&self) -> Self {
         lock(&self.0).second.get_or_insert_with(Self::new).clone()
     }
 
     pub(crate) fn wall(&self) -> u64 {
         let inner = lock(&self.0);
-        (MADE + inner.made.elapsed().as_secs()).saturating_add_signed(inner.ahead)
+        (INITIAL_TIME + inner.created_at.elapsed().as_secs()).saturating_add_signed(inner.ahead)
     }
 
     pub(crate) async fn load(&self) -> io::Result<Option<Vec<u8>>> {
@@ -136,7 +138,7 @@ impl MemoryStore {
 
     fn keep(&self, record: &[u8]) {
         let mut inner = lock(&self.0);
-        inner.record = Some(record[..record.len().min(inner.keeps)].to_vec());
+        inner.record = Some(record[..record.len().min(inner.max_saved_len)].to_vec());
     }
 
     fn try_now(&self) -> io::Result<()> {
@@ -144,9 +146,9 @@ impl MemoryStore {
     }
 
     async fn pass(&self) -> io::Result<()> {
-        let takes = lock(&self.0).takes;
-        if !takes.is_zero() {
-            sleep(takes).await;
+        let delay = lock(&self.0).delay;
+        if !delay.is_zero() {
+            sleep(delay).await;
         }
         self.try_now()
     }

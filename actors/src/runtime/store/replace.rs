@@ -50,7 +50,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// Options that open a file for writing, and give a new file the mode 0600.
+/// Returns options that open a file for writing, and give a new file the mode 0600.
 pub(super) fn owner_only() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true);
@@ -59,7 +59,7 @@ pub(super) fn owner_only() -> OpenOptions {
     options
 }
 
-/// The path of a file in the same directory, whose name is longer by `suffix`.
+/// Returns `path` with `suffix` appended to the file name.
 pub(super) fn sibling(path: &Path, suffix: &str) -> io::Result<PathBuf> {
     path.file_name().ok_or(ErrorKind::InvalidInput)?;
     let mut sibling = path.as_os_str().to_owned();
@@ -67,7 +67,7 @@ pub(super) fn sibling(path: &Path, suffix: &str) -> io::Result<PathBuf> {
     Ok(sibling.into())
 }
 
-/// Rewords the error of creating a file, for which "not found" can only refer to the directory.
+/// Rewords a "not found" error from creating a file, which can only refer to the directory.
 pub(super) fn explain_missing_directory(error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::NotFound => io::Error::new(error.kind(), "its directory does not exist"),

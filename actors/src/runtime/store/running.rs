@@ -1,4 +1,4 @@
-//! The store of a running node, on a thread of its own.
+//! Access to the store of a running node, on a dedicated thread.
 
 use std::io;
 use std::time::{Duration, SystemTime};
@@ -22,7 +22,7 @@ enum Access {
 }
 
 impl RunningStore {
-    /// Starts the thread, if it needs one.
+    /// Starts the store's thread, unless the store is in memory.
     pub(crate) fn start(place: StorePlace) -> io::Result<Self> {
         let (place, access) = match place {
             StorePlace::Thread { thread_name, place, store } => {
@@ -38,7 +38,7 @@ impl RunningStore {
         &self.place
     }
 
-    /// The system time, in seconds since 1970.
+    /// Returns the wall-clock time, in seconds since the Unix epoch.
     pub(crate) fn wall(&self) -> u64 {
         match &self.access {
             Access::Thread(_) => {
@@ -60,7 +60,7 @@ impl RunningStore {
         timeout(within, load).await.unwrap_or(Err(ThreadError::Late(within)))
     }
 
-    /// Saves a record. Dropping the future does not cancel this.
+    /// Saves a record. Dropping the future does not cancel the write.
     pub(crate) async fn save(&self, record: Bytes) -> Result<(), ThreadError> {
         match &self.access {
             Access::Thread(thread) => thread.run(move |store, _| Ok(store.save(&record)?)).await,
@@ -69,7 +69,7 @@ impl RunningStore {
         }
     }
 
-    /// Like [`save`](Self::save), but encodes the record on the store's thread.
+    /// Saves the record that `encode` returns. `encode` runs on the store's thread.
     pub(crate) async fn save_with(
         &self,
         encode: impl FnOnce() -> Vec<u8> + Send + 'static,

@@ -1,32 +1,33 @@
-//! The bound on all messages that wait for peers: one slow peer must not take the memory of the node.
+//! The memory limit for the queues of all links together, which prevents slow peers from exhausting the
+//! node's memory.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use tokio::sync::Notify;
 
-/// The number of bytes that wait in all links of a node, and its limit.
+/// The number of bytes queued in all links of a node, and the limit.
 #[derive(Debug)]
 pub(crate) struct QueueBudget {
     used: AtomicUsize,
     max: usize,
-    /// Whether a sender has found no room since room was last given back.
-    short: AtomicBool,
-    /// Notified when there may be room again.
+    /// Whether a reservation has failed since capacity was last released.
+    has_waiters: AtomicBool,
+    /// Notified when capacity may be available again.
     pub(crate) room: Notify,
 }
 
 impl QueueBudget {
     pub(crate) fn new(max: usize) -> Self {
-        Self { used: 0.into(), max, short: false.into(), room: Notify::new() }
+        Self { used: 0.into(), max, has_waiters: false.into(), room: Notify::new() }
     }
 
     pub(crate) fn used(&self) -> usize {
         self.used.load(Relaxed)
     }
 
-    /// Takes room for so many bytes. A message that is larger than all of it finds room when
-    /// nothing else waits.
+    /// Reserves `bytes`, and returns whether that succeeded. A message that exceeds the whole budget is
+    /// accepted if nothing else is queued.
     pub(crate) fn take(&self, bytes: usize) -> bool {
         let more = |used: usize| {
             let sum = used.saturating_add(bytes);
@@ -35,16 +36,16 @@ impl QueueBudget {
         if self.used.fetch_update(SeqCst, SeqCst, more).is_ok() {
             return true;
         }
-        // Room that is given back from here on is notified; what was given back just before is seen
-        // now.
-        self.short.store(true, SeqCst);
+        // Set the flag and try again. Any later release notifies the waiters, and the retry sees any release
+        // that came before the flag.
+        self.has_waiters.store(true, SeqCst);
         self.used.fetch_update(SeqCst, SeqCst, more).is_ok()
     }
 
-    /// Gives room back, and wakes the senders that wait for some.
+    /// Releases `bytes`, and wakes the senders that are waiting for capacity.
     pub(crate) fn give_back(&self, bytes: usize) {
         self.used.fetch_sub(bytes, SeqCst);
-        if bytes > 0 && self.short.load(SeqCst) && self.short.swap(false, SeqCst) {
+        if bytes > 0 && self.has_waiters.load(SeqCst) && self.has_waiters.swap(false, SeqCst) {
             self.room.notify_waiters();
         }
     }
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn queue_budget_wakes_a_waiting_sender_when_room_is_given_back() {
+    async fn releasing_capacity_wakes_a_waiting_sender() {
         let budget = QueueBudget::new(100);
         let mut room = std::pin::pin!(budget.room.notified());
         assert!(budget.take(100));

@@ -1,4 +1,4 @@
-//! The registry of a node's links: one for each peer that something is sent to.
+//! The registry of a node's links, with one link for each peer that the node sends messages to.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,10 +13,10 @@ use crate::public_types::{Cause, SendError};
 use crate::runtime::Core;
 use crate::send_queues::link::ToLink;
 
-/// All links of a node, by their peers.
+/// All links of a node, by peer.
 pub(crate) struct Links {
     all: Mutex<Registry>,
-    /// Room for the messages of all links together.
+    /// The memory budget that all links share.
     pub(crate) budget: Arc<QueueBudget>,
 }
 
@@ -24,24 +24,23 @@ pub(crate) struct Links {
 struct Registry {
     links: BTreeMap<NodeId, Arc<Link>>,
     closed: bool,
-    /// Whether the node is leaving.
     leaving: bool,
 }
 
 impl Links {
-    /// A registry without links, with room for so many bytes in all.
+    /// Creates an empty registry whose links may queue `max_bytes` in total.
     pub(crate) fn new(max_bytes: usize) -> Self {
         Self { all: Mutex::default(), budget: Arc::new(QueueBudget::new(max_bytes)) }
     }
 
-    /// The link to a peer, which is made if there is none. Returns whether it is new: then it needs
-    /// its actor.
+    /// Returns the link to a peer, creating it if necessary. The flag is true for a new link, whose actor the
+    /// caller must start.
     pub(crate) fn to(&self, core: &Core, peer: &NodeId) -> Result<(Arc<Link>, bool), SendError> {
         let mut all = self.lock();
         if all.closed {
             return Err(SendError::Stopped);
         }
-        // A node sends messages to itself even after it has left.
+        // A node can send messages to itself even after it has left.
         let is_own = || core.view.borrow().local().id == *peer;
         if all.leaving && !is_own() {
             return Err(SendError::Leaving);
@@ -49,8 +48,7 @@ impl Links {
         if let Some(link) = all.links.get(peer) {
             return Ok((link.clone(), false));
         }
-        // A peer that is gone gets no new link. The caller has checked that, but not under this
-        // lock.
+        // Do not create a link to a peer that is gone. The caller's own check did not hold this lock.
         if core.present(peer).is_none() && !is_own() {
             return Err(SendError::Gone);
         }
@@ -59,7 +57,7 @@ impl Links {
         Ok((link, true))
     }
 
-    /// The link to a peer, if there is one.
+    /// Returns the link to a peer, if it exists.
     pub(crate) fn get(&self, peer: &NodeId) -> Option<Arc<Link>> {
         self.lock().links.get(peer).cloned()
     }
@@ -72,12 +70,11 @@ impl Links {
         }
     }
 
-    /// All links.
     pub(crate) fn all(&self) -> Vec<Arc<Link>> {
         self.lock().links.values().cloned().collect()
     }
 
-    /// Applies a membership change: a link ends when its peer is gone, and retries at once when it
+    /// Applies a membership change. A link ends when its peer is gone, and redials immediately when its peer
     /// is back.
     pub(crate) fn apply(&self, change: &Change) {
         let (name, member, gone) = match change {
@@ -99,9 +96,10 @@ impl Links {
         }
     }
 
-    /// Makes no more links until [`Links::open`], and waits until all messages are acknowledged,
-    /// but no longer than until `deadline`. The rest is given up. Returns the numbers of messages
-    /// acknowledged and given up.
+    /// Refuses sends to peers until [`Links::open`], and waits until all messages are acknowledged or
+    /// `deadline` passes. The remaining messages are abandoned.
+    ///
+    /// Returns the numbers of acknowledged and abandoned messages.
     pub(crate) async fn drain(&self, deadline: Instant) -> (u64, u64) {
         self.lock().leaving = true;
         let leaving = Leaving(self);
@@ -130,17 +128,17 @@ impl Links {
         (before.saturating_sub(left), left)
     }
 
-    /// Whether the node is leaving or has left.
+    /// Returns whether the node is leaving or has left.
     pub(crate) fn is_leaving(&self) -> bool {
         self.lock().leaving
     }
 
-    /// Makes links again, after a leave that was not carried out.
+    /// Allows sends to peers again after [`Links::drain`].
     pub(crate) fn open(&self) {
         self.lock().leaving = false;
     }
 
-    /// Makes no more links, and ends those that there are.
+    /// Ends all links and prevents new links.
     pub(crate) fn close(&self, core: &Core) {
         let mut all = self.lock();
         all.closed = true;
@@ -157,8 +155,7 @@ impl Links {
     }
 }
 
-/// A leave that is under way. If it is dropped before its end, since the caller has cancelled it,
-/// links are made again.
+/// A guard that reopens the registry if the caller cancels a leave before the links are drained.
 struct Leaving<'a>(&'a Links);
 
 impl Drop for Leaving<'_> {

@@ -1,6 +1,5 @@
-//! The log lines about messages that were not delivered, where the sender does not learn which peer
-//! has not got them: broadcasts, and messages of a `Recipient`, which has no way to return an
-//! error.
+//! Logs undelivered messages whose sender cannot learn which peer missed them. These are broadcasts, and
+//! messages sent through a `Recipient`, which cannot return an error.
 
 use std::fmt::Display;
 
@@ -13,7 +12,7 @@ use crate::public_types::{Cause, NotSent, SendError};
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::send_queues::delivery::{DeliveryReport, is_refusal};
 
-/// Logs that a message of `len` bytes was not delivered, if its sender does not learn that.
+/// Logs an undelivered message of `len` bytes, unless its sender receives the error.
 pub(super) fn log_lost(
     core: &Core,
     to: &NodeId,
@@ -35,7 +34,7 @@ pub(super) fn log_lost(
     }
 }
 
-/// Counts a broadcast that could not be queued for a member. Returns its outcome.
+/// Counts a broadcast that could not be queued for a member, and returns its outcome.
 pub(crate) fn not_queued(core: &Core, to: &NodeId, error: &SendError) -> NotSent {
     core.counters.drop(DropReason::Undelivered);
     let why = NotSent::Never(match error {
@@ -54,12 +53,12 @@ pub(crate) fn not_queued(core: &Core, to: &NodeId, error: &SendError) -> NotSent
 fn broadcast(core: &Core, to: &NodeId, why: &dyn Display) {
     let who = Subject::Messages("broadcasts", to.shared_name().clone());
     let (member, why) = (logs::node(to), logs::text(why));
-    log!(core, LogLine::BroadcastRefused.of(who), warn, %member, "a member has not taken a broadcast: {why}");
+    log!(core, LogLine::BroadcastRefused.of(who), warn, %member, "broadcast not delivered to a member: {why}");
 }
 
-/// Logs that a message of a `Recipient` for a peer is lost.
+/// Logs the loss of a message that was sent through a peer's `Recipient`.
 pub(crate) fn message(core: &Core, to: &NodeId, kind: &'static str, why: &dyn Display) {
     let who = Subject::Messages(kind, to.shared_name().clone());
     let (peer, why) = (logs::node(to), logs::text(why));
-    log!(core, LogLine::RecipientLost.of(who), warn, kind, %peer, "a message to the Recipient of a peer is lost: {why}");
+    log!(core, LogLine::RecipientLost.of(who), warn, kind, %peer, "message to a remote Recipient was lost: {why}");
 }

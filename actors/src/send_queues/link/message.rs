@@ -1,4 +1,4 @@
-//! One message of a link, from its queue to its outcome.
+//! A link's outbound messages and their outcomes.
 
 use std::time::Instant;
 
@@ -19,18 +19,19 @@ use crate::send_queues::delivery::DeliveryReport;
 /// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MessageKind {
-    /// A message for this handler, without an answer; an empty KIND means bytes without a type.
+    /// A one-way message for this handler. An empty KIND means untyped bytes.
     Tell(HandlerName<'static>),
-    /// A request for this handler, whose sender waits for the answer until then.
+    /// A request for this handler, with the deadline for the answer.
     Ask(HandlerName<'static>, Instant),
     /// A broadcast, whose bytes begin with an address.
     Broadcast,
 }
 
 impl MessageKind {
-    /// Appends the frame of a message that is sent at that time, without its payload of `len`
-    /// bytes. A request says until when it may begin: by the clock of the peer if that is known,
-    /// else by the time that is left. `room` is for the handler's name.
+    /// Appends the frame header for a message with a payload of `len` bytes that is sent at `at`.
+    ///
+    /// A request carries its deadline, as a time on the peer's clock if that clock is known, and otherwise as
+    /// a relative timeout. `room` is scratch space for the handler's name.
     pub(crate) fn begin_frame(
         self,
         (lane, number): (Lane, u64),
@@ -56,16 +57,16 @@ impl MessageKind {
     }
 }
 
-/// A message that waits in a link, and the report to its sender.
+/// A message that is queued in a link, with its delivery report.
 pub(crate) struct OutboundMessage {
     pub(crate) what: MessageKind,
-    /// Its type, if it has one.
+    /// The message's type. `None` for untyped messages.
     pub(super) of: Option<FindType>,
     pub(crate) bytes: Bytes,
     pub(crate) report: DeliveryReport,
     /// Boxed, so that queues stay small when tracing is off.
     pub(super) trace: Option<Box<TraceContext>>,
-    /// The time at which its kind was paused while it waited, in seconds since its link was made.
+    /// The time at which the message's kind was paused, in seconds since the link was created.
     pub(super) paused: Option<u32>,
 }
 
@@ -74,7 +75,7 @@ impl OutboundMessage {
         Self { what, of: None, bytes, report, trace: None, paused: None }
     }
 
-    /// The same message, with its type.
+    /// Sets the message's type.
     pub(crate) fn of(self, of: Option<FindType>) -> Self {
         Self { of, ..self }
     }
@@ -109,10 +110,10 @@ pub(super) struct LostMessage {
     pub(super) of: Option<FindType>,
 }
 
-/// Messages whose outcome is to be reported once no lock is held.
+/// Messages whose outcomes are reported after the link's lock is released.
 pub(super) type EndedMessages = Vec<EndedMessage>;
 
-/// The outcome of a message, as its sender gets it.
+/// Converts a delivery outcome into the result that the sender receives.
 pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
     let never = |cause| Err(NotSent::Never(cause));
     match settled {
@@ -126,8 +127,8 @@ pub(super) fn outcome(settled: DeliveryOutcome) -> Result<(), NotSent> {
     }
 }
 
-/// The welcome that is assumed for a peer without acknowledgements: the delivery of messages that
-/// were under way is unknown.
+/// Returns the welcome to assume for a peer that sends no acknowledgements. The outcome of messages that were
+/// in flight is unknown.
 pub(crate) fn assumed_welcome(hello: &Hello, config: &Config) -> Welcome {
     let heard = |next| ReceivedRange { next, refused: Vec::new() };
     let lanes = hello.lanes.iter().map(|sent| heard((sent.first == sent.next).then_some(sent.next)));

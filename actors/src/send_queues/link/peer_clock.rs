@@ -1,40 +1,41 @@
-//! An estimate of the clock of a link's peer. The deadline of a request is sent as a time of that
-//! clock, so that a request that was delayed on its way does not begin late.
+//! Estimates the clock of a link's peer.
+//!
+//! A request's deadline is sent as a time on the peer's clock, so that a request that was delayed in transit
+//! does not start after its deadline.
 
 use std::time::{Duration, Instant};
 
-/// The part of a span by which two clocks may measure it differently: each runs up to 0.5 ‰ fast or
-/// slow.
+/// Two clocks may drift apart by one part in `DRIFT`, assuming that each runs up to 0.05 % fast or slow.
 const DRIFT: u32 = 1000;
 
-/// A lower bound of a peer's clock, in milliseconds. The clock may show more: each reading was on
-/// its way for a while.
+/// A lower bound on a peer's clock, in milliseconds. The real value may be higher, because each reading
+/// spends time in transit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PeerClock {
-    shown: u64,
-    /// The time at which that reading arrived.
+    reading: u64,
+    /// The time at which the reading arrived.
     at: Instant,
 }
 
 impl PeerClock {
-    /// The clock of a peer whose first reading has just arrived.
-    pub(super) fn new(shown: u64, at: Instant) -> Self {
-        Self { shown, at }
+    /// Creates an estimate from the first reading, which arrived at `at`.
+    pub(super) fn new(reading: u64, at: Instant) -> Self {
+        Self { reading, at }
     }
 
-    /// The lower bound at that time.
+    /// Returns the lower bound on the peer's clock at `time`.
     pub(super) fn at(&self, time: Instant) -> u64 {
         let since = time.saturating_duration_since(self.at);
         let before = self.at.saturating_duration_since(time);
         let (since, before) = ((since - since / DRIFT).as_millis(), before.as_micros().div_ceil(1000));
-        self.shown.saturating_add(since as u64).saturating_sub(before as u64)
+        self.reading.saturating_add(since as u64).saturating_sub(before as u64)
     }
 
-    /// Applies a reading that came with the answer to a ping. The old bound is kept as far as the
-    /// reading allows: a clock that stood still while its machine was suspended shows less.
-    pub(super) fn update(&mut self, shown: u64, at: Instant, round_trip: Duration) {
-        let latest = shown.saturating_add(round_trip.as_millis() as u64 + 1);
-        *self = Self { shown: self.at(at).clamp(shown, latest), at };
+    /// Applies a reading that arrived with the answer to a ping. The old bound is clamped to the range that
+    /// the reading allows, because the peer's clock may have stopped while its host was suspended.
+    pub(super) fn update(&mut self, reading: u64, at: Instant, round_trip: Duration) {
+        let latest = reading.saturating_add(round_trip.as_millis() as u64 + 1);
+        *self = Self { reading: self.at(at).clamp(reading, latest), at };
     }
 }
 
@@ -46,15 +47,15 @@ mod tests {
     fn a_peers_clock_is_never_ahead_and_at_most_a_round_trip_behind() {
         let ms = Duration::from_millis;
         let start = Instant::now();
-        // The clock shows 5,000 at the start. Each reading takes a while to arrive.
+        // The peer's clock reads 5,000 at the start. Each reading arrives after a delay.
         let mut clock = PeerClock::new(5000, start + ms(300));
         assert_eq!((clock.at(start + ms(300)), clock.at(start + ms(1300))), (5000, 5999));
         assert_eq!(clock.at(start + ms(200)), 4900);
         clock.update(15_000, start + ms(10_002), ms(4));
-        assert_eq!(clock.at(start + ms(10_002)), 15_000, "a quick word is better");
+        assert_eq!(clock.at(start + ms(10_002)), 15_000, "a fast reading should improve the bound");
         clock.update(25_000, start + ms(20_500), ms(900));
-        assert_eq!(clock.at(start + ms(20_500)), 25_487, "a slow one changes little");
+        assert_eq!(clock.at(start + ms(20_500)), 25_487, "a slow reading should barely change the bound");
         clock.update(25_100, start + ms(30_000), ms(4));
-        assert_eq!(clock.at(start + ms(30_000)), 25_105, "the machine was suspended");
+        assert_eq!(clock.at(start + ms(30_000)), 25_105, "the bound should account for a suspended host");
     }
 }

@@ -1,5 +1,5 @@
-//! The queue of messages for one peer. Users' threads fill it, the node's thread empties it, and it
-//! outlives connections.
+//! The message queue for one peer. Application threads fill the queue and the node's thread drains it. The
+//! queue outlives connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,74 +31,72 @@ mod mismatches;
 mod pauses;
 mod requests;
 
-use handshake::fitting;
+use handshake::select_lane;
 use requests::{PendingRequests, end_message, fail_requests};
 
-/// The room in the inbox of a link's actor, in messages.
-const INBOX: usize = 64;
+/// Capacity of a PeerLink actor's inbox, in messages.
+const INBOX_CAPACITY: usize = 64;
 
 /// The state of one of the two connections of a link.
 #[derive(Default)]
 struct LinkConnection {
-    /// Wakes the task of the connection.
+    /// Wakes the connection's task.
     waker: Option<Waker>,
-    /// Whether that task runs, and whether the connection is up.
+    /// Whether the connection's task is running. `up` is set once the connection is established.
     running: bool,
     up: bool,
-    /// Whether PeerLink was told that the connection is wanted.
+    /// Whether this connection has been requested from PeerLink.
     asked: bool,
     /// The number of the last connection of this kind that the peer has welcomed.
     welcomed: u64,
-    /// Whether something was acknowledged since PeerLink has last looked.
+    /// Whether a message was acknowledged since PeerLink last checked.
     progress: bool,
 }
 
 impl LinkConnection {
-    /// Notes that the connection is wanted. Returns whether PeerLink has to be told.
+    /// Marks the connection as needed. Returns whether PeerLink must be notified.
     fn ask(&mut self) -> bool {
         !self.up && !std::mem::replace(&mut self.asked, true)
     }
 }
 
-/// The state of a peer's link: [`Peer::status`](crate::Peer::status).
+/// The status of the link to a peer, as returned by [`Peer::status`](crate::Peer::status).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LinkStatus {
-    /// The time since which the connection for ordered messages has been up; `None` while there is
-    /// none.
+    /// The time at which the connection for ordered messages was established, or `None` while it is down.
     pub active_since: Option<Instant>,
-    /// The last round trip over it.
+    /// The most recent round-trip time on the connection for ordered messages.
     pub rtt: Option<Duration>,
-    /// The address at its other end.
+    /// The remote address of the connection for ordered messages.
     pub remote: Option<SocketAddr>,
-    /// Messages that wait, or are not acknowledged yet.
+    /// Number of messages that are queued or not yet acknowledged.
     pub queued: usize,
-    /// Their bytes.
+    /// Total size of the queued and unacknowledged messages, in bytes.
     pub queued_bytes: usize,
-    /// Messages that a handler's queue at the peer has taken.
+    /// Number of messages that the peer has accepted into a handler's queue.
     pub sent: u64,
-    /// Messages that have not got through, or of which that is not known.
+    /// Number of messages that were not delivered, or whose outcome is unknown.
     pub dropped: u64,
 }
 
 struct LinkState {
     out: LinkSender<OutboundMessage>,
     requests: PendingRequests,
-    /// The number of the next answer.
+    /// Sequence number of the next expected answer.
     answers: u64,
     connections: [LinkConnection; 2],
-    /// The number of the last connection.
+    /// The number of the most recent connection.
     connection: u64,
-    /// The longest messages that the peer accepts, once they are known.
+    /// The peer's message size limits, once known.
     limits: Option<Limits>,
-    /// The peer's clock, if the peer sends readings of it.
+    /// The estimate of the peer's clock, if the peer sends readings.
     clock: Option<PeerClock>,
     /// The kinds that the peer has paused.
     paused: Vec<Box<str>>,
-    /// The KINDs under which the peer serves another type.
+    /// The KINDs for which the peer serves an incompatible type.
     differing: BTreeSet<&'static str>,
-    /// Whether the PeerLink of the link was started, and the reason for which it has to end the
-    /// link.
+    /// Whether the link's PeerLink has been started. `gone` is set when PeerLink must end the link.
     started: bool,
     gone: Option<Cause>,
     ended: Option<Cause>,
@@ -108,16 +106,16 @@ struct LinkState {
 /// The link to one peer.
 pub(crate) struct Link {
     pub(crate) peer: NodeId,
-    /// The number of the link; later links of this node have higher ones.
+    /// The link's number, which increases with each link that this node creates.
     pub(crate) number: u64,
     pub(crate) inbox: Arc<Inbox<ToLink>>,
     state: Mutex<LinkState>,
-    /// The time at which the link was made.
+    /// The time at which the link was created.
     since: Instant,
     max_requests: usize,
-    /// Notified when there may be room again.
+    /// Notified when queue capacity may be available again.
     pub(crate) room: Notify,
-    /// Room for the messages of all links.
+    /// The memory budget that all links share.
     budget: Arc<QueueBudget>,
 }
 
@@ -138,7 +136,7 @@ impl Link {
             ended: None,
             status: LinkStatus::default(),
         };
-        let inbox = Inbox::new(INBOX, INBOX);
+        let inbox = Inbox::new(INBOX_CAPACITY, INBOX_CAPACITY);
         Self {
             peer,
             number,
@@ -155,8 +153,8 @@ impl Link {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a message, unless there is no room, which is the sender's backpressure: then its
-    /// report comes back.
+    /// Queues a message. On failure, such as backpressure from a full queue, returns the message's delivery
+    /// report with the error.
     pub(crate) fn send(
         &self,
         core: &Core,
@@ -189,7 +187,7 @@ impl Link {
             }
         }
         let len = outbound.bytes.len();
-        let lane = match state.limits.map(|limits| fitting(lane, len, limits)) {
+        let lane = match state.limits.map(|limits| select_lane(lane, len, limits)) {
             Some(Err(max)) => return Err((SendError::TooLarge { len, max }, outbound.report)),
             Some(Ok(lane)) => lane,
             None => lane,
@@ -211,15 +209,14 @@ impl Link {
         Ok(lane)
     }
 
-    /// Whether that connection has nothing to do: no message waits or is unacknowledged, no request
-    /// waits for its answer.
+    /// Returns whether the connection has no queued or unacknowledged messages and no pending requests.
     pub(crate) fn is_idle(&self, carrier: Carrier) -> bool {
         let state = self.lock();
         let answered = state.requests.is_empty() && state.paused.is_empty();
         state.out.is_empty(carrier) && (carrier == Carrier::Bulk || answered)
     }
 
-    /// Whether every message that was sent over that connection is acknowledged.
+    /// Returns whether every message sent over the connection has been acknowledged.
     pub(crate) fn is_acknowledged(&self, carrier: Carrier) -> bool {
         self.lock().out.is_settled(carrier)
     }
@@ -228,11 +225,11 @@ impl Link {
         self.lock().connections[carrier as usize].up
     }
 
-    /// Whether that connection has something to do. If not, the next message asks PeerLink for a
-    /// connection again.
+    /// Returns whether the connection has work to do. If not, the next message requests a connection from
+    /// PeerLink again.
     pub(crate) fn is_wanted(&self, carrier: Carrier) -> bool {
         let mut state = self.lock();
-        // Answers come over the main connection, and so does the end of a pause.
+        // Answers and resume frames arrive over the main connection.
         let awaited = carrier == Carrier::Main && !(state.requests.is_empty() && state.paused.is_empty());
         let wanted = state.ended.is_none() && (awaited || !state.out.is_empty(carrier));
         state.connections[carrier as usize].asked &= wanted;
@@ -243,12 +240,12 @@ impl Link {
         self.lock().ended.is_some()
     }
 
-    /// Notes that its PeerLink starts. Returns whether there was none before.
+    /// Marks the link's PeerLink as started. Returns false if it was already started.
     pub(crate) fn start(&self) -> bool {
         !std::mem::replace(&mut self.lock().started, true)
     }
 
-    /// Notes that the task of a connection is about to run. Returns whether there was none before.
+    /// Marks the connection's task as running. Returns false if it was already running.
     pub(crate) fn begin(&self, carrier: Carrier) -> bool {
         !std::mem::replace(&mut self.lock().connections[carrier as usize].running, true)
     }
@@ -257,24 +254,24 @@ impl Link {
         self.lock().connections[carrier as usize].running
     }
 
-    /// Whether something was acknowledged over that connection since the last call.
+    /// Returns whether a message was acknowledged over the connection since the last call.
     pub(crate) fn has_progressed(&self, carrier: Carrier) -> bool {
         std::mem::take(&mut self.lock().connections[carrier as usize].progress)
     }
 
-    /// Notes that the peer is gone. It is kept here as well as sent to PeerLink, whose restart must
-    /// not lose it.
+    /// Records that the peer is gone, and notifies PeerLink. The cause is stored in the link so that it
+    /// survives a restart of PeerLink.
     pub(crate) fn leave(&self, cause: Cause) {
         self.lock().gone.get_or_insert(cause);
         let _ = self.inbox.insist(ToLink::Gone);
     }
 
-    /// The reason for which PeerLink is to end the link, if there is one.
+    /// Returns the reason why PeerLink must end the link, if any.
     pub(crate) fn gone(&self) -> Option<Cause> {
         self.lock().gone
     }
 
-    /// The longest messages that the peer accepts, once they are known.
+    /// Returns the peer's message size limits, once known.
     pub(crate) fn limits(&self) -> Option<Limits> {
         self.lock().limits
     }
@@ -285,7 +282,7 @@ impl Link {
         LinkStatus { queued, queued_bytes, ..state.status.clone() }
     }
 
-    /// Notes that a connection has ended.
+    /// Records that a connection has ended.
     pub(crate) fn down(&self, carrier: Carrier) {
         let mut state = self.lock();
         let connection = &mut state.connections[carrier as usize];
@@ -297,8 +294,8 @@ impl Link {
         }
     }
 
-    /// Passes the next messages to `write` until that returns false. `waker` is woken when there
-    /// are more, if there were none.
+    /// Passes queued messages to `write` until it returns false. If the queue was empty, `waker` is woken
+    /// when a message is queued.
     pub(crate) fn next(
         &self,
         carrier: Carrier,
@@ -324,11 +321,11 @@ impl Link {
             }
         }
         if !any {
-            // While the task has something to write it looks again by itself. To be woken costs the
-            // sender a system call.
+            // Store the waker only when the queue is empty. A busy task polls again anyway, and each wakeup
+            // costs the sender a system call.
             keep_waker(&mut connections[carrier as usize].waker, waker);
         }
-        // Answers come over the main connection, whichever way the requests go.
+        // Answers always arrive over the main connection, even for requests sent over the bulk connection.
         let ask = asked && connections[Carrier::Main as usize].ask();
         drop(state);
         if ask {
@@ -336,7 +333,7 @@ impl Link {
         }
     }
 
-    /// Waits until something is to be written over that connection, or the link has ended.
+    /// Waits until the connection has a message to write or the link has ended.
     pub(crate) async fn waits(&self, carrier: Carrier) {
         std::future::poll_fn(|cx| {
             let mut state = self.lock();
@@ -349,7 +346,7 @@ impl Link {
         .await;
     }
 
-    /// Applies an acknowledgement of the peer. Returns whether it covers anything new.
+    /// Applies an acknowledgement from the peer. Returns whether it covers any new messages.
     pub(crate) fn acknowledged(
         &self,
         core: &Core,
@@ -371,20 +368,20 @@ impl Link {
         self.lock().status.rtt = Some(rtt);
     }
 
-    /// The peer's clock, if the peer sends readings of it.
+    /// Returns the estimate of the peer's clock, if the peer sends readings.
     pub(crate) fn clock(&self) -> Option<PeerClock> {
         self.lock().clock
     }
 
     /// Applies a reading of the peer's clock, from the start of a connection or after a round trip.
-    pub(crate) fn update_clock(&self, shown: u64, at: Instant, round_trip: Option<Duration>) {
+    pub(crate) fn update_clock(&self, reading: u64, at: Instant, round_trip: Option<Duration>) {
         match (&mut self.lock().clock, round_trip) {
-            (Some(clock), Some(round_trip)) => clock.update(shown, at, round_trip),
-            (clock, _) => *clock = Some(PeerClock::new(shown, at)),
+            (Some(clock), Some(round_trip)) => clock.update(reading, at, round_trip),
+            (clock, _) => *clock = Some(PeerClock::new(reading, at)),
         }
     }
 
-    /// Drops requests whose senders do not wait any more, and messages that need not be sent any more.
+    /// Drops abandoned and expired requests, and cancelled messages.
     pub(crate) fn purge(&self, core: &Core, now: Instant) {
         self.update(core, |state, ended| {
             state.requests.retain(|_, reply| !reply.is_closed());
@@ -399,8 +396,8 @@ impl Link {
         });
     }
 
-    /// Fails all messages that wait for a connection, after there has been none for too long. Does
-    /// nothing and returns false if the connection is up.
+    /// Fails all messages for a connection that has been down for too long. If the connection is up, does
+    /// nothing and returns false.
     pub(crate) fn give_up(&self, core: &Core, carrier: Carrier) -> bool {
         self.update(core, |state, ended| {
             let connection = &mut state.connections[carrier as usize];
@@ -422,8 +419,8 @@ impl Link {
         })
     }
 
-    /// Changes the state. Messages that end by that are counted, and reported once the lock is
-    /// released.
+    /// Applies `change` to the state under the lock. Messages that the change completes are counted, and
+    /// reported after the lock is released.
     fn update<R>(&self, core: &Core, change: impl FnOnce(&mut LinkState, &mut EndedMessages) -> R) -> R {
         let mut ended = EndedMessages::new();
         let mut state = self.lock();
@@ -438,13 +435,13 @@ impl Link {
         result
     }
 
-    /// Reports the outcome of messages to their senders and counts it.
+    /// Reports the messages' outcomes to their senders and updates the counters.
     fn report(&self, core: &Core, ended: EndedMessages) {
         self.room.notify_waiters();
         let mut lost: BTreeMap<(Lane, Cause), (u64, u64)> = BTreeMap::new();
         self.budget.give_back(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
-        // The first message is reported last: most senders wait for that one, and then find the
-        // results of the others there as well.
+        // Report in reverse order. Most senders wait for their first message, and then find the other results
+        // ready.
         for message in ended.into_iter().rev() {
             let EndedMessage { lane, bytes, report, outcome } = message;
             let counters = &core.counters.lanes[lane as usize];
@@ -458,7 +455,7 @@ impl Link {
                     let why @ (NotSent::Never(cause) | NotSent::Unknown(cause)) = message.why;
                     losses::log_lost(core, &self.peer, self.limits(), (&message, bytes), &report);
                     if why == NotSent::Never(Cause::Undecodable) {
-                        self.log_unread(core, &message);
+                        self.log_undecodable(core, &message);
                     }
                     core.counters.drop(DropReason::Undelivered);
                     up(&counters.undelivered);
@@ -475,7 +472,7 @@ impl Link {
         }
     }
 
-    /// Ends the link and fails all its messages: the peer is gone, or the node stops.
+    /// Ends the link and fails all its messages, because the peer is gone or the node is stopping.
     pub(crate) fn end(&self, core: &Core, cause: Cause) {
         let (requests, wakers) = self.update(core, |state, ended| {
             state.ended.get_or_insert(cause);

@@ -21,7 +21,7 @@ struct Inode {
 }
 
 impl Inode {
-    /// The contents that a power cut can leave: unsynced data may be cut short, or read as zeros.
+    /// Returns the contents that a power cut can leave. Unsynced data may be truncated or read as zeros.
     fn outcomes(&self) -> Vec<Vec<u8>> {
         let torn = (self.synced..=self.data.len()).flat_map(|len| {
             let mut zero_filled = self.data[..len].to_vec();
@@ -44,12 +44,12 @@ struct State {
     steps: usize,
     /// The call that fails with an I/O error.
     failing_step: Option<usize>,
-    /// Everything that a power cut before any of the calls so far could have left.
+    /// All states that a power cut before any of the calls so far could have left.
     outcomes_so_far: BTreeSet<Files>,
 }
 
 impl State {
-    /// The directory with the unsynced changes whose bit is set in `kept`.
+    /// Returns the directory after applying the unsynced changes whose bit is set in `kept`.
     fn names(&self, kept: usize) -> BTreeMap<PathBuf, usize> {
         let mut names = self.durable_names.clone();
         let changes = self.unsynced_changes.iter().enumerate().filter(|(bit, _)| kept >> bit & 1 == 1);
@@ -66,7 +66,8 @@ impl State {
         Ok(*self.names(usize::MAX).get(path).ok_or(ErrorKind::NotFound)?)
     }
 
-    /// Everything that a power cut could leave now. Any subset of the directory changes may survive.
+    /// Returns all states that a power cut could leave at this point. Any subset of the directory changes may
+    /// survive.
     fn outcomes(&self) -> BTreeSet<Files> {
         let mut all = BTreeSet::new();
         for kept in 0..1 << self.unsynced_changes.len() {

@@ -1,5 +1,5 @@
-//! The handshake of a link's connection: the hello that opens it, and the welcome of the peer,
-//! which says what has arrived and how long messages may be.
+//! The handshake of a link's connection. This node sends a hello, and the peer replies with a welcome that
+//! reports the received messages and the peer's size limits.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -13,7 +13,7 @@ use crate::send_queues::link::ToLink;
 use crate::send_queues::link::message::{EndedMessages, OutboundMessage};
 
 impl Link {
-    /// The first message of the next connection, which says what was sent and what has arrived.
+    /// Builds the hello for the next connection, which reports the messages sent and the answers received.
     pub(crate) fn hello(&self, carrier: Carrier, core: &Core) -> Hello {
         let from = core.view.borrow().local().id.clone();
         let mut state = self.lock();
@@ -31,8 +31,8 @@ impl Link {
         }
     }
 
-    /// Applies the peer's welcome: the connection is up, and messages that have not arrived are
-    /// sent again.
+    /// Applies the peer's welcome. Marks the connection as up, and requeues the messages that the peer has
+    /// not received.
     pub(crate) fn welcomed(
         &self,
         core: &Core,
@@ -56,7 +56,7 @@ impl Link {
             let connection = &mut state.connections[carrier as usize];
             connection.welcomed = hello.connection;
             connection.up = true;
-            // With nothing left to retry, the connection counts as one that makes progress.
+            // A connection with nothing left to retry counts as making progress.
             connection.progress |=
                 !ended.is_empty() || state.out.sent(carrier).iter().all(|sent| sent.first == sent.next);
             Ok::<_, InvalidAck>(bulk)
@@ -73,14 +73,15 @@ impl Link {
 }
 
 impl LinkState {
-    /// Applies the peer's limits to messages that were never sent: each takes another connection if
-    /// it is too long for its own, or fails. Returns whether the bulk connection has more to do.
+    /// Applies the peer's size limits to unsent messages. A message that is too large for its connection
+    /// moves to the bulk connection, or fails. Returns whether any message was moved.
     fn apply_limits(&mut self, limits: Limits, ended: &mut EndedMessages) -> bool {
         if self.limits.replace(limits) == Some(limits) {
             return false;
         }
         let mut others = Vec::new();
-        let goes = |lane, outbound: &OutboundMessage| fitting(lane, outbound.bytes.len(), limits) == Ok(lane);
+        let goes =
+            |lane, outbound: &OutboundMessage| select_lane(lane, outbound.bytes.len(), limits) == Ok(lane);
         self.out.take_back(
             |lane, outbound| !goes(lane, outbound),
             |lane, outbound| others.push((lane, outbound)),
@@ -88,7 +89,7 @@ impl LinkState {
         let mut bulk = false;
         for (lane, outbound) in others {
             let len = outbound.bytes.len();
-            let refused = match fitting(lane, len, limits) {
+            let refused = match select_lane(lane, len, limits) {
                 Ok(lane) => {
                     self.out.push(lane, outbound, len).err().map(|(SendBufferFull, outbound)| outbound)
                 }
@@ -102,9 +103,9 @@ impl LinkState {
     }
 }
 
-/// The priority class of a message of so many bytes: its own, or bulk. If it fits neither, the
-/// length that would.
-pub(super) fn fitting(lane: Lane, len: usize, limits: Limits) -> Result<Lane, usize> {
+/// Selects the priority class for a message of `len` bytes: `lane` if the message fits, and otherwise bulk.
+/// If the message fits neither, returns the maximum size as the error.
+pub(super) fn select_lane(lane: Lane, len: usize, limits: Limits) -> Result<Lane, usize> {
     let max = limits.over(Carrier::Bulk).max(limits.over(lane.carrier()));
     match lane {
         _ if len <= limits.over(lane.carrier()) => Ok(lane),

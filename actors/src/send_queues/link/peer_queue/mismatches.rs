@@ -1,4 +1,4 @@
-//! The log lines about messages that the peer refuses, since it serves another type under their KIND.
+//! Logs messages that the peer refuses because it serves an incompatible type under their KIND.
 
 use memberlist_protocol::membership::NodeId;
 use memberlist_protocol::wire::schema::Schema;
@@ -11,7 +11,7 @@ use crate::send_queues::link::message::{LostMessage, MessageKind};
 use crate::send_queues::link::types::SentTypes;
 
 impl Link {
-    /// Logs, once for each KIND, that the peer serves another type than it gets.
+    /// Logs that the peer serves an incompatible type, once per KIND.
     pub(crate) fn differs(&self, core: &Core, types: &SentTypes, name: &str, served: &[u8]) {
         let Some(kind) = types.kind(name) else { return };
         if self.lock().differing.insert(kind)
@@ -22,8 +22,8 @@ impl Link {
         }
     }
 
-    /// Logs that the peer cannot read a message, unless it was logged why.
-    pub(super) fn log_unread(&self, core: &Core, message: &LostMessage) {
+    /// Logs that the peer cannot decode a message, unless the type mismatch has already been logged.
+    pub(super) fn log_undecodable(&self, core: &Core, message: &LostMessage) {
         let (MessageKind::Tell(name) | MessageKind::Ask(name, _)) = message.what else { return };
         if self.lock().differing.contains(name.kind) {
             return;
@@ -37,12 +37,12 @@ impl Link {
             kind = name.kind,
             sent,
             peer = %logs::node(&self.peer),
-            "a peer cannot read a message: the type that it serves under that KIND is another one"
+            "peer cannot decode a message; it serves a different type under this KIND"
         );
     }
 }
 
-/// Logs that a peer serves another type than this node sends it.
+/// Logs that a peer serves a type that is incompatible with the type that this node sends.
 fn refused_by(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema, found: Mismatch) {
     let kind = sent.kind();
     let (about, peer) = (Subject::Messages(kind, peer.shared_name().clone()), logs::node(peer));
@@ -58,6 +58,6 @@ fn refused_by(core: &Core, peer: &NodeId, sent: &MessageType, served: &Schema, f
         %served,
         %peer,
         %why,
-        "{what} are refused by a peer: it has another type under that KIND"
+        "peer refuses {what}; it serves an incompatible type under this KIND"
     );
 }

@@ -1,5 +1,5 @@
-//! The kinds of messages that the peer has paused, since the queues of their handlers are full.
-//! Their messages wait here, and those of other kinds are sent.
+//! Per-kind flow control. A peer pauses a message kind when its handler's queue is full. Messages of that
+//! kind stay queued, while other kinds are still sent.
 
 use std::task::Waker;
 use std::time::Instant;
@@ -13,7 +13,8 @@ use crate::runtime::Core;
 use crate::send_queues::link::ToLink;
 use crate::send_queues::link::message::{MessageKind, OutboundMessage};
 
-/// The most kinds that a peer can pause. Beyond that it refuses what its handlers have no room for.
+/// Maximum number of kinds that a peer can pause. Further kinds are still sent, and the peer refuses the
+/// messages that its handlers cannot queue.
 const MAX_PAUSED: usize = 1024;
 
 fn is_of(what: MessageKind, name: HandlerName<'_>) -> bool {
@@ -25,7 +26,8 @@ impl LinkState {
         self.paused.iter().any(|paused| is_of(what, HandlerName::read(paused)))
     }
 
-    /// Resumes all kinds. A pause ends with the connection over which the peer would have ended it.
+    /// Resumes all kinds. Pauses end with their connection, because the peer would have sent the resume frame
+    /// over that connection.
     pub(super) fn resume_all(&mut self) {
         if !self.paused.is_empty() {
             self.paused.clear();
@@ -40,13 +42,12 @@ impl LinkState {
 }
 
 impl Link {
-    /// The time since the link was made, in seconds, which is short enough to be kept with each
-    /// message.
+    /// Returns the seconds since the link was created, a timestamp small enough to store with each message.
     pub(super) fn second(&self, at: Instant) -> u32 {
         at.saturating_duration_since(self.since).as_secs() as u32
     }
 
-    /// Pauses a kind: its messages wait until the peer resumes it, or fail after `link_window`.
+    /// Pauses a kind. Its messages stay queued until the peer resumes the kind, or fail after `link_window`.
     pub(crate) fn pause(&self, kind: &str, at: Instant) {
         let (mut state, second) = (self.lock(), self.second(at));
         if state.paused.len() >= MAX_PAUSED || state.paused.iter().any(|paused| **paused == *kind) {
@@ -77,7 +78,7 @@ impl Link {
         state.wake_connections();
     }
 
-    /// Gives up the messages that have been paused for `link_window`. Returns whether others are left.
+    /// Fails the messages that have been paused for `link_window`. Returns whether any kind is still paused.
     pub(crate) fn end_pauses(&self, core: &Core, at: Instant) -> bool {
         let second = self.second(at);
         let window = core.config.link_window.as_secs().max(1);

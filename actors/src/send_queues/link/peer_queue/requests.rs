@@ -1,4 +1,4 @@
-//! The requests of a link that were sent, and wait for their answers.
+//! Requests that have been sent over a link and are waiting for answers.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,12 @@ use crate::send_queues::answers;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::message::{EndedMessages, OutboundMessage, outcome};
 
-/// The replies to the senders of requests, by the lanes and numbers of those.
+/// The reply channels of pending requests, by lane and sequence number.
 pub(super) type PendingRequests = BTreeMap<(Lane, u64), Reply<Result<Bytes, AskError>>>;
 
 impl Link {
-    /// Hands an answer to its sender. Returns the number of the next one.
+    /// Checks an answer's sequence number and passes the answer to the requester. Returns the next expected
+    /// sequence number.
     pub(crate) fn answered(
         &self,
         core: &Core,
@@ -42,26 +43,26 @@ impl Link {
         Ok(next)
     }
 
-    /// Hands an answer to the sender of that request, if it still waits.
+    /// Passes an answer to the requester, if the requester is still waiting.
     pub(crate) fn answer(&self, core: &Core, request: (Lane, u64), how: AnswerKind, payload: Bytes) {
         let reply = self.lock().requests.remove(&request);
         match reply {
             Some(reply) => {
                 let _ = reply.send(answers::decode(how, payload));
-                // There is room for one more request.
+                // The link has capacity for another request.
                 self.room.notify_waiters();
             }
             None => core.counters.drop(DropReason::AnswerUnheard),
         }
     }
 
-    /// Whether the answer to that request is still waited for.
+    /// Returns whether the request is still pending.
     pub(crate) fn awaits(&self, request: (Lane, u64)) -> bool {
         self.lock().requests.contains_key(&request)
     }
 }
 
-/// Adds a message to those that have ended, and fails its request if no answer will come.
+/// Adds a message to `ended`. If the message is a request that was not delivered, also fails the request.
 pub(super) fn end_message(
     ended: &mut EndedMessages,
     requests: &mut PendingRequests,
@@ -78,7 +79,7 @@ pub(super) fn end_message(
     ended.push(outbound.ended(at.0, outcome));
 }
 
-/// Fails all requests: it is not known whether the peer has handled them.
+/// Fails all pending requests with an unknown outcome, because the peer may have handled them.
 pub(super) fn fail_requests(requests: PendingRequests, cause: Cause) {
     for reply in requests.into_values() {
         let _ = reply.send(Err(AskError::NotSent(NotSent::Unknown(cause))));
