@@ -1,4 +1,4 @@
-//! The failure detector: the probe order, the probe rounds, and the node's local health.
+//! The failure detector: probe order, probe rounds and local health.
 
 pub mod allowance;
 pub mod awareness;

@@ -1,6 +1,7 @@
-//! Gossip: the membership updates and application broadcasts that go with each packet. Application
-//! broadcasts always keep a share of its room. Most of that share is for own broadcasts, and a part
-//! of it for forwarded ones.
+//! Gossip: the membership updates and application broadcasts that are piggybacked on packets.
+//!
+//! A share of each packet is reserved for application broadcasts. Most of that share goes to this node's own
+//! broadcasts, and the rest to forwarded broadcasts.
 
 mod announcements;
 pub mod duplicates;
@@ -37,10 +38,10 @@ old_names!(gossip);
 /// An update about a member.
 #[derive(Clone, Debug)]
 pub enum MembershipUpdate {
-    /// The last alive message of a member, which the table holds as well. A forming cluster has one
-    /// for each member, so it is encoded only when it is sent.
+    /// An alive message, stored as a reference to the member table's record. The message is encoded only when
+    /// sent, which saves memory while a cluster forms and every member has a queued update.
     Record(Arc<Member>),
-    /// Any other message, encoded.
+    /// Any other message, already encoded.
     Written(Box<[u8]>),
 }
 
@@ -53,39 +54,42 @@ impl BroadcastBody for MembershipUpdate {
     }
 }
 
-/// The ticket that its owner gets back when a broadcast has ended.
+/// Identifies a broadcast to the caller when the broadcast ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ticket<T> {
-    /// For a membership update: when it was queued.
+    /// A membership update, with the time at which it was queued.
     News(Instant),
-    /// For an application broadcast: the ticket given with it. Broadcasts of other nodes have none.
+    /// An application broadcast, with the ticket that the caller supplied. Forwarded broadcasts have no
+    /// ticket.
     User(Option<T>),
 }
 
-/// The resolution of the times at which updates were queued. So two years fit into four bytes.
+/// Resolution of the updates' queue timestamps. At this resolution, a `u32` covers two years.
 const TICK: Duration = Duration::from_millis(16);
 
-/// The rounds that it takes to send each waiting update once, from which gossip is behind.
-const BEHIND: usize = 4;
+/// Gossip counts as backlogged if sending each queued update once would take more than this many rounds.
+const BACKLOG_ROUNDS: usize = 4;
 
-/// The broadcast queues of a node, and the packets that they fill. `T` is the owner's ticket for an
-/// application broadcast.
+/// Holds a node's broadcast queues and fills packets from them. `T` is the caller's ticket type for
+/// application broadcasts.
 #[derive(Debug)]
 pub struct Gossip<T> {
     queues: GossipQueues<T>,
-    /// The key of the hash of updates. Without it strangers cannot choose names whose updates would
-    /// replace each other.
+    /// Secret key for hashing member IDs. It prevents an attacker from choosing names whose updates collide
+    /// and replace each other.
     key: u64,
     wire: Wire,
     buf: Vec<u8>,
     announcements: Announcements,
-    /// The number of own broadcasts that are relayed, and not yet acknowledged by all.
+    /// Number of this node's relayed broadcasts that are not yet fully acknowledged.
     relayed: usize,
 }
 
 impl<T> Gossip<T> {
-    /// Empty queues with the bounds of the settings. `overhead` is the number of bytes of a packet
-    /// around its body. `key` has to be secret.
+    /// Creates empty queues with the limits from `config`.
+    ///
+    /// `overhead` is the size of a packet excluding its body, in bytes. `key` is a hash key and must be kept
+    /// secret.
     pub fn new(config: &Config, overhead: usize, key: u64, now: Instant) -> Self {
         let size = config.packet_size().saturating_sub(overhead).max(1 + PART_OVERHEAD);
         let max_len = size - 1 - PART_OVERHEAD;
@@ -94,11 +98,11 @@ impl<T> Gossip<T> {
         Self { queues, key, wire: config.wire, buf: vec![0; size], announcements, relayed: 0 }
     }
 
-    /// Queues an update about one instance of a member, which replaces older ones about it. Returns
-    /// how many other updates were dropped for it.
+    /// Queues an update about a member instance, replacing any older update about that instance. Returns the
+    /// number of other updates that were evicted to make space.
     ///
     /// # Errors
-    /// [`TooLarge`].
+    /// Returns [`TooLarge`] if the update does not fit into a packet.
     pub fn news(&mut self, about: &NodeId, news: MembershipUpdate, now: Instant) -> Result<usize, TooLarge> {
         let mut hasher = SipHasher13::new_with_keys(self.key, 0);
         about.hash(&mut hasher);
@@ -122,10 +126,10 @@ impl<T> Gossip<T> {
         Ok(pruned)
     }
 
-    /// Queues an application broadcast of this node, and drops those that it replaces.
+    /// Queues an application broadcast from this node, and drops the broadcasts that it replaces.
     ///
     /// # Errors
-    /// [`TooLarge`].
+    /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
     pub fn user(
         &mut self,
         name: Option<Arc<str>>,
@@ -140,10 +144,10 @@ impl<T> Gossip<T> {
         self.queues.users.push(BroadcastOrigin::Own, name, bytes, ticket, ended)
     }
 
-    /// Queues an application broadcast of another node, to be forwarded.
+    /// Queues a peer's application broadcast for forwarding.
     ///
     /// # Errors
-    /// [`TooLarge`].
+    /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
     pub fn forward(
         &mut self,
         bytes: Bytes,
@@ -152,7 +156,7 @@ impl<T> Gossip<T> {
         self.queues.users.push(BroadcastOrigin::Forwarded, None, bytes, None, ended)
     }
 
-    /// Drops application broadcasts with that name, and those with the names in `replaces`.
+    /// Drops the queued application broadcasts whose name is `name` or is listed in `replaces`.
     pub fn invalidate(
         &mut self,
         name: Option<&str>,
@@ -164,41 +168,45 @@ impl<T> Gossip<T> {
         }
     }
 
-    /// Announces a relayed broadcast that the local node `own` has, in packets that are sent anyway.
+    /// Announces that the local node `own` has the relayed broadcast `id`. The announcement is piggybacked on
+    /// other packets.
     pub fn announce(&mut self, own: &NodeId, id: BroadcastId) {
         self.announcements.add(own, id);
     }
 
-    /// Stops all announcements, because there is a member that would not understand them.
+    /// Discards all pending announcements. Call this when a member does not support them.
     pub fn forget_announcements(&mut self) {
         self.announcements.clear();
     }
 
-    /// Whether the queues are empty.
+    /// Returns `true` if nothing is queued.
     pub fn is_empty(&self) -> bool {
         self.queues.updates.is_empty() && self.queues.users.is_empty()
     }
 
-    /// Whether more membership updates wait than some rounds have room for. Each then takes many times its usual
-    /// time to reach all members.
+    /// Returns `true` if the queued membership updates exceed the capacity of several gossip rounds. Updates
+    /// then take many times longer than usual to reach all members.
     pub fn is_behind(&self, config: &Config) -> bool {
         let round = config.gossip_nodes * config.packet_size();
         let is_on = round > 0 && !config.gossip_interval.is_zero();
-        is_on && self.queues.updates.room(BroadcastOrigin::Own) > BEHIND * round
+        is_on && self.queues.updates.room(BroadcastOrigin::Own) > BACKLOG_ROUNDS * round
     }
 
-    /// The number of queued membership updates, and of application broadcasts, relayed ones included.
+    /// Returns the number of queued membership updates and the number of application broadcasts, including
+    /// relayed broadcasts.
     pub fn len(&self) -> (usize, usize) {
         (self.queues.updates.len(), self.queues.users.len() + self.relayed)
     }
 
-    /// Sets the number of own broadcasts that are relayed, and not yet acknowledged.
+    /// Sets the number of this node's relayed broadcasts that are not yet acknowledged.
     pub fn set_relayed(&mut self, relayed: usize) {
         self.relayed = relayed;
     }
 
-    /// The body of a packet with queued broadcasts. A quarter of its room is for application
-    /// broadcasts if there are enough, and more if membership updates leave some.
+    /// Builds a packet body from the queued broadcasts.
+    ///
+    /// A quarter of the packet is reserved for application broadcasts. Either kind of broadcast may use the
+    /// space that the other kind leaves.
     pub fn packet(
         &mut self,
         limit: u32,
@@ -213,7 +221,8 @@ impl<T> Gossip<T> {
         packer.written()
     }
 
-    /// The body of a packet with an encoded message in front, and queued broadcasts behind it.
+    /// Builds a packet body that starts with the encoded `message`, followed by queued broadcasts. Returns
+    /// `None` if `message` does not fit.
     pub fn packet_of(
         &mut self,
         message: &[u8],
@@ -230,20 +239,21 @@ impl<T> Gossip<T> {
         packer.written()
     }
 
-    /// Ends all broadcasts as sent, because there is no other member.
+    /// Completes all broadcasts as sent. Call this when the node has no peers.
     pub fn finish(&mut self, ended: impl FnMut(Option<T>, BroadcastOutcome)) {
         self.queues.updates.finish(|_, _| {});
         self.queues.users.finish(ended);
     }
 
-    /// The largest size of one update or broadcast, in bytes.
+    /// Returns the maximum size of one update or broadcast, in bytes.
     pub fn max_len(&self) -> usize {
         self.queues.users.max_len()
     }
 
-    /// The body of a packet with `messages` in front, and queued broadcasts behind them with
-    /// [`Piggyback::Yes`]. The other messages are added as far as they fit. `None` if the first
-    /// does not fit.
+    /// Builds a packet body that starts with `messages`, followed by queued broadcasts if `piggyback` is
+    /// [`Piggyback::Yes`].
+    ///
+    /// Returns `None` if the first message does not fit. Later messages that do not fit are omitted.
     pub fn packet_with(
         &mut self,
         messages: &[Message],
@@ -268,30 +278,32 @@ impl<T> Gossip<T> {
     }
 }
 
-/// Whether membership updates are piggybacked. They go only to members: a stranger's pings would
-/// use up their transmissions, and would reveal the members.
+/// Whether to piggyback membership updates on a packet.
+///
+/// Updates are sent only to members. Otherwise, pings from an unknown sender would use up the updates'
+/// retransmissions and reveal the member list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Piggyback {
-    /// Add updates: the packet goes to a member.
+    /// Add updates, because the receiver is a member.
     Yes,
-    /// Add none: the packet goes to a stranger.
+    /// Do not add updates, because the receiver may not be a member.
     No,
 }
 
-/// The targets of one gossip round: present members, and those that died a short while ago, so that
-/// they can refute.
+/// Selects the targets of one gossip round. Candidates are alive and suspect members, plus recently dead
+/// members so that they can refute.
 pub fn targets<R: Rng + ?Sized>(view: &View, config: &Config, now: Instant, rng: &mut R) -> Vec<Arc<Member>> {
     sample(view, config, config.gossip_nodes, now, rng, |_| true)
 }
 
-/// Up to `count` random members that get gossip and of which `is_meant` holds.
+/// Returns up to `count` random gossip candidates that satisfy `filter`.
 fn sample<R: Rng + ?Sized>(
     view: &View,
     config: &Config,
     count: usize,
     now: Instant,
     rng: &mut R,
-    is_meant: impl Fn(&Member) -> bool,
+    filter: impl Fn(&Member) -> bool,
 ) -> Vec<Arc<Member>> {
     let local = view.local().clone();
     view.members().sample(count, rng, |m| {
@@ -300,7 +312,7 @@ fn sample<R: Rng + ?Sized>(
             MemberState::Dead => now.saturating_duration_since(m.since) <= config.gossip_to_the_dead_time,
             MemberState::Left => false,
         };
-        wanted && m.id != local.id && is_meant(m)
+        wanted && m.id != local.id && filter(m)
     })
 }
 
@@ -317,12 +329,12 @@ mod tests {
     use crate::wire::packet::{Labels, PacketCodec};
     use crate::wire::{WireError, native as codec};
 
-    /// Gossip with packets that are filled to a size above the usual one.
+    /// Creates a `Gossip` with a packet size above the default.
     fn gossip() -> Gossip<u32> {
         Gossip::new(&Config { udp_buffer_size: 1401, ..Config::lan() }, 3, 7, Instant::now())
     }
 
-    fn say(gossip: &mut Gossip<u32>, about: impl ToString, len: usize) {
+    fn queue_update(gossip: &mut Gossip<u32>, about: impl ToString, len: usize) {
         let news = MembershipUpdate::Written(vec![b'n'; len].into());
         gossip.news(&NodeId::new(about.to_string(), 1), news, Instant::now()).unwrap();
     }
@@ -343,10 +355,9 @@ mod tests {
         let parts: Vec<_> =
             PacketMessages::of(packet).unwrap().map(|part| codec::decode(part.unwrap())).collect();
         assert_eq!(parts, [Ok(ack.clone())]);
-        // Everything around the body counts: a filled packet is as long as allowed, encryption
-        // included.
+        // A full packet stays within the size limit, including its header and encryption overhead.
         for n in 0..100_u32 {
-            say(&mut gossip, n, 20);
+            queue_update(&mut gossip, n, 20);
         }
         let (full, mut sealed) =
             (gossip.packet_with(&[ack], Piggyback::Yes, 8, |_, _| {}).unwrap(), Vec::new());
@@ -355,11 +366,11 @@ mod tests {
         let larger =
             Message::Ack(Ack { seq: 1, payload: vec![7; Ack::MAX_PAYLOAD + 1].into(), digest: None });
         let bytes = codec::encoded(&larger, usize::MAX).unwrap();
-        assert_eq!(codec::decode(&bytes), Err(WireError::Meta), "a larger one is dropped and counted");
+        assert_eq!(codec::decode(&bytes), Err(WireError::Meta), "an oversized payload is rejected");
     }
 
     #[test]
-    fn the_longest_news_fits_into_a_packet_that_every_path_carries() {
+    fn largest_update_fits_into_1200_bytes() {
         let long = |c: char| NodeId::new(c.to_string().repeat(255), u64::MAX);
         let (config, start) = (Config::lan(), Instant::now());
         let key = [Key::from_bytes(&[1; 32]).unwrap()];
@@ -397,8 +408,8 @@ mod tests {
     }
 
     #[test]
-    fn users_keep_a_quarter_of_each_packet_however_much_news_there_is() {
-        let mut gossip = with_news();
+    fn user_broadcasts_keep_a_quarter_of_each_packet() {
+        let mut gossip = with_updates();
         users(&mut gossip, 1000);
         for _ in 0..20 {
             let packet = gossip.packet(8, |_, _| {}).unwrap();
@@ -409,14 +420,14 @@ mod tests {
     }
 
     #[test]
-    fn news_takes_the_whole_packet_when_users_are_silent() {
-        assert!(with_news().packet(8, |_, _| {}).unwrap().len() > 1340);
+    fn updates_fill_the_packet_without_user_broadcasts() {
+        assert!(with_updates().packet(8, |_, _| {}).unwrap().len() > 1340);
     }
 
     #[test]
-    fn a_stranger_gets_no_news_and_uses_none_up() {
+    fn packet_without_piggyback_consumes_no_updates() {
         let mut gossip = gossip();
-        say(&mut gossip, 'x', 50);
+        queue_update(&mut gossip, 'x', 50);
         let ack = [Message::Ack(Ack::bare(1))];
         for _ in 0..100 {
             assert!(gossip.packet_with(&ack, Piggyback::No, 4, |_, _| {}).unwrap().len() < 20);
@@ -426,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_goes_to_the_present_and_to_the_lately_dead() {
+    fn gossip_targets_present_and_recently_dead_members() {
         let (config, now, mut rng) = (Config::lan(), Instant::now(), Xoshiro256PlusPlus::seed_from_u64(1));
         let later = now + config.gossip_to_the_dead_time;
         let member = |name: &str, state, since| {
@@ -464,43 +475,43 @@ mod tests {
         assert!(targets(&view, &config, now, &mut Xoshiro256PlusPlus::seed_from_u64(1)).is_empty());
     }
 
-    /// Queues own application broadcasts of 50 bytes.
+    /// Queues `count` local application broadcasts of 50 bytes each.
     fn users(gossip: &mut Gossip<u32>, count: usize) {
         for _ in 0..count {
             gossip.user(None, &[], vec![b'u'; 50].into(), None, |_, _| {}).unwrap();
         }
     }
 
-    /// The number of bytes in the next packet that are `wanted`.
+    /// Counts the bytes in the next packet that equal `wanted`.
     fn share_of(gossip: &mut Gossip<u32>, wanted: u8) -> usize {
         gossip.packet(100, |_, _| {}).unwrap().iter().filter(|b| **b == wanted).count()
     }
 
-    fn with_news() -> Gossip<u32> {
+    fn with_updates() -> Gossip<u32> {
         let mut gossip = gossip();
         for i in 0..1000 {
-            say(&mut gossip, i, 50);
+            queue_update(&mut gossip, i, 50);
         }
         gossip
     }
 
     #[test]
-    fn users_keep_their_quarter_behind_a_ping_or_an_ack_too() {
-        let mut gossip = with_news();
+    fn user_broadcasts_keep_their_quarter_when_piggybacked() {
+        let mut gossip = with_updates();
         users(&mut gossip, 1000);
         let ack = [Message::Ack(Ack { payload: vec![b'a'; 500].into(), ..Ack::bare(1) })];
         for _ in 0..20 {
             let packet = gossip.packet_with(&ack, Piggyback::Yes, 100, |_, _| {}).unwrap();
             assert!(packet.len() <= 1400);
             let users = packet.iter().filter(|b| **b == b'u').count();
-            assert!((150..=250).contains(&users), "{users} bytes of the 890 behind the ack");
+            assert!((150..=250).contains(&users), "{users} of the 890 bytes after the ack");
         }
     }
 
     #[test]
     fn broadcast_longer_than_its_share_goes_with_every_fourth_packet() {
         for source in [BroadcastOrigin::Own, BroadcastOrigin::Forwarded] {
-            let mut gossip = with_news();
+            let mut gossip = with_updates();
             for _ in 0..5 {
                 match source {
                     BroadcastOrigin::Own => gossip.user(None, &[], vec![b'u'; 1200].into(), None, |_, _| {}),
@@ -516,17 +527,17 @@ mod tests {
     }
 
     #[test]
-    fn news_gets_the_room_that_users_do_not_take() {
-        let mut gossip = with_news();
+    fn updates_use_space_left_by_user_broadcasts() {
+        let mut gossip = with_updates();
         users(&mut gossip, 1);
         let packet = gossip.packet(100, |_, _| {}).unwrap();
         assert!(packet.len() > 1340 && packet.contains(&b'u'), "{} bytes", packet.len());
     }
 
     #[test]
-    fn users_get_the_room_that_news_does_not_take() {
+    fn user_broadcasts_use_space_left_by_updates() {
         let mut gossip = gossip();
-        say(&mut gossip, 'x', 50);
+        queue_update(&mut gossip, 'x', 50);
         users(&mut gossip, 1000);
         let packet = gossip.packet(100, |_, _| {}).unwrap();
         assert!(packet.len() > 1340 && packet.contains(&b'n'), "{} bytes", packet.len());
@@ -538,7 +549,10 @@ mod tests {
         for _ in 0..100 {
             gossip.forward(vec![b'f'; 50].into(), |_, _| {}).unwrap();
         }
-        assert!(share_of(&mut gossip, b'f') >= 1300, "all of it while nothing begins here");
+        assert!(
+            share_of(&mut gossip, b'f') >= 1300,
+            "forwarded broadcasts fill the packet if there are no local broadcasts"
+        );
         for _ in 0..100 {
             gossip.user(None, &[], vec![b'o'; 50].into(), None, |_, _| {}).unwrap();
         }
@@ -546,13 +560,13 @@ mod tests {
             let packet = gossip.packet(100, |_, _| {}).unwrap();
             let count = |wanted| packet.iter().filter(|b| **b == wanted).count();
             let (own, forwarded) = (count(b'o'), count(b'f'));
-            assert!((300..=350).contains(&forwarded) && own >= 1000, "{own} own, {forwarded} passed on");
+            assert!((300..=350).contains(&forwarded) && own >= 1000, "{own} own, {forwarded} forwarded");
         }
     }
 
     #[test]
     fn own_long_broadcasts_leave_room_for_forwarded_ones() {
-        let mut gossip = with_news();
+        let mut gossip = with_updates();
         for _ in 0..100 {
             gossip.user(None, &[], vec![b'o'; 1200].into(), None, |_, _| {}).unwrap();
             gossip.forward(vec![b'f'; 1200].into(), |_, _| {}).unwrap();
@@ -563,13 +577,13 @@ mod tests {
             own += usize::from(packet.contains(&b'o'));
             forwarded += usize::from(packet.contains(&b'f'));
         }
-        assert!(own >= 15 && forwarded >= 10, "{own} own, {forwarded} passed on");
+        assert!(own >= 15 && forwarded >= 10, "{own} own, {forwarded} forwarded");
     }
 
     #[test]
-    fn news_that_is_longer_than_three_quarters_is_not_held_up_by_users() {
+    fn large_update_is_not_starved_by_user_broadcasts() {
         let mut gossip = gossip();
-        say(&mut gossip, 'x', 1200);
+        queue_update(&mut gossip, 'x', 1200);
         users(&mut gossip, 1000);
         for i in 1..=20 {
             assert_eq!(share_of(&mut gossip, b'n'), if i % 4 == 0 { 1200 } else { 0 }, "packet {i}");
@@ -578,7 +592,7 @@ mod tests {
 
     #[test]
     fn message_that_updates_are_piggybacked_on_comes_first() {
-        let mut gossip = with_news();
+        let mut gossip = with_updates();
         let ack = Message::Ack(Ack::bare(1));
         let bytes = crate::wire::native::encoded(&ack, 100).unwrap();
         let with = gossip.packet_with(&[ack], Piggyback::Yes, 4, |_, _| {}).unwrap().to_vec();
@@ -591,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broadcast_replaces_those_that_it_names_and_no_others() {
+    fn broadcast_replaces_only_the_named_broadcasts() {
         let mut gossip = gossip();
         let mut ended = Vec::new();
         let mut push = |name: &str, replaces: &[&str], ticket| {

@@ -1,8 +1,7 @@
-//! Links: ordered, acknowledged messages from one node to another, over whatever connections exist
-//! at the moment.
+//! Links: reliable, ordered message channels from one node to another that survive reconnects.
 //!
-//! A link goes one way. The node that has messages dials; messages travel there, and
-//! acknowledgements and answers come back. Both ends are values without I/O:
+//! A link is unidirectional. The sending node opens the connections, and acknowledgements and replies travel
+//! back over them. Both ends are state machines without I/O:
 //!
 //! ```text
 //!   LinkSender                                                LinkReceiver
@@ -12,15 +11,18 @@
 //!   bulk    ▐▐   ─┴── bulk connection ───────────────────────► bulk     next n
 //! ```
 //!
-//! A lane is a priority class, a carrier is a kind of connection. The messages of a lane are
-//! numbered when they are first sent, and stay in [`LinkSender`] until they are settled: queued for
-//! a handler, or refused. While too many wait there, no more are accepted: that is the backpressure
-//! of a slow peer. When a connection breaks, the link reconnects after a [back-off](RedialBackoff).
-//! The new connection begins with a [`Hello`], with the numbers from which on the sender still has
-//! its messages, and a [`Welcome`], with those that the receiver has; the rest is sent again. So no
-//! message is lost or handled twice as long as both ends keep their state. When one end has
-//! forgotten it (its [`LinkReceiver`] was dropped after a long outage), the sender reports messages
-//! that were sent and not settled as in doubt: their delivery is unknown.
+//! A lane is a priority class, and a carrier is a kind of connection. Each message is numbered within its
+//! lane when it is first sent. The message stays in the [`LinkSender`] until it is settled, which means that
+//! the receiver has queued it for a handler or refused it. A sender with too many unsettled messages rejects
+//! new ones, so a slow peer exerts backpressure.
+//!
+//! When a connection breaks, the link reconnects after a [backoff](RedialBackoff). The new connection starts
+//! with a handshake. The sender's [`Hello`] lists its unsettled message numbers, and the receiver's
+//! [`Welcome`] reports which of them arrived. The sender then resends the rest.
+//!
+//! As long as both ends keep their state, no message is lost or handled twice. If the [`LinkReceiver`] was
+//! dropped after a long outage, the sender reports the sent but unsettled messages as in doubt, meaning that
+//! their outcome is unknown.
 
 mod receiver;
 mod redial;

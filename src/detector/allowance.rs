@@ -1,20 +1,20 @@
-//! The amplification limit: how many bytes a node may send for one datagram. Its source can be
-//! forged, and one datagram holds many requests, so without a limit a node would send several times
-//! what it gets, to any address that it is given.
+//! The amplification limit, which caps the bytes that a node sends in response to one datagram.
 //!
-//! | request | sender | what is sent for it |
+//! A datagram can have a forged source address and can contain many requests. Without a limit, an attacker
+//! could make a node send several times the received bytes to an arbitrary address.
+//!
+//! | request | sender | response |
 //! |---|---|---|
-//! | ping | any | an ack without payload, as long as all answers together are no larger than the datagram |
-//! | ping, the first of its datagram | a member at its address | the same, with the payload and membership updates |
-//! | indirect ping | any other | a nack at once, within the same account |
-//! | indirect ping, the first of its datagram | a member at its address | a ping, a nack, an ack: the price of SWIM's helpers |
-//! | further indirect pings | a member at its address | the same, as far as the account goes |
+//! | ping | anyone | a bare ack, while the responses total no more than the datagram's size |
+//! | first ping in the datagram | a member at its known address | an ack with the payload and membership updates |
+//! | indirect ping | anyone else | an immediate nack, charged to the same budget |
+//! | first indirect ping in the datagram | a member at its known address | a ping, a nack and an ack, free of charge |
+//! | further indirect pings | a member at its known address | a ping, a nack and an ack, while the budget lasts |
 //!
-//! No indirect ping is carried out for a stranger: it would cost two or three packets, one of them
-//! to another node. The sender has to be a member that sends from its known address. A member that
-//! this node does not know yet, or that sends from another address, asks other helpers and pings
-//! over a stream. The nack that it gets at once shows that the path to its helper works, so it does
-//! not lower its own health.
+//! Indirect pings from unknown senders are not relayed, because each would cost two or three packets,
+//! including one to a third node. A member that this node does not know yet, or that sends from a different
+//! address, can still use other helpers and a stream ping. The immediate nack tells such a member that the
+//! path to this helper works, so its health score does not worsen.
 
 use crate::detector::probe::ProbeDropReason;
 use crate::gossip::Piggyback;
@@ -23,45 +23,47 @@ use crate::wire::Wire;
 use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping};
 use crate::wire::packet::packing::PART_OVERHEAD;
 
-/// Room for a ping with two of the longest names.
-const LONGEST: usize = 1024;
+/// Buffer size in bytes that fits a ping with two names of maximum length.
+const MAX_MESSAGE_LEN: usize = 1024;
 
-/// The bytes that may still be sent for one datagram.
+/// The byte budget for the responses to one datagram.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
     wire: Wire,
-    /// Bytes that may still be sent.
+    /// Remaining budget, in bytes.
     left: usize,
-    /// Bytes around the message of an answer, which is alone in its packet.
+    /// Overhead in bytes of a packet that contains a single response.
     around: usize,
-    /// Whether an answer has carried the payload and membership updates.
+    /// Whether a response has already carried the payload and membership updates.
     filled: bool,
-    /// Whether the one free indirect ping of a member was used.
+    /// Whether the datagram's free indirect ping has been used.
     relayed: bool,
 }
 
 impl Allowance {
-    /// The allowance for a datagram of `len` bytes. `around` is the number of bytes around the body
-    /// of each answer.
+    /// Creates the budget for a datagram of `len` bytes. `around` is the packet overhead of each response, in
+    /// bytes.
     pub fn new(len: usize, around: usize) -> Self {
         let around = around + 1 + PART_OVERHEAD;
         Self { wire: Wire::default(), left: len, around, filled: false, relayed: false }
     }
 
-    /// The same allowance for answers on another wire.
+    /// Sets the wire format of the responses.
     pub fn speaking(self, wire: Wire) -> Self {
         Self { wire, ..self }
     }
 
-    /// Pays for the ack to a ping. `member` says whether the ping is from a member at its address.
-    /// Returns whether payload and membership updates may be added.
+    /// Charges the budget for the ack to a ping, and returns whether the ack may carry the payload and
+    /// membership updates.
+    ///
+    /// `member` is `true` if the ping came from a member at its known address.
     ///
     /// # Errors
-    /// [`ProbeDropReason::TooMuchAsked`].
+    /// Returns [`ProbeDropReason::TooMuchAsked`] if the budget is exhausted.
     pub fn ping(&mut self, seq: u32, member: bool) -> Result<Piggyback, ProbeDropReason> {
         let first = member && !self.filled;
         self.filled |= member;
-        // While a cluster changes its label, the answer may have a longer one than the ping.
+        // During a label change, the ack may have a longer label than the ping.
         let paid = self.pay(self.packet(&Message::Ack(Ack::bare(seq))));
         if !first {
             paid?;
@@ -69,11 +71,12 @@ impl Allowance {
         Ok(if first { Piggyback::Yes } else { Piggyback::No })
     }
 
-    /// Pays for the packets that an indirect ping causes. `own` is this node; `member` says whether
-    /// the request is from a member at its address.
+    /// Charges the budget for the packets that an indirect ping causes.
+    ///
+    /// `own` is the local node. `member` is `true` if the request came from a member at its known address.
     ///
     /// # Errors
-    /// [`ProbeDropReason::TooMuchAsked`].
+    /// Returns [`ProbeDropReason::TooMuchAsked`] if the budget is exhausted.
     pub fn indirect_ping(
         &mut self,
         request: &IndirectPing,
@@ -93,9 +96,9 @@ impl Allowance {
         self.pay(self.packet(&Message::Ping(ping)) + nack + self.packet(&ack))
     }
 
-    /// The length of a packet with this message alone.
+    /// Returns the length of a packet that contains only `message`.
     fn packet(&self, message: &Message) -> usize {
-        self.around + self.wire.encode(message, &mut [0; LONGEST]).unwrap_or(LONGEST)
+        self.around + self.wire.encode(message, &mut [0; MAX_MESSAGE_LEN]).unwrap_or(MAX_MESSAGE_LEN)
     }
 
     fn pay(&mut self, bytes: usize) -> Result<(), ProbeDropReason> {
@@ -128,7 +131,7 @@ mod tests {
         packer.finish().unwrap().len()
     }
 
-    /// Labels, sequence numbers and counts of requests of all lengths.
+    /// Returns combinations of label, sequence number and request count, from small to large.
     fn cases() -> impl Iterator<Item = (Envelope, u32, usize)> {
         let labels = [0, 1, 40, 255].map(|len| Envelope::new(&"l".repeat(len)).unwrap());
         labels.into_iter().flat_map(|envelope| {
@@ -140,14 +143,17 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_one_datagram_are_together_no_larger_than_it() {
+    fn responses_total_at_most_the_datagram_size() {
         for (envelope, seq, count) in cases() {
             let datagram = len(&envelope, &vec![Message::Ping(ping(seq)); count]);
             let mut allowance = Allowance::new(datagram, envelope.len());
             let answered = (0..count).filter(|_| allowance.ping(seq, false).is_ok()).count();
             let answer = len(&envelope, &[Message::Ack(Ack::bare(seq))]);
             assert!((1..=datagram / answer).contains(&answered), "{answered} of {count}");
-            assert!(answered == count || (answered + 1) * answer > datagram, "it could have been one more");
+            assert!(
+                answered == count || (answered + 1) * answer > datagram,
+                "the budget allowed another ack"
+            );
 
             let datagram = len(&envelope, &vec![Message::IndirectPing(request(seq)); count]);
             let mut allowance = Allowance::new(datagram, envelope.len());
@@ -159,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_and_news_go_to_a_member_once_for_each_datagram() {
+    fn member_gets_payload_and_updates_once_per_datagram() {
         let mut allowance = Allowance::new(1000, 2);
         let answers = [false, true, true, false].map(|member| allowance.ping(1, member));
         use Piggyback::{No, Yes};

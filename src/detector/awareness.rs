@@ -1,8 +1,10 @@
-//! Local health (Lifeguard, section IV.A): how much this node doubts its own accusations.
+//! Local health (Lifeguard, section IV.A): an estimate of how likely this node is to be the cause of failed
+//! probes.
 
 use std::time::Duration;
 
-/// A saturating score, 0 for a node in good health. Timeouts of the prober are scaled by `score + 1`.
+/// The local health score, a saturating counter where 0 means healthy. The failure detector multiplies its
+/// timeouts by `score + 1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Awareness {
     score: u32,
@@ -10,22 +12,23 @@ pub struct Awareness {
 }
 
 impl Awareness {
-    /// The awareness of a healthy node. The score stays below `multiplier`, which is at least 1.
+    /// Creates a score of 0. The score stays below `multiplier`, which is treated as at least 1.
     pub fn new(multiplier: u32) -> Self {
         Self { score: 0, max: multiplier.saturating_sub(1) }
     }
 
-    /// The score. 0 is healthy; each point lengthens the probe interval by one more base interval.
+    /// Returns the score, where 0 means healthy. Each point adds one base interval to the probe interval.
     pub fn score(self) -> u32 {
         self.score
     }
 
-    /// Makes the score worse (positive) or better (negative), within 0 and the limit.
+    /// Adds `delta` to the score, clamping the result between 0 and the maximum. A positive `delta` means
+    /// worse health.
     pub fn apply(&mut self, delta: i32) {
         self.score = self.score.saturating_add_signed(delta).min(self.max);
     }
 
-    /// `base * (score + 1)`.
+    /// Returns `base * (score + 1)`.
     pub fn scale(self, base: Duration) -> Duration {
         base.saturating_mul(self.score + 1)
     }

@@ -1,32 +1,34 @@
-//! The last contact with other members, which shows whether they may have declared this node dead.
-//! While it is recent enough, they cannot have found this node silent for long enough.
+//! Tracks the last contact with peers, to determine whether they may have declared this node dead.
 //!
-//! A pause of the process counts as silence: a node that was stopped is out of contact until a ping
-//! that it sends afterwards is answered.
+//! While the last contact is recent, no peer can have seen this node unresponsive for long enough to declare
+//! it dead. A process pause counts as lost contact: after a pause, the node is out of contact until a newly
+//! sent ping is acknowledged.
 
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
 use crate::membership::suspicion::Bounds;
 
-/// The last contact of a node with other members.
+/// The time of this node's last contact with a peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LastContact {
-    /// When the latest of the answered pings was sent.
+    /// Send time of the most recent acknowledged ping.
     last: Option<Instant>,
-    /// Until when a message that this node is dead may still be on its way to it.
+    /// Time until which a dead message about this node may still be in flight.
     doubtful_until: Option<Instant>,
 }
 
 impl LastContact {
-    /// The shortest silence after which others can declare a node dead: a failed probe and the
-    /// shortest suspicion, or the time for which a host may stand still.
+    /// Returns the shortest time without contact after which peers can declare a node dead.
+    ///
+    /// This is one failed probe plus the minimum suspicion timeout, or [`Config::frozen_limit`] if that is
+    /// shorter.
     pub fn limit(config: &Config, members: usize) -> Duration {
         let usual = config.suspicion_base() + Bounds::new(config, members).shortest();
         config.frozen_limit().map_or(usual, |limit| limit.min(usual))
     }
 
-    /// Notes the answer to a ping that was sent at `sent`.
+    /// Records an ack for a ping that was sent at `sent`.
     pub fn answered(&mut self, sent: Instant, now: Instant, config: &Config, members: usize) {
         let silent =
             self.last.is_some_and(|last| sent.saturating_duration_since(last) > Self::limit(config, members));
@@ -36,13 +38,13 @@ impl LastContact {
         self.last = self.last.max(Some(sent));
     }
 
-    /// Notes that others may have declared this node dead. It is unsure until that message has had
-    /// the time to reach it.
+    /// Records that peers may have declared this node dead. [`is_sure`](Self::is_sure) returns `false` until
+    /// a dead message has had time to arrive.
     pub fn doubt(&mut self, now: Instant, config: &Config, members: usize) {
         self.doubtful_until = Some(now + config.settling_time(members));
     }
 
-    /// Whether no other node can have declared this one dead.
+    /// Returns `true` if no peer can have declared this node dead.
     pub fn is_sure(&self, now: Instant, config: &Config, members: usize) -> bool {
         let lately = |last| now.saturating_duration_since(last) <= Self::limit(config, members);
         self.last.is_some_and(lately) && self.doubtful_until.is_none_or(|until| now >= until)
@@ -54,22 +56,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_that_was_stopped_is_unsure_until_answered_and_settled() {
+    fn paused_node_is_unsure_until_acked_and_settled() {
         let (config, start) = (Config::lan(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         let sure = |contact: LastContact, seconds| contact.is_sure(at(seconds), &config, 10);
         let mut contact = LastContact::default();
-        assert!(!sure(contact, 0), "it has met nobody");
+        assert!(!sure(contact, 0), "no contact yet");
         contact.answered(at(1), at(1), &config, 10);
         contact.answered(at(2), at(2), &config, 10);
         assert!(sure(contact, 2) && sure(contact, 4));
-        // The node was stopped for 18 s. Answers from before that lie unread in the socket, and
-        // prove nothing.
+        // The node was paused for 18 s. Older acks that are still in the socket buffer prove nothing.
         assert!(!sure(contact, 20));
         contact.answered(at(3), at(20), &config, 10);
         assert!(!sure(contact, 20));
         contact.answered(at(20), at(20), &config, 10);
-        assert!(!sure(contact, 20), "others may have said that it is dead");
+        assert!(!sure(contact, 20), "peers may have declared it dead");
         contact.answered(at(22), at(22), &config, 10);
         let settled = at(20) + config.settling_time(10);
         contact.answered(settled, settled, &config, 10);

@@ -1,23 +1,23 @@
-//! The failure detector: which member is probed when, and what follows from an answer or its
-//! absence (SWIM, section 3; Lifeguard, section IV).
+//! The failure detector, which schedules probes and evaluates their results (SWIM, section 3; Lifeguard,
+//! section IV).
 //!
 //! ```text
-//!                    ack                                    ack, or the stream answers
-//!            ┌────────────────► fine                    ┌───────────────────────────► fine
+//!                    ack                                    ack over UDP or the stream
+//!            ┌────────────────► alive                   ┌───────────────────────────► alive
 //!            │                                          │
-//!   ping ────┤ it is late       ┌─ indirect pings ──────┤
+//!   ping ────┤ ack timeout      ┌─ indirect pings ──────┤
 //!            └────────────────► ┤                       │ probe_interval × (score + 1)
-//!                               └─ ping over a stream ──┴───────────────────────────► accuse
+//!                               └─ ping over a stream ──┴───────────────────────────► suspect
 //! ```
 //!
-//! A second round of the same kind goes to this node's neighbour on the ring, so that
-//! each member is pinged about once a second, and not only by chance. Where everybody finds a host
-//! silent, the round ends at once (`silence.rs`).
+//! Besides a random member, the node probes its neighbour on the ring in a second, concurrent round. This
+//! ensures that every member is pinged about once per probe interval, which random selection alone does not.
+//! A round ends early if the prober and all its helpers find the target's host unreachable (see
+//! `silence.rs`).
 //!
-//! An ack is late when it takes longer than acks usually do, at most `probe_timeout`. Where most
-//! acks take longer than that, it is late after three times their usual time. Helpers that stay
-//! silent are asked once more. Each helper's answer carries a number that only this helper was
-//! given, so it counts once.
+//! The ack timeout follows the measured round-trip time, up to `probe_timeout`. If most acks are slower than
+//! that, the timeout is three times the median round-trip time. An indirect ping is retried once if the
+//! helper does not respond. Each helper gets its own sequence number, so its response counts only once.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -59,24 +59,25 @@ use order::ProbeOrder;
 use round::{ProbePhase, ProbeRound};
 use silence::RecentLosses;
 
-/// The two rounds that run side by side, so that a long one does not hold up the other.
+/// The kind of a probe round. The two kinds run concurrently, so that a slow round of one kind does not delay
+/// the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Turn {
-    /// The round of each member, in a random order.
+enum ProbeKind {
+    /// Probes all members in random order.
     Random,
-    /// The round of the neighbour on the ring, or of a suspect whose verdict this node may have missed.
+    /// Probes the ring neighbour, or a suspect whose dead message this node may have missed.
     Neighbour,
 }
 
-impl Turn {
+impl ProbeKind {
     const ALL: [Self; 2] = [Self::Random, Self::Neighbour];
 }
 
 /// The request that a sequence number belongs to.
 #[derive(Clone, Copy, Debug)]
 enum ExpectedAnswer {
-    Direct(Turn),
-    Helper(Turn, usize),
+    Direct(ProbeKind),
+    Helper(ProbeKind, usize),
     Relay,
     Check,
     ApplicationPing(ApplicationPing),
@@ -93,9 +94,9 @@ pub struct Detector {
     neighbour: Neighbour,
     missed_verdicts: MissedVerdicts,
     losses: RecentLosses,
-    /// When the next round of each [`Turn`] begins.
+    /// Start time of the next round, indexed by [`ProbeKind`].
     next_probe: [Option<Instant>; 2],
-    /// The running round of each [`Turn`].
+    /// The round in progress, indexed by [`ProbeKind`].
     rounds: [Option<ProbeRound>; 2],
     expected: BTreeMap<u32, ExpectedAnswer>,
     late: LatePings,
@@ -103,18 +104,18 @@ pub struct Detector {
     checks: LivenessChecks,
     application_pings: TimerQueue<u32>,
     degraded: u64,
-    /// The digest of this node's view, if the last received digest differed from it.
+    /// The local view digest, if the last received digest differed from it.
     differed: Option<u32>,
-    /// When the ping was sent of the last round in which the member was reached.
+    /// Send time of the ping in the last successful round.
     answered: Option<Instant>,
 }
 
 impl Detector {
-    /// A detector that starts its first round at a random moment of the first interval.
+    /// Creates a detector whose first round starts at a random time within the first probe interval.
     pub fn new(config: Arc<Config>, now: Instant, rng: &mut impl Rng) -> Self {
         let interval = config.probe_interval;
-        let next_probe = Turn::ALL.map(|turn| {
-            let runs = turn == Turn::Random || config.early_verdicts;
+        let next_probe = ProbeKind::ALL.map(|kind| {
+            let runs = kind == ProbeKind::Random || config.early_verdicts;
             (runs && !interval.is_zero()).then(|| now + interval.mul_f64(rng.random::<f64>()))
         });
         Self {
@@ -139,168 +140,168 @@ impl Detector {
         }
     }
 
-    /// The local health score; 0 is healthy.
+    /// Returns the local health score, where 0 means healthy.
     pub fn score(&self) -> u32 {
         self.health.score()
     }
 
-    /// When the running probe round was started, if there is one. The neighbour's does not count.
+    /// Returns the start time of the probe round in progress, if any. Neighbour probes are ignored.
     pub fn probing_since(&self) -> Option<Instant> {
-        self.rounds[Turn::Random as usize].as_ref().map(|round| round.sent)
+        self.rounds[ProbeKind::Random as usize].as_ref().map(|round| round.sent)
     }
 
-    /// When the latest ping of that member was sent that has no answer.
+    /// Returns the send time of the most recent unacknowledged ping to the member `id`.
     pub fn missed_since(&self, id: &NodeId) -> Option<Instant> {
         self.late.sent_to(id)
     }
 
-    /// The number of rounds that were longer than the probe interval because of this node's health.
+    /// Returns the number of rounds that were extended beyond the probe interval because of poor local
+    /// health.
     pub fn degraded_rounds(&self) -> u64 {
         self.degraded
     }
 
-    /// Makes the health score worse (positive) or better (negative), for signs from outside of the
-    /// probes.
+    /// Adds `delta` to the local health score, for signals that do not come from probes. A positive `delta`
+    /// means worse health.
     pub fn doubt(&mut self, delta: i32) {
         self.health.apply(delta);
     }
 
-    /// The usual round-trip time, or zero without [`Config::measured_timeouts`].
+    /// Returns the median round-trip time, or zero if [`Config::measured_timeouts`] is disabled.
     pub fn usual_round_trip(&self) -> Duration {
         if self.config.measured_timeouts { self.round_trip.usual() } else { Duration::ZERO }
     }
 
-    /// The round-trip times and losses of each member.
+    /// Returns the per-member round-trip times and loss rates.
     pub fn members(&self) -> &MemberRoundTrips {
         &self.members
     }
 
-    /// Whether an answer with this sequence number is expected.
+    /// Returns `true` if the detector is waiting for a response with this sequence number.
     pub fn expects(&self, seq: u32) -> bool {
         self.expected.contains_key(&seq) || self.late.get(seq).is_some()
     }
 
-    /// The address that the ping with this number went to, if its receiver answers itself.
+    /// Returns the destination of the direct probe or application ping with this sequence number.
     pub fn pinged(&self, seq: u32) -> Option<SocketAddr> {
         if let Some(ping) = self.late.get(seq) {
             return Some(ping.to);
         }
         match self.expected.get(&seq)? {
-            ExpectedAnswer::Direct(turn) => {
-                self.rounds[*turn as usize].as_ref().map(|round| round.target.addr)
+            ExpectedAnswer::Direct(kind) => {
+                self.rounds[*kind as usize].as_ref().map(|round| round.target.addr)
             }
             ExpectedAnswer::ApplicationPing(ping) => Some(ping.to),
             ExpectedAnswer::Helper(..) | ExpectedAnswer::Relay | ExpectedAnswer::Check => None,
         }
     }
 
-    /// Adds a new member to the order of probes. `mark` is
-    /// [`MemberMap::mark`](crate::membership::member_map::MemberMap::mark) of its name.
+    /// Adds a new member to the probe order. `mark` is the
+    /// [`MemberMap::mark`](crate::membership::member_map::MemberMap::mark) of the member's name.
     pub fn newcomer(&mut self, mark: u32, members: usize, rng: &mut impl Rng) {
         self.order.insert(mark, members, rng);
     }
 
-    /// Forgets the lost pings of a member that was dead and is back.
+    /// Resets the loss statistics of a member that was dead and has returned.
     pub fn returned(&mut self, id: &NodeId) {
         self.members.forget_losses(id);
     }
 
-    /// Draws a new order of probes before the next one. That also happens by itself when the view
-    /// has members that the order lacks.
+    /// Discards the probe order, so that the next probe shuffles a new order. This also happens automatically
+    /// when the view has more members than the order.
     pub fn newcomers(&mut self) {
         self.order = ProbeOrder::default();
     }
 
-    /// When [`Detector::on_time`] has something to do.
+    /// Returns the time at which [`Detector::on_time`] should next be called.
     pub fn due(&self) -> Option<Instant> {
-        let [random, neighbour] = Turn::ALL.map(|turn| match &self.rounds[turn as usize] {
+        let [random, neighbour] = ProbeKind::ALL.map(|kind| match &self.rounds[kind as usize] {
             Some(round) => Some(round.due()),
-            None => self.next_probe[turn as usize],
+            None => self.next_probe[kind as usize],
         });
         let ping = self.application_pings.next_due();
         [random, neighbour, self.relays.due(), self.checks.due(), ping].into_iter().flatten().min()
     }
 
-    /// Carries out what is due: starts a round, continues or ends it, sends nacks.
+    /// Handles expired timers, which start, advance or end probe rounds and send nacks.
     pub fn on_time(&mut self, view: &View, now: Instant, rng: &mut impl Rng) -> Actions {
         let mut actions = Actions::new();
         self.relays_on_time(view, now, &mut actions);
         self.checks_on_time(view, now, rng, &mut actions);
         self.application_pings_on_time(now, &mut actions);
-        for turn in Turn::ALL {
-            self.round_on_time(turn, view, now, rng, &mut actions);
+        for kind in ProbeKind::ALL {
+            self.round_on_time(kind, view, now, rng, &mut actions);
         }
         actions
     }
 
-    /// Continues or ends the running round of a turn, and starts the next one.
+    /// Advances or ends the current round of the given kind, and starts the next round if it is due.
     fn round_on_time(
         &mut self,
-        turn: Turn,
+        kind: ProbeKind,
         view: &View,
         now: Instant,
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
-        if let Some(round) = &self.rounds[turn as usize] {
+        if let Some(round) = &self.rounds[kind as usize] {
             match round.phase {
-                // If this node itself did not run for long, the answer may lie unread: the round
-                // does not count.
+                // This node was stalled, so the ack may still be unread. Discard the round.
                 _ if now > round.deadline + self.config.suspicion_base() / 2 => {
-                    self.end_round(turn);
-                    self.judge_health(turn, 1);
+                    self.end_round(kind);
+                    self.update_health(kind, 1);
                 }
-                _ if now >= round.deadline => self.fail(turn, actions),
+                _ if now >= round.deadline => self.fail(kind, actions),
                 ProbePhase::Direct(until) if now >= until => {
-                    self.send_indirect_pings(turn, view, now, rng, actions)
+                    self.send_indirect_pings(kind, view, now, rng, actions)
                 }
                 ProbePhase::Indirect(Some(again)) if now >= again => {
-                    self.repeat_indirect_pings(turn, view, actions)
+                    self.repeat_indirect_pings(kind, view, actions)
                 }
                 _ => {}
             }
         }
-        if self.rounds[turn as usize].is_none()
-            && let Some(at) = self.next_probe[turn as usize].filter(|at| now >= *at)
+        if self.rounds[kind as usize].is_none()
+            && let Some(at) = self.next_probe[kind as usize].filter(|at| now >= *at)
         {
-            // Probes that a long round has delayed are not made up for.
+            // Skip the probes that were missed during a long round.
             let next = at + self.config.probe_interval;
             let next = if next > now { next } else { now + self.config.probe_interval };
-            // The neighbour's turn moves up to the random one, so that the thread wakes once for both.
-            let random = self.next_probe[Turn::Random as usize].filter(|at| *at > now);
-            self.next_probe[turn as usize] = Some(random.map_or(next, |random| random.min(next)));
-            self.start(turn, view, now, rng, actions);
+            // Align the neighbour probe with the random probe, so that the thread wakes once for both.
+            let random = self.next_probe[ProbeKind::Random as usize].filter(|at| *at > now);
+            self.next_probe[kind as usize] = Some(random.map_or(next, |random| random.min(next)));
+            self.start(kind, view, now, rng, actions);
         }
     }
 
-    /// Makes the health score worse or better by the outcome of a round. It goes by random members
-    /// alone, since the neighbour is always the same one.
-    fn judge_health(&mut self, turn: Turn, delta: i32) {
-        if turn == Turn::Random {
+    /// Applies the outcome of a round to the health score. Only random probes count, because the neighbour is
+    /// always the same member.
+    fn update_health(&mut self, kind: ProbeKind, delta: i32) {
+        if kind == ProbeKind::Random {
             self.health.apply(delta);
         }
     }
 
-    /// Whether that member is pinged over streams as well.
+    /// Returns `true` if stream pings are enabled for `target`.
     fn is_pinged_over_streams(&self, target: &Member) -> bool {
         !self.config.disable_tcp_pings
             && !self.config.disable_tcp_pings_for.contains(target.name())
             && self.config.wire.pings_streams(target.versions)
     }
 
-    /// When the latest ping was sent whose target was reached.
+    /// Returns the send time of the most recent ping whose target was reached.
     pub fn answered_since(&self) -> Option<Instant> {
         self.answered
     }
 
-    /// Answers a ping that came from the address `from`.
+    /// Builds the ack for a ping that came from the address `from`.
     ///
-    /// The payload and membership updates are for a member at its known address, and only with
-    /// [`Piggyback::Yes`], so that no answer to a stranger is larger than its request: see
-    /// [`Allowance`](crate::detector::allowance::Allowance).
+    /// The ack carries the payload and membership updates only if the sender is a member at its known address
+    /// and `piggyback` is [`Piggyback::Yes`]. This keeps the response to an unknown sender no larger than the
+    /// request. See [`Allowance`](crate::detector::allowance::Allowance).
     ///
     /// # Errors
-    /// [`ProbeDropReason::NotForMe`].
+    /// Returns [`ProbeDropReason::NotForMe`] if the ping is addressed to another node or instance.
     pub fn ping(
         &self,
         ping: &Ping,
@@ -321,18 +322,18 @@ impl Detector {
         };
         let ack = Ack { seq: ping.seq, payload: payload.clone(), digest: view.digest(now) };
         let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ack(ack)];
-        // A member on probation has refuted the accusation already.
+        // A member that is held back by flap damping has already refuted its death.
         if !view.is_on_probation(requester.name()) {
             messages.extend(accusation(requester, view.local()));
         }
         Ok(Action::Send { to: from, run, messages, piggyback: Piggyback::Yes, report: None })
     }
 
-    /// Handles an ack. `by` is the instance that encrypted it, or [`NodeId::ANY_RUN`] without
-    /// encryption.
+    /// Handles an ack. `by` is the instance that encrypted the ack, or [`NodeId::ANY_RUN`] if encryption is
+    /// off.
     ///
     /// # Errors
-    /// [`ProbeDropReason::UnknownSequence`].
+    /// Returns [`ProbeDropReason::UnknownSequence`] if no ping is waiting for this ack.
     pub fn ack(
         &mut self,
         Ack { seq, payload, digest }: Ack,
@@ -350,23 +351,24 @@ impl Detector {
                 self.expected.remove(&seq);
                 self.relays.answered(seq).map(Some).ok_or(ProbeDropReason::UnknownSequence)
             }
-            ExpectedAnswer::Helper(turn, _) => {
-                if let Some(round) = self.succeed(turn) {
+            ExpectedAnswer::Helper(kind, _) => {
+                if let Some(round) = self.succeed(kind) {
                     self.losses.note(true);
                     self.members.note_lost(&round.target.id);
                 }
                 Ok(None)
             }
             ExpectedAnswer::Check => Ok(self.checked(seq, StreamPingOutcome::Answered)),
-            ExpectedAnswer::Direct(turn) => {
-                let round = self.succeed(turn).ok_or(ProbeDropReason::UnknownSequence)?;
+            ExpectedAnswer::Direct(kind) => {
+                let round = self.succeed(kind).ok_or(ProbeDropReason::UnknownSequence)?;
                 let rtt = now.saturating_duration_since(round.sent);
                 self.late.answered(seq);
                 self.round_trip.note(rtt.min(self.config.probe_timeout));
                 self.round_trip.note_any(rtt);
                 let id = round.target.id.clone();
-                // The neighbour is always the same one, and may be the one that has missed updates.
-                let digest = digest.filter(|_| turn == Turn::Random);
+                // Ignore the neighbour's digest: the neighbour is always the same member, and may itself have
+                // missed updates.
+                let digest = digest.filter(|_| kind == ProbeKind::Random);
                 let differs = digest.zip(view.digest(now)).is_some_and(|(theirs, ours)| {
                     let before = std::mem::replace(&mut self.differed, (theirs != ours).then_some(ours));
                     theirs != ours && before == Some(ours)
@@ -390,15 +392,15 @@ impl Detector {
         }
     }
 
-    /// Handles a helper's nack: the target has not answered so far.
+    /// Handles a nack, by which a helper reports that the target has not responded yet.
     ///
     /// # Errors
-    /// [`ProbeDropReason::UnknownSequence`].
+    /// Returns [`ProbeDropReason::UnknownSequence`] if no indirect ping is waiting for this nack.
     pub fn nack(&mut self, nack: &Nack) -> Result<(), ProbeDropReason> {
-        let Some(ExpectedAnswer::Helper(turn, i)) = self.expected.get(&nack.seq).copied() else {
+        let Some(ExpectedAnswer::Helper(kind, i)) = self.expected.get(&nack.seq).copied() else {
             return Err(ProbeDropReason::UnknownSequence);
         };
-        let round = self.rounds[turn as usize].as_mut().ok_or(ProbeDropReason::UnknownSequence)?;
+        let round = self.rounds[kind as usize].as_mut().ok_or(ProbeDropReason::UnknownSequence)?;
         round.helpers[i].nacked = true;
         if round.helpers.iter().all(|helper| helper.nacked) {
             round.phase = ProbePhase::Indirect(None);
@@ -406,12 +408,14 @@ impl Detector {
         Ok(())
     }
 
-    /// Handles the outcome of a ping over a stream. An answer ends the round at once. A refusal, if
-    /// refusals count, ends it soon. A helper whose stream is refused reports that to the
-    /// requester, and broadcasts an accusation of its own.
+    /// Handles the outcome of a stream ping.
+    ///
+    /// An ack ends the round immediately. If `count_refusals` is enabled, a refused connection shortens the
+    /// round. A helper whose connection is refused reports the refusal to the requester and also suspects the
+    /// target.
     ///
     /// # Errors
-    /// [`ProbeDropReason::UnknownSequence`].
+    /// Returns [`ProbeDropReason::UnknownSequence`] if no ping with this sequence number is pending.
     pub fn stream_ping(
         &mut self,
         seq: u32,
@@ -420,28 +424,28 @@ impl Detector {
         now: Instant,
     ) -> Result<Actions, ProbeDropReason> {
         let refused = outcome == StreamPingOutcome::Refused && self.config.count_refusals;
-        // Only a connection that never comes about speaks for silence, and no error does.
+        // Only a connection attempt that is still pending indicates an unreachable host. An error does not.
         self.stream_connected(seq);
         match self.expected.get(&seq).copied() {
-            Some(ExpectedAnswer::Direct(turn)) if outcome == StreamPingOutcome::Answered => {
-                let Some(round) = self.succeed(turn) else { return Ok(Actions::new()) };
+            Some(ExpectedAnswer::Direct(kind)) if outcome == StreamPingOutcome::Answered => {
+                let Some(round) = self.succeed(kind) else { return Ok(Actions::new()) };
                 let id = round.target.id.clone();
                 self.members.note_lost(&id);
                 self.losses.note(true);
                 Ok(std::iter::once(Action::UdpLost { id }).collect())
             }
-            Some(ExpectedAnswer::Direct(turn)) => {
+            Some(ExpectedAnswer::Direct(kind)) => {
                 let soon = now + self.config.nack_delay() / 2;
-                if let Some(round) = self.rounds[turn as usize].as_mut().filter(|_| refused) {
+                if let Some(round) = self.rounds[kind as usize].as_mut().filter(|_| refused) {
                     (round.refused, round.deadline) = (true, round.deadline.min(soon));
                     if let ProbePhase::Direct(until) = &mut round.phase {
-                        // The neighbour's process has ended, and that takes witnesses.
+                        // The neighbour's process has exited. Ask helpers to confirm that immediately.
                         *until = now;
                     }
                 }
                 Ok(Actions::new())
             }
-            // A node that has left sends no accusations.
+            // A node that has left does not suspect anyone.
             Some(ExpectedAnswer::Relay) if refused && view.local().state != MemberState::Left => {
                 self.expected.remove(&seq);
                 self.relays.refused(seq, view.local()).ok_or(ProbeDropReason::UnknownSequence)
@@ -452,7 +456,7 @@ impl Detector {
         }
     }
 
-    /// Notes that a direct ping could not be sent, so no answer will come.
+    /// Records that a direct ping could not be sent, so no ack will arrive.
     pub fn send_failed(&mut self, seq: u32, now: Instant) -> Option<Action> {
         if let Some(ExpectedAnswer::ApplicationPing(_)) = self.expected.get(&seq) {
             self.end_application_ping(seq);
@@ -467,7 +471,7 @@ impl Detector {
         None
     }
 
-    /// Draws a random sequence number, which cannot be guessed and is not in use.
+    /// Allocates an unused sequence number. The number is random, so that it cannot be guessed.
     fn sequence(&mut self, expected: ExpectedAnswer, rng: &mut impl Rng) -> u32 {
         loop {
             let seq = rng.random();
@@ -479,15 +483,17 @@ impl Detector {
     }
 }
 
-/// The member `id`, if it is known at the address `from`. In plaintext the address is all that
-/// identifies a sender.
+/// Returns the member `id` if its known address is `from`. Without encryption, the address is the only way to
+/// identify a sender.
 pub fn member_at<'a>(view: &'a View, id: &NodeId, from: SocketAddr) -> Option<&'a Arc<Member>> {
     view.get(id.name()).filter(|m| m.id == *id && m.addr == from)
 }
 
-/// The accusation against a member, which goes with the ack to its ping, so that it can refute at
-/// once (Lifeguard's buddy system). A member that counts as dead or left needs it too: it pings, so
-/// it is not dead; and one that an operator has declared to have left gets no gossip.
+/// Returns the suspect or dead message to attach to an ack, so that `member` can refute it immediately
+/// (Lifeguard's buddy system).
+///
+/// Dead and left members need the message too. A member that pings is evidently running, and a member that an
+/// operator has marked as left receives no gossip.
 fn accusation(member: &Member, local: &Member) -> Option<Message> {
     let (from, evidence) = (local.id.shared_name(), Evidence::Hearsay);
     match member.state {

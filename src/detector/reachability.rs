@@ -1,64 +1,66 @@
-//! Whether other members reach this node. A node whose incoming packets are all lost can still
-//! send: the others declare it dead, it learns of that and refutes, and is soon declared dead
-//! again.
+//! Detects that peers cannot reach this node.
+//!
+//! A node that loses its incoming packets can still send. Its peers declare it dead, it learns of this and
+//! refutes, and the cycle soon repeats.
 //!
 //! ```text
-//!              a member suspects it                          no probe for a round, twice
-//!  reached ────────────────────────────────► in question ────────────────────────────────────────► unreachable
+//!             suspected by a peer                           two rounds without a probe
+//!  reachable ──────────────────────────────► in doubt ───────────────────────────────────────────► unreachable
 //!     ▲                                           │                                                     │
-//!     └────────────────── a probe comes ──────────┴─────────────────────────────────────────────────────┘
+//!     └────────────────── probe received ─────────┴─────────────────────────────────────────────────────┘
 //! ```
 //!
-//! Only a node that others have declared dead can be unreachable. They also do that after a network
-//! cut or a pause of the process, but then its refutation brings it back, and it is probed at once.
+//! A node counts as unreachable only if a peer has declared it dead. Peers also declare a node dead after a
+//! partition or a process pause, but in those cases the refutation succeeds and probes resume immediately.
 
 use std::time::{Duration, Instant};
 
 use crate::config::Config;
 use crate::membership::Name;
 
-/// Probe intervals in a round. On average a member is probed once in an interval; in a network that
-/// is so bad that all nodes probe at their slowest pace, once in eight.
-const ROUND: u32 = 20;
+/// Length of a round, in probe intervals. A member is probed once per interval on average, or once in eight
+/// intervals if every node has the worst health score.
+const INTERVALS_PER_ROUND: u32 = 20;
 
-/// Rounds without a probe after which a node is unreachable. Each round begins after an accusation
-/// or a verdict against it.
-const ROUNDS: u32 = 2;
+/// Number of rounds without a probe after which the node counts as unreachable. A round starts when the node
+/// is suspected or declared dead.
+const UNREACHABLE_AFTER_ROUNDS: u32 = 2;
 
-/// Most members that are named as having declared this node dead.
-const WITNESSES: usize = 32;
+/// Maximum number of peers recorded as having declared this node dead.
+const MAX_WITNESSES: usize = 32;
 
-/// The reachability of this node, as far as it can tell.
+/// This node's estimate of whether its peers can reach it.
 #[derive(Debug)]
 pub struct Reachability {
     interval: Duration,
-    /// The end of the round. For an unreachable node it is the time of the next check.
+    /// End of the current round, or the time of the next check if the node is unreachable.
     due: Option<Instant>,
-    /// The number of rounds in a row without a probe.
+    /// Number of consecutive rounds without a probe.
     silent: u32,
     witnesses: Vec<Name>,
 }
 
 impl Reachability {
-    /// A node that is reached, as far as is known.
+    /// Creates the initial state, in which the node is assumed to be reachable.
     pub fn new(config: &Config) -> Self {
         Self { interval: config.suspicion_base(), due: None, silent: 0, witnesses: Vec::new() }
     }
 
-    /// Notes that another node suspects this one.
+    /// Records that a peer suspects this node.
     pub fn suspected(&mut self, now: Instant) {
-        self.due.get_or_insert(now + self.interval * ROUND);
+        self.due.get_or_insert(now + self.interval * INTERVALS_PER_ROUND);
     }
 
-    /// Notes that a member has declared this node dead.
+    /// Records that the peer `by` has declared this node dead.
     pub fn denied(&mut self, by: &Name, now: Instant) {
         self.suspected(now);
-        if self.witnesses.len() < WITNESSES && !self.witnesses.contains(by) {
+        if self.witnesses.len() < MAX_WITNESSES && !self.witnesses.contains(by) {
             self.witnesses.push(by.clone());
         }
     }
 
-    /// Notes a probe at the advertised address. Returns whether the node was unreachable until now.
+    /// Records a probe received at the advertised address. Returns `true` if the node counted as unreachable
+    /// before.
     pub fn probed(&mut self) -> bool {
         let was_unreachable = self.is_unreachable();
         (self.due, self.silent) = (None, 0);
@@ -66,27 +68,27 @@ impl Reachability {
         was_unreachable
     }
 
-    /// Whether nothing puts the node's reachability in question.
+    /// Returns `true` if nothing suggests that the node is unreachable.
     pub fn is_calm(&self) -> bool {
         self.due.is_none() && self.silent == 0 && self.witnesses.is_empty()
     }
 
-    /// Whether no member reaches this node.
+    /// Returns `true` if no peer appears to reach this node.
     pub fn is_unreachable(&self) -> bool {
-        self.silent >= ROUNDS
+        self.silent >= UNREACHABLE_AFTER_ROUNDS
     }
 
-    /// The members that have declared this node dead since the last probe, in order.
+    /// Returns the peers that have declared this node dead since the last probe, in order of arrival.
     pub fn witnesses(&self) -> &[Name] {
         &self.witnesses
     }
 
-    /// When [`Reachability::on_time`] has something to do.
+    /// Returns the time at which [`Reachability::on_time`] should next be called.
     pub fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// Ends a round that is over. Returns whether the node has become unreachable with it.
+    /// Ends the current round if it has expired. Returns `true` if the node has just become unreachable.
     pub fn on_time(&mut self, now: Instant) -> bool {
         let Some(late) = self.due.and_then(|due| now.checked_duration_since(due)) else { return false };
         if self.is_unreachable() {
@@ -94,12 +96,13 @@ impl Reachability {
             return false;
         }
         if late > self.interval {
-            // This node did not run, and packets from that time may be unread.
-            self.due = Some(now + self.interval * ROUND);
+            // This node was stalled, so probes may still be unread.
+            self.due = Some(now + self.interval * INTERVALS_PER_ROUND);
             return false;
         }
-        let most = if self.witnesses.is_empty() { ROUNDS - 1 } else { ROUNDS };
-        self.silent = (self.silent + 1).min(most);
+        let max =
+            if self.witnesses.is_empty() { UNREACHABLE_AFTER_ROUNDS - 1 } else { UNREACHABLE_AFTER_ROUNDS };
+        self.silent = (self.silent + 1).min(max);
         self.due = self.is_unreachable().then(|| now + self.interval);
         self.is_unreachable()
     }
@@ -109,17 +112,17 @@ impl Reachability {
 mod tests {
     use super::*;
 
-    /// A node under test, and the seconds since its start.
-    struct Bench(Reachability, Instant);
+    /// The state under test and its start time.
+    struct Fixture(Reachability, Instant);
 
-    impl Bench {
+    impl Fixture {
         fn new() -> Self {
             Self(Reachability::new(&Config::lan()), Instant::now())
         }
 
-        /// Declares the node dead and probes it at the given seconds. Returns the second at which
-        /// it finds itself unreachable, within ten minutes.
-        fn hears(&mut self, deaths: &[u64], probes: &[u64]) -> Option<u64> {
+        /// Declares the node dead and probes it at the given seconds. Returns the second at which the node
+        /// becomes unreachable, if that happens within ten minutes.
+        fn unreachable_at(&mut self, deaths: &[u64], probes: &[u64]) -> Option<u64> {
             (0..600).find(|second| {
                 let now = self.1 + Duration::from_secs(*second);
                 if deaths.contains(second) {
@@ -135,17 +138,17 @@ mod tests {
 
     #[test]
     fn node_declared_dead_repeatedly_and_never_probed_is_unreachable() {
-        assert_eq!(Bench::new().hears(&[30, 60, 90], &[]), Some(80));
+        assert_eq!(Fixture::new().unreachable_at(&[30, 60, 90], &[]), Some(80));
         assert_eq!(
-            Bench::new().hears(&[30, 300], &[]),
+            Fixture::new().unreachable_at(&[30, 300], &[]),
             Some(320),
-            "in a large cluster it hears of that late"
+            "in a large cluster, the second dead message arrives late"
         );
     }
 
     #[test]
     fn suspicion_alone_never_makes_a_node_unreachable() {
-        let Bench(mut reach, start) = Bench::new();
+        let Fixture(mut reach, start) = Fixture::new();
         let at = |second| start + Duration::from_secs(second);
         for second in [3, 30, 60] {
             reach.suspected(at(second));
@@ -158,31 +161,35 @@ mod tests {
 
     #[test]
     fn node_declared_dead_once_or_still_probed_is_reachable() {
-        assert_eq!(Bench::new().hears(&[30, 31, 32, 49], &[]), None, "all of one cut");
-        assert_eq!(Bench::new().hears(&[30, 60, 90, 120], &[45, 79, 100, 130]), None);
+        assert_eq!(
+            Fixture::new().unreachable_at(&[30, 31, 32, 49], &[]),
+            None,
+            "all deaths result from a single partition"
+        );
+        assert_eq!(Fixture::new().unreachable_at(&[30, 60, 90, 120], &[45, 79, 100, 130]), None);
     }
 
     #[test]
-    fn a_node_that_stood_still_waits_for_what_was_sent_to_it() {
-        let Bench(mut reach, start) = Bench::new();
+    fn stalled_node_waits_for_unread_probes() {
+        let Fixture(mut reach, start) = Fixture::new();
         let at = |second| start + Duration::from_secs(second);
         reach.denied(&"a".into(), at(0));
         assert!(!reach.on_time(at(20)));
         reach.denied(&"a".into(), at(30));
-        assert!(!reach.on_time(at(500)), "the probes of that time are not read yet");
+        assert!(!reach.on_time(at(500)), "probes from during the stall may be unread");
         assert!(!reach.on_time(at(519)));
         assert!(reach.on_time(at(520)));
     }
 
     #[test]
     fn probe_makes_a_node_reachable_and_clears_its_witnesses() {
-        let mut bench = Bench::new();
-        assert!(bench.hears(&[1, 30], &[]).is_some() && bench.0.due().is_some());
+        let mut fixture = Fixture::new();
+        assert!(fixture.unreachable_at(&[1, 30], &[]).is_some() && fixture.0.due().is_some());
         for i in 0..100 {
-            bench.0.denied(&format!("n{i}").as_str().into(), bench.1);
+            fixture.0.denied(&format!("n{i}").as_str().into(), fixture.1);
         }
-        assert_eq!((bench.0.witnesses().len(), &*bench.0.witnesses()[0]), (WITNESSES, "a"));
-        assert!(bench.0.probed() && !bench.0.is_unreachable() && bench.0.due().is_none());
-        assert!(!bench.0.probed() && bench.0.witnesses().is_empty());
+        assert_eq!((fixture.0.witnesses().len(), &*fixture.0.witnesses()[0]), (MAX_WITNESSES, "a"));
+        assert!(fixture.0.probed() && !fixture.0.is_unreachable() && fixture.0.due().is_none());
+        assert!(!fixture.0.probed() && fixture.0.witnesses().is_empty());
     }
 }

@@ -1,30 +1,30 @@
-//! Round-trip times of members, estimated as TCP does (RFC 6298, section 2), and their median.
+//! Round-trip time estimation, using TCP's algorithm (RFC 6298, section 2) and a median.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::membership::NodeId;
 
-/// Most members whose round-trip times are kept separately.
-const MEMBERS: usize = 4096;
+/// Maximum number of members with individual statistics.
+const MAX_MEMBERS: usize = 4096;
 
-/// How many recent answers the median round trip is taken from.
-const LAST: usize = 9;
+/// Number of recent samples used for the median.
+const MEDIAN_WINDOW: usize = 9;
 
 /// A running estimate of the round-trip time over all members.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RoundTrip {
     smoothed: Option<Duration>,
     deviation: Duration,
-    /// The round-trip times of the last answers, late ones included, in a ring.
-    last: [Duration; LAST],
+    /// Ring buffer of recent samples, including late acks.
+    last: [Duration; MEDIAN_WINDOW],
     answers: usize,
-    /// The median of these round-trip times.
+    /// Median of the recent samples.
     usual: Duration,
 }
 
 impl RoundTrip {
-    /// Adds the round-trip time of an answer to the smoothed estimate.
+    /// Adds a sample to the smoothed estimate.
     pub fn note(&mut self, rtt: Duration) {
         let Some(smoothed) = self.smoothed else {
             (self.smoothed, self.deviation) = (Some(rtt), rtt / 2);
@@ -34,72 +34,73 @@ impl RoundTrip {
         self.smoothed = Some((smoothed * 7 + rtt) / 8);
     }
 
-    /// Adds the round-trip time of any answer, late ones included, to the median.
+    /// Adds a sample to the median. Late acks should be included.
     pub fn note_any(&mut self, rtt: Duration) {
-        self.last[self.answers % LAST] = rtt;
+        self.last[self.answers % MEDIAN_WINDOW] = rtt;
         self.answers += 1;
         let mut known = self.last;
-        let known = &mut known[..self.answers.min(LAST)];
+        let known = &mut known[..self.answers.min(MEDIAN_WINDOW)];
         known.sort_unstable();
         self.usual = known[(known.len() - 1) / 2];
     }
 
-    /// The median round-trip time of the last answers, late ones included, which a few slow members
-    /// do not change. Zero before the first answer.
+    /// Returns the median of the recent samples, including late acks, or zero if there are none. A few slow
+    /// members do not affect the median.
     pub fn usual(&self) -> Duration {
         self.usual
     }
 
-    /// The time within which nearly all answers come: the smoothed round trip and four deviations.
-    /// `None` before the first answer.
+    /// Returns the time within which nearly all acks arrive: the smoothed round-trip time plus four
+    /// deviations. Returns `None` before the first sample.
     pub fn timeout(&self) -> Option<Duration> {
         Some(self.smoothed? + self.deviation * 4)
     }
 }
 
-/// The results of the last pings of one member, over UDP.
+/// Round-trip time and packet loss of the recent UDP pings to one member.
 #[derive(Clone, Copy, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct ProbeStats {
-    /// The round-trip time, smoothed. `None` if no ping has been answered in time.
+    /// The smoothed round-trip time, or `None` if no ping has been acknowledged in time.
     pub rtt: Option<Duration>,
-    /// The share of the last pings, about eight of them, that were not answered: 0 to 1.
+    /// The fraction of recent pings that were lost, from 0 to 1. This is a moving average over about eight
+    /// pings.
     pub loss: f32,
-    /// The number of unanswered pings since the last answer.
+    /// The number of pings lost since the last ack.
     pub missed: u32,
 }
 
-/// How many recent pings the share of lost ones is taken from.
-const WINDOW: f32 = 8.0;
+/// Number of recent pings that the loss rate is averaged over.
+const LOSS_WINDOW: f32 = 8.0;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct MemberProbes {
-    /// The smoothed round-trip time; zero before the first answer.
+    /// Smoothed round-trip time in microseconds, or zero before the first ack.
     micros: u32,
     loss: f32,
-    /// The number of pings that count, up to [`WINDOW`].
+    /// Number of pings in the average, up to [`LOSS_WINDOW`].
     pings: f32,
-    /// The number of unanswered pings since the last answer.
+    /// Number of pings lost since the last ack.
     missed: u32,
 }
 
 impl MemberProbes {
     fn ended(&mut self, lost: f32) {
         self.missed = if lost > 0.0 { self.missed.saturating_add(1) } else { 0 };
-        self.pings = (self.pings + 1.0).min(WINDOW);
+        self.pings = (self.pings + 1.0).min(LOSS_WINDOW);
         self.loss += (lost - self.loss) / self.pings;
     }
 }
 
-/// The results of the probes of each member.
+/// Per-member probe statistics.
 #[derive(Debug, Default)]
 pub struct MemberRoundTrips {
-    /// By instance, which takes only a few words for each of thousands of members.
+    /// Keyed by instance number, which keeps the entries small in clusters of thousands of members.
     members: BTreeMap<u64, MemberProbes>,
 }
 
 impl MemberRoundTrips {
-    /// Adds the round-trip time of a member. If there is no room, it replaces another member.
+    /// Records a round-trip time for a member. Evicts a random member if the table is full.
     pub fn note(&mut self, id: &NodeId, rtt: Duration) {
         let now = u32::try_from(rtt.as_micros()).unwrap_or(u32::MAX).max(1);
         let member = self.member(id);
@@ -108,12 +109,13 @@ impl MemberRoundTrips {
         member.ended(0.0);
     }
 
-    /// Adds a ping of a member that was not answered in time.
+    /// Records that a ping to a member timed out.
     pub fn note_lost(&mut self, id: &NodeId) {
         self.member(id).ended(1.0);
     }
 
-    /// Forgets the lost pings of a member that is back, since they say nothing about its network now.
+    /// Resets the loss statistics of a member that has returned, because pings lost during its downtime do
+    /// not reflect its network.
     pub fn forget_losses(&mut self, id: &NodeId) {
         if let Some(member) = self.members.get_mut(&id.run()) {
             *member = MemberProbes { micros: member.micros, ..MemberProbes::default() };
@@ -121,8 +123,8 @@ impl MemberRoundTrips {
     }
 
     fn member(&mut self, id: &NodeId) -> &mut MemberProbes {
-        if self.members.len() >= MEMBERS && !self.members.contains_key(&id.run()) {
-            // Instances have random numbers, so the next one is a random one.
+        if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&id.run()) {
+            // Instance numbers are random, so evicting the next key evicts a random member.
             let next = self.members.range(id.run()..).next().or_else(|| self.members.first_key_value());
             let next = next.map(|(run, _)| *run);
             next.and_then(|run| self.members.remove(&run));
@@ -130,12 +132,12 @@ impl MemberRoundTrips {
         self.members.entry(id.run()).or_default()
     }
 
-    /// The round-trip time of a member, if it has answered.
+    /// Returns the smoothed round-trip time of a member, or `None` if the member has not acknowledged a ping.
     pub fn get(&self, id: &NodeId) -> Option<Duration> {
         self.stats(id)?.rtt
     }
 
-    /// The results of the last pings of a member, if there were any.
+    /// Returns the probe statistics of a member, or `None` if none are recorded.
     pub fn stats(&self, id: &NodeId) -> Option<ProbeStats> {
         let member = self.members.get(&id.run())?;
         let rtt = (member.micros > 0).then(|| Duration::from_micros(member.micros.into()));
@@ -157,14 +159,14 @@ mod tests {
         assert_eq!(known.get(&member(7)), Some(Duration::from_millis(35)));
         assert_eq!(known.get(&member(8)), Some(Duration::from_millis(1)));
         assert_eq!(known.get(&member(9)), None);
-        for run in 1..=2 * MEMBERS as u64 {
+        for run in 1..=2 * MAX_MEMBERS as u64 {
             known.note(&member(run), Duration::from_millis(2));
-            assert!(known.get(&member(run)).is_some() && known.members.len() <= MEMBERS);
+            assert!(known.get(&member(run)).is_some() && known.members.len() <= MAX_MEMBERS);
         }
     }
 
     #[test]
-    fn the_share_of_lost_pings_follows_the_last_ones() {
+    fn loss_rate_tracks_recent_pings() {
         let (mut known, member) = (MemberRoundTrips::default(), NodeId::new("x", 7));
         assert_eq!(known.stats(&member), None);
         known.note_lost(&member);
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn usual_round_trip_is_the_median_of_the_last_answers() {
+    fn usual_round_trip_is_the_median_of_recent_samples() {
         let mut known = RoundTrip::default();
         assert_eq!(known.usual(), Duration::ZERO);
         let mut after = |answers: &[u64]| {

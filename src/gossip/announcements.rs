@@ -1,6 +1,7 @@
-//! Announcements: the ids of recent broadcasts, piggybacked on packets that are sent anyway. They
-//! cost no packet, and reach the few members that neither the relays of a broadcast nor its first
-//! announcements have reached.
+//! Announcements: the IDs of recent broadcasts, piggybacked on other packets.
+//!
+//! Announcements need no extra packets. They reach the few members that missed both the relayed broadcast and
+//! its initial announcements.
 
 use std::collections::VecDeque;
 
@@ -9,67 +10,69 @@ use crate::wire::native;
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 use crate::wire::relay::BroadcastId;
 
-/// Packets in which a node announces each broadcast. In a calm cluster, with a ping and an ack in
-/// each probe interval, the announcements last as long as broadcasts are
-/// [kept](super::stream_fallback::SPAN).
-const TIMES: u8 = 8;
+/// Number of packets that announce each broadcast. An idle node sends one ping and one ack per probe
+/// interval, so the announcements last about as long as broadcasts are
+/// [retained](super::stream_fallback::SPAN).
+const TRANSMISSIONS: u8 = 8;
 
-/// Most broadcasts that are announced at once. Beyond it, the one that was announced most often is
+/// Maximum number of pending announcements. At the limit, the ID that has been announced most often is
 /// dropped.
-const MAX: usize = 1024;
+const MAX_PENDING: usize = 1024;
 
-/// Most ids in one packet.
-const PER_PACKET: usize = 64;
+/// Maximum number of IDs per packet.
+const MAX_IDS_PER_PACKET: usize = 64;
 
-/// The part of a packet's room that is kept for announcements: one in so many.
-const SHARE: usize = 8;
+/// Announcements may reserve the free space in a packet divided by this number.
+const RESERVE_DIVISOR: usize = 8;
 
-/// The ids that are still to be announced, each with the number of packets that are left for it.
+/// The IDs waiting to be announced, each with its number of remaining transmissions.
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     own: Option<NodeId>,
-    /// New ids first, then those that have waited the longest.
+    /// New IDs come first, followed by the IDs that have waited longest.
     waiting: VecDeque<(BroadcastId, u8)>,
-    /// Whether room was kept for announcements in the last packet.
+    /// Whether the previous packet reserved space for announcements.
     had_room: bool,
 }
 
 impl Announcements {
-    /// Adds the id of a broadcast that the node `own` has.
+    /// Queues an announcement that the local node `own` has the broadcast `id`.
     pub(super) fn add(&mut self, own: &NodeId, id: BroadcastId) {
         if self.own.as_ref() != Some(own) {
             self.own = Some(own.clone());
         }
-        if self.waiting.len() == MAX {
-            let most = self.waiting.iter().enumerate().min_by_key(|(_, (_, left))| *left).map(|(at, _)| at);
-            most.and_then(|most| self.waiting.remove(most));
+        if self.waiting.len() == MAX_PENDING {
+            let most_sent =
+                self.waiting.iter().enumerate().min_by_key(|(_, (_, left))| *left).map(|(at, _)| at);
+            most_sent.and_then(|most_sent| self.waiting.remove(most_sent));
         }
-        self.waiting.push_front((id, TIMES));
+        self.waiting.push_front((id, TRANSMISSIONS));
     }
 
     pub(super) fn clear(&mut self) {
         self.waiting.clear();
     }
 
-    /// Keeps room for announcements in a packet before it is filled. That happens in every second
-    /// packet, since there are updates that need all of a packet.
+    /// Reserves space for announcements before a packet is filled. Only every second packet reserves space,
+    /// because some updates need a whole packet.
     pub(super) fn keep_room(&mut self, packer: &mut Packer<'_>) {
         self.had_room = !self.had_room;
         if self.had_room
-            && let Some((bytes, _)) = self.encoded(packer.room() / SHARE)
+            && let Some((bytes, _)) = self.encoded(packer.room() / RESERVE_DIVISOR)
         {
             packer.keep_free(bytes.len() + PART_OVERHEAD);
         }
     }
 
-    /// The encoded ids that fit into `room` bytes, and their number, if there are any.
+    /// Encodes as many IDs as fit into `room` bytes. Returns the message and the ID count, or `None` if the
+    /// count is zero.
     fn encoded(&self, room: usize) -> Option<(Vec<u8>, usize)> {
-        let ids: Vec<_> = self.waiting.iter().take(PER_PACKET).map(|(id, _)| id.clone()).collect();
+        let ids: Vec<_> = self.waiting.iter().take(MAX_IDS_PER_PACKET).map(|(id, _)| id.clone()).collect();
         Some(native::encode_i_have(self.own.as_ref()?, &ids, room)).filter(|(_, count)| *count > 0)
     }
 
-    /// Adds the ids that fit as the last message of a packet, so that a node that does not know the
-    /// kind drops nothing else.
+    /// Appends as many IDs as fit. The announcement is the last message in the packet, so that a peer that
+    /// does not support it drops nothing else.
     pub(super) fn fill(&mut self, packer: &mut Packer<'_>) {
         packer.keep_free(0);
         let encoded = self.encoded(packer.room().saturating_sub(PART_OVERHEAD));
@@ -99,7 +102,7 @@ mod tests {
         }
     }
 
-    /// The numbers announced in a packet of that size.
+    /// Returns the broadcast numbers that are announced in a packet of `size` bytes.
     fn announced(announcements: &mut Announcements, size: usize) -> Vec<u64> {
         let mut buf = vec![0; size];
         let mut packer = Packer::body(&mut buf);
@@ -113,18 +116,18 @@ mod tests {
     }
 
     #[test]
-    fn announcements_go_new_ones_first_then_the_longest_waiting() {
+    fn new_ids_are_announced_first_then_the_longest_waiting() {
         let (mut announcements, own) = (Announcements::default(), NodeId::new("own", 1));
         assert_eq!(announced(&mut announcements, 1000), [0; 0]);
         (0..5).for_each(|number| announcements.add(&own, id(number)));
-        // This size has room for three ids.
+        // This size fits three IDs.
         let size = 1 + PART_OVERHEAD + 1 + 12 + 15 + 8 + 2 * 9;
         assert_eq!(announced(&mut announcements, size), [4, 3, 2]);
         announcements.add(&own, id(5));
         assert_eq!(announced(&mut announcements, size), [5, 1, 0]);
-        assert_eq!(announced(&mut announcements, 5), [0; 0], "no room");
+        assert_eq!(announced(&mut announcements, 5), [0; 0], "the packet is too small");
         let times: usize = (0..100).map(|_| announced(&mut announcements, 1000).len()).sum();
-        assert_eq!(times, 6 * (usize::from(TIMES) - 1));
+        assert_eq!(times, 6 * (usize::from(TRANSMISSIONS) - 1));
     }
 
     #[test]
@@ -142,14 +145,17 @@ mod tests {
         });
         assert_eq!(counts.map(|(count, _)| count), [1, 0, 1, 0]);
         assert!(counts.iter().all(|(_, len)| (1180..=1200).contains(len)), "{counts:?}");
-        assert!(50 * usize::from(TIMES) - announcements.left() > 20, "several in each");
+        assert!(
+            50 * usize::from(TRANSMISSIONS) - announcements.left() > 20,
+            "each announcement carries several IDs"
+        );
     }
 
     #[test]
     fn announcements_are_bounded() {
         let (mut announcements, own) = (Announcements::default(), NodeId::new("own", 1));
-        (0..2 * MAX as u64).for_each(|number| announcements.add(&own, id(number)));
-        assert_eq!(announcements.waiting.len(), MAX);
-        assert_eq!(announcements.waiting[0].0, id(2 * MAX as u64 - 1));
+        (0..2 * MAX_PENDING as u64).for_each(|number| announcements.add(&own, id(number)));
+        assert_eq!(announcements.waiting.len(), MAX_PENDING);
+        assert_eq!(announcements.waiting[0].0, id(2 * MAX_PENDING as u64 - 1));
     }
 }

@@ -1,7 +1,7 @@
-//! The duplicate filter of application broadcasts: each is handled and forwarded once.
+//! The duplicate filter, which ensures that each application broadcast is handled and forwarded once.
 //!
-//! The sender of a packet chooses the origin that it names. So members and other origins are kept
-//! apart, and invented origins push out only each other.
+//! A sender can claim any origin. The filter therefore tracks members and unknown origins separately, so that
+//! forged origins can only evict each other.
 
 use std::collections::BTreeMap;
 
@@ -10,66 +10,65 @@ use crate::util::number_window::NumberWindow;
 
 old_names!(gossip::duplicates);
 
-/// The seen numbers among the last 4,096 broadcasts of one origin.
+/// Records which of the last 4,096 broadcast numbers of one origin have been seen.
 type SeenNumbers = Box<NumberWindow<64>>;
 
-/// Most members that are remembered as origins.
-const MEMBERS: usize = 4096;
+/// Maximum number of member origins to track.
+const MAX_MEMBERS: usize = 4096;
 
-/// Most other origins that are remembered: nodes whose broadcasts came before the news that they
-/// have joined, and former members.
-const STRANGERS: usize = 256;
+/// Maximum number of unknown origins to track. These include former members, and nodes whose broadcast
+/// arrived before their alive message.
+const MAX_UNKNOWN_ORIGINS: usize = 256;
 
-/// The kind of an origin.
+/// Whether the origin of a broadcast is a known member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OriginKind {
-    /// An instance that is a member of the cluster.
+    /// The origin is a member of the cluster.
     Member,
-    /// An origin that this node does not know.
+    /// The origin is unknown to this node.
     Stranger,
 }
 
-/// The broadcasts that have been seen, by origin and number.
+/// Tracks the broadcasts that have been seen, by origin and number.
 #[derive(Debug)]
 pub struct DuplicateFilter {
     members: KnownOrigins,
-    strangers: KnownOrigins,
+    unknown: KnownOrigins,
 }
 
 impl Default for DuplicateFilter {
     fn default() -> Self {
-        Self { members: KnownOrigins::new(MEMBERS), strangers: KnownOrigins::new(STRANGERS) }
+        Self { members: KnownOrigins::new(MAX_MEMBERS), unknown: KnownOrigins::new(MAX_UNKNOWN_ORIGINS) }
     }
 }
 
 impl DuplicateFilter {
-    /// Whether the broadcast `id` of `origin` is new. From then on it counts as seen.
-    pub fn is_new(&mut self, origin: &NodeId, standing: OriginKind, id: u64) -> bool {
+    /// Marks broadcast `id` from `origin` as seen. Returns `true` if it had not been seen before.
+    pub fn is_new(&mut self, origin: &NodeId, kind: OriginKind, id: u64) -> bool {
         let window = match self.members.take(origin) {
             Some(window) => Some((window, OriginKind::Member)),
-            None => self.strangers.take(origin).map(|window| (window, standing)),
+            None => self.unknown.take(origin).map(|window| (window, kind)),
         };
-        let (mut window, among) = window.unwrap_or_else(|| (Box::new(NumberWindow::new(id)), standing));
+        let (mut window, among) = window.unwrap_or_else(|| (Box::new(NumberWindow::new(id)), kind));
         let new = window.is_new(id);
         if new {
             window.note(id);
         }
         match among {
             OriginKind::Member => self.members.put(origin.clone(), window),
-            OriginKind::Stranger => self.strangers.put(origin.clone(), window),
+            OriginKind::Stranger => self.unknown.put(origin.clone(), window),
         }
         new
     }
 
-    /// Whether the broadcast `id` of `origin` was seen, or is too old to tell.
+    /// Returns `true` if broadcast `id` from `origin` has been seen or is too old to be tracked.
     pub fn has_seen(&self, origin: &NodeId, id: u64) -> bool {
-        let known = [&self.members, &self.strangers].into_iter().find_map(|known| known.windows.get(origin));
+        let known = [&self.members, &self.unknown].into_iter().find_map(|known| known.windows.get(origin));
         known.is_some_and(|(_, window)| !window.is_new(id))
     }
 }
 
-/// The seen numbers of a bounded number of origins. The origin that has been silent the longest is
-/// dropped first.
+/// An LRU cache of the seen broadcast numbers per origin.
 #[derive(Debug)]
 struct KnownOrigins {
     windows: BTreeMap<NodeId, (u64, SeenNumbers)>,
@@ -124,7 +123,7 @@ mod tests {
         assert!(seen.of(&b, 5));
         assert!(seen.has_seen(&a, 100) && !seen.has_seen(&a, 101) && !seen.has_seen(&NodeId::new("b", 1), 5));
         assert!(seen.of(&a, 8191));
-        assert!(!seen.of(&a, 4095), "too old to tell");
+        assert!(!seen.of(&a, 4095), "older than the window");
         assert!(seen.of(&a, 4096) && seen.of(&a, u64::MAX) && !seen.of(&a, u64::MAX));
     }
 
@@ -141,37 +140,37 @@ mod tests {
     }
 
     #[test]
-    fn made_up_origins_push_out_each_other_and_no_member() {
+    fn forged_origins_do_not_evict_members() {
         let (mut seen, member) = (DuplicateFilter::default(), NodeId::new("member", 1));
         assert!(seen.of(&member, 1));
-        for i in 0..10 * MEMBERS as u64 {
+        for i in 0..10 * MAX_MEMBERS as u64 {
             assert!(seen.is_new(&NodeId::new("made up", i), OriginKind::Stranger, 1));
         }
-        assert!(!seen.of(&member, 1), "it is still known");
-        assert_eq!((seen.members.windows.len(), seen.strangers.windows.len()), (1, STRANGERS));
-        assert_eq!(seen.strangers.by_age.len(), STRANGERS);
+        assert!(!seen.of(&member, 1), "the member must not be evicted");
+        assert_eq!((seen.members.windows.len(), seen.unknown.windows.len()), (1, MAX_UNKNOWN_ORIGINS));
+        assert_eq!(seen.unknown.by_age.len(), MAX_UNKNOWN_ORIGINS);
     }
 
     #[test]
-    fn known_members_are_bounded_and_the_longest_silent_goes_first() {
+    fn least_recently_seen_member_is_evicted() {
         let mut seen = DuplicateFilter::default();
         let origin = |i: usize| NodeId::new("a", i as u64);
-        for i in 0..MEMBERS {
+        for i in 0..MAX_MEMBERS {
             assert!(seen.of(&origin(i), 1));
         }
-        assert!(!seen.of(&origin(0), 1), "heard again");
-        assert!(seen.of(&origin(MEMBERS), 1));
-        assert_eq!((seen.members.windows.len(), seen.members.by_age.len()), (MEMBERS, MEMBERS));
+        assert!(!seen.of(&origin(0), 1), "the duplicate refreshes the entry");
+        assert!(seen.of(&origin(MAX_MEMBERS), 1));
+        assert_eq!((seen.members.windows.len(), seen.members.by_age.len()), (MAX_MEMBERS, MAX_MEMBERS));
         assert!(!seen.of(&origin(0), 1));
-        assert!(seen.of(&origin(1), 1), "the longest silent was forgotten");
+        assert!(seen.of(&origin(1), 1), "the least recently seen origin was evicted");
     }
 
     #[test]
-    fn seen_broadcasts_stay_seen_when_a_stranger_becomes_a_member() {
+    fn seen_broadcasts_stay_seen_when_the_origin_joins() {
         let (mut seen, a) = (DuplicateFilter::default(), NodeId::new("a", 1));
         assert!(seen.is_new(&a, OriginKind::Stranger, 1));
         assert!(!seen.is_new(&a, OriginKind::Member, 1));
-        assert_eq!(seen.strangers.windows.len(), 0);
+        assert_eq!(seen.unknown.windows.len(), 0);
         assert!(!seen.is_new(&a, OriginKind::Stranger, 1));
         assert_eq!(seen.members.windows.len(), 1);
     }

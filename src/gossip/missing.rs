@@ -1,6 +1,7 @@
-//! Missing broadcasts: those whose ids have come, but not their payloads. A payload is often still
-//! on its way, so this node waits a moment, and then requests it from the members that have
-//! announced it, in turn.
+//! Tracks broadcasts that were announced to this node but have not arrived.
+//!
+//! The payload is often still in flight, so the node waits briefly. It then requests the payload from each
+//! announcing member in turn.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,73 +12,73 @@ use crate::membership::NodeId;
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::relay::BroadcastId;
 
-/// Most missing broadcasts at once.
+/// Maximum number of missing broadcasts to track.
 const MAX: usize = 4096;
 
-/// Most members that are remembered as having one broadcast.
-const MAX_TELLERS: usize = 8;
+/// Maximum number of announcing members to remember per broadcast.
+const MAX_ANNOUNCERS: usize = 8;
 
-/// Requests to each of these members. Some requests or answers are lost.
-const ASKED: usize = 3;
+/// Number of requests per announcing member, to tolerate packet loss.
+const REQUESTS_PER_ANNOUNCER: usize = 3;
 
-/// The broadcasts that this node lacks.
+/// The broadcasts that were announced to this node but have not arrived.
 #[derive(Debug)]
 pub struct MissingBroadcasts {
-    patience: Duration,
+    timeout: Duration,
     missing: BTreeMap<BroadcastId, Missing>,
     due: TimerQueue<BroadcastId>,
 }
 
 #[derive(Debug, Default)]
 struct Missing {
-    tellers: SmallVec<[NodeId; 2]>,
+    announcers: SmallVec<[NodeId; 2]>,
     asked: usize,
 }
 
 impl MissingBroadcasts {
-    /// No missing broadcast. `patience` is the time that an answer has, and that a payload has
-    /// after its id.
-    pub fn new(patience: Duration) -> Self {
-        Self { patience, missing: BTreeMap::new(), due: TimerQueue::default() }
+    /// Creates an empty set. `timeout` is the time to wait for a payload, both after its announcement and
+    /// after each request.
+    pub fn new(timeout: Duration) -> Self {
+        Self { timeout, missing: BTreeMap::new(), due: TimerQueue::default() }
     }
 
-    /// Notes that a member has a broadcast that this node lacks.
-    pub fn note(&mut self, id: BroadcastId, teller: &NodeId, now: Instant) {
+    /// Records that `announcer` has the broadcast `id`, which this node is missing.
+    pub fn note(&mut self, id: BroadcastId, announcer: &NodeId, now: Instant) {
         if !self.missing.contains_key(&id) {
             if self.missing.len() >= MAX {
                 return;
             }
-            // By then a relay without an acknowledgement was sent again.
-            self.due.set(id.clone(), now + self.patience);
+            // The delay gives an unacknowledged relay time to be retried first.
+            self.due.set(id.clone(), now + self.timeout);
         }
-        let Missing { tellers, .. } = self.missing.entry(id).or_default();
-        if tellers.len() < MAX_TELLERS && !tellers.contains(teller) {
-            tellers.push(teller.clone());
+        let Missing { announcers, .. } = self.missing.entry(id).or_default();
+        if announcers.len() < MAX_ANNOUNCERS && !announcers.contains(announcer) {
+            announcers.push(announcer.clone());
         }
     }
 
-    /// The time of the next request.
+    /// Returns the time of the next request.
     pub fn next_due(&self) -> Option<Instant> {
         self.due.next_due()
     }
 
-    /// Calls `ask` with each broadcast to be requested now, and the member to ask. `is_here` tells
-    /// which ones have come.
+    /// Calls `ask` for each request that is due, with the member to ask and the broadcast ID. `is_received`
+    /// must return `true` for broadcasts that have arrived in the meantime.
     pub fn request(
         &mut self,
         now: Instant,
-        is_here: impl Fn(&BroadcastId) -> bool,
+        is_received: impl Fn(&BroadcastId) -> bool,
         mut ask: impl FnMut(&NodeId, BroadcastId),
     ) {
         while let Some(id) = self.due.pop_due(now) {
             let Some(missing) = self.missing.get_mut(&id) else { continue };
-            if is_here(&id) || missing.asked >= ASKED * missing.tellers.len() {
+            if is_received(&id) || missing.asked >= REQUESTS_PER_ANNOUNCER * missing.announcers.len() {
                 self.missing.remove(&id);
                 continue;
             }
-            ask(&missing.tellers[missing.asked % missing.tellers.len()], id.clone());
+            ask(&missing.announcers[missing.asked % missing.announcers.len()], id.clone());
             missing.asked += 1;
-            self.due.set(id, now + self.patience);
+            self.due.set(id, now + self.timeout);
         }
     }
 }
@@ -86,7 +87,7 @@ impl MissingBroadcasts {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_millis(100);
+    const TIMEOUT: Duration = Duration::from_millis(100);
 
     fn id(number: u64) -> BroadcastId {
         BroadcastId { origin: NodeId::new("origin", 3), number }
@@ -94,34 +95,34 @@ mod tests {
 
     #[test]
     fn missing_broadcast_is_requested_from_each_member_that_has_it() {
-        let (mut missing, start) = (MissingBroadcasts::new(PATIENCE), Instant::now());
-        for (number, teller) in [(1, "a"), (1, "b"), (2, "a"), (1, "a")] {
-            missing.note(id(number), &NodeId::new(teller, 1), start);
+        let (mut missing, start) = (MissingBroadcasts::new(TIMEOUT), Instant::now());
+        for (number, announcer) in [(1, "a"), (1, "b"), (2, "a"), (1, "a")] {
+            missing.note(id(number), &NodeId::new(announcer, 1), start);
         }
         let mut asked = Vec::new();
         for round in 0..20 {
-            // The second broadcast comes after its first request.
+            // The second broadcast arrives after its first request.
             missing.request(
-                start + PATIENCE * round + PATIENCE / 2,
+                start + TIMEOUT * round + TIMEOUT / 2,
                 |id| id.number == 2 && round > 1,
-                |whom, id| {
-                    asked.push((round, whom.name().to_owned(), id.number));
+                |peer, id| {
+                    asked.push((round, peer.name().to_owned(), id.number));
                 },
             );
         }
         let expected =
             [(1, "a", 1), (1, "a", 2), (2, "b", 1), (3, "a", 1), (4, "b", 1), (5, "a", 1), (6, "b", 1)];
-        assert_eq!(asked, expected.map(|(round, whom, number)| (round, whom.to_owned(), number)));
+        assert_eq!(asked, expected.map(|(round, peer, number)| (round, peer.to_owned(), number)));
         assert_eq!((missing.missing.len(), missing.next_due()), (0, None));
     }
 
     #[test]
     fn missing_broadcasts_and_their_senders_are_bounded() {
-        let (mut missing, now) = (MissingBroadcasts::new(PATIENCE), Instant::now());
+        let (mut missing, now) = (MissingBroadcasts::new(TIMEOUT), Instant::now());
         for number in 0..2 * MAX as u64 {
             missing.note(id(number), &NodeId::new("a", 1), now);
             missing.note(id(0), &NodeId::new("b", number), now);
         }
-        assert_eq!((missing.missing.len(), missing.missing[&id(0)].tellers.len()), (MAX, MAX_TELLERS));
+        assert_eq!((missing.missing.len(), missing.missing[&id(0)].announcers.len()), (MAX, MAX_ANNOUNCERS));
     }
 }

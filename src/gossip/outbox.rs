@@ -1,5 +1,5 @@
-//! The outbox of relayed broadcasts: it collects the messages of one turn for each node, so that
-//! they share packets.
+//! The outbox for relayed broadcasts. Batches the messages of one event loop iteration per peer, so that they
+//! share packets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,25 +11,25 @@ use crate::wire::native;
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 use crate::wire::relay::BroadcastId;
 
-/// The address of a node, and its instance if that is known.
+/// A node's address, and its instance number if known.
 pub(super) type Receiver = (SocketAddr, u64);
 
-/// The messages for one node.
+/// The pending messages for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Outgoing {
-    /// The numbers of the relays that came from it, to be acknowledged.
+    /// Sequence numbers of the peer's relays to acknowledge.
     pub(super) acks: Vec<u32>,
-    /// The relays for it: number, segment, broadcast.
+    /// Relays to send, as sequence number, segment and broadcast ID.
     pub(super) relays: Vec<(u32, Segment, BroadcastId)>,
-    /// Bytes of the relays that it has requested.
+    /// Total size of the relays that the peer has requested, in bytes.
     pub(super) answered: usize,
-    /// The broadcasts that this node has.
+    /// Broadcasts to announce to the peer.
     pub(super) has: Vec<BroadcastId>,
-    /// The broadcasts that this node asks for.
+    /// Broadcasts to request from the peer.
     pub(super) lacks: Vec<BroadcastId>,
 }
 
-/// The messages for all nodes.
+/// The pending messages for all peers.
 #[derive(Debug, Default)]
 pub(super) struct Outbox(BTreeMap<Receiver, Outgoing>);
 
@@ -42,8 +42,8 @@ impl Outbox {
         self.0.is_empty()
     }
 
-    /// Packs all messages into bodies of packets of at most `size` bytes, and empties the outbox.
-    /// `own` is the sender; `payload` returns the broadcasts that are still kept.
+    /// Drains the outbox into packet bodies of at most `size` bytes. `own` is the local node, and `payload`
+    /// looks up a retained broadcast.
     pub(super) fn send<'a>(
         &mut self,
         own: &NodeId,
@@ -66,7 +66,7 @@ impl Outbox {
 }
 
 impl Outgoing {
-    /// The encoded messages, each of at most `room` bytes if possible.
+    /// Encodes the messages, limiting each to `room` bytes where possible.
     fn parts<'a>(
         &self,
         own: &NodeId,
@@ -88,7 +88,7 @@ impl Outgoing {
         ] {
             while !ids.is_empty() {
                 let (bytes, count): (Vec<u8>, usize) = encode(own, ids, room);
-                // An id with names that fit into no packet is left out.
+                // Skip an ID whose names are too long for any packet.
                 if count > 0 {
                     parts.push(bytes);
                 }
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn outbox_packs_what_is_for_one_node_into_few_packets() {
+    fn outbox_batches_messages_per_peer() {
         let (own, to): (_, Receiver) = (NodeId::new("own", 1), ("127.0.0.1:1".parse().unwrap(), 5));
         let kept: Vec<_> = (0..10).map(broadcast).collect();
         let mut outbox = Outbox::default();
@@ -138,7 +138,7 @@ mod tests {
                 }
             }
         });
-        assert_eq!(relays, kept, "three in a packet");
+        assert_eq!(relays, kept, "three relays fit into one packet");
         assert!(has.iter().map(|id| id.number).eq(0..1000));
         assert!(
             others.len() == 3 && others[0].contains("seq: 7") && others[2].contains("Graft"),

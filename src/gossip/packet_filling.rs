@@ -1,5 +1,4 @@
-//! Packet filling: how a packet's room is shared by membership updates, own broadcasts and
-//! forwarded ones.
+//! Divides the space in a packet among membership updates, this node's broadcasts and forwarded broadcasts.
 
 use std::num::NonZeroU32;
 use std::time::Instant;
@@ -9,36 +8,38 @@ use crate::config::Config;
 use crate::gossip::queue::{BroadcastBody, BroadcastOrigin, BroadcastOutcome, BroadcastQueue};
 use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
-/// The part of a packet's room for application broadcasts if any wait, and the part of that for
-/// forwarded ones: one in so many.
-const SHARE: usize = 4;
+/// Application broadcasts are guaranteed the packet space divided by this number. Forwarded broadcasts are
+/// guaranteed the same fraction of that share.
+const SHARE_DIVISOR: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct GossipQueues<T> {
-    /// Membership updates, named by a hash of the instance that they are about. The ticket counts
-    /// the ticks from `since` until the update was queued. Among a thousand instances with a queued
-    /// update, two share a hash once in ten thousand times, and only on this node: other nodes have
-    /// other hashes.
+    /// Membership updates, keyed by a hash of the member instance. The ticket is the queue time, in ticks
+    /// after `since`.
+    ///
+    /// With 1,000 queued updates, the probability of a hash collision is about 1 in 10,000. A collision
+    /// affects only this node, because each node has its own hash key.
     pub(super) updates: BroadcastQueue<u32, NonZeroU32, MembershipUpdate>,
-    /// When the first update was queued after the queue had been empty.
+    /// Time at which the update queue last became non-empty.
     pub(super) since: Instant,
     pub(super) users: BroadcastQueue<Option<T>>,
-    /// The shares of membership updates, of own broadcasts, and of forwarded ones.
+    /// Shares for membership updates, own broadcasts and forwarded broadcasts, in that order.
     shares: [FairShare; 3],
 }
 
-/// The share of one kind of broadcast. Its first entry may be longer than the share, and would
-/// never fit beside others that fill the rest. Once it has been passed over as often as makes up
-/// for its length, room is kept for it.
+/// Prevents starvation of one kind of broadcast.
+///
+/// The first entry in a queue may be larger than the queue's share, and would then never fit into a busy
+/// packet. After the entry has been skipped often enough to make up for its size, space is reserved for it.
 #[derive(Debug)]
 struct FairShare {
     source: BroadcastOrigin,
     first: Option<(u32, usize, u64)>,
-    stayed: usize,
+    skipped: usize,
 }
 
 impl<T> GossipQueues<T> {
-    /// Empty queues, for entries of at most `max_len` bytes.
+    /// Creates empty queues for entries of at most `max_len` bytes.
     pub(super) fn new(config: &Config, max_len: usize, now: Instant) -> Self {
         Self {
             updates: BroadcastQueue::new(config.max_broadcasts, config.max_broadcast_bytes, max_len),
@@ -49,8 +50,8 @@ impl<T> GossipQueues<T> {
         }
     }
 
-    /// Fills the shares from the smallest to the largest. Each gets what the ones before it leave,
-    /// or owe it.
+    /// Fills the shares from smallest to largest. Each kind also gets the space that earlier kinds left
+    /// unused, and any space reserved for its first entry.
     pub(super) fn fill(
         &mut self,
         packer: &mut Packer<'_>,
@@ -62,13 +63,14 @@ impl<T> GossipQueues<T> {
         let [updates_due, own_due, forwarded_due] =
             [updates_share.due(updates, room), own.due(users, room), forwarded.due(users, room)];
         if !users.is_empty() {
-            let theirs = share(room, updates.room(BroadcastOrigin::Own), own_due.max(forwarded_due))
+            let user_room = share(room, updates.room(BroadcastOrigin::Own), own_due.max(forwarded_due))
                 .min(room - updates_due);
-            let passed_on = share(theirs, users.room(BroadcastOrigin::Own), forwarded_due);
-            let passed_on = passed_on.min(theirs.saturating_sub(own_due));
-            for (source, spare) in
-                [(BroadcastOrigin::Forwarded, room - passed_on), (BroadcastOrigin::Own, room - theirs)]
-            {
+            let forwarded_room = share(user_room, users.room(BroadcastOrigin::Own), forwarded_due);
+            let forwarded_room = forwarded_room.min(user_room.saturating_sub(own_due));
+            for (source, spare) in [
+                (BroadcastOrigin::Forwarded, room - forwarded_room),
+                (BroadcastOrigin::Own, room - user_room),
+            ] {
                 users.fill(packer, source, spare, limit, |ticket, end| ended(Ticket::User(ticket), end));
             }
         }
@@ -83,10 +85,10 @@ impl<T> GossipQueues<T> {
 
 impl FairShare {
     fn new(source: BroadcastOrigin) -> Self {
-        Self { source, first: None, stayed: 0 }
+        Self { source, first: None, skipped: 0 }
     }
 
-    /// The room to be kept for the first entry, of `room` bytes in all.
+    /// Returns how many of the `room` available bytes to reserve for the queue's first entry.
     fn due<T, K: Ord + Clone, B: BroadcastBody>(
         &mut self,
         queue: &BroadcastQueue<T, K, B>,
@@ -94,23 +96,23 @@ impl FairShare {
     ) -> usize {
         self.first = queue.first(self.source);
         match self.first {
-            Some((_, len, _)) if self.stayed + 1 >= SHARE && len + PART_OVERHEAD <= room => {
+            Some((_, len, _)) if self.skipped + 1 >= SHARE_DIVISOR && len + PART_OVERHEAD <= room => {
                 len + PART_OVERHEAD
             }
             _ => 0,
         }
     }
 
-    /// Notes whether the first entry was sent. A longer one that takes its place does not set the
-    /// count back.
+    /// Counts the consecutive packets in which the first entry was skipped. A larger entry that takes the
+    /// first position between packets does not reset the count.
     fn note<T, K: Ord + Clone, B: BroadcastBody>(&mut self, queue: &BroadcastQueue<T, K, B>) {
         let stays = self.first.is_some() && queue.first(self.source) == self.first;
-        self.stayed = if stays { self.stayed + 1 } else { 0 };
+        self.skipped = if stays { self.skipped + 1 } else { 0 };
     }
 }
 
-/// The part of `room` for a kind that is filled behind `others`: what these leave, but at least a
-/// share, and what is due.
+/// Returns the bytes of `room` for one kind of broadcast. This is the space that `others` leaves, but at
+/// least the guaranteed share and at least `due`.
 fn share(room: usize, others: usize, due: usize) -> usize {
-    room.saturating_sub(others).max(room / SHARE).max(due)
+    room.saturating_sub(others).max(room / SHARE_DIVISOR).max(due)
 }

@@ -1,5 +1,7 @@
-//! The broadcast queue. Each entry is sent a limited number of times, which grows with the
-//! logarithm of the cluster (SWIM, section 4.1), the fewest-sent first.
+//! The broadcast queue.
+//!
+//! Each entry is sent a limited number of times, and the limit grows with the logarithm of the cluster size
+//! (SWIM, section 4.1). Entries with the fewest transmissions are sent first.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -11,20 +13,22 @@ use crate::wire::packet::packing::{PART_OVERHEAD, Packer};
 
 old_names!(gossip::queue);
 
-/// The order in which entries are sent: own ones first; then those with fewer transmissions; then
-/// longer ones, which are harder to place; then newer ones. No two entries have the same. It takes
-/// 8 bytes, and is stored twice for each entry: when a cluster starts, each node's queue has an
-/// entry for every member.
+/// The unique sort key of a queue entry.
+///
+/// Own entries sort first. Ties go to the entry with fewer transmissions, then to the longer entry (which is
+/// harder to fit), then to the newer entry. The key is packed into 8 bytes, because it is stored twice per
+/// entry and the queue holds an entry for every member while a cluster forms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SendOrder(u64);
 
 impl SendOrder {
-    /// Bits of an entry's number. It starts again after 270 billion entries; no entry waits that long.
+    /// Width of the entry number in bits. The number wraps after 270 billion entries, and no entry stays
+    /// queued that long.
     const NUMBER: u32 = 38;
     const LEN: u32 = 16;
     const SENT: u32 = 9;
-    /// The highest count of transmissions, which is more than the settings allow.
-    const MOST_SENT: u32 = (1 << Self::SENT) - 1;
+    /// Maximum transmission count. This exceeds any limit that the configuration allows.
+    const MAX_SENT: u32 = (1 << Self::SENT) - 1;
 
     fn new(source: BroadcastOrigin, sent: u32, len: u16, number: u64) -> Self {
         let upper = (source as u64) << Self::SENT | u64::from(sent);
@@ -36,7 +40,7 @@ impl SendOrder {
         (1 << Self::NUMBER) - 1
     }
 
-    /// The order of the first entry that was sent that often and has at most `len` bytes.
+    /// Returns the lowest key for an entry with `sent` transmissions and at most `len` bytes.
     fn first(source: BroadcastOrigin, sent: u32, len: u16) -> Self {
         Self::new(source, sent, len, u64::MAX)
     }
@@ -46,7 +50,7 @@ impl SendOrder {
     }
 
     fn sent(self) -> u32 {
-        (self.0 >> (Self::NUMBER + Self::LEN)) as u32 & Self::MOST_SENT
+        (self.0 >> (Self::NUMBER + Self::LEN)) as u32 & Self::MAX_SENT
     }
 
     fn len(self) -> u16 {
@@ -58,33 +62,34 @@ impl SendOrder {
     }
 }
 
-/// Longer than any packet.
-const LONGEST: u16 = u16::MAX;
+/// A length greater than that of any packet.
+const LEN_SENTINEL: u16 = u16::MAX;
 
 /// The origin of a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BroadcastOrigin {
-    /// This node. Its broadcasts go first: no other node can send them yet.
+    /// The local node. Its broadcasts are sent first, because no other node has them yet.
     Own,
-    /// Another node: the broadcast is forwarded.
+    /// A peer, whose broadcast this node forwards.
     Forwarded,
 }
 
-/// The reason why an entry has left the queue.
+/// The reason why a broadcast was removed from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BroadcastOutcome {
-    /// It was sent the full number of times.
+    /// The broadcast was sent the full number of times.
     Sent,
-    /// A newer broadcast has replaced it.
+    /// A newer broadcast replaced this broadcast.
     Replaced,
-    /// The queue was full and it had been sent the most often; or it was to be forwarded, and own
-    /// broadcasts took all the room.
+    /// The broadcast was dropped because the queue was full. Forwarded broadcasts are dropped before this
+    /// node's own, and within each group the most transmitted broadcast is dropped first.
     Pruned,
 }
 
-/// The body of a waiting broadcast.
+/// The body of a queued broadcast.
 pub trait BroadcastBody {
-    /// Adds the broadcast to a packet and returns whether it fitted. Its length is always the same.
+    /// Appends the broadcast to a packet and returns `true` if it fits. The encoded length must be the same
+    /// on every call.
     fn write(&self, packer: &mut Packer<'_>) -> bool;
 }
 
@@ -101,27 +106,29 @@ struct Entry<T, K, B> {
     ticket: T,
 }
 
-/// A broadcast that no packet has room for.
+/// The broadcast is too large to fit into a packet.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the broadcast is too large for a packet: {len} bytes (max {max})")]
 pub struct TooLarge {
-    /// Bytes of the broadcast.
+    /// Size of the broadcast, in bytes.
     pub len: usize,
-    /// Bytes that fit.
+    /// Maximum size of a broadcast, in bytes.
     pub max: usize,
 }
 
 crate::debug_as_display!(TooLarge);
 
-/// A transmit-limited queue, bounded in entries and in bytes. `T` is the ticket that the owner gets
-/// back with an entry, `K` the type of names, and `B` that of bodies.
+/// A transmit-limited queue, bounded by both entry count and total size.
+///
+/// `T` is the ticket type, which identifies an entry to the caller when the entry is removed. `K` is the type
+/// of entry names, and `B` is the body type.
 #[derive(Debug)]
 pub struct BroadcastQueue<T, K = Arc<str>, B = Box<[u8]>> {
     entries: BTreeMap<SendOrder, Entry<T, K, B>>,
     names: BTreeMap<K, SendOrder>,
     next: u64,
     bytes: usize,
-    /// The room in packets that all entries of each origin would take.
+    /// Packet space that the queued entries need, in bytes, indexed by origin.
     room: [usize; 2],
     max_entries: usize,
     max_bytes: usize,
@@ -129,11 +136,11 @@ pub struct BroadcastQueue<T, K = Arc<str>, B = Box<[u8]>> {
 }
 
 impl<T, K: Ord + Clone> BroadcastQueue<T, K> {
-    /// Adds a broadcast, which replaces one of the same name. `ended` gets the ticket of each entry
-    /// that is dropped.
+    /// Queues a broadcast, replacing any broadcast with the same name. Calls `ended` with the ticket of each
+    /// entry that is dropped.
     ///
     /// # Errors
-    /// [`TooLarge`] when no packet has room for it; nothing has changed then.
+    /// Returns [`TooLarge`] if the broadcast does not fit into a packet. The queue is unchanged in that case.
     pub fn push(
         &mut self,
         source: BroadcastOrigin,
@@ -147,8 +154,8 @@ impl<T, K: Ord + Clone> BroadcastQueue<T, K> {
 }
 
 impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
-    /// A queue for at most `max_entries` entries of `max_bytes` together, each at most `max_len`
-    /// bytes and never more than 65,534.
+    /// Creates a queue that holds at most `max_entries` entries and `max_bytes` bytes. `max_len` is the
+    /// maximum size of one entry, and is capped at 65,534 bytes.
     pub fn new(max_entries: usize, max_bytes: usize, max_len: usize) -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -158,14 +165,14 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
             room: [0; 2],
             max_entries,
             max_bytes,
-            max_len: max_len.min(usize::from(LONGEST - 1)),
+            max_len: max_len.min(usize::from(LEN_SENTINEL - 1)),
         }
     }
 
-    /// Adds a broadcast whose `body` is encoded only when it is sent. `len` is its encoded length.
+    /// Queues a broadcast whose `body` is encoded only when it is sent. `len` is the encoded length.
     ///
     /// # Errors
-    /// [`TooLarge`].
+    /// Returns [`TooLarge`] if the broadcast does not fit into a packet.
     pub fn push_body(
         &mut self,
         source: BroadcastOrigin,
@@ -198,7 +205,7 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         Ok(())
     }
 
-    /// Removes the broadcast of that name.
+    /// Removes the broadcast with the given name.
     pub fn invalidate<Q: Ord + ?Sized>(&mut self, name: &Q, mut ended: impl FnMut(T, BroadcastOutcome))
     where
         K: Borrow<Q>,
@@ -209,9 +216,10 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         }
     }
 
-    /// Fills a packet with broadcasts of the origin `source`, and leaves `spare` bytes of it free.
-    /// Entries with the fewest transmissions come first, the first that fits before others, each at
-    /// most once. An entry that has been sent `limit` times has ended.
+    /// Fills a packet with broadcasts from `source`, leaving `spare` bytes free.
+    ///
+    /// Entries with the fewest transmissions are added first, and entries that do not fit are skipped. Each
+    /// entry is added at most once. An entry is removed after `limit` transmissions.
     pub fn fill(
         &mut self,
         packer: &mut Packer<'_>,
@@ -221,7 +229,7 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         mut ended: impl FnMut(T, BroadcastOutcome),
     ) {
         let mut sent: Vec<(SendOrder, Entry<T, K, B>)> = Vec::new();
-        let mut from = SendOrder::first(source, 0, LONGEST);
+        let mut from = SendOrder::first(source, 0, LEN_SENTINEL);
         loop {
             let room = packer.room().saturating_sub(spare).saturating_sub(PART_OVERHEAD);
             let Some((&rank, _)) = self.entries.range(from..).next() else { break };
@@ -229,7 +237,8 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
                 break;
             }
             if usize::from(rank.len()) > room {
-                // Go on with the first entry of this tier that is short enough, or with the next tier.
+                // Skip to the first short enough entry with the same transmission count, or else to the next
+                // count.
                 from = SendOrder::first(source, rank.sent(), room as u16);
                 continue;
             }
@@ -241,19 +250,19 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
             sent.push((rank, entry));
         }
         for (rank, entry) in sent {
-            if rank.sent() + 1 >= limit.min(SendOrder::MOST_SENT) {
+            if rank.sent() + 1 >= limit.min(SendOrder::MAX_SENT) {
                 ended(entry.ticket, BroadcastOutcome::Sent);
             } else {
                 self.put(SendOrder::new(source, rank.sent() + 1, rank.len(), rank.number()), entry);
             }
         }
         if self.is_empty() {
-            // Emptied maps keep a node each, and in a calm cluster the queue is empty.
+            // An emptied `BTreeMap` keeps one node allocated. Free it, because the queue is usually empty.
             (self.entries, self.names) = (BTreeMap::new(), BTreeMap::new());
         }
     }
 
-    /// Ends all entries as sent, because there is no member left to send them to.
+    /// Completes all entries as sent. Call this when the node has no peers.
     pub fn finish(&mut self, mut ended: impl FnMut(T, BroadcastOutcome)) {
         (self.bytes, self.room, self.names) = (0, [0; 2], BTreeMap::new());
         for (_, entry) in std::mem::take(&mut self.entries) {
@@ -280,33 +289,33 @@ impl<T, K: Ord + Clone, B: BroadcastBody> BroadcastQueue<T, K, B> {
         Some(entry)
     }
 
-    /// The first entry of that origin: its transmissions, its length, and its number.
+    /// Returns the transmission count, length and number of the first entry from `source`.
     pub fn first(&self, source: BroadcastOrigin) -> Option<(u32, usize, u64)> {
-        let (&rank, _) = self.entries.range(SendOrder::first(source, 0, LONGEST)..).next()?;
+        let (&rank, _) = self.entries.range(SendOrder::first(source, 0, LEN_SENTINEL)..).next()?;
         (rank.source() == source).then(|| (rank.sent(), rank.len().into(), rank.number()))
     }
 
-    /// The room in packets that all entries of the origin `source` would take.
+    /// Returns the packet space that all entries from `source` need, in bytes.
     pub fn room(&self, source: BroadcastOrigin) -> usize {
         self.room[source as usize]
     }
 
-    /// The number of entries.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there is no entry.
+    /// Returns `true` if the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The bytes of all entries together.
+    /// Returns the total size of all entries, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Most bytes that one broadcast may have.
+    /// Returns the maximum size of one broadcast, in bytes.
     pub fn max_len(&self) -> usize {
         self.max_len
     }
@@ -325,7 +334,8 @@ mod tests {
         Bytes::copy_from_slice(s.as_bytes())
     }
 
-    /// The messages in one packet with `room` bytes for them, and the entries that have ended with it.
+    /// Fills a packet that has `room` bytes for messages. Returns the messages and the entries that
+    /// completed.
     fn packet(
         queue: &mut BroadcastQueue<u32>,
         room: usize,
@@ -363,19 +373,15 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_filled_with_what_fits_and_each_only_once() {
+    fn fill_adds_each_fitting_entry_once() {
         let mut queue = queue();
         for s in ["1234567890", "12345678", "123", "12"] {
             queue.push(BroadcastOrigin::Own, None, text(s), 0, |_, _| {}).unwrap();
         }
-        // The first takes 12 of the room, and 8 are left: the second needs 10, the third 5; then 3
-        // are left.
+        // The first entry uses 12 of the 20 bytes. The second needs 10 and is skipped. The third uses 5,
+        // which leaves 3.
         assert_eq!(packet(&mut queue, 20, 9).0, ["1234567890", "123"]);
-        assert_eq!(
-            packet(&mut queue, 20, 9).0,
-            ["12345678", "12", "123"],
-            "the tier not sent yet comes first"
-        );
+        assert_eq!(packet(&mut queue, 20, 9).0, ["12345678", "12", "123"], "unsent entries come first");
         assert_eq!(queue.len(), 4);
     }
 
@@ -412,8 +418,8 @@ mod tests {
     fn an_entry_never_takes_the_place_of_another() {
         let mut queue = queue();
         queue.push(BroadcastOrigin::Own, Some("a".into()), text("x"), 0, |_, _| {}).unwrap();
-        // The entry was sent once and put back. In memberlist, numbers start again here, because
-        // the queue is empty in between.
+        // The entry is sent once and requeued. HashiCorp's memberlist restarts its numbering here, because
+        // the queue is briefly empty.
         packet(&mut queue, 100, 9);
         queue.push(BroadcastOrigin::Own, Some("b".into()), text("y"), 1, |_, _| {}).unwrap();
         packet(&mut queue, 3, 9);
@@ -424,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn broadcast_that_fits_no_packet_is_refused_at_once() {
+    fn oversized_broadcast_is_rejected() {
         let mut queue = queue();
         let error = queue.push(BroadcastOrigin::Own, None, vec![0; 1001].into(), 0, |_, _| {}).unwrap_err();
         assert_eq!(error, TooLarge { len: 1001, max: 1000 });
@@ -432,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn the_queue_is_bounded_and_drops_what_was_sent_the_most() {
+    fn full_queue_drops_the_most_transmitted_entry() {
         let mut queue: BroadcastQueue<_> = BroadcastQueue::new(3, 10, 10);
         let mut ended = Vec::new();
         queue.push(BroadcastOrigin::Own, None, text("sent"), 0, |_, _| {}).unwrap();
@@ -455,7 +461,7 @@ mod tests {
         assert_eq!(queue.first(BroadcastOrigin::Own), Some((1, 3, 0)));
         assert_eq!(queue.first(BroadcastOrigin::Forwarded), Some((0, 9, 1)));
         assert_eq!((queue.room(BroadcastOrigin::Own), queue.room(BroadcastOrigin::Forwarded)), (5, 11));
-        assert_eq!(packet(&mut queue, 11, 9).0, ["own"], "there is room for one of the two");
+        assert_eq!(packet(&mut queue, 11, 9).0, ["own"], "only one of the two fits");
         assert_eq!(packet(&mut queue, 100, 9).0, ["own", "forwarded"]);
     }
 

@@ -1,7 +1,9 @@
-//! The ring of members, on which broadcasts are relayed. A member's place is a hash of its id, and
-//! a member is given a segment of the ring in which it relays a broadcast. Segments are bounds of
-//! hashes and not lists of members, so nodes whose views differ a little still agree on them. The
-//! ring always follows the current view, so there is no tree to keep or repair.
+//! The hash ring along which broadcasts are relayed.
+//!
+//! A member's position ("place") is a hash of its ID. Each relay assigns its receiver a segment of the ring
+//! to deliver the broadcast to. A segment is a hash range rather than a member list, so nodes with slightly
+//! different views still agree on it. The ring is derived from the current view, so there is no tree to
+//! maintain or repair.
 
 use std::hash::Hasher;
 use std::sync::Arc;
@@ -17,18 +19,19 @@ mod places;
 
 pub(crate) use places::Places;
 
-/// Parts into which a node cuts its segment, with one member in each that relays to the rest.
+/// Number of parts that a node splits its segment into. One member in each part relays to the rest of that
+/// part.
 const PARTS: usize = 4;
 
-/// A long segment is cut into more parts, to save hops: one for so many members, up to [`MAX_PARTS`]. Only the
-/// first few nodes on the way of a broadcast have such a segment.
-const LONG_PART: usize = 256;
+/// A long segment gets one part per this many members, up to [`MAX_PARTS`], which saves hops. Only the first
+/// few nodes on a broadcast's path have such long segments.
+const MEMBERS_PER_PART: usize = 256;
 const MAX_PARTS: usize = 16;
 
-/// Random members of a part of which the nearest is chosen.
+/// Number of random candidates per part. The candidate with the lowest round-trip time is chosen.
 const CANDIDATES: usize = 3;
 
-/// The place of a member on the ring, which is the same on all nodes.
+/// Returns a member's position on the ring. All nodes compute the same position.
 pub fn place(id: &NodeId) -> u64 {
     let mut hasher = SipHasher13::new();
     hasher.write(&id.run().to_le_bytes());
@@ -36,68 +39,68 @@ pub fn place(id: &NodeId) -> u64 {
     hasher.finish()
 }
 
-/// A segment of the ring: the places from `first` to `last`, both included. It passes the highest
-/// place if `last` is lower than `first`.
+/// The inclusive range of ring positions from `first` to `last`. The range wraps around if `last` is less
+/// than `first`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Segment {
-    /// Its first place.
+    /// The first position in the segment.
     pub first: u64,
-    /// Its last place.
+    /// The last position in the segment.
     pub last: u64,
 }
 
 impl Segment {
-    /// A segment of all places but this one.
+    /// Returns the segment that covers every position except `place`.
     pub fn all_but(place: u64) -> Self {
         Self { first: place.wrapping_add(1), last: place.wrapping_sub(1) }
     }
 
-    /// A segment of one member, which relays to nobody.
+    /// Returns the segment that covers only `place`. The member at that position does not relay further.
     pub fn only(place: u64) -> Self {
         Self { first: place, last: place }
     }
 
-    /// Whether the segment has that place.
+    /// Returns `true` if the segment contains `place`.
     pub fn contains(self, place: u64) -> bool {
         place.wrapping_sub(self.first) <= self.last.wrapping_sub(self.first)
     }
 }
 
-/// The present members in the order of their places, without the local node.
+/// The alive and suspect peers, sorted by ring position.
 #[derive(Debug, Default)]
 pub struct Ring {
     rev: Option<u64>,
     own: u64,
     places: Places,
-    /// Whether all present members take relayed broadcasts.
+    /// Whether all alive and suspect members support relayed broadcasts.
     complete: bool,
 }
 
 impl Ring {
-    /// Updates the ring to a view. Members that do not take relayed broadcasts have no place.
+    /// Updates the ring to match `view`. Members that do not support relayed broadcasts are omitted.
     pub fn follow(&mut self, view: &View, wire: Wire) {
         if self.rev == Some(view.rev()) {
             return;
         }
         let local = view.local();
-        let takes_relays = |member: &Member| wire.has_version_2(member.versions);
-        self.places.follow(view, |member| member.state.is_present() && takes_relays(member));
-        self.complete = takes_relays(local) && self.places.len() + 1 >= view.alive_count();
+        let supports_relays = |member: &Member| wire.has_version_2(member.versions);
+        self.places.follow(view, |member| member.state.is_present() && supports_relays(member));
+        self.complete = supports_relays(local) && self.places.len() + 1 >= view.alive_count();
         (self.rev, self.own) = (Some(view.rev()), place(&local.id));
     }
 
-    /// Whether there are other members, and all of them take relayed broadcasts.
+    /// Returns `true` if there is at least one peer and all members support relayed broadcasts.
     pub fn is_complete(&self) -> bool {
         self.complete && !self.places.is_empty()
     }
 
-    /// The place of the local node.
+    /// Returns the position of the local node.
     pub fn own(&self) -> u64 {
         self.own
     }
 
-    /// Cuts a segment into parts that leave out the local node. Their numbers of members differ by
-    /// at most one.
+    /// Splits a segment into parts that exclude the local node. On each side of the local node, the parts
+    /// differ in size by at most one member.
     pub fn split(&self, segment: Segment) -> Vec<Segment> {
         let is_inside = segment.contains(self.own);
         let (before, behind) = if is_inside {
@@ -108,14 +111,14 @@ impl Ring {
         } else {
             (segment, segment)
         };
-        // The local node is at an end of the segment, or outside of it.
+        // A side is omitted if the local node is at an end of the segment or outside it.
         let sides = [
             (!is_inside || self.own != segment.first).then_some(before),
             (is_inside && self.own != segment.last).then_some(behind),
         ];
         let counts = sides.map(|side| side.map_or(0, |side| self.count(side)));
         let all: usize = counts.iter().sum();
-        let wanted = (all / LONG_PART).clamp(PARTS, MAX_PARTS);
+        let wanted = (all / MEMBERS_PER_PART).clamp(PARTS, MAX_PARTS);
         let mut parts = Vec::with_capacity(wanted + 1);
         for (side, count) in sides.into_iter().zip(counts) {
             let Some(side) = side.filter(|_| count > 0) else { continue };
@@ -124,7 +127,7 @@ impl Ring {
         parts
     }
 
-    /// Cuts a segment of `count` members into that many parts.
+    /// Splits a segment of `count` members into `parts` parts.
     fn cut(&self, segment: Segment, count: usize, parts: usize, into: &mut Vec<Segment>) {
         let mut first = segment.first;
         for part in 1..=parts {
@@ -135,8 +138,10 @@ impl Ring {
         }
     }
 
-    /// The member that relays a broadcast within a segment: the nearest of a few random ones, and
-    /// not a suspect if there are others.
+    /// Chooses the member that relays a broadcast within `segment`.
+    ///
+    /// Among a few random candidates, the member with the lowest round-trip time wins. A suspect is chosen
+    /// only if all candidates are suspect.
     pub fn delegate<R: Rng + ?Sized>(
         &self,
         segment: Segment,
@@ -154,8 +159,8 @@ impl Ring {
         nearest(alive, &rtt).or_else(|| nearest(members(), &rtt))
     }
 
-    /// The member that replaces a silent one in a segment: the next one on the ring, so that all
-    /// get their turn.
+    /// Returns the replacement for the unresponsive member `silent`. This is the next member in the segment,
+    /// so repeated calls cycle through all members.
     pub fn substitute(&self, segment: Segment, silent: &NodeId) -> Option<&Arc<Member>> {
         let behind = Segment { first: place(silent).wrapping_add(1), ..segment };
         let is_last = !segment.contains(behind.first) || self.count(behind) == 0;
@@ -163,7 +168,7 @@ impl Ring {
         (self.count(from) > 0).then(|| self.from(from).next()).flatten().map(|(_, member)| member)
     }
 
-    /// The number of members in a segment, without the local node.
+    /// Returns the number of peers in `segment`.
     pub fn count(&self, segment: Segment) -> usize {
         let below = |place| self.places.rank(place);
         let up_to_last = self.places.partition_point(|(at, _)| *at <= segment.last);
@@ -174,14 +179,14 @@ impl Ring {
         }
     }
 
-    /// All members in ring order, beginning with the first of a segment.
+    /// Iterates over all peers in ring order, starting at the beginning of `segment`.
     fn from(&self, segment: Segment) -> impl Iterator<Item = &(u64, Arc<Member>)> {
         let (before, from) = self.places.split_at(self.places.rank(segment.first));
         from.iter().chain(before)
     }
 }
 
-/// The member with the lowest known round-trip time, or the first one if none is known.
+/// Returns the member with the lowest known round-trip time, or the first member if no time is known.
 fn nearest<'a>(
     members: impl Iterator<Item = &'a Arc<Member>>,
     rtt: impl Fn(&NodeId) -> Option<Duration>,
@@ -206,7 +211,7 @@ mod tests {
         Member::new(id, addr, 1, Instant::now())
     }
 
-    /// The ring of member `own` among `members`.
+    /// Builds the ring as seen by member `own`.
     fn ring(own: usize, members: impl Iterator<Item = usize>) -> Ring {
         let mut map = MemberMap::new(3);
         members.chain([own]).for_each(|i| drop(map.put(Arc::new(member(i)))));
@@ -216,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_goes_round_the_end_of_the_ring() {
+    fn segment_wraps_around_the_ring() {
         let segment = Segment { first: u64::MAX - 1, last: 1 };
         assert_eq!(
             [u64::MAX - 2, u64::MAX - 1, 0, 1, 2].map(|at| segment.contains(at)),
@@ -231,8 +236,8 @@ mod tests {
         }
     }
 
-    /// Relays a broadcast from member `origin`, where each member knows the others for which
-    /// `knows` holds. Returns how often each member got it, and the number of hops.
+    /// Relays a broadcast from member `origin`, where `knows(a, b)` determines whether `a` knows `b`. Returns
+    /// the number of copies that each member received, and the number of hops.
     fn relayed(
         n: usize,
         origin: usize,
@@ -246,7 +251,8 @@ mod tests {
             hops += 1;
             for (at, segment) in std::mem::take(&mut holders) {
                 for part in rings[at].split(segment) {
-                    let to = rings[at].delegate(part, &mut rng, |_| None).expect("a part has a member");
+                    let to =
+                        rings[at].delegate(part, &mut rng, |_| None).expect("every part contains a member");
                     let to: usize = to.name()[1..].parse().unwrap();
                     *got.entry(to).or_insert(0) += 1;
                     holders.push((to, part));
@@ -268,10 +274,10 @@ mod tests {
     }
 
     #[test]
-    fn fifty_times_the_members_take_few_more_hops() {
+    fn hop_count_grows_slowly_with_cluster_size() {
         let hops = |n| {
             let (mut ring, mut rng) = (ring(0, 1..n), Xoshiro256PlusPlus::seed_from_u64(1));
-            // All have the same view, so one ring serves for each in turn.
+            // All members have the same view, so they can share one ring.
             let (mut holders, mut hops) =
                 (vec![(ring.own, Segment::all_but(ring.own), 0_usize)], BTreeMap::new());
             let origin = ring.own;
@@ -292,10 +298,10 @@ mod tests {
 
     #[test]
     fn member_missing_in_a_few_views_is_still_reached() {
-        // Each member is missing in a few views.
+        // Each member is missing from a few views.
         let (got, _) = relayed(500, 0, |by, of| (by * 31 + of * 17) % 50 != 0);
         assert!(got.len() > 460, "{}", got.len());
-        assert!(got.values().sum::<usize>() < 520, "hardly anybody gets it twice");
+        assert!(got.values().sum::<usize>() < 520, "few members receive a duplicate");
     }
 
     #[test]
@@ -322,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn substitutes_of_a_silent_member_take_turns_in_its_segment() {
+    fn substitutes_cycle_through_the_segment() {
         let ring = ring(0, 1..20);
         for part in ring.split(Segment::all_but(ring.own())) {
             let inside: BTreeSet<_> =
@@ -347,6 +353,6 @@ mod tests {
         members.put(Arc::new(old));
         ring.follow(&View::new(2, local, members), Wire::Native);
         assert!(!ring.is_complete());
-        assert_eq!(ring.places.len(), 2, "the others still have their places");
+        assert_eq!(ring.places.len(), 2, "the other peers stay on the ring");
     }
 }

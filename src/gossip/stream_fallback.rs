@@ -1,13 +1,14 @@
-//! The fallback for members that streams reach and datagrams do not, because UDP is blocked in one
-//! direction or in both. They get broadcasts over streams.
+//! Delivers broadcasts over streams to members that cannot be reached over UDP in one or both directions.
 //!
-//! Gossip misses such a member. In a large cluster each node probes it once in a long while, so no
-//! single node can serve it; and if all nodes did that have ever found it so, it would get hundreds
-//! of copies. So a node that finds it, or is found by it, serves it for [`SPAN`] probe intervals,
-//! and sends it the broadcasts of as many intervals before. On average one node finds it in each
-//! interval, and it finds one itself: it is always served, and gets about four times [`SPAN`]
-//! copies of each broadcast, however large the cluster is. Once datagrams get through, no node
-//! finds it any more.
+//! Gossip misses such a member. In a large cluster, each node probes the member only rarely, so no single
+//! node can be responsible for it. If every node that ever detected the problem kept serving the member, the
+//! member would receive hundreds of copies of each broadcast.
+//!
+//! Instead, a node that detects the problem, on either side of a probe, serves the member for [`SPAN`] probe
+//! intervals. The node also sends the broadcasts of the preceding [`SPAN`] intervals. On average, the member
+//! probes one node and is probed by one node per interval. It is therefore always served, and receives about
+//! 4 × [`SPAN`] copies of each broadcast regardless of cluster size. The fallback expires automatically once
+//! UDP works again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,25 +18,27 @@ use crate::config::Config;
 use crate::membership::NodeId;
 use crate::wire::relay::BroadcastId;
 
-/// Probe intervals for which a broadcast is kept, and for which a member is served. Gossip reaches
-/// nearly all members within one or two, and the next node to serve the member is found in the
-/// next.
+/// Number of probe intervals for which a broadcast is retained and a member is served.
+///
+/// Gossip reaches nearly all members within one or two intervals, and another node starts serving the member
+/// within the following interval.
 pub const SPAN: u32 = 4;
 
-/// Most members that a node serves at once. It finds one in an interval, and about one finds it.
+/// Maximum number of members that a node serves concurrently. A node adds about two per probe interval at
+/// most: one that it probes, and one that probes it.
 const MAX_MEMBERS: usize = 64;
 
-/// The members that are served over streams, and the recent broadcasts, which other members may
-/// also [request](super::missing). `T` is a broadcast.
+/// Tracks the members that receive broadcasts over streams, and retains recent broadcasts. Peers may also
+/// [request](super::missing) the retained broadcasts. `T` is the broadcast type.
 #[derive(Debug)]
 pub struct StreamFallback<T> {
     span: Duration,
     max_entries: usize,
     max_bytes: usize,
     recent: VecDeque<RecentBroadcast<T>>,
-    /// The number of the first recent broadcast.
+    /// Index of the first entry in `recent`, counting all broadcasts ever retained.
     first: u64,
-    /// The numbers of the recent broadcasts.
+    /// Index of each retained broadcast.
     numbers: BTreeMap<BroadcastId, u64>,
     bytes: usize,
     members: BTreeMap<NodeId, FallbackMember>,
@@ -44,24 +47,24 @@ pub struct StreamFallback<T> {
 #[derive(Debug)]
 struct RecentBroadcast<T> {
     id: BroadcastId,
-    /// Whether this node relays it in a segment of the ring.
+    /// Whether this node has been assigned a ring segment for the broadcast.
     relayed: bool,
     until: Instant,
     len: usize,
     name: Option<Arc<str>>,
-    /// `None` once a newer broadcast has replaced it.
+    /// `None` if a newer broadcast has replaced this broadcast.
     broadcast: Option<T>,
 }
 
 #[derive(Debug)]
 struct FallbackMember {
     until: Instant,
-    /// The number of the first broadcast that the member was not sent.
+    /// Index of the next broadcast to send to the member.
     next: u64,
 }
 
 impl<T> StreamFallback<T> {
-    /// No member and no broadcast. A node that does not probe keeps no broadcasts, and serves no
+    /// Creates an empty fallback. If probing is disabled, the fallback retains no broadcasts and serves no
     /// members.
     pub fn new(config: &Config) -> Self {
         Self {
@@ -76,7 +79,8 @@ impl<T> StreamFallback<T> {
         }
     }
 
-    /// Keeps a broadcast of `len` bytes for a while. If there are too many, the oldest is dropped.
+    /// Retains a broadcast of `len` bytes for [`SPAN`] probe intervals. Evicts the oldest broadcasts if the
+    /// buffer is full.
     pub fn keep(&mut self, id: BroadcastId, name: Option<Arc<str>>, broadcast: T, len: usize, now: Instant) {
         self.expire(now);
         let is_full =
@@ -88,29 +92,30 @@ impl<T> StreamFallback<T> {
         self.recent.push_back(RecentBroadcast { id, relayed: false, until, len, name, broadcast });
     }
 
-    /// The broadcast with that id, if it is kept.
+    /// Returns the broadcast `id` if it is still retained.
     pub fn get(&self, id: &BroadcastId) -> Option<&T> {
         let at = self.numbers.get(id)?.checked_sub(self.first)?;
         self.recent.get(at as usize)?.broadcast.as_ref()
     }
 
-    /// Whether this node relays a broadcast in a segment of the ring.
+    /// Returns `true` if this node has been assigned a ring segment for the broadcast `id`.
     pub fn has_segment(&self, id: &BroadcastId) -> bool {
         let at = self.numbers.get(id).and_then(|number| number.checked_sub(self.first));
         at.and_then(|at| self.recent.get(at as usize)).is_some_and(|recent| recent.relayed)
     }
 
-    /// Notes that this node relays a broadcast in a segment of the ring. Returns false if it did so
-    /// already: one segment is enough, since a segment that is relayed twice is relayed twice by
-    /// all members below as well.
+    /// Records that this node relays the broadcast `id` within a ring segment. Returns `false` if the node
+    /// already has a segment or the broadcast is not retained.
+    ///
+    /// A node accepts only one segment per broadcast, because a duplicate relay would be duplicated again by
+    /// every member further down the tree.
     pub fn take_on(&mut self, id: &BroadcastId) -> bool {
         let at = self.numbers.get(id).and_then(|number| number.checked_sub(self.first));
         let recent = at.and_then(|at| self.recent.get_mut(at as usize));
         recent.is_some_and(|recent| !std::mem::replace(&mut recent.relayed, true))
     }
 
-    /// Drops broadcasts with that name, or with a name in `replaces`, which a newer one replaces.
-    /// Returns their ids.
+    /// Drops the broadcasts whose name is `name` or is listed in `replaces`, and returns their IDs.
     pub fn invalidate(&mut self, name: Option<&str>, replaces: &[String]) -> Vec<BroadcastId> {
         let mut replaced = Vec::new();
         if name.is_none() && replaces.is_empty() {
@@ -127,35 +132,36 @@ impl<T> StreamFallback<T> {
         replaced
     }
 
-    /// Serves a member for a while, because datagrams do not reach it, or its own do not arrive.
+    /// Serves `member` over streams for [`SPAN`] probe intervals, because UDP to or from the member is
+    /// failing.
     pub fn add_member(&mut self, member: NodeId, now: Instant) {
         self.expire(now);
         if self.members.len() >= MAX_MEMBERS && !self.members.contains_key(&member) {
-            let last = self.members.iter().min_by_key(|(_, care)| care.until).map(|(id, _)| id.clone());
+            let last = self.members.iter().min_by_key(|(_, served)| served.until).map(|(id, _)| id.clone());
             last.and_then(|last| self.members.remove(&last));
         }
         self.members.entry(member).or_insert(FallbackMember { until: now, next: 0 }).until = now + self.span;
     }
 
-    /// Calls `to` with each member that is served and each broadcast that it has not been sent.
+    /// Calls `to` for each served member and each retained broadcast that the member has not been sent yet.
     pub fn send_missing(&mut self, now: Instant, mut to: impl FnMut(&NodeId, &T)) {
         self.expire(now);
         let next = self.first + self.recent.len() as u64;
-        for (member, care) in &mut self.members {
-            let given = care.next.saturating_sub(self.first) as usize;
+        for (member, served) in &mut self.members {
+            let given = served.next.saturating_sub(self.first) as usize;
             let missing = self.recent.range(given..).filter_map(|recent| recent.broadcast.as_ref());
             missing.for_each(|broadcast| to(member, broadcast));
-            care.next = next;
+            served.next = next;
         }
     }
 
-    /// When the next broadcast or member is to be dropped.
+    /// Returns the time at which the next broadcast or member expires.
     pub fn next_due(&self) -> Option<Instant> {
-        let members = self.members.values().map(|care| care.until);
+        let members = self.members.values().map(|served| served.until);
         members.chain(self.recent.front().map(|recent| recent.until)).min()
     }
 
-    /// Drops broadcasts and members whose time is over.
+    /// Removes expired broadcasts and members.
     pub fn expire(&mut self, now: Instant) {
         while self.recent.front().is_some_and(|recent| recent.until <= now) {
             self.forget_first();
@@ -163,7 +169,7 @@ impl<T> StreamFallback<T> {
         if self.recent.is_empty() {
             self.recent = VecDeque::new();
         }
-        self.members.retain(|_, care| care.until > now);
+        self.members.retain(|_, served| served.until > now);
     }
 
     fn forget_first(&mut self) -> bool {
@@ -195,9 +201,9 @@ mod tests {
         }
     }
 
-    fn given(unreached: &mut StreamFallback<u32>, now: Instant) -> Vec<(String, u32)> {
+    fn given(fallback: &mut StreamFallback<u32>, now: Instant) -> Vec<(String, u32)> {
         let mut given = Vec::new();
-        unreached.send_missing(now, |to, broadcast| given.push((to.name().to_owned(), *broadcast)));
+        fallback.send_missing(now, |to, broadcast| given.push((to.name().to_owned(), *broadcast)));
         given
     }
 
@@ -207,41 +213,41 @@ mod tests {
 
     #[test]
     fn member_served_over_streams_gets_each_recent_broadcast_once() {
-        let (mut unreached, start) = (StreamFallback::new(&Config::lan()), Instant::now());
+        let (mut fallback, start) = (StreamFallback::new(&Config::lan()), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         for second in 0..6 {
-            unreached.put(None, second as u32, 10, at(second));
+            fallback.put(None, second as u32, 10, at(second));
         }
-        assert_eq!(given(&mut unreached, at(5)), [], "nobody is out of reach");
-        unreached.add_member(id("x"), at(5));
-        assert_eq!(given(&mut unreached, at(5)), of("x", &[2, 3, 4, 5]));
-        unreached.put(None, 6, 10, at(6));
-        assert_eq!(given(&mut unreached, at(6)), of("x", &[6]));
-        unreached.add_member(id("x"), at(8));
-        unreached.put(None, 7, 10, at(11));
-        assert_eq!(given(&mut unreached, at(11)), of("x", &[7]));
-        unreached.put(None, 8, 10, at(12));
-        assert_eq!(given(&mut unreached, at(12)), [], "it is found no more");
+        assert_eq!(given(&mut fallback, at(5)), [], "no member needs the fallback");
+        fallback.add_member(id("x"), at(5));
+        assert_eq!(given(&mut fallback, at(5)), of("x", &[2, 3, 4, 5]));
+        fallback.put(None, 6, 10, at(6));
+        assert_eq!(given(&mut fallback, at(6)), of("x", &[6]));
+        fallback.add_member(id("x"), at(8));
+        fallback.put(None, 7, 10, at(11));
+        assert_eq!(given(&mut fallback, at(11)), of("x", &[7]));
+        fallback.put(None, 8, 10, at(12));
+        assert_eq!(given(&mut fallback, at(12)), [], "the member has expired");
     }
 
     #[test]
     fn fallback_keeps_nothing_once_all_is_quiet() {
-        let (mut unreached, start) = (StreamFallback::new(&Config::lan()), Instant::now());
-        unreached.put(None, 1, 10, start);
-        unreached.add_member(id("x"), start + Duration::from_secs(1));
-        unreached.expire(start + Duration::from_secs(5));
-        assert_eq!((unreached.members.len(), unreached.bytes, unreached.recent.capacity()), (0, 0, 0));
+        let (mut fallback, start) = (StreamFallback::new(&Config::lan()), Instant::now());
+        fallback.put(None, 1, 10, start);
+        fallback.add_member(id("x"), start + Duration::from_secs(1));
+        fallback.expire(start + Duration::from_secs(5));
+        assert_eq!((fallback.members.len(), fallback.bytes, fallback.recent.capacity()), (0, 0, 0));
     }
 
     #[test]
     fn replaced_broadcast_is_not_sent_over_streams() {
-        let (mut unreached, now) = (StreamFallback::new(&Config::lan()), Instant::now());
+        let (mut fallback, now) = (StreamFallback::new(&Config::lan()), Instant::now());
         for (name, broadcast) in [(Some("a"), 1), (Some("b"), 2), (None, 3), (Some("c"), 4)] {
-            unreached.put(name.map(Arc::from), broadcast, 10, now);
+            fallback.put(name.map(Arc::from), broadcast, 10, now);
         }
-        unreached.invalidate(Some("a"), &["b".to_owned()]);
-        unreached.add_member(id("x"), now);
-        assert_eq!(given(&mut unreached, now), of("x", &[3, 4]));
+        fallback.invalidate(Some("a"), &["b".to_owned()]);
+        fallback.add_member(id("x"), now);
+        assert_eq!(given(&mut fallback, now), of("x", &[3, 4]));
     }
 
     #[test]
@@ -263,15 +269,15 @@ mod tests {
     #[test]
     fn broadcasts_and_members_are_bounded() {
         let config = Config { max_user_broadcasts: 16, max_user_broadcast_bytes: 65_536, ..Config::lan() };
-        let (mut unreached, now) = (StreamFallback::new(&config), Instant::now());
-        (0..100).for_each(|n| unreached.put(None, n, 10, now));
-        assert_eq!((unreached.recent.len(), unreached.bytes), (16, 160));
-        (0..5).for_each(|n| unreached.put(None, n, 30_000, now));
-        assert_eq!((unreached.recent.len(), unreached.bytes), (2, 60_000));
+        let (mut fallback, now) = (StreamFallback::new(&config), Instant::now());
+        (0..100).for_each(|n| fallback.put(None, n, 10, now));
+        assert_eq!((fallback.recent.len(), fallback.bytes), (16, 160));
+        (0..5).for_each(|n| fallback.put(None, n, 30_000, now));
+        assert_eq!((fallback.recent.len(), fallback.bytes), (2, 60_000));
         for n in 0..1000 {
-            unreached.add_member(id(&n.to_string()), now + Duration::from_millis(n));
+            fallback.add_member(id(&n.to_string()), now + Duration::from_millis(n));
         }
-        assert_eq!(unreached.members.len(), MAX_MEMBERS);
-        assert!(unreached.members.contains_key(&id("999")), "the last ones found");
+        assert_eq!(fallback.members.len(), MAX_MEMBERS);
+        assert!(fallback.members.contains_key(&id("999")), "the most recently added members are kept");
     }
 }

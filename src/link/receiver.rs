@@ -1,4 +1,4 @@
-//! The receiver's end of a link.
+//! The receiving end of a link.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -6,80 +6,82 @@ use std::collections::VecDeque;
 use super::{ConnectionId, Hello, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
 
-/// Most refusals that are kept until the sender has them. Beyond it the oldest are forgotten, and
-/// messages up to there are in doubt if the connection breaks.
+/// Maximum number of refusals retained per lane until the sender has learned of them. Beyond this limit the
+/// oldest refusals are dropped, and the outcome of messages up to that point is unknown if the connection
+/// breaks.
 const MAX_REFUSED: usize = if cfg!(any(test, fuzzing)) { 8 } else { 8192 };
 
-/// The highest number that a link may begin at. No honest link gets that far, and a higher one
-/// would leave no numbers for the next messages.
-const LAST: u64 = 1 << 60;
+/// The highest message number that a hello may contain. A well-behaved link never reaches this number, and a
+/// higher number could overflow.
+const MAX_NUMBER: u64 = 1 << 60;
 
-/// Whether a message is new, by its number.
+/// Whether a received message is new or a duplicate, according to its number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Received {
-    /// It is the next one.
+    /// The message is the next in sequence.
     New,
-    /// It is a duplicate.
+    /// The message is a duplicate.
     Again,
 }
 
-/// A connection that has to end: a later one has replaced it, or a message is missing on it.
+/// The reason why a connection must be closed.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StaleConnection {
-    /// A later connection has taken its place.
+    /// A newer connection has replaced this connection.
     #[error("a newer connection has replaced this connection")]
     Replaced,
-    /// Messages are missing in front of this one.
+    /// There is a gap in the message numbers.
     #[error("earlier messages are missing on this connection")]
     Gap,
 }
 
 crate::debug_as_display!(StaleConnection);
 
-/// An acknowledgement: everything of the lane below `next` has arrived, and was taken but for
-/// `refused`.
+/// A cumulative acknowledgement. All messages on the lane with numbers below `next` have arrived, and all
+/// except those in `refused` were accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkAck {
-    /// The lane.
+    /// The lane being acknowledged.
     pub lane: Lane,
-    /// The next number that is expected.
+    /// The next expected message number.
     pub next: u64,
-    /// The messages that were refused since the last acknowledgement, in order.
+    /// The messages refused since the previous acknowledgement, in ascending order.
     pub refused: Vec<(u64, Receipt)>,
 }
 
 #[derive(Debug, Default)]
 struct ReceiveLane {
     next: u64,
-    /// The number below which all was acknowledged over the current connection.
+    /// All messages below this number have been acknowledged on the current connection.
     acked: u64,
     refused: VecDeque<(u64, Receipt)>,
-    /// The number below which refusals were forgotten.
+    /// Refusals of messages below this number have been dropped.
     forgotten: u64,
 }
 
-/// The receiver's end of a link: what has arrived from one node.
+/// The receiving end of a link, which tracks the messages that have arrived from one peer.
 #[derive(Debug, Default)]
 pub struct LinkReceiver {
-    /// The number of the link.
     link: u64,
     tracks: [ReceiveLane; 3],
-    /// The last connection of each carrier, once there was one.
+    /// Number of the most recent connection for each carrier.
     connections: [Option<u64>; 2],
 }
 
 impl LinkReceiver {
-    /// The number of the link.
+    /// Returns the number of the current link.
     pub fn link(&self) -> u64 {
         self.link
     }
 
-    /// Begins a connection, which replaces the one before it. The first connection of a later link
-    /// begins without any state. Returns what has arrived on the lanes of its carrier.
+    /// Accepts a new connection, which replaces the previous connection of its carrier. Returns the received
+    /// range for each lane of the carrier.
+    ///
+    /// The first connection of a newer link resets all state.
     ///
     /// # Errors
-    /// [`StaleConnection::Replaced`] if a later one is there already; [`StaleConnection::Gap`] if
-    /// the sender contradicts itself.
+    /// Returns [`StaleConnection::Replaced`] if a newer connection already exists, or
+    /// [`StaleConnection::Gap`] if the hello is inconsistent.
     pub fn begin(&mut self, hello: &Hello) -> Result<Vec<ReceivedRange>, StaleConnection> {
         let known = match hello.link.cmp(&self.link) {
             Ordering::Less => return Err(StaleConnection::Replaced),
@@ -92,19 +94,19 @@ impl LinkReceiver {
         let lanes = hello.carrier.lanes();
         let fits = |(lane, sent): (&Lane, &SentRange)| {
             sent.first <= sent.next
-                && sent.next <= LAST
+                && sent.next <= MAX_NUMBER
                 && (known.is_none() || self.tracks[*lane as usize].next <= sent.next)
         };
-        if hello.answers > LAST
+        if hello.answers > MAX_NUMBER
             || hello.lanes.len() != lanes.len()
             || !lanes.iter().zip(&hello.lanes).all(fits)
         {
             return Err(StaleConnection::Gap);
         }
-        // A connection that was accepted by a receiver without memory tells nothing about earlier
-        // messages.
+        // State that predates the sender's last welcomed connection does not cover the messages sent on that
+        // connection.
         let remembers = known.is_some_and(|known| known >= hello.welcomed);
-        // A hello that is refused changes nothing.
+        // Modify state only after the hello has been validated.
         if hello.link > self.link {
             *self = Self { link: hello.link, ..Self::default() };
         }
@@ -113,11 +115,11 @@ impl LinkReceiver {
             let track = &mut self.tracks[*lane as usize];
             let is_known = sent.first == sent.next || remembers && track.forgotten <= sent.first;
             if !is_known {
-                // It stays unknown, because the sender may miss this answer and ask again.
+                // Keep the range unknown, because the sender may miss this response and ask again.
                 track.forgotten = sent.next;
                 track.refused.clear();
             }
-            // Higher numbers were never sent, and those that the sender has given up will not come.
+            // Higher numbers were never sent, and messages that the sender has abandoned will not arrive.
             track.next = if is_known { track.next.max(sent.first) } else { sent.next };
             track.acked = track.next;
             while track.refused.front().is_some_and(|(number, _)| *number < sent.first) {
@@ -131,10 +133,10 @@ impl LinkReceiver {
         Ok(lanes.iter().zip(&hello.lanes).map(received).collect())
     }
 
-    /// Checks a message that has arrived over a connection.
+    /// Checks the number of a message that arrived on the connection `at`.
     ///
     /// # Errors
-    /// [`StaleConnection`]: it must not be handled, and the connection has to end.
+    /// Returns [`StaleConnection`] if the message must be discarded and the connection closed.
     pub fn receive(&self, at: ConnectionId, lane: Lane, number: u64) -> Result<Received, StaleConnection> {
         if !self.is_current(at) {
             return Err(StaleConnection::Replaced);
@@ -147,12 +149,12 @@ impl LinkReceiver {
         }
     }
 
-    /// Whether no later connection has replaced this one.
+    /// Returns `true` if the connection `at` has not been replaced.
     pub fn is_current(&self, at: ConnectionId) -> bool {
         self.link == at.link && self.connections[at.carrier as usize] == Some(at.connection)
     }
 
-    /// Notes the outcome of the next message.
+    /// Records the outcome of the next message on `lane`.
     pub fn settle(&mut self, lane: Lane, receipt: Receipt) {
         let track = &mut self.tracks[lane as usize];
         if receipt != Receipt::Taken {
@@ -164,14 +166,15 @@ impl LinkReceiver {
         track.next += 1;
     }
 
-    /// Whether an acknowledgement has to be sent before another message is handled: one more
-    /// refusal would drop one that the sender does not know yet.
+    /// Returns `true` if an acknowledgement must be sent before the next message is handled. Another refusal
+    /// would otherwise evict a refusal that has not been reported yet.
     pub fn is_sated(&self, lane: Lane) -> bool {
         let track = &self.tracks[lane as usize];
         track.refused.len() == MAX_REFUSED && track.refused.front().is_some_and(|(n, _)| *n >= track.acked)
     }
 
-    /// The acknowledgement of messages that were not acknowledged over the current connection.
+    /// Returns an acknowledgement for the messages not yet acknowledged on the current connection, or `None`
+    /// if there are none.
     pub fn ack(&mut self, lane: Lane) -> Option<LinkAck> {
         let track = &mut self.tracks[lane as usize];
         if track.acked == track.next {
@@ -223,7 +226,11 @@ mod tests {
         assert_eq!(incoming.ack(Lane::Ordered), Some(ack));
         assert_eq!(incoming.ack(Lane::Ordered), None);
         let at = hello(1, 0, 0).place();
-        assert_eq!(incoming.receive(at, Lane::Bulk, 0), Err(StaleConnection::Gap), "not that way");
+        assert_eq!(
+            incoming.receive(at, Lane::Bulk, 0),
+            Err(StaleConnection::Gap),
+            "the lane does not belong to this carrier"
+        );
     }
 
     #[test]
@@ -239,12 +246,12 @@ mod tests {
         assert_eq!(
             receive(&mut incoming, 1, 4),
             Err(StaleConnection::Replaced),
-            "what is left of the old one"
+            "a leftover message from the old connection"
         );
         assert_eq!(receive(&mut incoming, 2, 4), Ok(Received::New));
         assert_eq!(incoming.begin(&hello(2, 1, 6)), Err(StaleConnection::Replaced));
         assert_eq!(incoming.begin(&hello(1, 1, 6)), Err(StaleConnection::Replaced));
-        // The sender knows the refusal.
+        // The sender has learned of the refusal.
         assert_eq!(
             incoming.begin(&hello(3, 5, 6)).unwrap()[1],
             ReceivedRange { next: Some(5), refused: vec![] }
@@ -252,22 +259,26 @@ mod tests {
     }
 
     #[test]
-    fn receiver_without_state_says_so_and_goes_on_behind_it() {
+    fn receiver_reports_lost_state_and_skips_messages_in_doubt() {
         let mut incoming = LinkReceiver::default();
         let welcome = incoming.begin(&hello(7, 3, 5)).unwrap();
         assert_eq!(welcome[1].next, None);
-        assert_eq!(receive(&mut incoming, 7, 4), Ok(Received::Again), "it must not be handled");
+        assert_eq!(
+            receive(&mut incoming, 7, 4),
+            Ok(Received::Again),
+            "a message in doubt must not be handled"
+        );
         assert_eq!(receive(&mut incoming, 7, 5), Ok(Received::New));
-        // The sender has not received that answer, and still asks for the first two.
+        // The sender missed that response, and asks about the first two messages again.
         assert_eq!(incoming.begin(&hello(8, 3, 6)).unwrap()[1].next, None);
     }
 
     #[test]
-    fn later_link_begins_anew_and_replaces_the_earlier_one() {
+    fn newer_link_resets_state_and_replaces_the_old_link() {
         let mut incoming = LinkReceiver::default();
         incoming.begin(&hello(1, 0, 0)).unwrap();
         receive(&mut incoming, 1, 0).unwrap();
-        // The new link counts its connections from the start.
+        // A new link restarts its connection numbers.
         let later = Hello { link: 2, ..hello(1, 0, 0) };
         assert_eq!(incoming.begin(&later).unwrap()[1], ReceivedRange { next: Some(0), refused: vec![] });
         assert_eq!(receive(&mut incoming, 1, 0), Err(StaleConnection::Replaced));
@@ -286,19 +297,23 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_that_contradicts_itself_is_not_let_in() {
+    fn inconsistent_hello_is_rejected() {
         let mut incoming = LinkReceiver::default();
         assert_eq!(incoming.begin(&hello(1, 3, 2)), Err(StaleConnection::Gap));
         incoming.begin(&hello(1, 0, 0)).unwrap();
         for number in 0..4 {
             receive(&mut incoming, 1, number).unwrap();
         }
-        assert_eq!(incoming.begin(&hello(2, 1, 3)), Err(StaleConnection::Gap), "it has sent more than that");
+        assert_eq!(
+            incoming.begin(&hello(2, 1, 3)),
+            Err(StaleConnection::Gap),
+            "the receiver has more messages than the sender claims to have sent"
+        );
         assert_eq!(incoming.begin(&Hello { lanes: vec![], ..hello(2, 1, 5) }), Err(StaleConnection::Gap));
     }
 
     #[test]
-    fn refusals_that_nobody_asks_for_are_forgotten_some_time() {
+    fn retained_refusals_are_bounded() {
         let mut incoming = LinkReceiver::default();
         incoming.begin(&hello(1, 0, 0)).unwrap();
         for _ in 0..100_000 {
@@ -310,6 +325,6 @@ mod tests {
             incoming.begin(&hello(n, first, 100_000)).unwrap()[1].next
         };
         assert_eq!(next(&mut incoming, 2, 100_000 - MAX_REFUSED as u64), Some(100_000));
-        assert_eq!(next(&mut incoming, 3, 10), None, "nobody can say what became of the first");
+        assert_eq!(next(&mut incoming, 3, 10), None, "the outcome of the oldest messages is unknown");
     }
 }

@@ -1,20 +1,20 @@
-//! The back-off between reconnects of a link.
+//! The reconnect backoff of a link.
 
 use std::time::{Duration, Instant};
 
 use rand::{Rng, RngExt};
 
-/// The longest pause after the first failure; it doubles with each further one.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
+/// Upper bound of the delay after the first failure. The bound doubles with each further failure.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The longest pause of all.
-const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// Maximum delay.
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The time after which a connection counts as a good one.
-const HEALTHY: Duration = Duration::from_secs(10);
+/// A connection that lasts this long resets the backoff.
+const RESET_AFTER: Duration = Duration::from_secs(10);
 
-/// The pause before the next dial: a random part of a bound that doubles with each failure, so that
-/// many senders that lost the same peer do not reconnect at once.
+/// Exponential backoff with full jitter for reconnects. The jitter prevents senders that lost the same peer
+/// from all reconnecting at the same time.
 #[derive(Clone, Debug, Default)]
 pub struct RedialBackoff {
     failures: u32,
@@ -22,28 +22,29 @@ pub struct RedialBackoff {
 }
 
 impl RedialBackoff {
-    /// When to dial again, if a pause has begun.
+    /// Returns the time of the next connection attempt, or `None` if no backoff is in progress.
     pub fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// Starts a pause, because a dial has failed or a connection that was up since `up` has ended.
+    /// Starts a backoff after a failed attempt or a lost connection. `up` is the time at which the lost
+    /// connection was established.
     pub fn failed(&mut self, up: Option<Instant>, now: Instant, rng: &mut impl Rng) {
-        if up.is_some_and(|up| now.saturating_duration_since(up) >= HEALTHY) {
+        if up.is_some_and(|up| now.saturating_duration_since(up) >= RESET_AFTER) {
             self.failures = 0;
         }
-        let bound = FIRST_PAUSE.saturating_mul(1 << self.failures.min(16)).min(MAX_PAUSE);
+        let bound = INITIAL_BACKOFF.saturating_mul(1 << self.failures.min(16)).min(MAX_BACKOFF);
         self.failures += 1;
         self.due = Some(now + bound.mul_f64(rng.random::<f64>()));
     }
 
-    /// Ends the pause, because the peer was seen.
+    /// Ends and resets the backoff. Call this when the peer is known to be reachable again.
     pub fn hurry(&mut self, now: Instant) {
         self.failures = 0;
         self.due = self.due.map(|due| due.min(now));
     }
 
-    /// Notes that a dial begins.
+    /// Records that a connection attempt has started.
     pub fn begin(&mut self) {
         self.due = None;
     }
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_begin_anew_after_a_good_connection() {
+    fn backoff_doubles_to_the_maximum_and_resets_after_a_stable_connection() {
         let (mut rng, start) = (Xoshiro256PlusPlus::seed_from_u64(1), Instant::now());
         let longest = |failures: u32, up: Option<Duration>, rng: &mut Xoshiro256PlusPlus| {
             let now = start + Duration::from_secs(100);
@@ -71,7 +72,7 @@ mod tests {
         let all: Vec<_> = (0..9).map(|failures| longest(failures, None, &mut rng)).collect();
         assert_eq!(all, [100, 200, 400, 800, 1600, 3200, 5000, 5000, 5000]);
         assert_eq!(longest(8, Some(Duration::from_secs(9)), &mut rng), 5000);
-        assert_eq!(longest(8, Some(HEALTHY), &mut rng), 100);
+        assert_eq!(longest(8, Some(RESET_AFTER), &mut rng), 100);
     }
 
     #[test]

@@ -1,62 +1,61 @@
-//! The sender's end of a link.
+//! The sending end of a link.
 
 use std::collections::VecDeque;
 
 use super::{Carrier, Lane, ReceivedRange, SentRange};
 use crate::wire::message::Receipt;
 
-/// Backpressure: there is no room for one more message. Retry when others are settled.
+/// The send buffer is full (backpressure). Retry after earlier messages have been settled.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the send buffer for this peer is full; retry later")]
 pub struct SendBufferFull;
 
 crate::debug_as_display!(SendBufferFull);
 
-/// An acknowledgement of a message that was not sent, or was settled long ago.
+/// The peer acknowledged a message that was never sent or that is already settled.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the peer has acknowledged messages that were not sent")]
 pub struct InvalidAck;
 
 crate::debug_as_display!(InvalidAck);
 
-/// The outcome of a message.
+/// The delivery outcome of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeliveryOutcome {
-    /// The receiver has taken or refused it.
+    /// The receiver accepted or refused the message.
     Receipt(Receipt),
-    /// It was sent, and its outcome is unknown.
+    /// The message was sent, but its outcome is unknown.
     InDoubt,
-    /// It was never sent.
+    /// The message was never sent.
     Unsent,
 }
 
-/// The messages of one lane: first those that were sent and are not settled, then those that were
-/// not sent.
+/// The queue of one lane. Sent but unsettled messages come first, followed by unsent messages.
 #[derive(Debug)]
 struct SendLane<T> {
     waiting: VecDeque<(T, usize)>,
-    /// The number of the first message in `waiting`.
+    /// Number of the first message in `waiting`.
     first: u64,
-    /// How many of them were sent, over any connection.
+    /// How many messages in `waiting` have been sent on any connection.
     sent: usize,
-    /// How many of them were sent over the current connection.
-    here: usize,
-    /// Messages that are paused. They were not sent.
+    /// How many messages in `waiting` have been sent on the current connection.
+    sent_on_connection: usize,
+    /// Unsent messages that are paused.
     paused: VecDeque<(T, usize)>,
 }
 
 impl<T> Default for SendLane<T> {
     fn default() -> Self {
-        Self { waiting: VecDeque::new(), first: 0, sent: 0, here: 0, paused: VecDeque::new() }
+        Self { waiting: VecDeque::new(), first: 0, sent: 0, sent_on_connection: 0, paused: VecDeque::new() }
     }
 }
 
-/// The sender's end of a link: messages to one other node that are not settled. `T` is a message
-/// with what is needed to report its outcome.
+/// The sending end of a link, which holds the unsettled messages for one peer. `T` is a message together with
+/// the state needed to report its outcome.
 #[derive(Debug)]
 pub struct LinkSender<T> {
     lanes: [SendLane<T>; 3],
-    /// The number of messages that it holds, and their bytes.
+    /// Number of buffered messages.
     count: usize,
     bytes: usize,
     max: usize,
@@ -64,13 +63,14 @@ pub struct LinkSender<T> {
 }
 
 impl<T> LinkSender<T> {
-    /// A link with room for `max` messages of `max_bytes` together. A single message may be larger,
-    /// if there is no other.
+    /// Creates a sender that buffers at most `max` messages and `max_bytes` bytes. An empty buffer also
+    /// accepts one message larger than `max_bytes`.
     pub fn new(max: usize, max_bytes: usize) -> Self {
         Self { lanes: Default::default(), count: 0, bytes: 0, max, max_bytes }
     }
 
-    /// Sets the number of the first message in a lane in which nothing was sent.
+    /// Sets the number of the first message on `lane`. Does nothing if the lane has sent messages that are
+    /// unsettled.
     pub fn begin_at(&mut self, lane: Lane, number: u64) {
         let track = &mut self.lanes[lane as usize];
         if track.sent == 0 {
@@ -78,53 +78,55 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// The number of messages that are not settled, and their bytes.
+    /// Returns the number of unsettled messages and their total size in bytes.
     pub fn held(&self) -> (usize, usize) {
         (self.count, self.bytes)
     }
 
-    /// Whether no messages are held for `carrier`.
+    /// Returns `true` if no messages are buffered for `carrier`.
     pub fn is_empty(&self, carrier: Carrier) -> bool {
         let is_empty = |track: &SendLane<T>| track.waiting.is_empty() && track.paused.is_empty();
         carrier.lanes().iter().all(|lane| is_empty(&self.lanes[*lane as usize]))
     }
 
-    /// Whether all messages that were sent over `carrier` are settled.
+    /// Returns `true` if all messages sent over `carrier` are settled.
     pub fn is_settled(&self, carrier: Carrier) -> bool {
         carrier.lanes().iter().all(|lane| self.lanes[*lane as usize].sent == 0)
     }
 
-    /// Whether the message with that number was sent.
+    /// Returns `true` if the message with this number has been sent.
     pub fn was_sent(&self, lane: Lane, number: u64) -> bool {
         let track = &self.lanes[lane as usize];
         number < track.first + track.sent as u64
     }
 
-    /// Whether there is a message to be sent over the current connection.
+    /// Returns `true` if a message is ready to be sent on the current connection.
     pub fn has_next(&self, carrier: Carrier) -> bool {
         self.next_lane(carrier).is_some()
     }
 
-    /// The first lane with a message to be sent over the current connection.
+    /// Returns the highest-priority lane that has a message ready for the current connection.
     fn next_lane(&self, carrier: Carrier) -> Option<Lane> {
         carrier.lanes().iter().copied().find(|lane| {
             let track = &self.lanes[*lane as usize];
-            track.here < track.waiting.len()
+            track.sent_on_connection < track.waiting.len()
         })
     }
 
-    /// Whether there is room for a message of `bytes`. While messages are paused there is a quarter
-    /// more, or they would keep all room to themselves.
+    /// Returns `true` if the buffer can accept a message of `bytes` bytes.
+    ///
+    /// The limits are 25 % higher while any messages are paused, so that paused messages cannot occupy the
+    /// whole buffer.
     pub fn has_room(&self, bytes: usize) -> bool {
         let more = if self.lanes.iter().all(|track| track.paused.is_empty()) { 0 } else { 4 };
         let with = |max: usize| max + max.checked_div(more).unwrap_or(0);
         self.count < with(self.max) && (self.bytes + bytes <= with(self.max_bytes) || self.count == 0)
     }
 
-    /// Appends a message of `bytes` to a lane.
+    /// Appends a message of `bytes` bytes to `lane`.
     ///
     /// # Errors
-    /// The message, when there is no room for it.
+    /// Returns [`SendBufferFull`] and the message if the buffer is full.
     pub fn push(&mut self, lane: Lane, message: T, bytes: usize) -> Result<(), (SendBufferFull, T)> {
         if !self.has_room(bytes) {
             return Err((SendBufferFull, message));
@@ -135,10 +137,10 @@ impl<T> LinkSender<T> {
         Ok(())
     }
 
-    /// Adds a message that has to wait until it is [resumed](Self::resume).
+    /// Adds a message that is not sent until it is [resumed](Self::resume).
     ///
     /// # Errors
-    /// The message, when there is no room for it.
+    /// Returns [`SendBufferFull`] and the message if the buffer is full.
     pub fn push_paused(&mut self, lane: Lane, message: T, bytes: usize) -> Result<(), (SendBufferFull, T)> {
         let over = self.bytes + bytes > self.max_bytes && self.count > 0;
         if self.count >= self.max || over {
@@ -150,44 +152,46 @@ impl<T> LinkSender<T> {
         Ok(())
     }
 
-    /// Pauses unsent messages for which `has_to_wait` holds. The others go on without them.
-    pub fn pause(&mut self, mut has_to_wait: impl FnMut(&mut T) -> bool) {
+    /// Pauses the unsent messages for which `should_pause` returns `true`. Other messages overtake them.
+    pub fn pause(&mut self, mut should_pause: impl FnMut(&mut T) -> bool) {
         for track in &mut self.lanes {
             for (mut message, bytes) in track.waiting.split_off(track.sent) {
-                let queue = if has_to_wait(&mut message) { &mut track.paused } else { &mut track.waiting };
+                let queue = if should_pause(&mut message) { &mut track.paused } else { &mut track.waiting };
                 queue.push_back((message, bytes));
             }
         }
     }
 
-    /// Resumes paused messages for which `may_go` holds. They keep their order.
-    pub fn resume(&mut self, may_go: impl Fn(&T) -> bool) {
+    /// Resumes the paused messages for which `should_resume` returns `true`, preserving their order.
+    pub fn resume(&mut self, should_resume: impl Fn(&T) -> bool) {
         for track in &mut self.lanes {
             for (message, bytes) in std::mem::take(&mut track.paused) {
-                let queue = if may_go(&message) { &mut track.waiting } else { &mut track.paused };
+                let queue = if should_resume(&message) { &mut track.waiting } else { &mut track.paused };
                 queue.push_back((message, bytes));
             }
         }
     }
 
-    /// The next message to be sent over the current connection, with its number. From then on it
-    /// counts as sent.
+    /// Returns the next message to send on the current connection, with its lane and number, and marks the
+    /// message as sent.
     pub fn next(&mut self, carrier: Carrier) -> Option<(Lane, u64, &mut T)> {
         let lane = self.next_lane(carrier)?;
         let track = &mut self.lanes[lane as usize];
-        let number = track.first + track.here as u64;
-        track.here += 1;
-        track.sent = track.sent.max(track.here);
-        let (message, _) = track.waiting.get_mut(track.here - 1)?;
+        let number = track.first + track.sent_on_connection as u64;
+        track.sent_on_connection += 1;
+        track.sent = track.sent.max(track.sent_on_connection);
+        let (message, _) = track.waiting.get_mut(track.sent_on_connection - 1)?;
         Some((lane, number, message))
     }
 
-    /// Handles an acknowledgement: all messages of the lane below `next` have arrived, and were
-    /// taken except those in `refused`, which are in order of their numbers. `report` gets each
-    /// message that is settled by it.
+    /// Handles an acknowledgement of all messages on `lane` with numbers below `next`.
+    ///
+    /// `refused` lists the messages that the receiver refused, in ascending order. Calls `report` for each
+    /// message that is settled.
     ///
     /// # Errors
-    /// [`InvalidAck`] if that was not sent over the present connection; nothing is settled then.
+    /// Returns [`InvalidAck`] if `next` is outside the range sent on the current connection. No messages are
+    /// settled in that case.
     pub fn acked(
         &mut self,
         lane: Lane,
@@ -197,7 +201,7 @@ impl<T> LinkSender<T> {
     ) -> Result<(), InvalidAck> {
         let track = &self.lanes[lane as usize];
         let settled = next.checked_sub(track.first).ok_or(InvalidAck)?;
-        if settled > track.here as u64 {
+        if settled > track.sent_on_connection as u64 {
             return Err(InvalidAck);
         }
         self.settle(lane, next, refused, &mut report);
@@ -220,7 +224,7 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// The ranges for the [`Hello`](super::Hello) of a new connection.
+    /// Returns the ranges of unsettled messages for the [`Hello`](super::Hello) of a new connection.
     pub fn sent(&self, carrier: Carrier) -> Vec<SentRange> {
         let of = |lane: &Lane| {
             let track = &self.lanes[*lane as usize];
@@ -229,12 +233,14 @@ impl<T> LinkSender<T> {
         carrier.lanes().iter().map(of).collect()
     }
 
-    /// Handles the welcome to a new connection. Messages that the receiver has are settled, and the
-    /// others are sent again. If the receiver does not know what it has, all sent messages are in
-    /// doubt.
+    /// Handles the receiver's welcome on a new connection.
+    ///
+    /// Messages that the receiver already has are settled, and the rest will be resent. If the receiver has
+    /// lost its state, all sent messages are reported as [`DeliveryOutcome::InDoubt`].
     ///
     /// # Errors
-    /// [`InvalidAck`] if it claims to have what was not sent, or not to have what it has acknowledged.
+    /// Returns [`InvalidAck`] if the receiver claims to have unsent messages, or to be missing messages that
+    /// it has acknowledged.
     pub fn welcomed(
         &mut self,
         carrier: Carrier,
@@ -253,12 +259,13 @@ impl<T> LinkSender<T> {
                 Some(next) => self.settle(*lane, next, &received.refused, &mut report),
                 None => self.settle_in_doubt(*lane, &mut report),
             }
-            self.lanes[*lane as usize].here = 0;
+            self.lanes[*lane as usize].sent_on_connection = 0;
         }
         Ok(())
     }
 
-    /// Gives up messages that were sent over `carrier` and are not settled.
+    /// Abandons the sent but unsettled messages of `carrier`, and reports them as
+    /// [`DeliveryOutcome::InDoubt`].
     pub fn give_up(&mut self, carrier: Carrier, mut report: impl FnMut(T, (Lane, u64), DeliveryOutcome)) {
         for lane in carrier.lanes() {
             self.settle_in_doubt(*lane, &mut report);
@@ -272,19 +279,23 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Takes back unsent messages for which `is_over` holds.
-    pub fn take_back(&mut self, mut is_over: impl FnMut(Lane, &T) -> bool, mut report: impl FnMut(Lane, T)) {
+    /// Removes the unsent messages for which `should_remove` returns `true`, and passes them to `report`.
+    pub fn take_back(
+        &mut self,
+        mut should_remove: impl FnMut(Lane, &T) -> bool,
+        mut report: impl FnMut(Lane, T),
+    ) {
         for (at, lane) in Lane::ALL.into_iter().enumerate() {
             let track = &mut self.lanes[at];
             let mut unsent = track.waiting.iter().skip(track.sent).chain(&track.paused);
-            if !unsent.any(|(message, _)| is_over(lane, message)) {
+            if !unsent.any(|(message, _)| should_remove(lane, message)) {
                 continue;
             }
             let waiting = track.waiting.split_off(track.sent).into_iter().map(|held| (held, false));
             let paused = std::mem::take(&mut track.paused).into_iter().map(|held| (held, true));
             for ((message, bytes), is_paused) in waiting.chain(paused) {
                 let track = &mut self.lanes[at];
-                match is_over(lane, &message) {
+                match should_remove(lane, &message) {
                     true => {
                         self.release(bytes);
                         report(lane, message);
@@ -296,11 +307,11 @@ impl<T> LinkSender<T> {
         }
     }
 
-    /// Ends the link, and reports every message that it holds.
+    /// Closes the link and reports the outcome of every buffered message.
     pub fn end(&mut self, mut report: impl FnMut(Lane, T, DeliveryOutcome)) {
         for (lane, track) in Lane::ALL.into_iter().zip(&mut self.lanes) {
             let sent = std::mem::take(&mut track.sent);
-            (track.first, track.here) = (track.first + sent as u64, 0);
+            (track.first, track.sent_on_connection) = (track.first + sent as u64, 0);
             let paused = std::mem::take(&mut track.paused);
             let all = std::mem::take(&mut track.waiting).into_iter().chain(paused);
             for (at, (message, _)) in all.enumerate() {
@@ -318,7 +329,7 @@ impl<T> LinkSender<T> {
         let number = track.first;
         track.first += 1;
         track.sent = track.sent.saturating_sub(1);
-        track.here = track.here.saturating_sub(1);
+        track.sent_on_connection = track.sent_on_connection.saturating_sub(1);
         self.release(bytes);
         Some((message, number))
     }
@@ -333,7 +344,7 @@ impl<T> LinkSender<T> {
 mod tests {
     use super::*;
 
-    type Told = Vec<(u32, u64, DeliveryOutcome)>;
+    type Reports = Vec<(u32, u64, DeliveryOutcome)>;
 
     fn filled(n: u32) -> LinkSender<u32> {
         let mut out = LinkSender::new(10, 1000);
@@ -357,18 +368,18 @@ mod tests {
     fn messages_are_numbered_when_sent_and_settled_in_order() {
         let mut out = filled(4);
         assert_eq!(send(&mut out, 3), [(0, 0), (1, 1), (2, 2)]);
-        let mut told = Told::new();
+        let mut reports = Reports::new();
         let busy = [(0, Receipt::NoHandler), (1, Receipt::Busy)];
-        out.acked(Lane::Ordered, 3, &busy, |m, (_, n), s| told.push((m, n, s))).unwrap();
+        out.acked(Lane::Ordered, 3, &busy, |m, (_, n), s| reports.push((m, n, s))).unwrap();
         let of = |receipt| DeliveryOutcome::Receipt(receipt);
-        assert_eq!(told, [(0, 0, of(Receipt::NoHandler)), (1, 1, of(Receipt::Busy)), (2, 2, TAKEN)]);
+        assert_eq!(reports, [(0, 0, of(Receipt::NoHandler)), (1, 1, of(Receipt::Busy)), (2, 2, TAKEN)]);
         assert_eq!(out.held(), (1, 10));
         assert_eq!(send(&mut out, 9), [(3, 3)]);
         assert!(!out.has_next(Carrier::Main) && !out.is_empty(Carrier::Main));
     }
 
     #[test]
-    fn an_ack_of_what_was_not_sent_settles_nothing() {
+    fn ack_of_unsent_messages_is_rejected() {
         let mut out = filled(3);
         send(&mut out, 2);
         assert_eq!(out.acked(Lane::Ordered, 3, &[], |_, _, _| panic!()), Err(InvalidAck));
@@ -382,10 +393,10 @@ mod tests {
         let mut out = filled(5);
         send(&mut out, 4);
         assert_eq!(out.sent(Carrier::Main)[1], SentRange { first: 0, next: 4 });
-        let mut told = Told::new();
+        let mut reports = Reports::new();
         let lanes = [received(0), ReceivedRange { next: Some(2), refused: vec![(1, Receipt::Busy)] }];
-        out.welcomed(Carrier::Main, &lanes, |m, (_, n), s| told.push((m, n, s))).unwrap();
-        assert_eq!(told, [(0, 0, TAKEN), (1, 1, DeliveryOutcome::Receipt(Receipt::Busy))]);
+        out.welcomed(Carrier::Main, &lanes, |m, (_, n), s| reports.push((m, n, s))).unwrap();
+        assert_eq!(reports, [(0, 0, TAKEN), (1, 1, DeliveryOutcome::Receipt(Receipt::Busy))]);
         assert_eq!(send(&mut out, 9), [(2, 2), (3, 3), (4, 4)]);
     }
 
@@ -393,10 +404,12 @@ mod tests {
     fn receiver_that_forgot_leaves_sent_messages_in_doubt() {
         let mut out = filled(3);
         send(&mut out, 2);
-        let mut told = Told::new();
-        out.welcomed(Carrier::Main, &[received(None), received(None)], |m, (_, n), s| told.push((m, n, s)))
-            .unwrap();
-        assert_eq!(told, [(0, 0, DeliveryOutcome::InDoubt), (1, 1, DeliveryOutcome::InDoubt)]);
+        let mut reports = Reports::new();
+        out.welcomed(Carrier::Main, &[received(None), received(None)], |m, (_, n), s| {
+            reports.push((m, n, s))
+        })
+        .unwrap();
+        assert_eq!(reports, [(0, 0, DeliveryOutcome::InDoubt), (1, 1, DeliveryOutcome::InDoubt)]);
         assert_eq!(out.sent(Carrier::Main)[1], SentRange { first: 2, next: 2 });
         assert_eq!(send(&mut out, 9), [(2, 2)]);
     }
@@ -413,19 +426,19 @@ mod tests {
     }
 
     #[test]
-    fn a_resend_that_is_cut_as_well_is_still_in_doubt() {
+    fn interrupted_resend_is_still_in_doubt() {
         let mut out = filled(3);
         send(&mut out, 3);
         out.welcomed(Carrier::Main, &[received(0), received(1)], |_, _, _| ()).unwrap();
         assert_eq!(send(&mut out, 1), [(1, 1)]);
-        let mut told = Vec::new();
-        out.end(|_, m, s| told.push((m, s)));
-        assert_eq!(told, [(1, DeliveryOutcome::InDoubt), (2, DeliveryOutcome::InDoubt)]);
+        let mut reports = Vec::new();
+        out.end(|_, m, s| reports.push((m, s)));
+        assert_eq!(reports, [(1, DeliveryOutcome::InDoubt), (2, DeliveryOutcome::InDoubt)]);
         assert_eq!(out.held(), (0, 0));
     }
 
     #[test]
-    fn urgent_messages_go_first_and_bulk_ones_by_themselves() {
+    fn urgent_messages_go_first_and_bulk_uses_its_own_carrier() {
         let mut out = filled(2);
         out.push(Lane::Bulk, 7, 500).unwrap();
         out.push(Lane::Urgent, 8, 1).unwrap();
@@ -452,11 +465,15 @@ mod tests {
         assert_eq!(
             out.push_paused(Lane::Ordered, 10, 10),
             Err((SendBufferFull, 10)),
-            "it has all that it may have"
+            "paused messages cannot exceed the normal limit"
         );
         out.push(Lane::Ordered, 11, 10).unwrap();
         out.push(Lane::Ordered, 13, 10).unwrap();
-        assert_eq!(out.push(Lane::Ordered, 15, 10), Err((SendBufferFull, 15)), "others have a quarter more");
+        assert_eq!(
+            out.push(Lane::Ordered, 15, 10),
+            Err((SendBufferFull, 15)),
+            "unpaused messages get an extra 25 %"
+        );
         assert_eq!(send(&mut out, 9), [(5, 9), (6, 11), (7, 13)]);
         assert!(!out.has_next(Carrier::Main) && !out.is_empty(Carrier::Main));
         out.acked(Lane::Ordered, 8, &[], |_, _, _| ()).unwrap();
@@ -465,19 +482,19 @@ mod tests {
         out.take_back(|_, m| *m == 6, |_, m| back.push(m));
         out.resume(|m| *m != 8);
         assert_eq!((back, send(&mut out, 9)), (vec![6], vec![(8, 2), (9, 4)]));
-        let mut told = Vec::new();
-        out.end(|_, m, s| told.push((m, s)));
+        let mut reports = Vec::new();
+        out.end(|_, m, s| reports.push((m, s)));
         let (in_doubt, unsent) = (DeliveryOutcome::InDoubt, DeliveryOutcome::Unsent);
-        assert_eq!(told, [(2, in_doubt), (4, in_doubt), (8, unsent)]);
+        assert_eq!(reports, [(2, in_doubt), (4, in_doubt), (8, unsent)]);
     }
 
     #[test]
     fn unsent_messages_can_be_taken_back() {
         let mut out = filled(5);
         send(&mut out, 2);
-        let mut told = Vec::new();
-        out.take_back(|_, m| m % 2 == 1, |_, m| told.push(m));
-        assert_eq!(told, [3], "1 was sent");
+        let mut reports = Vec::new();
+        out.take_back(|_, m| m % 2 == 1, |_, m| reports.push(m));
+        assert_eq!(reports, [3], "message 1 was already sent");
         assert_eq!(out.held(), (4, 40));
         assert_eq!(send(&mut out, 9), [(2, 2), (3, 4)]);
     }

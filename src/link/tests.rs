@@ -1,6 +1,7 @@
-//! Both ends of a link in a simulation of bad connections: they lose their tail in one direction or
-//! both, are replaced by later ones and still deliver, or meet an end that has forgotten its state
-//! or was started again.
+//! Simulates both ends of a link over unreliable connections.
+//!
+//! A connection may lose its last frames in either direction, or keep delivering after it has been replaced.
+//! Either end may lose its state or restart.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,57 +14,57 @@ use crate::wire::message::Receipt;
 
 const SEEDS: u64 = 10_000;
 
-/// The kinds of messages, by their number.
+/// Number of message kinds. A message's kind is its number modulo this constant.
 const KINDS: u32 = 3;
 
 /// Frames to the receiver.
-enum There {
+enum ToReceiver {
     Hello(Hello),
     Message(Lane, u64, u32),
 }
 
 /// Frames to the sender.
-enum Back {
+enum ToSender {
     Answer(Result<Vec<ReceivedRange>, StaleConnection>),
     Ack(LinkAck),
 }
 
-/// A connection, with the frames on their way in each direction.
+/// A connection, with the frames in flight in each direction.
 struct Connection {
     place: ConnectionId,
-    there: VecDeque<There>,
-    back: VecDeque<Back>,
-    /// Whether the hello has arrived, and whether the welcome has.
+    to_receiver: VecDeque<ToReceiver>,
+    to_sender: VecDeque<ToSender>,
+    /// Whether the hello has arrived.
     begun: bool,
     welcomed: bool,
-    /// The sender has closed it; frames that it has sent may still arrive.
-    left: bool,
-    /// The receiver has closed it.
-    shut: bool,
+    /// Whether the sender has closed the connection. Frames in flight may still arrive.
+    sender_closed: bool,
+    /// Whether the receiver has closed the connection.
+    receiver_closed: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
-    Told(DeliveryOutcome),
-    /// Reported at the end of the link.
+enum Report {
+    Settled(DeliveryOutcome),
+    /// Reported when the link was closed.
     Ended(DeliveryOutcome),
 }
 
-/// A rule that is left out, to check that the simulation notices it.
+/// A deliberately injected bug, used to check that the simulation detects it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     /// Duplicates are handled again.
     Repetition,
-    /// Messages behind a gap are handled.
+    /// Messages after a gap are handled.
     Gap,
-    /// Messages over a replaced connection are handled.
+    /// Messages on a replaced connection are handled.
     Takeover,
-    /// Messages that were sent over a connection are forgotten with it.
+    /// Unsettled messages are discarded when their connection closes.
     Orphans,
-    /// Messages that the receiver lacks are not sent again.
+    /// Messages that the receiver is missing are not resent.
     Resume,
-    /// A receiver that has forgotten its state does not say so.
-    Oblivion,
+    /// A receiver that has lost its state does not report the loss.
+    HiddenStateLoss,
     /// Refusals are not reported.
     Refusals,
 }
@@ -76,25 +77,24 @@ struct Sim {
     connection: u64,
     incoming: LinkReceiver,
     connections: Vec<Connection>,
-    /// The connection that the sender uses on each carrier, and the last one that was welcomed.
+    /// The sender's current connection for each carrier.
     used: [Option<u64>; 2],
     welcomed: [u64; 2],
-    /// By message: its link and lane, the reported outcome, and what the receiver did.
+    /// The link and lane of each message.
     sent: Vec<(u64, Lane)>,
-    told: BTreeMap<u32, Vec<Fate>>,
+    reported: BTreeMap<u32, Vec<Report>>,
     taken: BTreeMap<u32, Receipt>,
-    /// The last message that was handled, by link, lane and kind: only messages of one kind are
-    /// ordered.
+    /// The last handled message per link, lane and kind. Order is guaranteed only within a kind.
     last: BTreeMap<(u64, Lane, u32), u32>,
-    /// The kinds that are paused.
+    /// Whether each kind is paused.
     paused: [bool; KINDS as usize],
-    /// Whether frames are duplicated and lost.
-    astray: bool,
-    /// How many of ten messages the receiver refuses.
+    /// Whether frames are randomly duplicated and dropped.
+    lossy: bool,
+    /// The receiver refuses this many messages out of ten.
     busy: u32,
 }
 
-type Verdict = Result<(), String>;
+type CheckResult = Result<(), String>;
 
 impl Sim {
     fn new(seed: u64, fault: Option<Fault>) -> Self {
@@ -111,11 +111,11 @@ impl Sim {
             used: [None; 2],
             welcomed: [0; 2],
             sent: Vec::new(),
-            told: BTreeMap::new(),
+            reported: BTreeMap::new(),
             taken: BTreeMap::new(),
             last: BTreeMap::new(),
             paused: [false; KINDS as usize],
-            astray: true,
+            lossy: true,
             busy: [0, 2, 9][(seed % 3) as usize],
         }
     }
@@ -132,8 +132,8 @@ impl Sim {
         }
     }
 
-    /// Pauses messages of one kind, or resumes them.
-    fn turn(&mut self, kind: u32) {
+    /// Pauses or resumes the messages of one kind.
+    fn toggle_pause(&mut self, kind: u32) {
         let paused = &mut self.paused[kind as usize];
         *paused = !*paused;
         match *paused {
@@ -156,22 +156,21 @@ impl Sim {
             answers: 0,
             longest_answer: 0,
         };
-        let (place, there) = (hello.place(), VecDeque::from([There::Hello(hello)]));
-        let back = VecDeque::new();
+        let (place, to_receiver) = (hello.place(), VecDeque::from([ToReceiver::Hello(hello)]));
+        let to_sender = VecDeque::new();
         self.connections.push(Connection {
             place,
-            there,
-            back,
+            to_receiver,
+            to_sender,
             begun: false,
             welcomed: false,
-            left: false,
-            shut: false,
+            sender_closed: false,
+            receiver_closed: false,
         });
         self.used[carrier as usize] = Some(self.connection);
     }
 
-    /// Closes the sender's side of a connection. Frames on their way still arrive, all of them or a
-    /// part.
+    /// Closes the sender's side of a connection. Some or all of the frames in flight still arrive.
     fn leave(&mut self, carrier: Carrier) {
         let Some(used) = self.used[carrier as usize].take() else { return };
         if self.fault == Some(Fault::Orphans) {
@@ -179,52 +178,52 @@ impl Sim {
         }
         let at = ConnectionId { link: self.link, carrier, connection: used };
         if let Some(connection) = self.connections.iter_mut().find(|c| c.place == at) {
-            connection.left = true;
-            connection.back.clear();
+            connection.sender_closed = true;
+            connection.to_sender.clear();
             if self.rng.random::<bool>() {
-                let kept = self.rng.random_range(0..=connection.there.len());
-                connection.there.truncate(kept);
+                let kept = self.rng.random_range(0..=connection.to_receiver.len());
+                connection.to_receiver.truncate(kept);
             }
         }
     }
 
     fn send(&mut self, at: usize) {
         let connection = &mut self.connections[at];
-        if connection.welcomed && !connection.left && connection.place.link == self.link {
+        if connection.welcomed && !connection.sender_closed && connection.place.link == self.link {
             for _ in 0..self.rng.random_range(1..5) {
                 let Some((lane, number, id)) = self.out.next(connection.place.carrier) else { return };
-                // Duplicated or lost frames, which no connection should have but a mistake in this
-                // code might cause.
+                // A real connection never duplicates or drops frames, but a bug in the caller could.
                 let copies = match self.rng.random_range(0..50) {
-                    0 if self.astray => 0,
-                    1 if self.astray => 2,
+                    0 if self.lossy => 0,
+                    1 if self.lossy => 2,
                     _ => 1,
                 };
                 for _ in 0..copies {
-                    connection.there.push_back(There::Message(lane, number, *id));
+                    connection.to_receiver.push_back(ToReceiver::Message(lane, number, *id));
                 }
             }
         }
     }
 
-    fn arrive_there(&mut self, at: usize) -> Verdict {
+    fn deliver_to_receiver(&mut self, at: usize) -> CheckResult {
         let connection = &mut self.connections[at];
         let mut lanes = connection.place.carrier.lanes().iter();
-        if connection.begun && !connection.shut && lanes.any(|lane| self.incoming.is_sated(*lane)) {
+        if connection.begun && !connection.receiver_closed && lanes.any(|lane| self.incoming.is_sated(*lane))
+        {
             return Ok(());
         }
-        let Some(item) = connection.there.pop_front() else { return Ok(()) };
-        if connection.shut {
+        let Some(item) = connection.to_receiver.pop_front() else { return Ok(()) };
+        if connection.receiver_closed {
             return Ok(());
         }
         match item {
-            There::Hello(hello) => {
+            ToReceiver::Hello(hello) => {
                 let answer = self.incoming.begin(&hello);
-                (connection.begun, connection.shut) = (true, answer.is_err());
-                connection.back.push_back(Back::Answer(answer));
+                (connection.begun, connection.receiver_closed) = (true, answer.is_err());
+                connection.to_sender.push_back(ToSender::Answer(answer));
             }
-            There::Message(lane, number, id) => match self.receive(at, lane, number) {
-                Err(_) => self.connections[at].shut = true,
+            ToReceiver::Message(lane, number, id) => match self.receive(at, lane, number) {
+                Err(_) => self.connections[at].receiver_closed = true,
                 Ok(Received::Again) => {}
                 Ok(Received::New) => {
                     let busy = self.rng.random_range(0..10) < self.busy;
@@ -247,18 +246,18 @@ impl Sim {
         }
     }
 
-    fn take(&mut self, id: u32, receipt: Receipt) -> Verdict {
+    fn take(&mut self, id: u32, receipt: Receipt) -> CheckResult {
         if let Some(before) = self.taken.insert(id, receipt) {
-            return Err(format!("{id} has come twice: {before:?}, {receipt:?}"));
+            return Err(format!("{id} was handled twice: {before:?}, {receipt:?}"));
         }
-        if let Some([Fate::Told(told)]) = self.told.get(&id).map(Vec::as_slice)
-            && *told != DeliveryOutcome::InDoubt
+        if let Some([Report::Settled(reported)]) = self.reported.get(&id).map(Vec::as_slice)
+            && *reported != DeliveryOutcome::InDoubt
         {
-            return Err(format!("{id} comes after {told:?} was told"));
+            return Err(format!("{id} was handled after being reported as {reported:?}"));
         }
         let (link, lane) = self.sent[id as usize];
         match self.last.insert((link, lane, id % KINDS), id) {
-            Some(before) if before > id => Err(format!("{id} comes after {before}")),
+            Some(before) if before > id => Err(format!("{id} was handled after {before}")),
             _ => Ok(()),
         }
     }
@@ -266,101 +265,101 @@ impl Sim {
     fn acknowledge(&mut self, at: usize) {
         let connection = &mut self.connections[at];
         if !self.incoming.is_current(connection.place) {
-            connection.shut |= connection.begun;
-        } else if !connection.shut {
+            connection.receiver_closed |= connection.begun;
+        } else if !connection.receiver_closed {
             for lane in connection.place.carrier.lanes() {
-                connection.back.extend(self.incoming.ack(*lane).map(Back::Ack));
+                connection.to_sender.extend(self.incoming.ack(*lane).map(ToSender::Ack));
             }
         }
     }
 
-    fn arrive_back(&mut self, at: usize) {
+    fn deliver_to_sender(&mut self, at: usize) {
         let connection = &mut self.connections[at];
-        if connection.left || connection.place.link != self.link {
+        if connection.sender_closed || connection.place.link != self.link {
             return;
         }
-        let Some(item) = connection.back.pop_front() else { return };
-        let (carrier, told) = (connection.place.carrier, &mut self.told);
-        let mut tell = |id, _, settled| told.entry(id).or_default().push(Fate::Told(settled));
+        let Some(item) = connection.to_sender.pop_front() else { return };
+        let (carrier, reported) = (connection.place.carrier, &mut self.reported);
+        let mut report = |id, _, settled| reported.entry(id).or_default().push(Report::Settled(settled));
         let ended = match item {
-            Back::Answer(Ok(mut lanes)) => {
-                for (heard, sent) in lanes.iter_mut().zip(self.out.sent(carrier)) {
+            ToSender::Answer(Ok(mut lanes)) => {
+                for (range, sent) in lanes.iter_mut().zip(self.out.sent(carrier)) {
                     match self.fault {
-                        Some(Fault::Resume) => heard.next = heard.next.map(|_| sent.next),
-                        Some(Fault::Oblivion) => heard.next = heard.next.or(Some(sent.first)),
+                        Some(Fault::Resume) => range.next = range.next.map(|_| sent.next),
+                        Some(Fault::HiddenStateLoss) => range.next = range.next.or(Some(sent.first)),
                         _ => {}
                     }
                 }
                 connection.welcomed = true;
                 self.welcomed[carrier as usize] = connection.place.connection;
-                self.out.welcomed(carrier, &lanes, &mut tell).is_err()
+                self.out.welcomed(carrier, &lanes, &mut report).is_err()
             }
-            Back::Answer(Err(_)) => true,
-            Back::Ack(ack) if self.fault == Some(Fault::Refusals) => {
-                self.out.acked(ack.lane, ack.next, &[], &mut tell).is_err()
+            ToSender::Answer(Err(_)) => true,
+            ToSender::Ack(ack) if self.fault == Some(Fault::Refusals) => {
+                self.out.acked(ack.lane, ack.next, &[], &mut report).is_err()
             }
-            Back::Ack(ack) => self.out.acked(ack.lane, ack.next, &ack.refused, &mut tell).is_err(),
+            ToSender::Ack(ack) => self.out.acked(ack.lane, ack.next, &ack.refused, &mut report).is_err(),
         };
         if ended {
             self.leave(carrier);
         }
     }
 
-    /// Lets the sender give up its messages for a carrier.
+    /// Makes the sender abandon its messages for `carrier`.
     fn give_up(&mut self, carrier: Carrier) {
         self.leave(carrier);
-        let mut tell = |id, settled| self.told.entry(id).or_default().push(Fate::Told(settled));
-        self.out.give_up(carrier, |id, _, settled| tell(id, settled));
-        self.out.take_back(|lane, _| lane.carrier() == carrier, |_, id| tell(id, DeliveryOutcome::Unsent));
+        let mut report = |id, settled| self.reported.entry(id).or_default().push(Report::Settled(settled));
+        self.out.give_up(carrier, |id, _, settled| report(id, settled));
+        self.out.take_back(|lane, _| lane.carrier() == carrier, |_, id| report(id, DeliveryOutcome::Unsent));
     }
 
-    /// Lets the sender end the link and begin another one.
+    /// Makes the sender close the link and open a new link.
     fn end(&mut self) {
         Carrier::ALL.into_iter().for_each(|carrier| self.leave(carrier));
-        let told = &mut self.told;
-        self.out.end(|_, id, settled| told.entry(id).or_default().push(Fate::Ended(settled)));
+        let reported = &mut self.reported;
+        self.out.end(|_, id, settled| reported.entry(id).or_default().push(Report::Ended(settled)));
         self.out = LinkSender::new(self.rng.random_range(3..40), 1000);
         (self.link, self.connection, self.welcomed) = (self.link + 1, 0, [0; 2]);
     }
 
-    fn step(&mut self) -> Verdict {
+    fn step(&mut self) -> CheckResult {
         let carrier = Carrier::ALL[self.rng.random_range(0..2)];
         match self.rng.random_range(0..100) {
             0..27 => self.push(),
             27..30 => {
                 let kind = self.rng.random_range(0..KINDS);
-                self.turn(kind);
+                self.toggle_pause(kind);
             }
             30..34 => self.dial(carrier),
             34 => self.leave(carrier),
             35 if self.rng.random_range(0..4) == 0 => self.give_up(carrier),
             36 if self.rng.random_range(0..4) == 0 => self.end(),
-            // The receiver forgets its state, although an earlier hello may be on its way.
+            // The receiver loses its state while an earlier hello may still be in flight.
             37 if self.rng.random_range(0..4) == 0 => self.incoming = LinkReceiver::default(),
             _ if self.connections.is_empty() => {}
             what => {
-                // Connections that the sender has closed have their turns as well.
+                // Connections that the sender has closed are scheduled too.
                 let at = self.rng.random_range(0..self.connections.len());
                 match what {
                     38..55 => self.send(at),
-                    55..75 => return self.arrive_there(at),
+                    55..75 => return self.deliver_to_receiver(at),
                     75..85 => self.acknowledge(at),
-                    _ => self.arrive_back(at),
+                    _ => self.deliver_to_sender(at),
                 }
             }
         }
-        self.connections.retain(|c| !(c.left && c.there.is_empty()));
+        self.connections.retain(|c| !(c.sender_closed && c.to_receiver.is_empty()));
         Ok(())
     }
 
-    /// Runs without faults: each message has to be settled soon.
-    fn finish(&mut self) -> Verdict {
-        self.astray = false;
+    /// Runs without further faults, and checks that every message is settled promptly and correctly.
+    fn finish(&mut self) -> CheckResult {
+        self.lossy = false;
         (0..KINDS)
             .filter(|kind| self.paused[*kind as usize])
             .collect::<Vec<_>>()
             .into_iter()
-            .for_each(|k| self.turn(k));
+            .for_each(|k| self.toggle_pause(k));
         Carrier::ALL.into_iter().for_each(|carrier| self.leave(carrier));
         for _ in 0..3 {
             for carrier in Carrier::ALL {
@@ -371,41 +370,39 @@ impl Sim {
             for _ in 0..200 {
                 for at in 0..self.connections.len() {
                     self.send(at);
-                    self.arrive_there(at)?;
+                    self.deliver_to_receiver(at)?;
                     self.acknowledge(at);
-                    self.arrive_back(at);
+                    self.deliver_to_sender(at);
                 }
             }
             // The sender notices connections that the receiver has closed.
             for carrier in Carrier::ALL {
                 let used = self.used[carrier as usize];
-                if self
-                    .connections
-                    .iter()
-                    .any(|c| c.shut && used == Some(c.place.connection) && c.place.link == self.link)
-                {
+                if self.connections.iter().any(|c| {
+                    c.receiver_closed && used == Some(c.place.connection) && c.place.link == self.link
+                }) {
                     self.leave(carrier);
                 }
             }
         }
         if self.out.held() != (0, 0) {
-            return Err(format!("{:?} are still held", self.out.held()));
+            return Err(format!("unsettled (messages, bytes): {:?}", self.out.held()));
         }
         for id in 0..self.sent.len() as u32 {
             let taken = self.taken.get(&id);
-            let fits = match self.told.get(&id).map(Vec::as_slice) {
-                Some([Fate::Told(DeliveryOutcome::Receipt(receipt))]) => taken == Some(receipt),
-                Some([Fate::Told(DeliveryOutcome::Unsent) | Fate::Ended(DeliveryOutcome::Unsent)]) => {
+            let fits = match self.reported.get(&id).map(Vec::as_slice) {
+                Some([Report::Settled(DeliveryOutcome::Receipt(receipt))]) => taken == Some(receipt),
+                Some([Report::Settled(DeliveryOutcome::Unsent) | Report::Ended(DeliveryOutcome::Unsent)]) => {
                     taken.is_none()
                 }
-                // Each message has one outcome.
+                // Each message has exactly one outcome.
                 outcomes => outcomes.is_some_and(|outcomes| outcomes.len() == 1),
             };
             if !fits {
                 return Err(format!(
-                    "{id} of {:?}: told {:?}, taken {taken:?}",
+                    "{id} of {:?}: reported {:?}, received {taken:?}",
                     self.sent[id as usize],
-                    self.told.get(&id)
+                    self.reported.get(&id)
                 ));
             }
         }
@@ -413,41 +410,41 @@ impl Sim {
     }
 }
 
-fn run(seed: u64, fault: Option<Fault>) -> (Sim, Verdict) {
+fn run(seed: u64, fault: Option<Fault>) -> (Sim, CheckResult) {
     let mut sim = Sim::new(seed, fault);
     let steps = sim.rng.random_range(20..600);
-    let verdict = (0..steps).try_for_each(|_| sim.step()).and_then(|()| sim.finish());
-    (sim, verdict)
+    let result = (0..steps).try_for_each(|_| sim.step()).and_then(|()| sim.finish());
+    (sim, result)
 }
 
 #[test]
 fn link_delivers_at_most_once_in_order_and_reports_true_outcomes() {
-    let mut fates = BTreeMap::<String, usize>::new();
+    let mut counts = BTreeMap::<String, usize>::new();
     for seed in 0..SEEDS {
-        let (sim, verdict) = run(seed, None);
-        assert_eq!(verdict, Ok(()), "seed {seed}");
-        for fate in sim.told.values().flatten() {
-            *fates.entry(format!("{fate:?}")).or_default() += 1;
+        let (sim, result) = run(seed, None);
+        assert_eq!(result, Ok(()), "seed {seed}");
+        for report in sim.reported.values().flatten() {
+            *counts.entry(format!("{report:?}")).or_default() += 1;
         }
     }
     // Many messages are delivered, and each outcome occurs.
-    assert_eq!(fates.len(), 6, "{fates:?}");
-    assert!(fates["Told(Receipt(Taken))"] > fates.values().sum::<usize>() / 3, "{fates:?}");
+    assert_eq!(counts.len(), 6, "{counts:?}");
+    assert!(counts["Settled(Receipt(Taken))"] > counts.values().sum::<usize>() / 3, "{counts:?}");
 }
 
 #[test]
-fn link_simulation_notices_the_loss_of_each_rule() {
+fn link_simulation_detects_each_injected_fault() {
     for fault in [
         Fault::Repetition,
         Fault::Gap,
         Fault::Takeover,
         Fault::Orphans,
         Fault::Resume,
-        Fault::Oblivion,
+        Fault::HiddenStateLoss,
         Fault::Refusals,
     ] {
         let noticed = (0..500).filter(|seed| run(*seed, Some(fault)).1.is_err()).count();
-        assert!(noticed > 0, "nobody notices that it is not heeded: {fault:?}");
-        println!("{fault:?} is noticed in {noticed} of 500 runs");
+        assert!(noticed > 0, "the simulation did not detect {fault:?}");
+        println!("{fault:?} was detected in {noticed} of 500 runs");
     }
 }

@@ -1,4 +1,4 @@
-//! Actions of the failure detector, and the reasons for which it drops a message.
+//! The actions that the failure detector requests, and its reasons for dropping a message.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,126 +13,125 @@ use crate::wire::message::{Alive, Message};
 
 old_names!(detector::probe::action);
 
-/// An action that the failure detector asks for.
+/// An action that the failure detector asks its caller to perform.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Send messages in one packet.
     Send {
-        /// The receiver's address.
+        /// The destination address.
         to: SocketAddr,
-        /// The receiver's instance, or [`NodeId::ANY_RUN`] if it is not known. Packets are
-        /// encrypted for one instance.
+        /// The destination instance, or [`NodeId::ANY_RUN`] if unknown. Each packet is encrypted for a
+        /// specific instance.
         run: u64,
-        /// The messages.
+        /// The messages to send.
         messages: SmallVec<[Message; 1]>,
         /// Whether membership updates may be piggybacked.
         piggyback: Piggyback,
-        /// The sequence number of the ping among the messages, if a failure to send it is to be
-        /// reported.
+        /// The sequence number to report if sending fails. Set only if the packet contains a ping whose
+        /// failure matters.
         report: Option<u32>,
     },
-    /// Ping over a stream, and report whether there was an answer in time.
+    /// Send a ping over a stream, and report whether it was acknowledged before the deadline.
     StreamPing {
         /// The sequence number of the ping.
         seq: u32,
-        /// The member.
+        /// The member to ping.
         target: NodeId,
-        /// Its address.
+        /// The member's address.
         addr: SocketAddr,
-        /// When the wait for an answer ends.
+        /// The deadline for the ack.
         deadline: Instant,
     },
-    /// A member did not answer.
+    /// Suspect a member that failed a probe.
     Accuse {
-        /// The member.
+        /// The member to suspect.
         id: NodeId,
         /// The incarnation that was probed.
         incarnation: u32,
-        /// What the probe has found.
+        /// The result of the probe.
         evidence: Evidence,
     },
-    /// A member answered a direct ping of the detector's own within the probe timeout.
+    /// A member acknowledged a direct probe within the probe timeout.
     Measured {
-        /// The member.
+        /// The member that was probed.
         id: NodeId,
-        /// Time from the ping to its answer.
+        /// The round-trip time.
         rtt: Duration,
-        /// The payload of its ack.
+        /// The payload of the ack.
         payload: Bytes,
-        /// Whether two acks in a row had a
-        /// [digest](crate::membership::member_map::MemberMap::digest) other than this node's. Then
-        /// it is mostly this node that has missed updates; after one it may as well be the other
-        /// node.
+        /// Whether two consecutive acks carried a [digest](crate::membership::member_map::MemberMap::digest)
+        /// that differs from the local digest. Two mismatches suggest that this node has missed updates,
+        /// whereas a single mismatch could equally be the peer's fault.
         differs: bool,
     },
-    /// A ping of the application was answered.
+    /// An application ping was acknowledged.
     Answered {
-        /// The number of its ping.
+        /// The sequence number of the ping.
         seq: u32,
-        /// Time from the ping to its answer.
+        /// The round-trip time.
         rtt: Duration,
-        /// The instance that encrypted the answer, or [`NodeId::ANY_RUN`] without encryption.
+        /// The instance that encrypted the ack, or [`NodeId::ANY_RUN`] if encryption is off.
         by: u64,
     },
-    /// A ping of the application was not answered.
+    /// An application ping failed.
     Unanswered {
-        /// The number of its ping.
+        /// The sequence number of the ping.
         seq: u32,
-        /// The reason.
+        /// The cause of the failure.
         why: PingFailure,
     },
-    /// An instance that claims the name of another one has answered.
+    /// An instance that claims another instance's name has passed its liveness check.
     Found {
-        /// Its last alive message.
+        /// The claimant's most recent alive message.
         alive: Box<Alive>,
     },
-    /// A member answered over a stream, but not over UDP, which is blocked or lossy.
+    /// A member responded over a stream but not over UDP, which suggests that UDP is blocked or lossy.
     UdpLost {
-        /// The member.
+        /// The member that was probed.
         id: NodeId,
     },
 }
 
 impl Action {
-    /// Sends one message to a member.
+    /// Creates an action that sends one message to a member.
     pub(super) fn send(to: &Member, message: Message, piggyback: Piggyback) -> Self {
         let (to, run, messages) = (to.addr, to.id.run(), smallvec![message]);
         Self::Send { to, run, messages, piggyback, report: None }
     }
 
-    /// A ping of a member over a stream.
+    /// Creates an action that pings a member over a stream.
     pub(super) fn stream_ping(seq: u32, to: &Member, deadline: Instant) -> Self {
         Self::StreamPing { seq, target: to.id.clone(), addr: to.addr, deadline }
     }
 }
 
-/// Several actions, in order.
+/// An ordered list of actions.
 pub type Actions = SmallVec<[Action; 4]>;
 
 /// The outcome of a ping over a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamPingOutcome {
-    /// The right answer, in time.
+    /// A valid ack arrived before the deadline.
     Answered,
-    /// The host refused the connection: nothing listens there.
+    /// The host refused the connection because nothing is listening on the port.
     Refused,
-    /// No answer, or an invalid one.
+    /// The response was missing or invalid.
     Silent,
 }
 
-/// The reason why a ping of the application has no answer.
+/// The reason why an application ping failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PingFailure {
-    /// No answer came within the probe timeout.
+    /// No ack arrived within the probe timeout.
     InTime,
     /// The ping could not be sent.
     NotSent,
 }
 
-/// Most pings of the application that wait for an answer. Each waits for a probe timeout at most.
+/// Maximum number of application pings in flight. Each ping expires after the probe timeout.
 pub const MAX_PENDING_PINGS: usize = 1024;
 
-/// [`MAX_PENDING_PINGS`] pings wait already. No ping was sent.
+/// The ping was not sent because [`MAX_PENDING_PINGS`] pings are already in flight.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("too many pings are in flight (max {MAX_PENDING_PINGS}); retry later")]
 pub struct TooManyPings;
@@ -140,25 +139,24 @@ pub struct TooManyPings;
 crate::debug_as_display!(TooManyPings);
 
 reasons! {
-    /// The reason why the failure detector drops a message.
+    /// The reason why the failure detector dropped a message.
     #[derive(Debug)]
     ProbeDropReason {
-        /// A ping for another node, or for another instance of this one.
+        /// The ping is addressed to another node, or to another instance of this node.
         NotForMe "not_for_me",
-        /// An answer to a ping that was not sent, or whose round is over.
+        /// The response does not match a pending ping. The ping was never sent, or its round has ended.
         UnknownSequence "unknown_sequence",
-        /// An indirect ping for a target that is not a member at that address.
+        /// The target of the indirect ping is not a member at the given address.
         UnknownTarget "unknown_target",
-        /// The limit on indirect pings for all members together is reached.
+        /// The limit on concurrent indirect pings across all requesters was reached.
         TooManyRelays "too_many_relays",
-        /// The limit on indirect pings for one member is reached.
+        /// The limit on concurrent indirect pings for one requester was reached.
         TooManyRelaysOfSource "too_many_relays_of_source",
-        /// An indirect ping from a sender that is not a member at that address. It is answered with
-        /// a nack.
+        /// The sender of the indirect ping is not a member at its known address. The sender receives a nack.
         UnknownAsker "unknown_asker",
-        /// More requests than a datagram of that size pays for.
+        /// The responses would exceed the amplification limit for the datagram.
         TooMuchAsked "too_much_asked",
-        /// More pings of strangers than are answered in a second.
+        /// The per-second limit on pings from unknown senders was reached.
         TooManyStrangers "too_many_strangers",
     }
 }

@@ -1,4 +1,4 @@
-//! Pings that the application has asked for. They never lead to an accusation.
+//! Pings requested by the application. These pings never cause a suspicion.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -11,7 +11,6 @@ use crate::gossip::Piggyback;
 use crate::membership::{NodeId, View};
 use crate::wire::message::{Message, Ping};
 
-/// A ping that the application has asked for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ApplicationPing {
     pub(super) to: SocketAddr,
@@ -19,13 +18,15 @@ pub(super) struct ApplicationPing {
 }
 
 impl Detector {
-    /// Sends a ping for the application to the address `to`, whether a member is there or not: to
-    /// the node of a name, or to any node. Returns the ping and its sequence number, under which
-    /// [`Action::Answered`] or [`Action::Unanswered`] follows. There is no accusation, and health
-    /// does not change.
+    /// Starts an application ping to the address `to`, which need not belong to a member. `target` selects a
+    /// node by name, or any node.
+    ///
+    /// Returns the sequence number and the action that sends the ping. The result follows as
+    /// [`Action::Answered`] or [`Action::Unanswered`] with that sequence number. A failure neither causes a
+    /// suspicion nor affects local health.
     ///
     /// # Errors
-    /// [`TooManyPings`].
+    /// Returns [`TooManyPings`] if [`MAX_PENDING_PINGS`] pings are already in flight.
     pub fn ask(
         &mut self,
         target: NodeId,
@@ -42,7 +43,7 @@ impl Detector {
         self.application_pings.set(seq, now + self.config.probe_timeout);
         let local = view.local();
         let messages = smallvec![Message::Ping(Ping { seq, target, from: local.id.clone() })];
-        // Any instance may be there, also one that is not a member: it gets no membership updates.
+        // The receiver may not be a member, so do not piggyback membership updates.
         let (run, piggyback) = (NodeId::ANY_RUN, Piggyback::No);
         Ok((seq, Action::Send { to, run, messages, piggyback, report: Some(seq) }))
     }

@@ -1,20 +1,21 @@
-//! Liveness checks: probes out of turn, after a name conflict. When another instance claims a
-//! member's name at another address, that node was probably restarted there, and the message of its
-//! death has not arrived yet or was missed. The member's own turn may be minutes away, so it is
-//! probed at once:
+//! Liveness checks: unscheduled probes that follow a name conflict.
+//!
+//! When another instance claims a member's name at a different address, the member has probably restarted
+//! there, and its dead message is late or lost. The member's next regular probe may be minutes away, so the
+//! detector checks it out of turn:
 //!
 //! ```text
-//!                                           ┌─ an answer ──────────────► it is there
+//!                                           ┌─ ack ────────────────────► alive
 //!   claimed ── probe interval ──► ping ─────┤
-//!              (its death may               └─► dial ──┬─ an answer ───► it is there
-//!              be on its way)                          │  refused, or
-//!                                                      └─ no answer ───► accuse
+//!              (a dead message              └─► dial ──┬─ ack ─────────► alive
+//!              may be in flight)                       │  refused, or
+//!                                                      └─ no ack ──────► suspect
 //! ```
 //!
-//! The claimant is pinged, too, when the holder is suspect, and again when the name is free, before
-//! it may join: its alive message may be an old one of an instance that is long gone, passed on by
-//! a node that has missed its death. It is not pinged before that, because strangers could make the
-//! members ping any address.
+//! The claimant is pinged as well: once when the name's holder becomes suspect, and again when the name is
+//! free, before the claimant may join. This is necessary because the claimant's alive message may be stale,
+//! forwarded by a node that missed its death. The claimant is not pinged any earlier, because an unknown
+//! sender could then make members ping arbitrary addresses.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +27,6 @@ use crate::gossip::Piggyback;
 use crate::membership::{Evidence, Member, MemberState, NodeId, View};
 use crate::wire::message::{Alive, Message, Ping};
 
-/// One liveness check.
 #[derive(Debug)]
 struct LivenessCheck {
     target: CheckTarget,
@@ -38,15 +38,15 @@ struct LivenessCheck {
 enum CheckTarget {
     /// The member whose name is claimed.
     Holder(NodeId),
-    /// The instance that claims it.
+    /// The instance that claims the name.
     Claimant(Arc<Member>),
 }
 
-/// The next step of a check, taken when it is due.
+/// The step that a check performs when its timer expires.
 #[derive(Clone, Debug)]
 enum CheckStep {
     Ping,
-    /// Dial the target. With the sequence number of the ping, and its target.
+    /// Connect to the target. Holds the ping's sequence number and target.
     Dial(u32, Arc<Member>),
     End(u32, Arc<Member>),
 }
@@ -59,7 +59,7 @@ impl LivenessCheck {
         }
     }
 
-    /// The action that follows from an answer, or, with `evidence`, from no answer.
+    /// Returns the action for a finished check. `evidence` is `None` if the target responded.
     fn outcome(self, evidence: Option<Evidence>) -> Option<Action> {
         let (CheckStep::Dial(_, pinged) | CheckStep::End(_, pinged)) = self.step else { return None };
         match (self.target, evidence) {
@@ -74,12 +74,11 @@ impl LivenessCheck {
     }
 }
 
-/// The running liveness checks, at most one for each instance.
+/// The liveness checks in progress, at most one per instance.
 #[derive(Debug, Default)]
 pub(super) struct LivenessChecks(Vec<LivenessCheck>);
 
 impl LivenessChecks {
-    /// When the next check is due.
     pub(super) fn due(&self) -> Option<Instant> {
         self.0.iter().map(|check| check.due).min()
     }
@@ -91,29 +90,30 @@ impl LivenessChecks {
         }
     }
 
-    /// Takes out the next check that is due.
+    /// Removes and returns a check that is due.
     fn next(&mut self, now: Instant) -> Option<LivenessCheck> {
         let place = self.0.iter().position(|check| check.due <= now)?;
         Some(self.0.swap_remove(place))
     }
 
-    /// Takes out the check whose ping has that number.
+    /// Removes and returns the check with this sequence number.
     fn end(&mut self, seq: u32) -> Option<LivenessCheck> {
-        let is_it = |check: &LivenessCheck| matches!(check.step, CheckStep::Dial(n, _) | CheckStep::End(n, _) if n == seq);
-        let place = self.0.iter().position(is_it)?;
+        let is_match = |check: &LivenessCheck| matches!(check.step, CheckStep::Dial(n, _) | CheckStep::End(n, _) if n == seq);
+        let place = self.0.iter().position(is_match)?;
         Some(self.0.swap_remove(place))
     }
 }
 
 impl Detector {
-    /// Checks the member `id` after a probe interval, because another instance claims its name.
+    /// Schedules a liveness check of the member `id`, whose name another instance claims. The check starts
+    /// after one probe interval.
     pub fn claimed(&mut self, id: NodeId, now: Instant) {
         if !self.config.probe_interval.is_zero() {
             self.checks.begin(CheckTarget::Holder(id), now + self.config.probe_interval);
         }
     }
 
-    /// Checks an instance that claims the name of a member now.
+    /// Schedules an immediate liveness check of an instance that claims a member's name.
     pub fn claimant(&mut self, member: Arc<Member>, now: Instant) {
         self.checks.begin(CheckTarget::Claimant(member), now);
     }
@@ -151,7 +151,7 @@ impl Detector {
                 }
                 CheckStep::End(seq, _) => {
                     self.expected.remove(&seq);
-                    // If this node itself did not run for long, the answer may lie unread.
+                    // If this node was stalled, the ack may still be unread.
                     if now <= check.due + self.config.suspicion_base() / 2 {
                         let healthy = self.health.score() == 0;
                         let evidence = Evidence::NoAnswer { direct: true, helpers: 0, nacks: 0, healthy };
@@ -164,12 +164,12 @@ impl Detector {
         }
     }
 
-    /// Handles the answer to a check, or the outcome of its stream.
+    /// Handles the ack or the stream outcome of a liveness check.
     pub(super) fn checked(&mut self, seq: u32, outcome: StreamPingOutcome) -> Option<Action> {
         let evidence = match outcome {
             StreamPingOutcome::Answered => None,
             StreamPingOutcome::Refused if self.config.count_refusals => Some(Evidence::Refused),
-            // The datagram may still be answered.
+            // The UDP ping may still be acknowledged.
             StreamPingOutcome::Refused | StreamPingOutcome::Silent => return None,
         };
         self.expected.remove(&seq);

@@ -1,13 +1,15 @@
-//! Indirect pings that this node carries out as a helper. A node that gets no answer from a member
-//! asks some others to ping that member (SWIM, section 3.1), and each of them reports the outcome:
+//! The helper's side of indirect pings (SWIM, section 3.1).
+//!
+//! When a direct ping times out, the prober asks a few peers, the helpers, to ping the target. Each helper
+//! reports its outcome:
 //!
 //! ```text
 //!               ack in time
 //!             ┌─────────────► ack
 //!   ping ─────┤                         refused
-//!             └─► dial ─────┬─────────────────────► nack, and an accusation of its own
-//!                           ├─► no connection ────► nack, and that the host is silent
-//!                           └─► nothing so far ───► nack; an ack that comes after all is passed on
+//!             └─► dial ─────┬─────────────────────► nack; the helper also suspects the target
+//!                           ├─► no connection ────► nack, and a report that the host is unreachable
+//!                           └─► no ack yet ───────► nack; a late ack is still forwarded
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,26 +26,27 @@ use crate::membership::{Evidence, Member, MemberState, View};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping, Suspect};
 
-/// The lateness of a nack from which on it says nothing about a connection.
-const LATENESS: Duration = Duration::from_millis(50);
+/// Maximum delay of the nack timer. After a longer delay, a pending connection is not evidence of an
+/// unreachable host.
+const MAX_NACK_LATENESS: Duration = Duration::from_millis(50);
 
-/// An indirect ping that is carried out for another node.
+/// A ping that this node sends on behalf of a requester.
 #[derive(Debug)]
 struct RelayedPing {
     requester: SocketAddr,
     requester_run: u64,
     requester_seq: u32,
     target: Arc<Member>,
-    /// The time of the nack, while a connection to the target is being opened that has not come about.
+    /// The time when the nack is due. Set only while the connection to the target is pending.
     dialling: Option<Instant>,
-    /// Whether the requester understands that a host is silent.
-    takes_silence: bool,
+    /// Whether the requester supports reports of an unreachable host.
+    supports_silence_reports: bool,
     step: RelayStep,
     expires: Instant,
 }
 
 impl RelayedPing {
-    /// An answer to the requester.
+    /// Creates an action that sends `messages` to the requester.
     fn answer(&self, messages: SmallVec<[Message; 1]>) -> Action {
         let (to, run) = (self.requester, self.requester_run);
         Action::Send { to, run, messages, piggyback: Piggyback::Yes, report: None }
@@ -53,12 +56,14 @@ impl RelayedPing {
         Message::Nack(Nack { seq: self.requester_seq })
     }
 
-    /// The answer after the time for an ack: a nack, and whether the target's host is silent.
-    /// Where this node itself did not run in time, what came meanwhile may be unread.
-    fn unanswered(&self, local: &Member, is_witness: bool, now: Instant) -> Action {
+    /// Builds the response for an ack timeout: a nack, plus a report if the target's host is unreachable.
+    ///
+    /// The report is omitted if this node was stalled, because the connection may have been established in
+    /// the meantime.
+    fn unanswered(&self, local: &Member, can_confirm: bool, now: Instant) -> Action {
         let mut messages: SmallVec<[Message; 1]> = smallvec![self.nack()];
-        let in_time = self.dialling.is_some_and(|due| now <= due + LATENESS);
-        if is_witness && in_time && self.takes_silence {
+        let in_time = self.dialling.is_some_and(|due| now <= due + MAX_NACK_LATENESS);
+        if can_confirm && in_time && self.supports_silence_reports {
             let evidence = Evidence::Silent { helpers: 0 };
             messages.push(Message::Suspect(Suspect::of(&self.target, local.id.shared_name(), evidence)));
         }
@@ -66,28 +71,27 @@ impl RelayedPing {
     }
 }
 
-/// The next step of a relayed ping that has no answer.
+/// The next step for a relayed ping that has not been acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelayStep {
-    /// Dial the target to see whether it refuses, then send a nack at that moment.
+    /// Connect to the target to detect a refusal, then send a nack at the given time.
     Dial(Instant),
     /// Send a nack.
     Nack,
-    /// Wait for the end.
+    /// Wait for the relayed ping to expire.
     End,
 }
 
-/// The indirect pings that are carried out, by their sequence numbers.
+/// The relayed pings in flight, by sequence number.
 #[derive(Debug, Default)]
 pub(super) struct RelayedPings {
     all: BTreeMap<u32, RelayedPing>,
-    /// The number of relayed pings of each requester.
+    /// Number of relayed pings in flight per requester.
     of: BTreeMap<SocketAddr, usize>,
     timers: TimerQueue<u32>,
 }
 
 impl RelayedPings {
-    /// When the next relayed ping is due.
     pub(super) fn due(&self) -> Option<Instant> {
         self.timers.next_due()
     }
@@ -103,14 +107,14 @@ impl RelayedPings {
         self.timers.set(seq, due);
     }
 
-    /// Notes that the connection to a target has come about, or cannot.
+    /// Records that the connection attempt has succeeded or failed.
     pub(super) fn connected(&mut self, seq: u32) {
         if let Some(relay) = self.all.get_mut(&seq) {
             relay.dialling = None;
         }
     }
 
-    /// Ends a relayed ping, with its answer or because its time is up.
+    /// Removes a relayed ping that has completed or expired.
     fn end(&mut self, seq: u32) -> Option<RelayedPing> {
         let relay = self.all.remove(&seq)?;
         if let Some(count) = self.of.get_mut(&relay.requester) {
@@ -122,14 +126,14 @@ impl RelayedPings {
         Some(relay)
     }
 
-    /// Passes the ack of the target on.
+    /// Forwards the target's ack to the requester.
     pub(super) fn answered(&mut self, seq: u32) -> Option<Action> {
         let relay = self.end(seq)?;
         Some(relay.answer(smallvec![Message::Ack(Ack::bare(relay.requester_seq))]))
     }
 
-    /// Handles a refused stream: `local` sends a nack and an accusation to the requester, and
-    /// accuses the target itself.
+    /// Handles a refused connection. The local node sends a nack and a suspect message to the requester, and
+    /// also suspects the target.
     pub(super) fn refused(&mut self, seq: u32, local: &Member) -> Option<Actions> {
         let relay = self.end(seq)?;
         let suspect = Suspect::of(&relay.target, local.id.shared_name(), Evidence::Refused);
@@ -140,13 +144,15 @@ impl RelayedPings {
 }
 
 impl Detector {
-    /// Handles an indirect ping from the address `from`. Only members are pinged, at the address
-    /// known here, and only for members that send from theirs. Any other sender gets a nack at once
-    /// (see [`allowance`](crate::detector::allowance)).
+    /// Handles an indirect ping request from the address `from`.
+    ///
+    /// The ping is relayed only if both the target and the requester are members at their known addresses. An
+    /// unknown requester receives an immediate nack (see [`allowance`](crate::detector::allowance)).
     ///
     /// # Errors
-    /// [`ProbeDropReason::UnknownTarget`], [`ProbeDropReason::TooManyRelays`] or
-    /// [`ProbeDropReason::TooManyRelaysOfSource`].
+    /// Returns [`ProbeDropReason::UnknownTarget`] if the target is not such a member. Returns
+    /// [`ProbeDropReason::TooManyRelays`] or [`ProbeDropReason::TooManyRelaysOfSource`] if too many relayed
+    /// pings are in flight.
     pub fn indirect_ping(
         &mut self,
         request: &IndirectPing,
@@ -171,7 +177,7 @@ impl Detector {
         let nack = now + self.config.nack_delay();
         let dials =
             (self.config.count_refusals || self.config.early_verdicts) && self.is_pinged_over_streams(target);
-        let takes_silence =
+        let supports_silence_reports =
             [requester, view.local()].into_iter().all(|m| self.config.wire.has_version_3(m.versions));
         let relay = RelayedPing {
             requester: from,
@@ -179,7 +185,7 @@ impl Detector {
             requester_seq: request.seq,
             target: target.clone(),
             dialling: None,
-            takes_silence,
+            supports_silence_reports,
             step: if dials { RelayStep::Dial(nack) } else { RelayStep::Nack },
             expires: now + self.config.suspicion_base().max(self.config.probe_timeout),
         };
@@ -190,7 +196,7 @@ impl Detector {
     }
 
     pub(super) fn relays_on_time(&mut self, view: &View, now: Instant, actions: &mut Actions) {
-        let is_witness = self.is_witness();
+        let can_confirm = self.can_confirm();
         let relays = &mut self.relays;
         while let Some(seq) = relays.timers.pop_due(now) {
             let Some(relay) = relays.all.get_mut(&seq) else { continue };
@@ -203,7 +209,7 @@ impl Detector {
                 RelayStep::Nack if now < relay.expires => {
                     relay.step = RelayStep::End;
                     relays.timers.set(seq, relay.expires);
-                    actions.push(relay.unanswered(view.local(), is_witness, now));
+                    actions.push(relay.unanswered(view.local(), can_confirm, now));
                 }
                 _ => {
                     self.expected.remove(&seq);
@@ -214,7 +220,8 @@ impl Detector {
     }
 }
 
-/// The target of an indirect ping, if it is a member as it is known here, and not this node itself.
+/// Returns the target of an indirect ping, provided that it is a known peer at the requested address and has
+/// not left.
 pub fn pingable<'a>(view: &'a View, request: &IndirectPing) -> Option<&'a Arc<Member>> {
     let own = &view.local().id;
     view.get(request.target.name()).filter(|m| {

@@ -1,5 +1,5 @@
-//! Pings that were not answered in time. Their late answers still show how long answers take: if
-//! most members answer late, the processors or the network are slow, and no member is at fault.
+//! Tracks pings that timed out, so that late acks still contribute round-trip samples. If most members
+//! respond late, the cause is CPU or network overload rather than a member failure.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use crate::membership::NodeId;
 
-/// Most late pings that are remembered.
-const LATE: usize = 16;
+/// Maximum number of late pings to remember.
+const MAX_LATE_PINGS: usize = 16;
 
-/// A ping whose round has ended without its ack.
+/// A ping whose round ended without a direct ack.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LatePing {
     pub(super) seq: u32,
@@ -20,13 +20,13 @@ pub(super) struct LatePing {
     pub(super) sent: Instant,
 }
 
-/// The latest of these pings.
+/// The most recent late pings.
 #[derive(Debug, Default)]
 pub(super) struct LatePings(VecDeque<LatePing>);
 
 impl LatePings {
     pub(super) fn add(&mut self, ping: LatePing) {
-        if self.0.len() == LATE {
+        if self.0.len() == MAX_LATE_PINGS {
             self.0.pop_front();
         }
         self.0.push_back(ping);
@@ -36,12 +36,12 @@ impl LatePings {
         self.0.iter().find(|ping| ping.seq == seq)
     }
 
-    /// When the latest of them was sent to that member.
+    /// Returns the send time of the most recent late ping to the member `id`.
     pub(super) fn sent_to(&self, id: &NodeId) -> Option<Instant> {
         self.0.iter().rev().find(|ping| ping.run == id.run()).map(|ping| ping.sent)
     }
 
-    /// Removes the ping with that number, whose ack has come.
+    /// Removes and returns the ping that an ack with this sequence number belongs to.
     pub(super) fn answered(&mut self, seq: u32) -> Option<LatePing> {
         let place = self.0.iter().position(|ping| ping.seq == seq)?;
         self.0.remove(place)

@@ -1,30 +1,31 @@
-//! The neighbour: the member that this node pings in each interval, besides one in a random order. Its
-//! first missed answer comes within an interval, where chance may take five.
+//! The neighbour probe. In addition to a random member, a node pings one fixed neighbour in every probe
+//! interval. A failed member thus misses a ping within one interval, whereas random selection may take five.
 //!
-//! In the order of the [ring](crate::gossip::ring) the first two members are neighbours, and so are the
-//! next two. One ping shows both that the other is there, so the one that was pinged pings only when
-//! the next one does not come.
+//! Members are paired in [ring](crate::gossip::ring) order: the first with the second, the third with the
+//! fourth, and so on. One ping proves to both sides that the other is alive, so the receiver sends its own
+//! ping only if the next ping is overdue.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use super::{Detector, Turn, member_at};
+use super::{Detector, ProbeKind, member_at};
 use crate::gossip::ring::{Places, place};
 use crate::membership::{Member, MemberState, Name, View};
 use crate::wire::message::Ping;
 
-/// The neighbour of the local node. A suspect is nobody's: others look after it.
+/// Caches the local node's neighbour. Suspects are excluded from pairing, because they are already being
+/// watched.
 #[derive(Debug, Default)]
 pub(super) struct Neighbour {
-    /// The number of the view that it was found in.
+    /// Revision of the view that the neighbour was computed from.
     rev: Option<u64>,
     name: Option<Name>,
     living: Places,
 }
 
 impl Neighbour {
-    /// The neighbour in that view.
+    /// Returns the local node's neighbour in `view`.
     pub(super) fn of(&mut self, view: &View) -> Option<Arc<Member>> {
         if self.rev != Some(view.rev()) {
             self.living.follow(view, |member| member.state == MemberState::Alive);
@@ -42,7 +43,7 @@ fn neighbour(own: u64, others: &Places) -> Option<Name> {
     let rank = others.rank(own);
     let members = others.len() + 1;
     let neighbour = match members - rank {
-        // The last three of an odd number look after each other in a circle.
+        // With an odd number of members, the last three probe each other in a cycle.
         1 if members % 2 == 1 => rank - 2,
         2 | 3 if members % 2 == 1 => rank + 1,
         _ => rank ^ 1,
@@ -52,19 +53,21 @@ fn neighbour(own: u64, others: &Places) -> Option<Name> {
 }
 
 impl Detector {
-    /// Notes a ping that came from the address `from`. One of the neighbour shows that it is there, so
-    /// it is pinged only if its next one does not come. [`Detector::due`] may be later afterwards.
+    /// Records a ping received from the address `from`.
+    ///
+    /// A ping from the neighbour proves that the neighbour is alive, so its probe is postponed until its next
+    /// ping is overdue. This may move [`Detector::due`] later.
     pub fn pinged_by(&mut self, ping: &Ping, from: SocketAddr, view: &View, now: Instant) {
         let Neighbour { rev, name, .. } = &self.neighbour;
         let is_neighbour = *rev == Some(view.rev()) && name.as_ref() == Some(ping.from.shared_name());
         if is_neighbour && member_at(view, &ping.from, from).is_some() {
             let mut expected = now + self.config.probe_interval + self.ack_timeout();
-            // Only an ack shows that others hear this node, which needs one within the limit to
-            // know that it does not count as dead.
+            // Only an ack proves that peers can receive from this node. The node needs an ack within the
+            // frozen limit to be sure that it has not been declared dead.
             if let Some((answered, limit)) = self.answered.zip(self.config.frozen_limit()) {
                 expected = expected.min(answered + limit.saturating_sub(self.config.probe_timeout));
             }
-            if let Some(next) = &mut self.next_probe[Turn::Neighbour as usize] {
+            if let Some(next) = &mut self.next_probe[ProbeKind::Neighbour as usize] {
                 *next = expected.max(*next);
             }
         }

@@ -1,4 +1,4 @@
-//! The order of probes: each member comes once in a pass, and each pass has another order.
+//! The probe order. Each pass probes every member once, and the order is reshuffled between passes.
 
 use std::sync::Arc;
 
@@ -10,16 +10,16 @@ use crate::membership::{Member, View};
 /// The order of the current pass.
 #[derive(Debug, Default)]
 pub(super) struct ProbeOrder {
-    /// The members' [marks](crate::membership::member_map::MemberMap::mark), which take less memory
-    /// than their names.
+    /// The members' [marks](crate::membership::member_map::MemberMap::mark), which use less memory than
+    /// names.
     pub(super) marks: Vec<u32>,
     next: usize,
 }
 
 impl ProbeOrder {
-    /// Inserts a new member at a random place, so that its first probe comes soon.
+    /// Inserts a new member at a random position, so that it is probed soon.
     pub(super) fn insert(&mut self, mark: u32, members: usize, rng: &mut impl Rng) {
-        // Members that come and go often leave old entries in the order until a new one is drawn.
+        // Bound the length, because member churn leaves stale entries until the next shuffle.
         if self.marks.len() < 2 * members + 16 {
             if self.marks.len() == self.marks.capacity() {
                 self.marks.reserve_exact(16 + members / 8);
@@ -30,18 +30,18 @@ impl ProbeOrder {
         }
     }
 
-    /// The next member of the order that is present or on probation. At the end a new order is
-    /// drawn from the view.
+    /// Returns the next member that is present or held back by flap damping. Reshuffles from the view at the
+    /// end of a pass.
     pub(super) fn next(&mut self, view: &View, rng: &mut impl Rng) -> Option<Arc<Member>> {
-        // A full state may bring hundreds of members without a call of `insert`. They are probed
-        // soon, too.
+        // A push/pull can add hundreds of members without calling `insert`. Start a new pass so that they are
+        // probed soon.
         if self.marks.len() + 1 < view.alive_count() {
             self.marks.clear();
         }
         for _ in 0..2 {
             while let Some(&mark) = self.marks.get(self.next) {
                 let marked = view.members().marked(mark);
-                // If two members share a mark, the order has it twice, once for each.
+                // A mark that two members share appears twice in the order, once per member.
                 let nth = match marked.len() {
                     0 | 1 => 0,
                     len => self.marks[..self.next].iter().filter(|other| **other == mark).count() % len,

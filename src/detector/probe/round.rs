@@ -1,4 +1,4 @@
-//! One probe round: a direct ping, then pings through others and over a stream, then an accusation.
+//! One probe round: a direct ping, then indirect pings and a stream ping, and finally a suspicion.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,19 +7,19 @@ use rand::Rng;
 use smallvec::{SmallVec, smallvec};
 
 use super::late::LatePing;
-use super::{Action, Actions, Detector, ExpectedAnswer, Turn};
+use super::{Action, Actions, Detector, ExpectedAnswer, ProbeKind};
 use crate::gossip::Piggyback;
 use crate::membership::{Evidence, Member, MemberState, NodeId, View};
 use crate::wire::message::{IndirectPing, Message, Ping, Suspect};
 
-/// Multiple of the usual round-trip time within which nearly all answers come, however slow the
-/// network is.
-const PATIENCE: u32 = 3;
+/// Ack timeout on a slow network, as a multiple of the median round-trip time. Nearly all acks arrive within
+/// this time.
+const SLOW_ACK_RTT_FACTOR: u32 = 3;
 
-/// Multiple of the usual round-trip time that an ack has at least. Where a processor is far too slow, a
-/// short burst of work would else make many pings fail at once, and all that follows from that would
-/// keep it busy.
-const LEAST_WAIT: u32 = 8;
+/// Minimum ack timeout, as a multiple of the median round-trip time. Without this floor, a short burst of
+/// work on an overloaded CPU would fail many pings together, and the follow-up work would sustain the
+/// overload.
+const MIN_ACK_RTT_FACTOR: u32 = 8;
 
 #[derive(Debug)]
 pub(super) struct ProbeRound {
@@ -31,12 +31,12 @@ pub(super) struct ProbeRound {
     pub(super) helpers: SmallVec<[Helper; 4]>,
     pub(super) direct: bool,
     pub(super) refused: bool,
-    /// Whether a connection to the target is being opened, which so far has not come about.
+    /// Whether a connection attempt to the target is pending.
     pub(super) dialling: bool,
 }
 
 impl ProbeRound {
-    /// When the round has to go on.
+    /// Returns the time of the round's next step.
     pub(super) fn due(&self) -> Instant {
         match self.phase {
             ProbePhase::Direct(until) => until.min(self.deadline),
@@ -47,10 +47,9 @@ impl ProbeRound {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProbePhase {
-    /// Waits until then for the ack to the direct ping.
+    /// Waiting for the direct ack until the given time.
     Direct(Instant),
-    /// Waits for any answer until the deadline. Helpers that have sent nothing are asked again at
-    /// that time.
+    /// Waiting for any ack until the round's deadline. Unresponsive helpers are retried at the given time.
     Indirect(Option<Instant>),
 }
 
@@ -59,12 +58,12 @@ pub(super) struct Helper {
     pub(super) member: Arc<Member>,
     pub(super) seq: u32,
     pub(super) nacked: bool,
-    /// Whether it found that the target's host is silent.
+    /// Whether this helper reported the target's host as unreachable.
     pub(super) found_silence: bool,
 }
 
 impl Helper {
-    /// The indirect ping that `requester` sends to this helper.
+    /// Builds the indirect ping request from `requester` to this helper.
     fn request(&self, target: &Member, requester: &NodeId) -> Action {
         let (seq, addr) = (self.seq, target.addr);
         let request = IndirectPing { seq, target: target.id.clone(), addr, from: requester.clone() };
@@ -75,7 +74,7 @@ impl Helper {
 impl Detector {
     pub(super) fn start(
         &mut self,
-        turn: Turn,
+        kind: ProbeKind,
         view: &View,
         now: Instant,
         rng: &mut impl Rng,
@@ -84,12 +83,12 @@ impl Detector {
         if view.local().state == MemberState::Left {
             return;
         }
-        let target = match turn {
-            Turn::Random => self.order.next(view, rng),
-            // Where answers are late or lost, more pings would only add to that.
-            Turn::Neighbour if !self.is_witness() => None,
-            // Its random turn may be running, which says more.
-            Turn::Neighbour => {
+        let target = match kind {
+            ProbeKind::Random => self.order.next(view, rng),
+            // If acks are late or lost, extra pings would only add load.
+            ProbeKind::Neighbour if !self.can_confirm() => None,
+            // Skip a member that a random probe is already targeting, because that probe is more informative.
+            ProbeKind::Neighbour => {
                 self.missed_verdicts.take(view).or_else(|| self.neighbour.of(view)).filter(|member| {
                     !self.rounds.iter().flatten().any(|round| round.target.id == member.id)
                         && self.is_pinged_over_streams(member)
@@ -97,16 +96,15 @@ impl Detector {
             }
         };
         let Some(target) = target else { return };
-        // Helpers get as much time as the member itself.
-        let slow = self.patience().map(|patience| 2 * patience);
+        // Give the helpers as much time as the direct ping.
+        let slow = self.slow_ack_timeout().map(|slow_ack_timeout| 2 * slow_ack_timeout);
         let interval = self.health.scale(self.config.probe_interval).max(slow.unwrap_or_default());
-        self.degraded += u64::from(turn == Turn::Random && self.health.score() > 0);
-        let seq = self.sequence(ExpectedAnswer::Direct(turn), rng);
+        self.degraded += u64::from(kind == ProbeKind::Random && self.health.score() > 0);
+        let seq = self.sequence(ExpectedAnswer::Direct(kind), rng);
         let mut messages: SmallVec<[Message; 1]> =
             smallvec![Message::Ping(Ping { seq, target: target.id.clone(), from: view.local().id.clone() })];
         if target.state == MemberState::Suspect {
-            // Lifeguard's buddy system: the suspect itself gets the accusation first, and can
-            // refute at once.
+            // Lifeguard's buddy system: notify the suspect directly, so that it can refute immediately.
             let suspect = Suspect::of(&target, view.local().id.shared_name(), Evidence::Hearsay);
             messages.push(Message::Suspect(suspect));
         }
@@ -117,7 +115,7 @@ impl Detector {
             piggyback: Piggyback::Yes,
             report: Some(seq),
         });
-        self.rounds[turn as usize] = Some(ProbeRound {
+        self.rounds[kind as usize] = Some(ProbeRound {
             target,
             seq,
             sent: now,
@@ -130,56 +128,58 @@ impl Detector {
         });
     }
 
-    /// The time that an answer may take where most answers are slow. Without it an overloaded
-    /// cluster would accuse its members, and have even more work. It is limited to half of the
-    /// longest round of an unhealthy node.
-    fn patience(&self) -> Option<Duration> {
+    /// Returns the extended ack timeout if most acks are slow, or `None` otherwise.
+    ///
+    /// Without the extension, an overloaded cluster would suspect healthy members and create even more load.
+    /// The timeout is capped at half the round length at the worst health score.
+    fn slow_ack_timeout(&self) -> Option<Duration> {
         let longest = self.config.probe_interval * self.config.awareness_max_multiplier;
-        let patience = (PATIENCE * self.usual_round_trip()).min(longest / 2);
-        (patience > self.config.probe_timeout).then_some(patience)
+        let slow_ack_timeout = (SLOW_ACK_RTT_FACTOR * self.usual_round_trip()).min(longest / 2);
+        (slow_ack_timeout > self.config.probe_timeout).then_some(slow_ack_timeout)
     }
 
-    /// The wait for an ack before indirect pings are sent. A node that may be at fault itself waits
+    /// Returns how long to wait for a direct ack before sending indirect pings. An unhealthy node waits
     /// longer.
     pub(super) fn ack_timeout(&self) -> Duration {
-        let most = self.config.probe_timeout;
-        if let Some(patience) = self.patience() {
-            return patience;
+        let max = self.config.probe_timeout;
+        if let Some(slow_ack_timeout) = self.slow_ack_timeout() {
+            return slow_ack_timeout;
         }
         let measured =
             self.round_trip.timeout().filter(|_| self.config.measured_timeouts && self.score() == 0);
-        let least = LEAST_WAIT * self.usual_round_trip();
-        measured.map_or(most, |usual| usual.max(least).clamp(most / 10, most))
+        let min = MIN_ACK_RTT_FACTOR * self.usual_round_trip();
+        measured.map_or(max, |usual| usual.max(min).clamp(max / 10, max))
     }
 
     pub(super) fn send_indirect_pings(
         &mut self,
-        turn: Turn,
+        kind: ProbeKind,
         view: &View,
         now: Instant,
         rng: &mut impl Rng,
         actions: &mut Actions,
     ) {
-        let Some(mut round) = self.rounds[turn as usize].take() else { return };
-        if turn == Turn::Neighbour && !round.refused && self.rounds[Turn::Random as usize].is_some() {
-            // Another member has not answered either: perhaps all are slow, and need no more work.
+        let Some(mut round) = self.rounds[kind as usize].take() else { return };
+        if kind == ProbeKind::Neighbour && !round.refused && self.rounds[ProbeKind::Random as usize].is_some()
+        {
+            // The random probe is also outstanding, so the whole cluster may be slow. Avoid adding load.
             round.phase = ProbePhase::Direct(now + self.ack_timeout());
-            self.rounds[turn as usize] = Some(round);
+            self.rounds[kind as usize] = Some(round);
             return;
         }
         let dials = self.is_pinged_over_streams(&round.target) && now < round.deadline;
         if dials && !round.dialling && !round.refused {
             actions.push(Action::stream_ping(round.seq, &round.target, round.deadline));
             round.dialling = true;
-            if turn == Turn::Neighbour {
-                // Others are asked only if the connection does not come about, so that a slow
-                // cluster has no more work by this.
+            if kind == ProbeKind::Neighbour {
+                // Involve helpers only if the connection is not established, to avoid adding load to a slow
+                // cluster.
                 round.phase = ProbePhase::Direct(now + self.ack_timeout());
-                self.rounds[turn as usize] = Some(round);
+                self.rounds[kind as usize] = Some(round);
                 return;
             }
         }
-        // After the time for a nack, if there is still time for a second one.
+        // Retry once the nacks are overdue, provided that the round has time for a second nack.
         let again = now + self.config.nack_delay() + self.ack_timeout();
         let in_time = self.config.measured_timeouts && again + self.config.nack_delay() < round.deadline;
         round.phase = ProbePhase::Indirect(in_time.then_some(again));
@@ -189,28 +189,28 @@ impl Detector {
             m.state == MemberState::Alive && m.id != local.id && m.id != round.target.id
         });
         for (i, helper) in helpers.iter().enumerate() {
-            let seq = self.sequence(ExpectedAnswer::Helper(turn, i), rng);
+            let seq = self.sequence(ExpectedAnswer::Helper(kind, i), rng);
             let helper = Helper { member: helper.clone(), seq, nacked: false, found_silence: false };
             actions.push(helper.request(&round.target, &local.id));
             round.helpers.push(helper);
         }
-        self.rounds[turn as usize] = Some(round);
+        self.rounds[kind as usize] = Some(round);
     }
 
-    /// Asks the helpers again that have not even sent a nack: their packets may be lost.
-    pub(super) fn repeat_indirect_pings(&mut self, turn: Turn, view: &View, actions: &mut Actions) {
-        let Some(round) = &mut self.rounds[turn as usize] else { return };
+    /// Resends the request to helpers that have not even sent a nack, in case a packet was lost.
+    pub(super) fn repeat_indirect_pings(&mut self, kind: ProbeKind, view: &View, actions: &mut Actions) {
+        let Some(round) = &mut self.rounds[kind as usize] else { return };
         round.phase = ProbePhase::Indirect(None);
         let silent = round.helpers.iter().filter(|helper| !helper.nacked);
         actions.extend(silent.map(|helper| helper.request(&round.target, &view.local().id)));
     }
 
-    pub(super) fn fail(&mut self, turn: Turn, actions: &mut Actions) {
-        let Some(round) = self.end_round(turn) else { return };
+    pub(super) fn fail(&mut self, kind: ProbeKind, actions: &mut Actions) {
+        let Some(round) = self.end_round(kind) else { return };
         let (id, incarnation) = (round.target.id.clone(), round.target.incarnation);
         self.members.note_lost(&id);
         if round.refused {
-            // The fault is the target's, and the helpers had less time than usual.
+            // Leave local health unchanged: the target is at fault, and the helpers had less time than usual.
             actions.push(Action::Accuse { id, incarnation, evidence: Evidence::Refused });
             return;
         }
@@ -222,11 +222,11 @@ impl Detector {
             return;
         }
         self.losses.note_failed(nacks == helpers);
-        if turn == Turn::Neighbour {
-            // Whether it is at fault shows in its random turns, as for all others.
+        if kind == ProbeKind::Neighbour {
+            // Without hard evidence, leave the neighbour to the random probes, like any other member.
             return;
         }
-        // Each helper without even a nack makes it likelier that this node is at fault.
+        // Each missing nack makes it more likely that this node is at fault.
         let able = round.helpers.iter().filter(|h| self.config.wire.sends_nacks(h.member.versions));
         let (able, silent) = able.fold((0, 0), |(able, silent), h| (able + 1, silent + i32::from(!h.nacked)));
         self.health.apply(if able == 0 { 1 } else { silent });
@@ -242,8 +242,8 @@ impl Detector {
         });
     }
 
-    pub(super) fn end_round(&mut self, turn: Turn) -> Option<ProbeRound> {
-        let round = self.rounds[turn as usize].take()?;
+    pub(super) fn end_round(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
+        let round = self.rounds[kind as usize].take()?;
         let (to, run) = (round.target.addr, round.target.id.run());
         self.late.add(LatePing { seq: round.seq, to, run, sent: round.sent });
         self.expected.remove(&round.seq);
@@ -253,9 +253,9 @@ impl Detector {
         Some(round)
     }
 
-    pub(super) fn succeed(&mut self, turn: Turn) -> Option<ProbeRound> {
-        self.judge_health(turn, -1);
-        let round = self.end_round(turn);
+    pub(super) fn succeed(&mut self, kind: ProbeKind) -> Option<ProbeRound> {
+        self.update_health(kind, -1);
+        let round = self.end_round(kind);
         self.answered = self.answered.max(round.as_ref().map(|round| round.sent));
         round
     }

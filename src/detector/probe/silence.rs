@@ -1,15 +1,17 @@
-//! Silent hosts. A process that is stopped, overloaded or hung has a kernel that still takes
-//! connections; a host that is gone has none. So a member that answers no ping is also dialled, by
-//! the node that probes it and by its helpers:
+//! Detects unreachable ("silent") hosts.
 //!
-//! | ping | connection | what it shows |
+//! The kernel still accepts connections for a process that is paused, overloaded or hung, but a host that is
+//! down accepts none. When a member misses a ping, the prober and its helpers therefore also try to connect
+//! to it:
+//!
+//! | ping | connection | conclusion |
 //! |---|---|---|
-//! | no answer | refused | the process has ended |
-//! | no answer | comes about | the process stands still, or datagrams are lost: it has time |
-//! | no answer | none | the host is silent, if all helpers find the same |
+//! | no ack | refused | the process has exited |
+//! | no ack | established | the process is stalled or datagrams are being lost; allow more time |
+//! | no ack | no response | the host is unreachable, if all helpers agree |
 //!
-//! Helpers tell only the node that asked them, and that one accuses for all, so that a lossy network
-//! is not flooded with accusations.
+//! Helpers report only to the prober, which sends a single suspect message on behalf of all of them. This
+//! avoids flooding a lossy network with suspect messages.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -19,11 +21,11 @@ use super::{Detector, ExpectedAnswer, ProbeDropReason};
 use crate::membership::Evidence;
 use crate::wire::message::Suspect;
 
-/// The shortest time within which a connection shows that a host is silent.
-const LEAST_DIAL: Duration = Duration::from_millis(100);
+/// Minimum time that a connection attempt must be given before it counts as evidence of an unreachable host.
+const MIN_CONNECT_TIME: Duration = Duration::from_millis(100);
 
-/// The results of the last direct pings of members that are there, a bit for each: whether others
-/// were asked to ping the member, and it was not needed.
+/// Loss history of the recent direct pings to live members, one bit per ping. A bit is set if the probe fell
+/// back to indirect pings although the member was alive.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RecentLosses(u16);
 
@@ -32,39 +34,40 @@ impl RecentLosses {
         self.0 = self.0 << 1 | u16::from(lost);
     }
 
-    /// Notes a failed round. If all helpers had no answer either, the fault is the member's.
+    /// Records a failed round. The round does not count as a loss if every helper sent a nack, because the
+    /// target is then at fault.
     pub(super) fn note_failed(&mut self, all_nacked: bool) {
         if !all_nacked {
             self.note(true);
         }
     }
 
-    /// Whether more than 30 % were lost.
-    fn are_many(self) -> bool {
+    /// Returns `true` if more than 30 % of the recent pings were lost.
+    fn is_lossy(self) -> bool {
         10 * self.0.count_ones() > 3 * u16::BITS
     }
 }
 
 impl Detector {
-    /// Whether this node may say that a host is silent: it is in good health, hardly any of its own
-    /// pings were lost lately, and answers take far less time than a connection has.
-    pub(super) fn is_witness(&self) -> bool {
+    /// Returns `true` if this node may report a host as unreachable. This requires good local health, few
+    /// recent losses, and a round-trip time well below the time allowed for a connection attempt.
+    pub(super) fn can_confirm(&self) -> bool {
         let dial = self.config.nack_delay() * 3 / 4;
         self.config.early_verdicts
             && self.score() == 0
-            && !self.losses.are_many()
-            && dial >= LEAST_DIAL
+            && !self.losses.is_lossy()
+            && dial >= MIN_CONNECT_TIME
             && 3 * self.usual_round_trip() <= dial
     }
 
-    /// Notes that the connection for a ping over a stream has come about, or cannot.
+    /// Records that the connection attempt for a stream ping has succeeded or failed.
     pub fn stream_connected(&mut self, seq: u32) {
         match self.expected.get(&seq) {
-            Some(ExpectedAnswer::Direct(turn)) => {
-                if let Some(round) = &mut self.rounds[*turn as usize] {
+            Some(ExpectedAnswer::Direct(kind)) => {
+                if let Some(round) = &mut self.rounds[*kind as usize] {
                     round.dialling = false;
                     if let ProbePhase::Direct(until) = &mut round.phase {
-                        // The neighbour is not silent, and nobody else has to be asked.
+                        // The neighbour's host is reachable, so no helpers are needed.
                         *until = round.deadline;
                     }
                 }
@@ -74,47 +77,48 @@ impl Detector {
         }
     }
 
-    /// Whether this is a helper's report that the target of a running round is silent.
+    /// Returns `true` if `report` comes from a helper in a current round and reports the target's host as
+    /// unreachable.
     pub fn expects_report(&self, report: &Suspect, from: SocketAddr) -> bool {
         report.evidence == Evidence::Silent { helpers: 0 }
             && self.rounds.iter().flatten().any(|round| round.helper(report, from).is_some())
     }
 
-    /// Handles that report. If it is the last one that was missing, the round ends.
+    /// Handles a helper's report of an unreachable host. The round ends once every helper has reported.
     ///
     /// # Errors
-    /// [`ProbeDropReason::UnknownSequence`].
+    /// Returns [`ProbeDropReason::UnknownSequence`] if the report does not belong to a current round.
     pub fn report(
         &mut self,
         report: &Suspect,
         from: SocketAddr,
         now: Instant,
     ) -> Result<(), ProbeDropReason> {
-        let is_witness = self.is_witness();
+        let can_confirm = self.can_confirm();
         let reported =
             self.rounds.iter_mut().flatten().find_map(|round| Some((round.helper(report, from)?, round)));
         let (helper, round) = reported.ok_or(ProbeDropReason::UnknownSequence)?;
         round.helpers[helper].found_silence = true;
-        if is_witness && round.found_silence() {
+        if can_confirm && round.found_silence() {
             round.deadline = now;
         }
         Ok(())
     }
 
-    /// The evidence of a failed round, if this node and all of its helpers found the host silent.
+    /// Returns the evidence for a failed round if this node and all its helpers found the host unreachable.
     pub(super) fn silence(&self, round: &ProbeRound) -> Option<Evidence> {
         let helpers = round.helpers.len() as u8;
-        (self.is_witness() && round.found_silence()).then_some(Evidence::Silent { helpers })
+        (self.can_confirm() && round.found_silence()).then_some(Evidence::Silent { helpers })
     }
 }
 
 impl ProbeRound {
-    /// The helper that sent a report about the target.
+    /// Returns the index of the helper that sent `report`, if the report is about this round's target.
     fn helper(&self, report: &Suspect, from: SocketAddr) -> Option<usize> {
-        let is_it = |helper: &super::round::Helper| {
+        let is_match = |helper: &super::round::Helper| {
             helper.member.addr == from && *helper.member.id.shared_name() == report.from
         };
-        self.helpers.iter().position(is_it).filter(|_| self.target.id == report.id)
+        self.helpers.iter().position(is_match).filter(|_| self.target.id == report.id)
     }
 
     fn found_silence(&self) -> bool {

@@ -1,5 +1,5 @@
-//! Relays among many nodes, in virtual time. There are no other packets that could carry
-//! announcements, so whatever is lost here is not found again that way.
+//! Simulates relays among many nodes in virtual time. The simulation has no other traffic, so piggybacked
+//! announcements cannot repair losses.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::wire::relay::{Relay, RelayMessage};
 
 const SIZE: usize = 1200;
 
-/// The latency of one way.
+/// One-way latency.
 const LATENCY: Duration = Duration::from_millis(1);
 
 struct Node {
@@ -27,7 +27,7 @@ struct Node {
     alive: bool,
 }
 
-/// Nodes, each with its number in its address.
+/// A simulated network. Each node's port is derived from its index.
 struct Net {
     nodes: Vec<Node>,
     config: Config,
@@ -35,7 +35,7 @@ struct Net {
     now: Instant,
     start: Instant,
     loss: f64,
-    on_the_way: BTreeMap<(Instant, usize), (usize, usize, Vec<u8>)>,
+    in_flight: BTreeMap<(Instant, usize), (usize, usize, Vec<u8>)>,
     packets: usize,
     payloads: usize,
     ended: Vec<(&'static str, BroadcastOutcome)>,
@@ -60,7 +60,7 @@ impl Net {
         };
         let nodes = (0..n).map(node).collect();
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let on_the_way = BTreeMap::new();
+        let in_flight = BTreeMap::new();
         Self {
             nodes,
             config,
@@ -68,7 +68,7 @@ impl Net {
             now: start,
             start,
             loss,
-            on_the_way,
+            in_flight,
             packets: 0,
             payloads: 0,
             ended: Vec::new(),
@@ -77,11 +77,11 @@ impl Net {
 
     fn broadcast(&mut self, by: usize, number: u64, ticket: &'static str) -> BroadcastId {
         let id = self.begin(by, number, ticket);
-        self.turn(by);
+        self.flush(by);
         id
     }
 
-    /// Queues a broadcast, which is sent at the end of the turn.
+    /// Queues a broadcast without sending it yet.
     fn begin(&mut self, by: usize, number: u64, ticket: &'static str) -> BroadcastId {
         let Node { view, relays, recent, .. } = &mut self.nodes[by];
         let bytes = Bytes::from(vec![7; 100]);
@@ -96,22 +96,22 @@ impl Net {
         id
     }
 
-    /// Lets the node send what is due.
-    fn turn(&mut self, i: usize) {
-        let Self { nodes, config, rng, now, on_the_way, packets, ended, loss, .. } = self;
+    /// Sends everything that is due on node `i`.
+    fn flush(&mut self, i: usize) {
+        let Self { nodes, config, rng, now, in_flight, packets, ended, loss, .. } = self;
         let Node { view, relays, recent, seen, .. } = &mut nodes[i];
-        let mut chance = Xoshiro256PlusPlus::seed_from_u64(rng.random());
-        let mut around = Surroundings { view, config, recent, now: *now, rng, rtt: &|_| None };
+        let mut loss_rng = Xoshiro256PlusPlus::seed_from_u64(rng.random());
+        let mut context = Surroundings { view, config, recent, now: *now, rng, rtt: &|_| None };
         relays.send(
             SIZE,
-            &mut around,
+            &mut context,
             |id| seen.contains(id),
             |ticket, end| ended.push((ticket, end)),
             |to, run, body| {
                 assert_eq!(run, u64::from(to.port()));
                 *packets += 1;
-                if !chance.random_bool(*loss) {
-                    on_the_way
+                if !loss_rng.random_bool(*loss) {
+                    in_flight
                         .insert((*now + LATENCY, *packets), (i, usize::from(to.port()) - 1, body.to_vec()));
                 }
             },
@@ -144,7 +144,7 @@ impl Net {
                 }
                 Some(RelayMessage::Graft(graft)) => {
                     let asker = view.get(graft.from.name()).unwrap().clone();
-                    let around = Surroundings {
+                    let context = Surroundings {
                         view,
                         config: &self.config,
                         recent,
@@ -152,7 +152,7 @@ impl Net {
                         rng: &mut self.rng,
                         rtt: &|_| None,
                     };
-                    relays.answer(&asker, graft.ids, SIZE, &around);
+                    relays.answer(&asker, graft.ids, SIZE, &context);
                 }
                 None => match native::decode(part).unwrap() {
                     Message::Ack(ack) if relays.expects(ack.seq) => {
@@ -164,13 +164,13 @@ impl Net {
                 },
             }
         }
-        self.turn(to);
+        self.flush(to);
     }
 
-    /// Runs the network for at most that time, and returns how long it was busy.
+    /// Runs the network for at most `within`, and returns how long it was busy.
     fn run(&mut self, within: Duration) -> Duration {
         loop {
-            let arrives = self.on_the_way.first_key_value().map(|((at, _), _)| *at);
+            let arrives = self.in_flight.first_key_value().map(|((at, _), _)| *at);
             let due =
                 |i: usize| self.nodes[i].relays.next_due().filter(|_| self.nodes[i].alive).map(|at| (at, i));
             let timer = (0..self.nodes.len()).filter_map(due).min();
@@ -178,14 +178,14 @@ impl Net {
             let Some(next) = next.filter(|next| *next <= self.start + within) else { break };
             self.now = next;
             if arrives == Some(next) {
-                while self.on_the_way.first_key_value().is_some_and(|((at, _), _)| *at <= next) {
-                    let (_, (from, to, body)) = self.on_the_way.pop_first().unwrap();
+                while self.in_flight.first_key_value().is_some_and(|((at, _), _)| *at <= next) {
+                    let (_, (from, to, body)) = self.in_flight.pop_first().unwrap();
                     if self.nodes[to].alive {
                         self.receive(from, to, &body);
                     }
                 }
             } else if let Some((_, i)) = timer {
-                self.turn(i);
+                self.flush(i);
             }
         }
         self.now - self.start
@@ -205,7 +205,7 @@ fn broadcast_reaches_each_member_once_in_a_few_latencies() {
         let id = net.broadcast(n / 2, 1, "a");
         net.run(Duration::from_millis(10));
         assert_eq!((net.missed(&id), net.payloads), (0, n - 1));
-        assert!(net.run(LONG) < Duration::from_millis(200), "nothing is sent again");
+        assert!(net.run(LONG) < Duration::from_millis(200), "nothing is retried");
         assert_eq!(net.ended, [("a", BroadcastOutcome::Sent)]);
         assert!(net.packets <= 4 * n, "{n} members, {} packets", net.packets);
     }
@@ -222,13 +222,13 @@ fn lost_relays_are_repaired_with_few_extra_payloads() {
             (missed, all) = (missed + net.missed(&id), all + net.payloads);
             assert_eq!(net.ended.len(), 1);
         }
-        assert!(missed <= 3, "loss {loss}: {missed} of 3,000 have missed one");
-        assert!((all as f64) < payloads * 3000.0, "loss {loss}: {all} payloads for 3,000");
+        assert!(missed <= 3, "loss {loss}: {missed} of 3,000 members missed the broadcast");
+        assert!((all as f64) < payloads * 3000.0, "loss {loss}: {all} payloads for 3,000 members");
     }
 }
 
 #[test]
-fn crashed_members_cost_hardly_any_other_member_a_broadcast() {
+fn relays_route_around_crashed_members() {
     let mut missed = 0;
     for seed in 0..10 {
         let mut net = Net::new(300, 0.0, seed);
@@ -240,14 +240,14 @@ fn crashed_members_cost_hardly_any_other_member_a_broadcast() {
         missed += net.missed(&id);
         assert_eq!(net.ended, [("a", BroadcastOutcome::Sent)]);
     }
-    assert!(missed <= 3, "{missed} of 2,700 have missed one");
+    assert!(missed <= 3, "{missed} of 2,700 members missed the broadcast");
 }
 
 #[test]
-fn broadcasts_of_one_turn_share_packets() {
+fn broadcasts_queued_together_share_packets() {
     let mut net = Net::new(50, 0.0, 1);
     let ids: Vec<_> = (0..5).map(|number| net.begin(0, number, "a")).collect();
-    net.turn(0);
+    net.flush(0);
     assert!(net.packets <= 5, "{} packets for five broadcasts", net.packets);
     net.run(LONG);
     assert!(ids.iter().all(|id| net.missed(id) == 0));
@@ -255,7 +255,7 @@ fn broadcasts_of_one_turn_share_packets() {
 }
 
 #[test]
-fn a_broadcast_that_a_newer_one_replaces_is_sent_no_more() {
+fn replaced_broadcast_is_not_retried() {
     let mut net = Net::new(10, 1.0, 1);
     net.broadcast(0, 1, "a");
     let replaced = net.nodes[0].recent.invalidate(Some("a"), &[]);
@@ -272,14 +272,14 @@ fn a_broadcast_that_a_newer_one_replaces_is_sent_no_more() {
 fn an_answer_to_a_request_is_one_packet() {
     let mut net = Net::new(10, 0.0, 1);
     let ids: Vec<_> = (0..50).map(|number| net.broadcast(0, number, "a")).collect();
-    net.on_the_way.clear();
+    net.in_flight.clear();
     let Node { view, relays, recent, .. } = &mut net.nodes[0];
     let asker = view.get("n3").unwrap().clone();
     let (config, now) = (&net.config, net.now);
-    let around = Surroundings { view, config, recent, now, rng: &mut net.rng, rtt: &|_| None };
-    relays.answer(&asker, ids, SIZE, &around);
+    let context = Surroundings { view, config, recent, now, rng: &mut net.rng, rtt: &|_| None };
+    relays.answer(&asker, ids, SIZE, &context);
     let packets = net.packets;
-    net.turn(0);
+    net.flush(0);
     assert_eq!(net.packets, packets + 1);
     assert_eq!(net.nodes[0].view.count(MemberState::Alive), 10);
 }

@@ -1,5 +1,7 @@
-//! Members in the order of their places on the ring. In a large cluster the list follows the changes of the
-//! view: to sort 50,000 members takes milliseconds, and one of them changes each second.
+//! A list of members sorted by ring position.
+//!
+//! In a large cluster, the list is updated incrementally. Sorting 50,000 members takes milliseconds, and a
+//! cluster of that size changes about once per second.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -7,27 +9,29 @@ use std::sync::Arc;
 use super::place;
 use crate::membership::{Member, MemberMap, View};
 
-/// The most changes that are followed. Each moves half of the list, so more take longer than a new one.
+/// Maximum number of changes to apply incrementally. Each change shifts half of the list on average, so a
+/// rebuild is faster beyond this limit.
 const MAX_CHANGES: usize = 128;
 
-/// Some members of a view with their places, in order, without the local node.
+/// A subset of a view's peers, sorted by ring position.
 #[derive(Debug, Default)]
 pub(crate) struct Places {
     list: Vec<(u64, Arc<Member>)>,
-    /// The table that the list stems from, if that is large enough to be worth the memory of a copy.
+    /// The member map that the list was built from. Kept only if the map is large enough to justify the
+    /// memory.
     of: Option<MemberMap>,
 }
 
 impl Places {
-    /// Updates the list to the members of a view for which `wanted` holds, which has to be the same test in
-    /// each call.
+    /// Updates the list to the peers in `view` that satisfy `wanted`. The predicate must be the same on every
+    /// call.
     pub(crate) fn follow(&mut self, view: &View, wanted: impl Fn(&Member) -> bool) {
         let is_listed = |member: &&Arc<Member>| member.name() != view.local().name() && wanted(member);
         let (old, new) = (self.of.take(), view.members());
         match old.as_ref().and_then(|old| new.changes_since(old, MAX_CHANGES)) {
-            Some([gone, come]) => {
-                gone.into_iter().filter(is_listed).for_each(|member| self.remove(member));
-                come.into_iter().filter(is_listed).for_each(|member| self.insert(member));
+            Some([removed, added]) => {
+                removed.into_iter().filter(is_listed).for_each(|member| self.remove(member));
+                added.into_iter().filter(is_listed).for_each(|member| self.insert(member));
             }
             None => {
                 self.list = new.iter().filter(is_listed).map(|m| (place(&m.id), m.clone())).collect();
@@ -37,14 +41,14 @@ impl Places {
         self.of = new.is_large().then(|| new.clone());
     }
 
-    /// Frees the list, unless that would make the next update slow.
+    /// Frees the list if it is cheap to rebuild.
     pub(crate) fn free_if_small(&mut self) {
         if self.of.is_none() {
             self.list = Vec::new();
         }
     }
 
-    /// The number of members before that place.
+    /// Returns the number of members with a position below `place`.
     pub(crate) fn rank(&self, place: u64) -> usize {
         self.list.partition_point(|(at, _)| *at < place)
     }
@@ -82,7 +86,7 @@ mod tests {
     use crate::membership::{MemberState, NodeId};
 
     #[test]
-    fn list_that_follows_changes_is_the_one_made_anew_and_looks_only_at_them() {
+    fn incremental_update_matches_a_rebuild_and_visits_only_changes() {
         let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(1), Instant::now());
         let member = |i: u32, run, state| {
             let id = NodeId::new(format!("m{i}"), run);
@@ -95,7 +99,7 @@ mod tests {
             looks.update(|looks| looks + 1);
             member.state == MemberState::Alive
         };
-        // The table grows past the size at which changes are followed, and doubles its pages after that.
+        // The map grows past the threshold for incremental updates, and then doubles its page count.
         for rev in 0..150 {
             let changes = [0, 1, 5, 20, 150][rng.random_range(0..5)];
             for _ in 0..changes {
@@ -106,13 +110,13 @@ mod tests {
                     _ => map.put(member(i, rng.random_range(1..3), MemberState::Alive)),
                 };
             }
-            let (view, mut anew) = (View::new(rev, local.clone(), map.clone()), Places::default());
+            let (view, mut rebuilt) = (View::new(rev, local.clone(), map.clone()), Places::default());
             looks.set(0);
             places.follow(&view, wanted);
             followed += usize::from(changes > 0 && map.is_large() && looks.get() <= 2 * changes);
-            anew.follow(&view, wanted);
-            assert_eq!(places.len(), anew.len());
-            assert!(places.iter().zip(anew.iter()).all(|(a, b)| a.0 == b.0 && Arc::ptr_eq(&a.1, &b.1)));
+            rebuilt.follow(&view, wanted);
+            assert_eq!(places.len(), rebuilt.len());
+            assert!(places.iter().zip(rebuilt.iter()).all(|(a, b)| a.0 == b.0 && Arc::ptr_eq(&a.1, &b.1)));
         }
         assert!(followed > 50 && map.len() > 1024, "{followed}, {}", map.len());
     }

@@ -1,11 +1,11 @@
 use super::*;
 
-/// A node whose ping was not answered, and that has asked three helpers: the number of its ping, and
-/// the requests.
-fn asked(config: Config) -> (Bench, u32, Vec<(IndirectPing, SocketAddr)>) {
-    let mut bench = Bench::with(8, config);
-    let seq = pings(&bench.step())[0].seq;
-    let requests = bench.step().into_iter().filter_map(|action| match action {
+/// Runs a round until three helpers have been asked. Returns the fixture, the sequence number of the direct
+/// ping and the indirect ping requests.
+fn asked(config: Config) -> (Fixture, u32, Vec<(IndirectPing, SocketAddr)>) {
+    let mut fixture = Fixture::with(8, config);
+    let seq = pings(&fixture.step())[0].seq;
+    let requests = fixture.step().into_iter().filter_map(|action| match action {
         Action::Send { to, messages, .. } => match &messages[0] {
             Message::IndirectPing(request) => Some((request.clone(), to)),
             _ => None,
@@ -13,90 +13,93 @@ fn asked(config: Config) -> (Bench, u32, Vec<(IndirectPing, SocketAddr)>) {
         _ => None,
     });
     let requests = requests.collect();
-    (bench, seq, requests)
+    (fixture, seq, requests)
 }
 
-/// The answer of a helper: a nack, and whether the host is silent.
-fn answer(bench: &mut Bench, (request, helper): &(IndirectPing, SocketAddr), silent: bool) {
-    bench.detector.nack(&Nack { seq: request.seq }).unwrap();
+/// Delivers a helper's nack, followed by an unreachable-host report if `silent` is set.
+fn answer(fixture: &mut Fixture, (request, helper): &(IndirectPing, SocketAddr), silent: bool) {
+    fixture.detector.nack(&Nack { seq: request.seq }).unwrap();
     if silent {
-        let from = bench.view.all().find(|m| m.addr == *helper).unwrap().id.shared_name().clone();
+        let from = fixture.view.all().find(|m| m.addr == *helper).unwrap().id.shared_name().clone();
         let report = Suspect {
             id: request.target.clone(),
             incarnation: 4,
             from,
             evidence: Evidence::Silent { helpers: 0 },
         };
-        assert!(bench.detector.expects_report(&report, *helper));
-        assert!(!bench.detector.expects_report(&report, addr(99)), "from another address");
-        bench.detector.report(&report, *helper, bench.now).unwrap();
+        assert!(fixture.detector.expects_report(&report, *helper));
+        assert!(!fixture.detector.expects_report(&report, addr(99)), "from another address");
+        fixture.detector.report(&report, *helper, fixture.now).unwrap();
     }
 }
 
-/// The evidence of the round, and how long it took after the helpers had answered.
-fn verdict(bench: &mut Bench) -> (Evidence, Duration) {
-    let answered = bench.now;
+/// Finishes the round and returns its evidence and the time elapsed since the helpers responded.
+fn verdict(fixture: &mut Fixture) -> (Evidence, Duration) {
+    let answered = fixture.now;
     loop {
-        let actions = bench.step();
+        let actions = fixture.step();
         if let Some(Action::Accuse { evidence, .. }) =
             actions.iter().find(|action| matches!(action, Action::Accuse { .. }))
         {
-            return (*evidence, bench.now - answered);
+            return (*evidence, fixture.now - answered);
         }
     }
 }
 
 #[test]
 fn round_ends_once_all_helpers_find_the_host_silent() {
-    let (mut bench, _, helpers) = asked(Config::lan());
-    bench.now += ms(400);
-    helpers.iter().for_each(|helper| answer(&mut bench, helper, true));
-    assert_eq!(verdict(&mut bench), (Evidence::Silent { helpers: 3 }, ms(0)));
-    assert_eq!(bench.detector.score(), 0);
+    let (mut fixture, _, helpers) = asked(Config::lan());
+    fixture.now += ms(400);
+    helpers.iter().for_each(|helper| answer(&mut fixture, helper, true));
+    assert_eq!(verdict(&mut fixture), (Evidence::Silent { helpers: 3 }, ms(0)));
+    assert_eq!(fixture.detector.score(), 0);
 }
 
 #[test]
-fn silence_takes_every_helper_and_a_connection_that_does_not_come_about() {
+fn silence_requires_all_helpers_and_a_pending_connection() {
     let usual = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 3, healthy: true };
-    let not_silent = |change: fn(&mut Bench, u32), silent: [bool; 3]| {
-        let (mut bench, seq, helpers) = asked(Config::lan());
-        change(&mut bench, seq);
-        helpers.iter().zip(silent).for_each(|(helper, silent)| answer(&mut bench, helper, silent));
-        verdict(&mut bench)
+    let not_silent = |change: fn(&mut Fixture, u32), silent: [bool; 3]| {
+        let (mut fixture, seq, helpers) = asked(Config::lan());
+        change(&mut fixture, seq);
+        helpers.iter().zip(silent).for_each(|(helper, silent)| answer(&mut fixture, helper, silent));
+        verdict(&mut fixture)
     };
     assert_eq!(not_silent(|_, _| {}, [true, false, true]), (usual, ms(500)));
-    assert_eq!(not_silent(|bench, seq| bench.detector.stream_connected(seq), [true; 3]), (usual, ms(500)));
-    // There was no room for a stream.
-    let no_room = |bench: &mut Bench, seq| drop(bench.stream_ping(seq, StreamPingOutcome::Silent));
+    assert_eq!(
+        not_silent(|fixture, seq| fixture.detector.stream_connected(seq), [true; 3]),
+        (usual, ms(500))
+    );
+    // The stream could not be opened because of a local limit.
+    let no_room = |fixture: &mut Fixture, seq| drop(fixture.stream_ping(seq, StreamPingOutcome::Silent));
     assert_eq!(not_silent(no_room, [true; 3]), (usual, ms(500)));
-    let lossy = |bench: &mut Bench, _| (0..5).for_each(|_| bench.detector.losses.note(true));
-    assert_eq!(not_silent(lossy, [true; 3]), (usual, ms(500)), "many of its pings were lost");
+    let lossy = |fixture: &mut Fixture, _| (0..5).for_each(|_| fixture.detector.losses.note(true));
+    assert_eq!(not_silent(lossy, [true; 3]), (usual, ms(500)), "many recent pings were lost");
 }
 
 fn request() -> IndirectPing {
     IndirectPing { seq: 70, target: id("m2"), addr: addr(2), from: id("m1") }
 }
 
-/// The answer that a helper sends to `m1`, 400 ms after the request.
-fn helpers_answer(bench: &mut Bench, connects: bool) -> Vec<Message> {
-    bench.indirect_ping(&request(), 1).unwrap();
-    let dials = next_actions(bench);
+/// Returns the response that the helper sends to `m1` 400 ms after the request.
+fn helpers_answer(fixture: &mut Fixture, connects: bool) -> Vec<Message> {
+    fixture.indirect_ping(&request(), 1).unwrap();
+    let dials = next_actions(fixture);
     let [Action::StreamPing { seq, .. }] = dials[..] else { panic!("{dials:?}") };
     if connects {
-        bench.detector.stream_connected(seq);
+        fixture.detector.stream_connected(seq);
     }
-    messages(&next_actions(bench)).cloned().collect()
+    messages(&next_actions(fixture)).cloned().collect()
 }
 
-/// The next actions; requests that end lead to none.
-fn next_actions(bench: &mut Bench) -> Vec<Action> {
-    std::iter::repeat_with(|| bench.step()).find(|actions| !actions.is_empty()).unwrap()
+/// Steps until the detector returns actions, skipping timers that only expire requests.
+fn next_actions(fixture: &mut Fixture) -> Vec<Action> {
+    std::iter::repeat_with(|| fixture.step()).find(|actions| !actions.is_empty()).unwrap()
 }
 
 #[test]
-fn helper_says_that_a_host_is_silent_only_without_a_connection() {
+fn helper_reports_silence_only_without_a_connection() {
     let config = Config { probe_interval: Duration::ZERO, ..Config::lan() };
-    let mut bench = Bench::with(2, config);
+    let mut fixture = Fixture::with(2, config);
     let nack = || vec![Message::Nack(Nack { seq: 70 })];
     let silent = Suspect {
         id: id("m2"),
@@ -104,21 +107,21 @@ fn helper_says_that_a_host_is_silent_only_without_a_connection() {
         from: "self".into(),
         evidence: Evidence::Silent { helpers: 0 },
     };
-    assert_eq!(helpers_answer(&mut bench, false), [nack(), vec![Message::Suspect(silent)]].concat());
-    assert_eq!(helpers_answer(&mut bench, true), nack());
-    bench.indirect_ping(&request(), 1).unwrap();
-    next_actions(&mut bench);
-    bench.now += ms(400);
+    assert_eq!(helpers_answer(&mut fixture, false), [nack(), vec![Message::Suspect(silent)]].concat());
+    assert_eq!(helpers_answer(&mut fixture, true), nack());
+    fixture.indirect_ping(&request(), 1).unwrap();
+    next_actions(&mut fixture);
+    fixture.now += ms(400);
     assert_eq!(
-        messages(&next_actions(&mut bench)).cloned().collect::<Vec<_>>(),
+        messages(&next_actions(&mut fixture)).cloned().collect::<Vec<_>>(),
         nack(),
-        "it was late itself"
+        "the helper's own timer was late"
     );
-    bench.detector.doubt(1);
-    assert_eq!(helpers_answer(&mut bench, false), nack(), "it may be at fault itself");
-    bench.detector.doubt(-1);
+    fixture.detector.doubt(1);
+    assert_eq!(helpers_answer(&mut fixture, false), nack(), "the helper is unhealthy");
+    fixture.detector.doubt(-1);
     let mut released = member(1);
     released.versions.protocol.max = 2;
-    bench.put(released);
-    assert_eq!(helpers_answer(&mut bench, false), nack(), "a released node does not know this answer");
+    fixture.put(released);
+    assert_eq!(helpers_answer(&mut fixture, false), nack(), "protocol version 2 does not support the report");
 }
