@@ -1,5 +1,5 @@
-//! The ways into a cluster: seeds, discovery and DNS, push/pull at once, the advertised address, and
-//! the snapshot from which a node rejoins after a restart.
+//! Joining a cluster: seeds, discovery, DNS, on-demand push/pull, the advertised address, and the rejoin file
+//! that a node reads after a restart.
 
 pub(crate) mod advertise;
 pub(crate) mod attempts;
@@ -26,23 +26,23 @@ use crate::supervisor::lock;
 use attempts::Attempts;
 use resolve::Resolver;
 
-/// A node with the seeds and former members that it may find others by.
+/// A node, together with the seeds and former members through which it can find peers.
 pub(crate) struct JoiningNode {
     pub(crate) node: Arc<NodeShared>,
     resolver: Arc<dyn Resolver>,
-    /// The port of seeds that name none.
+    /// The default port for seeds that do not specify a port.
     seed_port: u16,
-    /// The results of the last attempts to join.
+    /// The results of the most recent join attempts.
     pub(crate) attempts: Attempts,
-    /// The seeds that were joined, or are to be: a reconnect after a partition tries them too.
+    /// The seeds that were joined or will be joined. Partition healing also tries these seeds.
     seeds: Mutex<Seeds>,
-    /// The members in the snapshot of the node's last instance, if this one looks for them.
+    /// The members in the rejoin file of the previous instance. Set only if this instance searches for them.
     pub(crate) last_run: OnceLock<BTreeSet<Name>>,
     /// The names of the members in the rejoin file.
     remembered: Mutex<BTreeSet<Name>>,
-    /// The signal that an operator has declared one of them gone.
+    /// Notified when an operator declares a member of `remembered` gone.
     pub(crate) forgotten: Notify,
-    /// The sender of the latest ping for an earlier instance of this node.
+    /// The sender of the latest ping addressed to a previous instance of this node.
     pub(crate) former_peer: watch::Sender<Option<SocketAddr>>,
 }
 

@@ -1,6 +1,6 @@
-//! The metrics of a node: plain atomic counters, read as a value, and the names under which they are exported.
+//! Node metrics: atomic counters, the [`Metrics`] snapshot, and the names under which metrics are exported.
 //!
-//! The table in `metrics/table.rs` has a row for each metric, that in `metrics/reasons.rs` one for each drop reason.
+//! Metrics are defined in `metrics/table.rs`, and drop reasons in `metrics/reasons.rs`.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -40,7 +40,7 @@ pub use table::{Metrics, TABLE};
 /// The actors whose restarts are counted.
 const ACTORS: [&str; 9] = [STATE, QUEUE, DETECTOR, TRANSPORT, DELEGATES, REPLICATOR, LINK, NODE, BACKGROUND];
 
-/// The counters of one metric with a label: one for each value of the label.
+/// The counters of a labelled metric, one per label value.
 #[derive(Debug)]
 struct LabelledCounters<const N: usize>([AtomicU64; N]);
 
@@ -58,7 +58,7 @@ impl<const N: usize> std::ops::Deref for LabelledCounters<N> {
     }
 }
 
-/// Adds one to a counter.
+/// Increments a counter.
 pub(crate) fn up(counter: &AtomicU64) {
     counter.fetch_add(1, Relaxed);
 }
@@ -69,12 +69,12 @@ impl Counters {
         up(&self.dropped[reason.into().0]);
     }
 
-    /// The number of messages received and delivered over links, without those of the bulk class.
+    /// Returns the number of messages received and delivered over links, excluding the bulk lane.
     pub(crate) fn small(&self) -> u64 {
         self.lanes[..2].iter().map(lanes::LaneCounters::both_ways).sum()
     }
 
-    /// Counts several drops of one kind.
+    /// Counts `n` drops with the same reason.
     pub(crate) fn drop_many(&self, reason: impl Into<Reason>, n: usize) {
         self.dropped[reason.into().0].fetch_add(n as u64, Relaxed);
     }
@@ -87,7 +87,7 @@ impl Counters {
         up(&self.received[message.kind()]);
     }
 
-    /// Counts a broadcast that has come as a relay.
+    /// Counts a broadcast that arrived in a relay message.
     pub(crate) fn received_relay(&self) {
         up(&self.received[Message::USER]);
     }
@@ -98,7 +98,8 @@ impl Counters {
         }
     }
 
-    /// The current values. The caller adds those that are not counted, such as the lengths of queues.
+    /// Returns the current values. The caller fills in values that are not tracked here, such as queue
+    /// lengths.
     pub(crate) fn read(&self) -> Metrics {
         let by_kind = |counters: &[AtomicU64]| Message::NAMES.into_iter().zip(values(counters)).collect();
         let [suspicions_own, suspicions_heard] = self.accusers.by_evidence();
@@ -134,21 +135,22 @@ fn values(counters: &[AtomicU64]) -> Vec<u64> {
     counters.iter().map(|counter| counter.load(Relaxed)).collect()
 }
 
-/// The counters of one actor's inbox. Everything offered was taken, dropped or refused, or waits.
+/// The counters of one actor's inbox. Every offered message is taken, dropped, coalesced or still waiting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InboxMetrics {
-    /// Messages that were put into the inbox.
+    /// Messages added to the inbox.
     pub offered: u64,
-    /// Messages that the actor has taken.
+    /// Messages that the actor has taken from the inbox.
     pub taken: u64,
-    /// Membership updates that had to make room for newer ones.
+    /// Membership updates that were evicted to make room for newer updates.
     pub dropped: u64,
-    /// Accusations that gave way to one of a higher incarnation.
+    /// Suspicions or death notices about this node that were superseded by a notice with a higher
+    /// incarnation.
     pub coalesced: u64,
-    /// Commands refused for want of room; they are not among those offered.
+    /// Commands that were refused because the inbox was full. They are not included in `offered`.
     pub refused: u64,
-    /// Messages that wait.
+    /// Messages currently in the inbox.
     pub waiting: u64,
 }
 

@@ -1,5 +1,7 @@
-//! The advertised address: the configured one, the bound one, or, for a node that is bound to all addresses, one of
-//! its host's; with a check that others can reach it.
+//! Selection and validation of the advertised address.
+//!
+//! The node advertises the configured address, or otherwise the bind address. A node that is bound to a
+//! wildcard address chooses among the addresses of its host.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -28,11 +30,11 @@ const PRIVATE_V4: [Ipv4Net; 4] =
     [v4(10, 0, 0, 8), v4(172, 16, 0, 12), v4(192, 168, 0, 16), v4(100, 64, 0, 10)];
 const PRIVATE_V6: [Ipv6Net; 1] = [v6(0xfc00, 0, 7)];
 
-/// Addresses for documentation, which are not routed (RFC 6890, as above; RFC 9637).
+/// Addresses reserved for documentation, which are not routed (RFC 6890, RFC 9637).
 const DOCUMENTATION_V4: [Ipv4Net; 3] = [v4(192, 0, 2, 24), v4(198, 51, 100, 24), v4(203, 0, 113, 24)];
 const DOCUMENTATION_V6: [Ipv6Net; 2] = [v6(0x2001, 0xdb8, 32), v6(0x3fff, 0, 20)];
 
-/// Addresses that are never one reachable host's (RFC 6890, as above), and multicast groups (RFC 5771, RFC 4291).
+/// Addresses that never identify a reachable host (RFC 6890), and multicast groups (RFC 5771, RFC 4291).
 const UNREACHABLE_V4: [Ipv4Net; 4] = [v4(0, 0, 0, 8), v4(192, 0, 0, 24), v4(224, 0, 0, 4), v4(240, 0, 0, 4)];
 const UNREACHABLE_V6: [Ipv6Net; 2] = [v6(0xff00, 0, 8), v6(0x100, 0, 64)];
 
@@ -70,21 +72,21 @@ fn kind(ip: IpAddr) -> AddressKind {
     }
 }
 
-/// An advertised address, with what the log says about it.
+/// An advertised address, with details for the startup log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Advertised {
-    /// The address. Port 0 stands for the bound port.
+    /// The address. Port 0 means the bound port.
     pub(crate) addr: SocketAddr,
-    /// The reason why only some nodes can reach it.
+    /// A warning, if some peers may be unable to reach the address.
     pub(crate) warning: Option<&'static str>,
-    /// The reason of the choice, if none was configured. Such an address may change.
+    /// Set if the address was chosen automatically. Such an address may change while the node runs.
     pub(crate) choice: Option<AddressChoice>,
 }
 
 /// Chooses the advertised address of a node that is bound to `bind`.
 ///
 /// # Errors
-/// [`ConfigError`] if no other node could reach it there, or if `cidrs_allowed` excludes it.
+/// Returns [`ConfigError`] if no peer could reach the address, or if `cidrs_allowed` excludes it.
 pub(crate) fn choose(
     bind: SocketAddr,
     named: Option<SocketAddr>,
@@ -99,10 +101,15 @@ pub(crate) fn choose(
             let host = host();
             let chosen = AddressChoice::of(bind.ip(), &host).ok_or_else(|| {
                 let value = format!(
-                    "not set, and of {} addresses under {bind} none has the default route or is private",
+                    "not set, and none of the {} host addresses for {bind} has the default route or \
+                        is private",
                     host.interfaces.len()
                 );
-                ConfigError::new("advertise", value, "name the address that others reach with .advertise(..)")
+                ConfigError::new(
+                    "advertise",
+                    value,
+                    "an address that peers can reach, set with .advertise(..)",
+                )
             })?;
             ("advertise", SocketAddr::new(choice.insert(chosen).ip, 0))
         }
@@ -112,38 +119,40 @@ pub(crate) fn choose(
     let bad = |limit| Err(ConfigError::new(field, addr.to_string(), limit));
     let warning = match kind(ip) {
         AddressKind::Public | AddressKind::Private => {
-            doubtful(bind.ip(), ip).or(choice.as_ref().and_then(AddressChoice::warning))
+            bind_mismatch_warning(bind.ip(), ip).or(choice.as_ref().and_then(AddressChoice::warning))
         }
-        AddressKind::Unreachable => return bad("the address of one host, which others can reach"),
+        AddressKind::Unreachable => return bad("a unicast address that peers can reach"),
         AddressKind::Loopback if bind.ip().is_loopback() => None,
         AddressKind::Loopback if bind.ip().is_unspecified() => {
-            Some("it is on loopback: nodes of other hosts will look for it on theirs")
+            Some("it is a loopback address, so peers on other hosts cannot reach it")
         }
         AddressKind::Loopback => {
-            return bad("an address that is bound: others would not find the node on loopback");
+            return bad("an address that the node listens on (the node is not bound to loopback)");
         }
-        // The interface that such an address needs is another one on each host.
-        AddressKind::LinkLocal if ip.is_ipv6() => return bad("an address that needs no interface beside it"),
-        AddressKind::LinkLocal => Some("it is link-local: only nodes on the same link reach it"),
-        AddressKind::Documentation => Some("it is one for documentation: no network routes it"),
+        // An IPv6 link-local address needs a scope ID, which differs from host to host.
+        AddressKind::LinkLocal if ip.is_ipv6() => return bad("an address that does not require a scope ID"),
+        AddressKind::LinkLocal => {
+            Some("it is link-local, so only peers on the same network segment can reach it")
+        }
+        AddressKind::Documentation => Some("it is reserved for documentation and is not routable"),
     };
     let nets = config.cidrs_allowed.as_deref().unwrap_or_default();
     if !nets.is_empty() && !config.allows(ip) {
         let shown: Vec<_> = nets.iter().take(5).map(ToString::to_string).collect();
-        let limit = format!("networks that the node's own address {ip} is in");
+        let limit = format!("networks that include this node's address {ip}");
         return Err(ConfigError::new("cidrs_allowed", shown.join(", "), limit));
     }
     Ok(Advertised { addr, warning, choice })
 }
 
-/// The reason why the node is probably not at an address, although others could reach that.
-fn doubtful(bind: IpAddr, ip: IpAddr) -> Option<&'static str> {
+/// Returns a warning if a node that is bound to `bind` probably does not receive traffic sent to `ip`.
+fn bind_mismatch_warning(bind: IpAddr, ip: IpAddr) -> Option<&'static str> {
     if bind.is_loopback() {
-        Some("the node is bound to loopback: others reach it only if something forwards to it")
+        Some("the node is bound to loopback, so peers can reach it only through port forwarding")
     } else if bind.is_ipv4() && ip.is_ipv6() {
-        Some("it is an IPv6 address, and the node is bound to an IPv4 one")
+        Some("it is an IPv6 address, but the node is bound to an IPv4 address")
     } else if bind.is_ipv6() && !bind.is_unspecified() && ip.is_ipv4() {
-        Some("it is an IPv4 address, and the node is bound to an IPv6 one")
+        Some("it is an IPv4 address, but the node is bound to an IPv6 address")
     } else {
         None
     }
@@ -171,8 +180,8 @@ mod tests {
     }
 
     #[test]
-    fn advertised_address_is_chosen_only_if_none_is_named_or_bound() {
-        let never = || -> Host { panic!("nobody asks") };
+    fn advertised_address_is_chosen_only_if_none_is_configured_or_bound() {
+        let never = || -> Host { panic!("the host's addresses must not be queried") };
         let lan = Config::lan();
         let named = choose("0.0.0.0:1".parse().unwrap(), Some("10.0.0.9:7".parse().unwrap()), &lan, never);
         assert_eq!(
@@ -185,11 +194,11 @@ mod tests {
             Ok(Advertised { addr: "10.0.0.8:7".parse().unwrap(), warning: None, choice: None })
         );
         let chosen = chosen("0.0.0.0:7946", None, host(&["10.0.0.7"], &[])).unwrap();
-        assert_eq!(chosen.addr, "10.0.0.7:0".parse().unwrap(), "with the port that is bound");
+        assert_eq!(chosen.addr, "10.0.0.7:0".parse().unwrap(), "port 0 means the bound port");
     }
 
     #[test]
-    fn host_without_a_fitting_address_is_an_error_with_advice() {
+    fn host_without_a_suitable_address_is_an_error_with_advice() {
         let error = chosen("0.0.0.0:7946", None, host(&[], &[("127.0.0.1", true)])).unwrap_err();
         assert_eq!(error.field, "advertise");
         assert!(error.to_string().contains(".advertise(..)"), "{error}");
@@ -244,6 +253,6 @@ mod tests {
         assert_eq!((error.field, &*error.value), ("cidrs_allowed", "192.168.0.0/16, fd00::/8"));
         assert!(error.limit.contains("10.0.0.1"), "{error}");
         assert!(with(&["192.168.0.0/16", "10.0.0.0/8"]).is_ok());
-        assert!(with(&[]).is_ok(), "alone with itself");
+        assert!(with(&[]).is_ok(), "an empty list must not prevent startup");
     }
 }

@@ -1,4 +1,4 @@
-//! The results of the attempts to join: whether a node has found its cluster, and if not, the reasons.
+//! Tracks the results of join attempts: whether the node has found its cluster, and the errors if it has not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -11,17 +11,17 @@ use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
 use crate::runtime::{Core, LogLine, log, now};
 use crate::supervisor::lock;
 
-/// The time in which a restarted node has found the members of its last run, if any is there. It is longer than the longest
-/// pause between two searches, so that nodes which were all restarted at once find each other first.
-const SEARCHED: Duration = Duration::from_secs(15);
+/// How long a restarted node searches for its former peers before it concludes that none is running. This
+/// exceeds the maximum backoff between searches, so that nodes that restart together find each other first.
+const REJOIN_SEARCH_PERIOD: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum JoinRequester {
-    /// The program. Each address is tried, and a node that has left comes back.
+    /// The application. Every address is tried, and a node that has left rejoins.
     Program,
-    /// A source with fixed seeds. The addresses of present members are skipped.
+    /// A source with fixed seeds. Addresses of current members are skipped.
     Source(usize),
-    /// A source whose seeds may change. They are not remembered, but asked for again.
+    /// A source whose seeds may change. The seeds are not remembered, because the source is queried again.
     Changing(usize),
 }
 
@@ -33,42 +33,41 @@ struct AttemptsState {
     searches: bool,
     untried: BTreeSet<JoinRequester>,
     failed: BTreeMap<JoinRequester, Vec<(String, JoinError)>>,
-    /// True if any seed was reached, or is a member, or there was none to look for.
+    /// True if a seed was reached or is already a member, or if there was no seed to look for.
     found: bool,
     was_joined: bool,
-    /// The start of the search for the members of the node's last run, if there were any.
+    /// When the search for the previous instance's peers began. `None` if that instance had no peers.
     looks_for_last_run: Option<Instant>,
-    /// The last state that subscribers know.
+    /// The last state that was published to subscribers.
     reported: Option<JoinState>,
-    /// The reason why no member reaches the node, if that is so.
+    /// Set if no member can reach this node.
     unreachable: Option<Accusation>,
 }
 
 impl Attempts {
-    /// Adds a source of seeds.
     pub(crate) fn add_source(&self, requester: JoinRequester) {
         let mut inner = lock(&self.0);
         inner.searches = true;
         inner.untried.insert(requester);
     }
 
-    /// Returns true if any source of seeds is configured. The members in a membership snapshot count as a source.
+    /// Returns true if any seed source is configured. The members in a rejoin file count as a source.
     pub(crate) fn has_seeds(&self) -> bool {
         lock(&self.0).searches
     }
 
-    /// Notes that the node looks for members that it knew before a restart.
+    /// Records that the node has begun to search for the members that it knew before a restart.
     pub(crate) fn look_for_last_run(&self) {
         lock(&self.0).looks_for_last_run = Some(now());
     }
 
-    /// True if the node has seeds and has not found any of them yet: the members that it sees are not the cluster
-    /// that it looks for.
+    /// Returns true if the node has seeds but has not reached any of them yet. In that case, the members in
+    /// its view may not be the intended cluster.
     pub(crate) fn is_searching(&self) -> bool {
         lock(&self.0).is_searching()
     }
 
-    /// Records whether a seed was found, and which ones failed, and publishes the new state of joining.
+    /// Records whether a seed was found and which seeds failed, and publishes the new join state.
     pub(crate) fn record(
         &self,
         core: &Core,
@@ -92,15 +91,15 @@ impl Attempts {
         }
     }
 
-    /// Sets the reason why no member reaches the node; `None` if one does.
+    /// Records why no member can reach this node. Pass `None` when the node is reachable.
     pub(crate) fn set_unreachable(&self, why: Option<Accusation>) {
         lock(&self.0).unreachable = why;
     }
 
-    /// Sends subscribers an event if the state of joining has changed.
+    /// Sends an event to subscribers if the join state has changed.
     pub(crate) fn publish(&self, core: &Core, view: &View) {
         let mut inner = lock(&self.0);
-        // The quick exit, because this is called after each event of a large cluster.
+        // Fast path, because this function runs after every membership event, even in a large cluster.
         if inner.reported == Some(JoinState::Joined)
             && view.alive_count() > 1
             && !view.local().state.is_gone()
@@ -113,10 +112,10 @@ impl Attempts {
         }
         let event = match &state {
             JoinState::Joined => {
-                // They would not explain why the node is alone again later.
+                // These errors would be misleading if the node became isolated later.
                 inner.failed.clear();
                 inner.was_joined = true;
-                // The time that it was alone does not count as a loss of contact.
+                // The time before the join must not count as a loss of contact.
                 core.record_contact(view.alive_count());
                 Some(NodeEvent::Joined { members: view.alive_count() })
             }
@@ -125,7 +124,7 @@ impl Attempts {
             JoinState::Unreachable { .. } => None,
             JoinState::Joining | JoinState::Left => None,
         };
-        // No warning for a node that is still alone, for another reason.
+        // Warn only on the transition from `Joined`, not when an isolated node's errors change.
         let is_left_alone =
             matches!(state, JoinState::Alone { .. }) && inner.reported == Some(JoinState::Joined);
         let searches = inner.searches;
@@ -133,7 +132,7 @@ impl Attempts {
         drop(inner);
         if is_left_alone {
             let [dead, left] = [MemberState::Dead, MemberState::Left].map(|state| view.count(state));
-            let looking = looks_for(core, dead > 0, searches);
+            let retries = describe_retries(core, dead > 0, searches);
             let gone = match (dead, left) {
                 (0, left) => format!("have left ({left})"),
                 (dead, 0) => format!("are dead ({dead})"),
@@ -145,7 +144,7 @@ impl Attempts {
                 warn,
                 dead,
                 left,
-                "alone: all others {gone}; looking for {looking}"
+                "node is alone: all peers {gone}; retrying {retries}"
             );
         }
         if let Some(event) = event {
@@ -159,10 +158,11 @@ impl AttemptsState {
         self.searches && !self.found && !self.was_joined()
     }
 
-    /// True if the node has seen others, in this run or in its last one: a restart changes nothing for
-    /// the last node of a cluster. If others answer and refuse this node, it is not the last one.
+    /// Returns true if this instance or the previous instance has seen peers, so that a restart does not
+    /// change the state of a cluster's last node. The previous instance does not count if a peer responds and
+    /// refuses this node, because this node is then not the last.
     fn was_joined(&self) -> bool {
-        let is_silent = |error: &JoinError| {
+        let is_no_response = |error: &JoinError| {
             matches!(
                 error,
                 JoinError::Unreachable(..)
@@ -173,8 +173,8 @@ impl AttemptsState {
             )
         };
         let is_last = |start| {
-            now().saturating_duration_since(start) >= SEARCHED
-                && self.failed.values().flatten().all(|(_, error)| is_silent(error))
+            now().saturating_duration_since(start) >= REJOIN_SEARCH_PERIOD
+                && self.failed.values().flatten().all(|(_, error)| is_no_response(error))
         };
         self.was_joined || self.looks_for_last_run.is_some_and(is_last)
     }
@@ -193,12 +193,12 @@ impl AttemptsState {
     }
 }
 
-fn looks_for(core: &Core, dead: bool, searches: bool) -> String {
+fn describe_retries(core: &Core, dead: bool, searches: bool) -> String {
     let (heal, seeds) = (core.config.heal_interval, pause_alone(core.config.discover_interval));
     match (dead && !heal.is_zero(), searches) {
-        (true, true) => format!("the dead every {heal:?}, and for its seeds every {seeds:?}"),
-        (true, false) => format!("the dead every {heal:?}"),
-        (false, true) => format!("its seeds every {seeds:?}"),
-        (false, false) => "nobody".to_owned(),
+        (true, true) => format!("dead members every {heal:?} and seeds every {seeds:?}"),
+        (true, false) => format!("dead members every {heal:?}"),
+        (false, true) => format!("seeds every {seeds:?}"),
+        (false, false) => "nothing".to_owned(),
     }
 }

@@ -1,4 +1,5 @@
-//! Joining: the seeds are parsed and resolved, and each address is tried with a push/pull, all at once.
+//! Joins a cluster by parsing and resolving the seeds, and starting a push/pull with each address
+//! concurrently.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -24,28 +25,29 @@ use crate::public_types::{Awaited, Condition, JoinError, Joined};
 use crate::runtime::{InboxRefusal, join_all};
 use crate::supervisor::lock;
 
-/// The most addresses that are tried at once.
-const AT_ONCE: usize = 64;
+/// Maximum number of addresses that are tried concurrently.
+const MAX_CONCURRENT_ATTEMPTS: usize = 64;
 
-/// The time after which an attempt is slow, and does not count towards [`AT_ONCE`] any more.
-const SLOW: Duration = Duration::from_millis(250);
+/// An attempt that takes longer than this is slow, and stops counting towards [`MAX_CONCURRENT_ATTEMPTS`].
+const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// The most slow attempts that are waited for. Those beyond are abandoned: they would take the streams that the node
-/// needs for others.
-const WAITED_FOR: usize = 256;
+/// Maximum number of slow attempts in flight. Further slow attempts are abandoned, because they would use up
+/// streams that the node needs for other work.
+const MAX_SLOW_ATTEMPTS: usize = 256;
 
-/// The most addresses of one name that are tried: a name for the whole cluster need not be dialled completely.
+/// Maximum number of addresses tried per host name. A name may resolve to the whole cluster, and dialling
+/// every member is unnecessary.
 const MAX_ADDRS: usize = 64;
 
-/// One join, shared by its attempts.
+/// The state shared by all attempts of one join.
 struct Joining {
     node: Arc<JoiningNode>,
-    /// The limits for lookups and for connections at once.
+    /// Limits concurrent lookups. `dialling` limits concurrent connections.
     resolving: Semaphore,
     dialling: Semaphore,
-    /// The limit for slow attempts.
+    /// Limits the number of slow attempts.
     waiting: Semaphore,
-    /// The addresses of members, which need no join.
+    /// The addresses of current members, which are skipped.
     known: BTreeSet<SocketAddr>,
     /// The addresses that the seeds have resolved to so far.
     resolved: Mutex<BTreeSet<SocketAddr>>,
@@ -55,14 +57,15 @@ struct Joining {
 impl Joining {
     fn new(node: Arc<JoiningNode>, requester: JoinRequester) -> Self {
         let mut known = BTreeSet::new();
-        // A node that has not joined yet may know its seeds only through another joining node, before they know it.
+        // A node that is still searching skips no address. It may have learnt of its seeds from another
+        // joining node, while the seeds do not know it yet.
         if requester != JoinRequester::Program && !node.attempts.is_searching() {
             let view = node.view.borrow();
             let others = view.alive().filter(|member| member.id != view.local().id);
             known.extend(others.map(|member| member.addr));
         }
-        let [resolving, dialling] = [AT_ONCE; 2].map(Semaphore::new);
-        let (waiting, resolved) = (Semaphore::new(WAITED_FOR), Mutex::default());
+        let [resolving, dialling] = [MAX_CONCURRENT_ATTEMPTS; 2].map(Semaphore::new);
+        let (waiting, resolved) = (Semaphore::new(MAX_SLOW_ATTEMPTS), Mutex::default());
         Self { node, resolving, dialling, waiting, known, resolved, requester }
     }
 
@@ -97,7 +100,7 @@ impl Joining {
     async fn resolve(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinError> {
         let mut addrs = self.limited(&self.resolving, look_up(&self.node, host, port)).await??;
         if addrs.len() > MAX_ADDRS {
-            // At random, or the same ones would be left out each time.
+            // Choose randomly, so that the same addresses are not skipped every time.
             let mut shared_rng = lock(&self.node.shared_rng);
             let (chosen, rest) = addrs.partial_shuffle(&mut *shared_rng, MAX_ADDRS);
             self.node.counters.drop_many(DropReason::TooManyAddrs, rest.len());
@@ -113,14 +116,16 @@ impl Joining {
         if !self.node.config.allows(addr.ip()) {
             return Err(JoinError::NotAllowed(addr));
         }
-        // Seeds of a source are remembered before they answer; one that a user tries may be wrong.
+        // Remember a fixed source's seeds before they respond. An address passed to an explicit join may be
+        // wrong, so it is remembered only after it has responded.
         if matches!(self.requester, JoinRequester::Source(_)) {
             self.node.seeds().note_as(addr, identity.clone());
         }
         let mut reached = self.push_pull(addr, identity).await?;
         if self.node.view.borrow().get(reached.name()).is_none() {
-            // Each had declared the other dead, and has removed it since: both learn of that by now, and refute. Or the other
-            // one has left, and there is nothing more to learn.
+            // Both nodes may have declared each other dead and then removed each other. The first exchange
+            // made both refute, so a second exchange succeeds. If the peer has left instead, the second
+            // exchange changes nothing.
             sleep(self.node.config.gossip_round()).await;
             reached = self.push_pull(addr, identity).await?;
         }
@@ -130,7 +135,7 @@ impl Joining {
         Ok(reached)
     }
 
-    /// Does a push/pull with the node that is expected at the address.
+    /// Runs a push/pull with the node that is expected at `addr`.
     async fn push_pull(&self, addr: SocketAddr, identity: &SeedIdentity) -> Result<NodeId, JoinError> {
         let done = self.limited(&self.dialling, async {
             let (reply, answer) = oneshot::channel();
@@ -148,22 +153,22 @@ impl Joining {
         done.await?
     }
 
-    /// Runs an attempt as soon as the limit permits. A slow one is waited for, but gives its permit back.
-    async fn limited<T>(&self, turns: &Semaphore, work: impl Future<Output = T>) -> Result<T, JoinError> {
-        let turn = turns.acquire().await.map_err(|_| JoinError::Stopped)?;
+    /// Runs `work` once a permit is available. Slow work continues to run, but releases its permit.
+    async fn limited<T>(&self, permits: &Semaphore, work: impl Future<Output = T>) -> Result<T, JoinError> {
+        let permit = permits.acquire().await.map_err(|_| JoinError::Stopped)?;
         let mut work = pin!(work);
-        // Where round trips are longer, so are slow attempts.
-        let slow = SLOW.max(self.node.config.probe_timeout / 2);
+        // Raise the threshold on networks with long round trips.
+        let slow = SLOW_ATTEMPT_THRESHOLD.max(self.node.config.probe_timeout / 2);
         if let Ok(done) = timeout(slow, &mut work).await {
             return Ok(done);
         }
         let _waiting = self.waiting.try_acquire().map_err(|_| JoinError::Timeout)?;
-        drop(turn);
+        drop(permit);
         Ok(work.await)
     }
 }
 
-/// Joins all seeds at once, and waits for the last one or the time-out.
+/// Joins all seeds concurrently, and waits until every attempt has finished or timed out.
 pub(crate) async fn join(
     node: Arc<JoiningNode>,
     seeds: Vec<String>,
@@ -172,7 +177,7 @@ pub(crate) async fn join(
     join_and_list_addrs(node, seeds, requester).await.0
 }
 
-/// Like [`join`], and also returns the addresses of the seeds, including those that needed no join.
+/// Joins the seeds like [`join`], and also returns their addresses, including addresses that were skipped.
 pub(crate) async fn join_and_list_addrs(
     node: Arc<JoiningNode>,
     seeds: Vec<String>,
@@ -183,8 +188,8 @@ pub(crate) async fn join_and_list_addrs(
     (join_parsed(&joining, seeds, parsed).await, joining.into_resolved())
 }
 
-/// Tries to join seeds that were members, for at most `limit`. Failures do not affect the join state. Returns the nodes
-/// that were reached, and the addresses of the seeds.
+/// Tries to join seeds that were members, with `limit` as the timeout. Failures do not affect the join state.
+/// Returns the nodes that were reached and the addresses of the seeds.
 pub(crate) async fn retry_seeds(
     node: Arc<JoiningNode>,
     seeds: &[String],
@@ -201,7 +206,7 @@ pub(crate) async fn retry_seeds(
     (outcomes.into_iter().flatten().flatten().flatten().collect(), joining.into_resolved())
 }
 
-/// Joins the members of a snapshot. Other nodes may have their addresses by now, and are ignored.
+/// Joins the members listed in a rejoin file. Any other node that has taken over such an address is ignored.
 pub(crate) async fn join_peers(
     node: Arc<JoiningNode>,
     peers: &[Peer],
@@ -222,7 +227,7 @@ async fn join_parsed(
         return Err(JoinError::NoSeeds);
     }
     let deadline = Instant::now() + node.config.join_timeout;
-    // A node that has left comes back only if the program calls for it.
+    // A node that has left rejoins only at the application's request.
     if requester == JoinRequester::Program && parsed.iter().any(Result::is_ok) {
         rejoin(node).await?;
     }
@@ -232,25 +237,25 @@ async fn join_parsed(
     });
     let outcomes = join_all(attempts).await;
     let (mut joined, mut oneself) = (Joined { reached: Vec::new(), failed: Vec::new() }, None);
-    // Including a seed that is a member already.
+    // A seed that is already a member counts as found.
     let found = outcomes.iter().any(Result::is_ok);
     for (seed, outcome) in seeds.into_iter().zip(outcomes) {
         match outcome {
             Ok(reached) => joined.reached.extend(reached),
-            // A list of all nodes includes this one.
+            // A source may list all nodes, including this node.
             Err(JoinError::Oneself) if requester != JoinRequester::Program => oneself = Some(seed),
             Err(error) => {
-                let error = with_port(&seed, node.seed_port, error);
+                let error = add_port_hint(&seed, node.seed_port, error);
                 joined.failed.push((seed, error));
             }
         }
     }
     joined.reached.sort();
     joined.reached.dedup();
-    // A node that is a seed itself is found by the others.
+    // If this node is a seed, its peers will find it.
     let searched = found || oneself.is_some() || joined.failed.is_empty();
     node.attempts.record(node, requester, searched, joined.failed.clone());
-    // If none of the others works, it may be listed by mistake.
+    // If all other seeds failed, report this node's own address too, because it may be listed by mistake.
     if !found
         && !joined.failed.is_empty()
         && let Some(seed) = oneself
@@ -259,21 +264,23 @@ async fn join_parsed(
     }
     match (joined.reached.is_empty(), &joined.failed[..]) {
         (false, _) | (true, []) => Ok(joined),
-        // This error alone does not name its seed.
+        // `Timeout` does not identify the seed, so return the list instead.
         (true, [(_, JoinError::Timeout)]) => Err(JoinError::NoneReached(joined.failed)),
         (true, [(_, error)]) => Err(error.clone()),
         (true, _) => Err(JoinError::NoneReached(joined.failed)),
     }
 }
 
-/// The error of a seed without a port, which was tried at this node's own: the others may have the usual one.
-fn with_port(seed: &str, own: u16, error: JoinError) -> JoinError {
+/// Adds a hint to the error if a seed without a port was tried at this node's non-default port. The seed may
+/// be listening on the default port.
+fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
     match error {
         JoinError::Unreachable(addr, why)
             if addr.port() == own && own != DEFAULT_PORT && names_no_port(seed) =>
         {
             let why = format!(
-                "{why}; the seed names no port, so it is this node's own: should it be {DEFAULT_PORT}?"
+                "{why}; the seed has no port, so this node's port was used (did you mean \
+                    {DEFAULT_PORT}?)"
             );
             JoinError::Unreachable(addr, why)
         }
@@ -281,7 +288,8 @@ fn with_port(seed: &str, own: u16, error: JoinError) -> JoinError {
     }
 }
 
-/// Brings this node back if it has left. NodeState is asked in any case, because a leave may be on its way there.
+/// Makes this node rejoin if it has left. The request always goes to `NodeState`, because a leave may still
+/// be in that actor's inbox.
 async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
     let (reply, answer) = oneshot::channel();
     node.mailboxes.state.command(ToState::Rejoin { reply }).map_err(|refused| match refused {
@@ -291,8 +299,8 @@ async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
     answer.await.map_err(|_| JoinError::Lost)
 }
 
-/// The nodes that were reached at the addresses of one seed, or the error that explains most. Once one is reached,
-/// the others are not waited for much longer.
+/// Returns the nodes that were reached at the addresses of one seed, or the most informative error. After the
+/// first success, the remaining attempts get only a short grace period.
 async fn any_reached(
     attempts: impl IntoIterator<Item = impl Future<Output = Result<NodeId, JoinError>>>,
 ) -> Result<Vec<NodeId>, JoinError> {
@@ -307,13 +315,13 @@ async fn any_reached(
     let outcomes = tokio::select! {
         biased;
         outcomes = join_all(attempts) => outcomes,
-        () = async { one.notified().await; sleep(SLOW).await } => Vec::new(),
+        () = async { one.notified().await; sleep(SLOW_ATTEMPT_THRESHOLD).await } => Vec::new(),
     };
     let reached = reached.into_inner().unwrap_or_else(PoisonError::into_inner);
     if !reached.is_empty() {
         return Ok(reached);
     }
-    // A refusal explains more than an address without a node.
+    // A refusal is more informative than an unreachable address.
     let mut errors: Vec<_> = outcomes.into_iter().filter_map(Result::err).collect();
     errors.sort_by_key(|error| match error {
         JoinError::Refused(_) => 0,
@@ -324,7 +332,7 @@ async fn any_reached(
     Err(errors.into_iter().next().unwrap_or(JoinError::NoSeeds))
 }
 
-/// Waits until the condition holds, or the time is over. Returns true if it holds.
+/// Waits until the condition holds or `within` elapses. Returns true if the condition holds.
 pub(crate) async fn ready(node: Arc<JoiningNode>, Condition(until): Condition, within: Duration) -> bool {
     let mut view = node.view.follow();
     let wait = async {

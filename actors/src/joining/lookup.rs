@@ -1,4 +1,4 @@
-//! The addresses of seeds that are given as host names, at the start and again when they have moved.
+//! Resolves seeds that are given as host names, both for a join and later, in case a host has moved.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,33 +13,38 @@ use crate::joining::seed::QUOTED;
 use crate::public_types::JoinError;
 use crate::supervisor::{CatchPanic, lock};
 
-/// The share of a join's time for name resolution, so that there is time left to name the one that has failed.
-const RESOLVING: f64 = 0.75;
+/// The fraction of `join_timeout` allowed for name resolution. The lookup must time out before the join does,
+/// so that the error can name the host.
+const RESOLVE_TIMEOUT_FRACTION: f64 = 0.75;
 
 pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result<Vec<SocketAddr>, JoinError> {
-    let limit = node.config.join_timeout.mul_f64(RESOLVING);
-    // The resolver may be the application's code, and panic.
+    let limit = node.config.join_timeout.mul_f64(RESOLVE_TIMEOUT_FRACTION);
+    // The resolver may be application code, which can panic.
     let answer = async { node.resolver.resolve(host, port).await };
     let found = timeout(limit, CatchPanic(Box::pin(answer))).await;
     let failed = |why: &dyn std::fmt::Display| {
         JoinError::Resolve(format!("{host}: {why}").chars().take(QUOTED + host.len()).collect())
     };
     let found = found
-        .map_err(|_| failed(&format_args!("no answer within {limit:?}")))?
+        .map_err(|_| failed(&format_args!("timed out after {limit:?}")))?
         .map_err(|panic| failed(&format_args!("the resolver panicked: {panic}")))?
         .map_err(|error| failed(&error))?;
     let mut addrs: Vec<_> = found.into_iter().map(canonical).filter(|addr| addr.port() != 0).collect();
     addrs.sort_unstable();
     addrs.dedup();
     if addrs.is_empty() {
-        return Err(failed(&"it has no address"));
+        return Err(failed(&"no addresses found"));
     }
     node.seeds().looked_up(host, port, &addrs);
     Ok(addrs)
 }
 
-/// The present address of a seed that could not be reached at `addr`, and the name of the member if only that one counts. A
-/// host may have another address by now, and another cluster its old one. `None` if no seed is missing there any more.
+/// Returns the current address of a seed that was unreachable at `addr`, and the member name if only that
+/// member is acceptable.
+///
+/// A host name is resolved again, because the host may have moved and another cluster may use its old
+/// address. Returns `None` if `addr` is not a seed, or if the name resolves to no allowed address outside the
+/// cluster.
 pub(crate) async fn look_again(
     node: &JoiningNode,
     addr: SocketAddr,

@@ -1,4 +1,5 @@
-//! Push/pull at once, to get the applications' shared states, and to pass on this node's own before it leaves.
+//! On-demand push/pull, used to fetch the application's shared state and to hand over this node's state
+//! before it leaves.
 
 use std::sync::Arc;
 
@@ -10,11 +11,12 @@ use crate::node_context::NodeShared;
 use crate::runtime::join_all;
 use crate::supervisor::lock;
 
-/// The most members that are tried for a push/pull, and that get the state of a node that leaves.
+/// Maximum number of members tried for a push/pull. A leaving node sends its state to the same number of
+/// members.
 const ATTEMPTS: usize = 3;
 
-/// Does a push/pull with a random member, to get the shared states before the next periodic one. If it
-/// fails, another member is tried.
+/// Runs a push/pull with a random member, to fetch the shared state without waiting for the periodic
+/// exchange. Tries another member on failure.
 pub(crate) async fn push_pull_now(node: &NodeShared) {
     for _ in 0..ATTEMPTS {
         let Some(partner) = partners(node, 1).pop() else { return };
@@ -24,8 +26,8 @@ pub(crate) async fn push_pull_now(node: &NodeShared) {
     }
 }
 
-/// Does a push/pull with some members, to pass on what only this node may know: changes of the shared
-/// states, and that it leaves.
+/// Runs a push/pull with a few members, to pass on what only this node may know: its changes to the shared
+/// state, and its departure.
 pub(crate) async fn push_pull_before_leave(node: &NodeShared) {
     join_all(partners(node, ATTEMPTS).iter().map(|partner| push_pull_with(node, partner))).await;
 }
@@ -38,7 +40,7 @@ fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {
         .sample(count, &mut *shared_rng, |member| member.state == MemberState::Alive && member.id != *own)
 }
 
-/// Does a push/pull with one member. Returns true if it succeeded.
+/// Runs a push/pull with `partner`. Returns true on success.
 pub(crate) async fn push_pull_with(node: &NodeShared, partner: &Member) -> bool {
     let (reply, done) = oneshot::channel();
     let why = PushPull::Periodic.or_differences(&node.view.borrow(), partner, node.config.wire);

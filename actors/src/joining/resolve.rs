@@ -1,4 +1,4 @@
-//! Name resolution: DNS or the system's resolver in production, and anything else in tests.
+//! Name resolution. Production nodes use DNS or the system resolver, and tests can supply their own resolver.
 
 use std::future::Future;
 use std::io;
@@ -16,25 +16,28 @@ use memberlist_protocol::config::address::is_service;
 pub use dns::DnsResolver;
 pub use system::SystemResolver;
 
-/// A pending resolution. Dropping it cancels it.
+/// The future returned by [`Resolver::resolve`]. Dropping it cancels the lookup.
 pub type Resolving = Pin<Box<dyn Future<Output = io::Result<Vec<SocketAddr>>> + Send>>;
 
 /// A resolver of host names.
 ///
-/// It is called on the node's thread and must not block there: wait inside the future, and block on another thread.
-/// The node limits the time, and the number of addresses that it uses.
+/// The node calls the resolver on the node's thread, so the resolver must not block. Wait inside the future,
+/// and move blocking calls to another thread. The node applies a timeout and limits the number of addresses
+/// that it uses.
 pub trait Resolver: Send + Sync + 'static {
-    /// All addresses of a host, of both families, each with `port`. A name of the form `_service._proto.domain` is a
-    /// service: its records name hosts and ports, and `port` is ignored.
+    /// Returns all IPv4 and IPv6 addresses of a host, each with `port`.
+    ///
+    /// A name of the form `_service._proto.domain` denotes a service. Its SRV records specify hosts and
+    /// ports, and `port` is ignored.
     ///
     /// # Errors
-    /// The reason why there is no address. For a name without an address that is [`io::ErrorKind::NotFound`], not an
-    /// empty list.
+    /// Fails if no address is found. If the name has no address, return [`io::ErrorKind::NotFound`] instead
+    /// of an empty list.
     fn resolve(&self, name: &str, port: u16) -> Resolving;
 }
 
 fn no_address() -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, "no such name, or it has no address")
+    io::Error::new(io::ErrorKind::NotFound, "name not found, or it has no address")
 }
 
 #[cfg(feature = "dns")]

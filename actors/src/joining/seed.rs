@@ -1,4 +1,4 @@
-//! The parser for seeds: addresses or names, with a default port.
+//! Parses seeds, which are IP addresses or host names with an optional port.
 
 use std::net::SocketAddr;
 
@@ -8,14 +8,14 @@ use memberlist_protocol::membership::Name;
 
 use crate::public_types::JoinError;
 
-/// The most characters of a bad seed that an error repeats.
+/// Maximum number of characters of an invalid seed that are quoted in an error.
 pub(crate) const QUOTED: usize = 300;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Seed {
     Addr(SocketAddr),
     Host(String, u16),
-    /// A member from the snapshot: another node may have its address by now.
+    /// A member from the rejoin file. Another node may have taken over the address.
     Member(Name, SocketAddr),
 }
 
@@ -33,13 +33,15 @@ pub(crate) fn parse(seed: &str, port: u16) -> Result<Seed, JoinError> {
     })
 }
 
-/// Whether a seed leaves its port to the node that joins. A service has ports of its own.
+/// Returns true if the seed uses the joining node's port because it specifies none. A service name gets its
+/// ports from SRV records.
 pub(crate) fn names_no_port(seed: &str) -> bool {
     let Ok(address::Seed(Address { host, port })) = seed.parse() else { return false };
     port.is_none() && !matches!(host, Host::Name(name) if address::is_service(&name))
 }
 
-/// Splits texts that have several seeds. One without any stays as it is, and is reported as a bad seed.
+/// Splits strings that contain several seeds. A string without any seed is kept, so that it is later reported
+/// as invalid.
 pub(crate) fn each(texts: Vec<String>) -> Vec<String> {
     let mut seeds = Vec::with_capacity(texts.len());
     for text in texts {
@@ -57,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn seeds_are_read_in_each_form_that_people_write() {
+    fn seeds_parse_in_all_common_formats() {
         let addr = |text: &str| Ok(Seed::Addr(text.parse().unwrap()));
         let host = |text: &str, port| Ok(Seed::Host(text.into(), port));
         for (seed, expected) in [
@@ -80,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_seed_is_named_with_its_mistake() {
+    fn invalid_seed_error_names_the_seed_and_the_reason() {
         for (seed, reason) in [
             ("", "empty"),
             (":80", "no host"),
@@ -114,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_texts_are_split_and_one_without_seeds_stays() {
+    fn seed_strings_are_split_and_empty_strings_are_kept() {
         let texts = ["a:1,b", " \"c\"; d\n", "", " , "].map(str::to_owned).to_vec();
         assert_eq!(each(texts), ["a:1", "b", "c", "d", "", " , "]);
     }

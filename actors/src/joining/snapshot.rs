@@ -1,4 +1,4 @@
-//! The snapshot that a node keeps over a restart: its incarnation, its labels and the members that it knew.
+//! The rejoin file: a snapshot of a node's incarnation, labels and known members that survives a restart.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -22,28 +22,30 @@ use crate::node_context::NodeLocal;
 use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, logs};
 
-/// The longest time that a start waits for the snapshot. It is needed before the first message.
-const READING: Duration = Duration::from_secs(1);
+/// How long startup waits for the snapshot, which is needed before the first message is sent.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The longest time that a shutdown waits for the last snapshot to be written.
-const LAST_WRITE: Duration = Duration::from_millis(500);
+/// How long shutdown waits for the final snapshot to be written.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time after which a slow write is logged.
-const SLOW: Duration = Duration::from_secs(10);
+/// A write that takes longer than this is logged.
+const SLOW_WRITE_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// The longest pause after a failed write. The first is the ordinary one, each further one twice as long.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// The maximum backoff after a failed write. The backoff starts at `rejoin_interval` and doubles after each
+/// failure.
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The state that a node starts with after a restart.
 pub(crate) struct RestoredSnapshot {
     pub(crate) incarnation: u32,
-    /// The id of the former instance, which this one must not have again.
+    /// The id of the previous instance, which this instance must not reuse.
     pub(crate) run: Option<u64>,
-    /// The labels to start with: the configured ones, or others that the node got while it ran.
+    /// The labels to start with. These are the configured labels, unless the previous instance was relabelled
+    /// at run time.
     pub(crate) labels: Labels,
     /// The members to rejoin through.
     peers: Vec<Peer>,
-    /// True if the snapshot could not be used completely.
+    /// True if all or part of the snapshot was unusable.
     failed: bool,
     store: RunningStore,
     last: Option<SnapshotRecord>,
@@ -53,12 +55,12 @@ pub(crate) struct RestoredSnapshot {
 /// The node to which the rejoin file belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileOwner {
-    /// This one, which writes it.
+    /// This node, which may overwrite the file.
     This,
-    /// One of the same name in a cluster with another label. If that is this node, whose label was corrected, others will
-    /// admit it under the new one.
+    /// A node with the same name but another cluster label. If that was this node before its label was
+    /// corrected, peers will admit it under the new label.
     OtherLabel,
-    /// Another one.
+    /// A different node.
     Other,
 }
 
@@ -72,15 +74,16 @@ impl FileOwner {
     }
 }
 
-/// A record, with the labels that the node got while it ran, if any.
+/// A snapshot, and any label change that the node received at run time.
 type SnapshotRecord = (Snapshot, Option<LabelChange>);
 
 enum SnapshotProblem {
-    Place(ThreadError),
+    Store(ThreadError),
     Record(SnapshotError),
 }
 
-/// Reads the snapshot of the last instance. If anything is wrong with it, that is logged, and the node starts as a new one.
+/// Reads the snapshot of the previous instance. If the snapshot is unusable, logs the problem and returns the
+/// state of a new node.
 pub(crate) async fn read(
     store: RunningStore,
     name: &str,
@@ -102,7 +105,7 @@ pub(crate) async fn read(
     match found {
         Ok(None) => {
             let (node, file) = (logs::name(name), logs::text(restored.store.place()));
-            tracing::debug!(%node, %file, "there is no rejoin file yet");
+            tracing::debug!(%node, %file, "no rejoin file found");
         }
         Ok(Some(found)) => restored.restore(found, name, wall, config.dead_retention),
         Err(problem) => problem.warn(name, restored.store.place()),
@@ -119,7 +122,9 @@ async fn load(
     name: &str,
     labels: &Labels,
 ) -> Result<Option<FoundSnapshot>, SnapshotProblem> {
-    let Some(bytes) = store.load(READING).await.map_err(SnapshotProblem::Place)? else { return Ok(None) };
+    let Some(bytes) = store.load(READ_TIMEOUT).await.map_err(SnapshotProblem::Store)? else {
+        return Ok(None);
+    };
     let (record, label_change) = Snapshot::decode_relabelled(&bytes).map_err(SnapshotProblem::Record)?;
     let resumed =
         label_change.as_ref().map_or_else(|| labels.clone(), |label_change| label_change.resume(labels));
@@ -131,26 +136,29 @@ impl SnapshotProblem {
     fn warn(self, name: &str, place: &str) {
         let (node, file) = (logs::name(name), logs::text(place));
         match self {
-            Self::Place(trouble) => {
+            Self::Store(trouble) => {
                 let trouble = logs::text(trouble);
-                tracing::warn!(%node, %file, %trouble, "the rejoin file cannot be read: the node starts as a new one");
+                tracing::warn!(%node, %file, %trouble, "cannot read the rejoin file; starting as a new node");
             }
             Self::Record(error) if error.may_be_replaced() => {
                 let error = logs::text(error);
                 tracing::warn!(
                     %node, %file, %error,
-                    "the rejoin file is of no use: the node starts as a new one, and writes it anew"
+                    "rejoin file is invalid; starting as a new node and overwriting the file"
                 );
             }
             Self::Record(error) => {
                 let advice = match error {
-                    SnapshotError::Label { .. } => "until it has joined others under its own label",
-                    _ => "as it is; remove it, or name another one",
+                    SnapshotError::Label { .. } => {
+                        "until this node has joined peers under its configured label"
+                    }
+                    _ => "(remove it or configure another path)",
                 };
                 let error = logs::text(error);
                 tracing::warn!(
                     %node, %file, %error,
-                    "the rejoin file is not this node's: the node starts as a new one, and leaves the file {advice}"
+                    "rejoin file belongs to another node; starting as a new node and keeping the \
+                        file {advice}"
                 );
             }
         }
@@ -158,7 +166,8 @@ impl SnapshotProblem {
 }
 
 impl RestoredSnapshot {
-    /// Starts from a snapshot: with its labels, above its incarnation, and with its members unless they are too old.
+    /// Restores the labels from a snapshot, and continues above its incarnation. Also restores the members,
+    /// unless the snapshot is older than `limit`.
     fn restore(
         &mut self,
         ((record, label_change), resumed): FoundSnapshot,
@@ -171,7 +180,7 @@ impl RestoredSnapshot {
             let (label, configured) = (logs::name(&resumed.own), logs::name(&self.labels.own));
             tracing::warn!(
                 %node, %file, %label, %configured,
-                "the node was told another label while it ran, and keeps it: change it in the configuration, too"
+                "keeping the label that was set at run time; update the label in the configuration"
             );
         }
         self.labels = resumed;
@@ -180,21 +189,22 @@ impl RestoredSnapshot {
         if stale {
             tracing::warn!(
                 %node, %file, ?age, ?limit,
-                "the rejoin file is too old: its members are not tried, they may be another cluster's by now"
+                "rejoin file is too old; ignoring its members, because they may have moved to \
+                    another cluster"
             );
         } else {
             self.peers = record.peers.clone();
         }
         let (incarnation, peers) = (record.next_incarnation(), self.peers.len());
-        tracing::info!(%node, %file, incarnation, peers, "the node starts where its last run has ended");
+        tracing::info!(%node, %file, incarnation, peers, "restored state from the rejoin file");
         self.incarnation = incarnation;
         self.run = Some(record.id.run());
         self.failed = stale;
-        // Members that are too old for this start are not kept for the next one either.
+        // Do not carry stale members over into the next snapshot.
         self.last = Some((Snapshot { peers: self.peers.clone(), ..record }, label_change));
     }
 
-    /// Starts to look for the members of the snapshot, and to write new ones.
+    /// Starts the tasks that search for the snapshot's members and write new snapshots.
     pub(crate) fn resume(
         self,
         joining: &Arc<JoiningNode>,
@@ -238,15 +248,15 @@ fn names(peers: &[Peer]) -> BTreeSet<Name> {
 
 pub(crate) struct SnapshotWriter {
     store: RunningStore,
-    /// False while the file has another label, and this node has met nobody under its own.
+    /// False while the file has another label and this node has not met a peer under its own label.
     is_ours: Cell<bool>,
-    /// The last one that was written, as far as this node knows.
+    /// The last snapshot known to have been written.
     last: RefCell<Option<SnapshotRecord>>,
     rng: RefCell<Xoshiro256PlusPlus>,
 }
 
 impl SnapshotWriter {
-    /// The new snapshot, if the last one is outdated.
+    /// Returns a new snapshot if the last snapshot is outdated.
     fn due(&self, node: &JoiningNode, view: &View) -> Option<SnapshotRecord> {
         let (wall, last) = (self.store.wall(), self.last.borrow());
         let (retention, labels) = (node.config.dead_retention, node.credentials.read().labels);
@@ -254,13 +264,13 @@ impl SnapshotWriter {
         let label_change =
             (labels != *configured).then(|| LabelChange { configured: configured.clone(), last: labels });
         let is_gone = |peer: &Peer| view.get(&peer.name).is_none() && node.is_declared_gone(&peer.name);
-        let stands = |(last, before): &SnapshotRecord| {
+        let is_current = |(last, before): &SnapshotRecord| {
             last.label == label
                 && *before == label_change
                 && !last.peers.iter().any(is_gone)
                 && !last.is_outdated(view, wall, retention)
         };
-        if last.as_ref().is_some_and(stands) {
+        if last.as_ref().is_some_and(is_current) {
             return None;
         }
         let last = last.as_ref().map(|(last, _)| {
@@ -273,7 +283,7 @@ impl SnapshotWriter {
         Some((record, label_change))
     }
 
-    /// Writes a snapshot if one is due. Returns true if the store is up to date then.
+    /// Writes a snapshot if the last snapshot is outdated. Returns false if the write failed.
     async fn save(&self, node: &JoiningNode, view: &View) -> bool {
         self.is_ours.set(self.is_ours.get() || view.alive_count() > 1);
         if !self.is_ours.get() {
@@ -287,7 +297,7 @@ impl SnapshotWriter {
         let saved = tokio::select! {
             biased;
             saved = &mut save => saved,
-            () = sleep(SLOW) => {
+            () = sleep(SLOW_WRITE_THRESHOLD) => {
                 late = true;
                 node.counters.rejoin_failing.store(1, Relaxed);
                 log!(
@@ -295,8 +305,8 @@ impl SnapshotWriter {
                     LogLine::KeptLate,
                     warn,
                     file = %file(),
-                    "the rejoin file is still being written: its disk does not answer. Until it does, the next start would \
-                     not know what has changed"
+                    "rejoin file write is stalled (unresponsive disk?); a restart would not see \
+                        recent changes"
                 );
                 save.await
             }
@@ -307,7 +317,7 @@ impl SnapshotWriter {
                 node.counters.rejoin_failing.store(0, Relaxed);
                 if late {
                     let node = node.logs.node();
-                    tracing::info!(%node, file = %file(), "the rejoin file is written: its disk has answered");
+                    tracing::info!(%node, file = %file(), "stalled rejoin file write completed");
                 }
                 self.last.replace(Some((record, label_change)));
                 true
@@ -322,28 +332,30 @@ impl SnapshotWriter {
                     warn,
                     file = %file(),
                     %trouble,
-                    "the rejoin file cannot be written: the next start will not know of this one. It is tried again"
+                    "cannot write the rejoin file; will retry (a restart would not see recent \
+                        changes)"
                 );
                 false
             }
         }
     }
 
-    /// Writes the last snapshot before the node ends, if that is quick.
+    /// Writes the final snapshot during shutdown, waiting at most [`FINAL_WRITE_TIMEOUT`].
     pub(crate) async fn write_last(&self, node: &JoiningNode) {
         let view = node.view.borrow().clone();
-        if timeout(LAST_WRITE, self.save(node, &view)).await.is_err() {
+        if timeout(FINAL_WRITE_TIMEOUT, self.save(node, &view)).await.is_err() {
             let (node, file) = (node.logs.node(), logs::text(self.store.place()));
             tracing::info!(
                 %node, %file,
-                "the node ends while its rejoin file is being written: if the program ends before its disk answers, the next \
-                 start will not know the last changes"
+                "shutting down while the rejoin file is still being written; recent changes are lost \
+                    if the process exits before the write completes"
             );
         }
     }
 }
 
-/// Writes a snapshot now, and then whenever it is outdated, one write at a time, for as long as the node runs.
+/// Writes a snapshot immediately, and again whenever the snapshot is outdated, until the node stops. Writes
+/// never overlap.
 async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
     let mut view = node.view.follow();
     let (interval, retention) = (node.config.rejoin_interval, node.config.dead_retention);
@@ -354,19 +366,19 @@ async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
             pause = interval;
             let outdated = async {
                 sleep(pause).await;
-                // It is also outdated after an hour without changes.
+                // Even without changes, the snapshot is refreshed at least once an hour.
                 let _ = timeout(Snapshot::refresh(retention), view.changed()).await;
             };
             tokio::select! {
                 biased;
-                // At once: with its old label the node might not be admitted any more.
+                // Write immediately, because peers might refuse the node if it restarted with its old label.
                 () = node.credentials.relabelled.notified() => {}
                 () = node.forgotten.notified() => {}
                 () = outdated => {}
             }
         } else {
             sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE.max(interval));
+            pause = (pause * 2).min(MAX_BACKOFF.max(interval));
         }
     }
 }

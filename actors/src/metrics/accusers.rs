@@ -1,4 +1,5 @@
-//! The counters of suspicions by accuser and evidence. Names are bounded, because they come from others.
+//! Counts suspicions by originator and by evidence. The number of names is limited, because the names come
+//! from the network.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -9,13 +10,13 @@ use memberlist_protocol::membership::{Accusation, Evidence, Name};
 
 use super::{LabelledCounters, up};
 
-/// The most accusers that are counted by name; all others are counted together.
+/// Maximum number of originators that are counted by name. Any further originators share one counter.
 const NAMES: usize = 32;
 
-/// The name for all others.
+/// The label value of the shared counter.
 pub(super) const OTHER: &str = "other";
 
-/// The kinds of evidence; the last is for those that a later version may add.
+/// The kinds of evidence. The last entry covers kinds that a later version may add.
 const KINDS: [&str; 8] =
     ["no_answer", "refused", "push_pull", "hearsay", "force_leave", "announced", "replaced", "other"];
 
@@ -23,7 +24,6 @@ fn kind(evidence: Evidence) -> usize {
     KINDS.iter().position(|kind| *kind == evidence.kind()).unwrap_or(KINDS.len() - 1)
 }
 
-/// The counters of suspicions.
 #[derive(Debug, Default)]
 pub(crate) struct Accusers {
     own: LabelledCounters<{ KINDS.len() }>,
@@ -33,7 +33,8 @@ pub(crate) struct Accusers {
 }
 
 impl Accusers {
-    /// Counts a suspicion: `own` if this node accuses. Only a `member` is counted by its name.
+    /// Counts a suspicion. `own` is true if this node raised it. The originator is counted by name only if
+    /// `member` is true.
     pub(crate) fn count(&self, why: &Accusation, own: bool, member: bool) {
         let by_kind = if own { &self.own } else { &self.heard };
         up(&by_kind[kind(why.evidence)]);
@@ -47,7 +48,8 @@ impl Accusers {
         }
     }
 
-    /// Suspicions by evidence: those that this node raised itself, and those that others raised.
+    /// Returns the counts by evidence: first for suspicions that this node raised, then for suspicions that
+    /// peers raised.
     pub(super) fn by_evidence(&self) -> [BTreeMap<&'static str, u64>; 2] {
         [&self.own, &self.heard].map(|counters| KINDS.into_iter().zip(super::values(counters)).collect())
     }
@@ -66,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accusers_are_counted_by_name_up_to_a_bound_and_strangers_never() {
+    fn only_members_are_counted_by_name_up_to_a_limit() {
         let accusers = Accusers::default();
         let why = |by: &str| Accusation {
             by: by.into(),

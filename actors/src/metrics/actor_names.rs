@@ -1,4 +1,4 @@
-//! The names of a node's actors, in logs, metrics and events.
+//! The names of a node's actors, as they appear in logs, metrics and events.
 
 pub(crate) const STATE: &str = "NodeState";
 pub(crate) const QUEUE: &str = "BroadcastQueue";
@@ -8,5 +8,5 @@ pub(crate) const DELEGATES: &str = "Delegates";
 pub(crate) const REPLICATOR: &str = "Replicator";
 pub(crate) const LINK: &str = "PeerLink";
 pub(crate) const NODE: &str = "Node";
-/// All background tasks and helper actors together, in the metric of restarts.
+/// The name under which restarts of all background tasks and auxiliary actors are counted.
 pub(crate) const BACKGROUND: &str = "Background";

@@ -1,32 +1,33 @@
-//! The export of metrics to the `metrics` facade, and so to any exporter that the program has installed.
+//! Exports metrics through the `metrics` facade, to any exporter that the application has installed.
 
 use metrics::{Label, Unit, counter, describe_counter, describe_gauge, describe_histogram, gauge};
 
 use super::{Histogram, Kind, Metrics, TABLE, Value};
 
-/// The program's labels in the facade's type.
+/// Converts the application's labels to the facade's type.
 pub(super) fn labels(labels: &[(&str, &str)]) -> Vec<Label> {
     labels.iter().map(|(key, value)| Label::new(key.to_string(), value.to_string())).collect()
 }
 
 impl Metrics {
-    /// Sets all metrics in the recorder of the `metrics` facade to these values, each with `labels` besides
-    /// its own. Call it when they are wanted: before a scrape is answered, or every few seconds for an
-    /// exporter that pushes. Between calls it costs nothing.
+    /// Writes these values to the recorder of the `metrics` facade, adding `labels` to every metric.
     ///
-    /// Nodes of one process need labels that tell them apart, or they overwrite each other's values. A label
-    /// must not have a key of the metric's own.
+    /// Call this before responding to a scrape, or every few seconds if the exporter pushes. There is no
+    /// overhead between calls.
     ///
-    /// A histogram becomes counters `.._bucket` with the label `le`, a counter `.._count`, and
-    /// `.._sum`, which is a gauge because counters of the facade are whole numbers. That needs no
-    /// settings of the exporter, but the exporter does not know that they belong together: one that
-    /// renames counters, as Prometheus's does with recommended naming, breaks the histogram. A
-    /// [`Reporter`](super::Reporter) records true histograms.
+    /// Nodes in the same process need distinct labels, or they overwrite each other's values. The keys in
+    /// `labels` must not clash with a metric's own label keys.
+    ///
+    /// A histogram is exported as `.._bucket` counters with the label `le`, a `.._count` counter and a
+    /// `.._sum` gauge. The sum is a gauge because the facade's counters are integers. This needs no exporter
+    /// configuration, but the exporter treats the series as unrelated. An exporter that renames counters,
+    /// such as the Prometheus exporter with recommended naming, therefore breaks the histogram. Use a
+    /// [`Reporter`](super::Reporter) to record real histograms.
     pub fn record(&self, labels: &[(&str, &str)]) {
         self.record_in(&self::labels(labels), buckets);
     }
 
-    /// Sets counters and gauges, and gives the rest to `histogram`.
+    /// Records counters and gauges, and passes each histogram to `histogram`.
     pub(super) fn record_in(
         &self,
         common: &[Label],
@@ -43,7 +44,8 @@ impl Metrics {
         }
     }
 
-    /// Describes each metric and its unit to the recorder of the `metrics` facade. Once is enough.
+    /// Registers the description and unit of each metric with the recorder of the `metrics` facade. Call this
+    /// once.
     pub fn describe() {
         for metric in TABLE {
             let (name, help) = (metric.name, metric.help);
@@ -57,7 +59,7 @@ impl Metrics {
                 Kind::Gauge => describe_gauge!(name, unit, help),
                 Kind::Histogram => {
                     describe_histogram!(name, unit, help);
-                    // As `record` has them.
+                    // `record` exports a histogram as these three series.
                     describe_counter!(format!("{name}_bucket"), help);
                     describe_counter!(format!("{name}_count"), help);
                     describe_gauge!(format!("{name}_sum"), unit, help);

@@ -1,5 +1,5 @@
-//! Histograms of durations and sizes, in buckets of fixed bounds. To count a value takes two additions to atomics, without a
-//! lock or an allocation.
+//! Histograms of durations and sizes, with fixed buckets. Recording a value costs two atomic additions, and
+//! neither locks nor allocates.
 
 use std::marker::PhantomData;
 use std::sync::atomic::AtomicU64;
@@ -9,17 +9,17 @@ use std::time::Duration;
 /// The bounds of a histogram, in nanoseconds or bytes.
 pub(crate) trait Scale {
     const BOUNDS: [u64; BOUNDS];
-    /// The factor to the unit that users see: seconds, or bytes.
+    /// The divisor that converts a value to the exported unit (seconds or bytes).
     const UNIT: f64;
 }
 
-/// The number of bounds of each histogram; above the last there is one more bucket.
+/// The number of bounds per histogram. An extra bucket holds values above the last bound.
 const BOUNDS: usize = 16;
 
 /// Nanoseconds in a second.
 const SECOND: f64 = 1e9;
 
-/// Bounds in nanoseconds, from those in another unit of so many nanoseconds.
+/// Converts bounds to nanoseconds. `unit` is the number of nanoseconds per input unit.
 const fn times(unit: u64, mut bounds: [u64; BOUNDS]) -> [u64; BOUNDS] {
     let mut i = 0;
     while i < BOUNDS {
@@ -29,7 +29,7 @@ const fn times(unit: u64, mut bounds: [u64; BOUNDS]) -> [u64; BOUNDS] {
     bounds
 }
 
-/// The scale from 100 µs to 10 s, for one exchange over the network.
+/// The scale from 100 µs to 10 s, for single network exchanges.
 #[derive(Debug, Default)]
 pub(crate) struct ShortTimes;
 
@@ -44,7 +44,7 @@ impl Scale for ShortTimes {
     const UNIT: f64 = SECOND;
 }
 
-/// The scale from 50 ms to 5 minutes, for what takes rounds of gossip or of probes.
+/// The scale from 50 ms to 5 minutes, for processes that span several gossip or probe rounds.
 #[derive(Debug, Default)]
 pub(crate) struct LongTimes;
 
@@ -67,7 +67,7 @@ impl Scale for ByteSizes {
     const BOUNDS: [u64; BOUNDS] = {
         let (mut bounds, mut i) = ([64; BOUNDS], 1);
         while i < BOUNDS {
-            // Doubled up to 64 KiB, then by four.
+            // Bounds double up to 64 KiB, then quadruple.
             bounds[i] = bounds[i - 1] * if i <= 10 { 2 } else { 4 };
             i += 1;
         }
@@ -76,7 +76,7 @@ impl Scale for ByteSizes {
     const UNIT: f64 = 1.0;
 }
 
-/// A histogram that is being filled.
+/// The atomic counters behind a [`Histogram`].
 #[derive(Debug, Default)]
 pub(crate) struct Buckets<S> {
     counts: [AtomicU64; BOUNDS + 1],
@@ -104,34 +104,36 @@ impl<S: Scale> Buckets<S> {
     }
 }
 
-/// The number of measured values between given bounds, in seconds or bytes.
+/// A snapshot of a histogram. Values are in seconds or bytes.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Histogram {
-    /// The upper bounds of the buckets, ascending; each belongs to its bucket.
+    /// The inclusive upper bounds of the buckets, in ascending order.
     pub bounds: Vec<f64>,
-    /// The number of values in each bucket, and at the end those above the last bound: one more than there are bounds.
+    /// The number of values in each bucket. An extra element at the end counts the values above the last
+    /// bound.
     pub counts: Vec<u64>,
     /// The sum of all values.
     pub sum: f64,
 }
 
 impl Histogram {
-    /// The number of values.
+    /// Returns the number of recorded values.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
-    /// The mean of all values, if there are any.
+    /// Returns the mean of all values, or `None` if the histogram is empty.
     #[must_use]
     pub fn mean(&self) -> Option<f64> {
         let count = self.count();
         (count > 0).then(|| self.sum / count as f64)
     }
 
-    /// The smallest bound that at least this share (0 to 1) of the values does not exceed; infinite if it is
-    /// above the last bound, nothing without values.
+    /// Returns the upper bound of the bucket that contains the quantile `share` (0 to 1).
+    ///
+    /// Returns infinity if the quantile is above the last bound, and `None` if the histogram is empty.
     #[must_use]
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let count = self.count();
@@ -176,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn histogram_quantile_is_a_bound_that_so_many_do_not_exceed() {
+    fn histogram_quantile_is_the_upper_bound_of_its_bucket() {
         let buckets = Buckets::<ShortTimes>::default();
         assert_eq!((buckets.read().quantile(0.5), buckets.read().mean()), (None, None));
         for n in 0..99 {

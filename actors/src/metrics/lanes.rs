@@ -1,4 +1,4 @@
-//! The counters of messages over links, for each priority class.
+//! Counters of the messages sent and received over links, per lane (priority class).
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,10 +7,9 @@ use memberlist_protocol::wire::message::Receipt;
 
 use super::up;
 
-/// The names of the priority classes, in their order.
+/// The lane names, in order of priority.
 pub(super) const NAMES: [&str; 3] = ["urgent", "ordered", "bulk"];
 
-/// The counters of one priority class.
 #[derive(Debug, Default)]
 pub(crate) struct LaneCounters {
     queued: AtomicU64,
@@ -53,23 +52,25 @@ impl LaneCounters {
     }
 }
 
-/// The messages of one priority class over all links. Each that was queued is delivered, undelivered, or waits. A message
-/// that turns out to be too long for its class goes as bulk: it is counted as queued in its own class, and as delivered in bulk.
+/// Message counters for one lane (priority class), summed over all links.
+///
+/// Every queued message is delivered, undelivered or still pending. A message that is too large for its lane
+/// is sent in the bulk lane. It counts as queued in its original lane, and as delivered in the bulk lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LaneMetrics {
-    /// Messages that were queued.
+    /// Messages queued for sending.
     pub queued: u64,
-    /// Their bytes.
+    /// Total size of the queued messages, in bytes.
     pub queued_bytes: u64,
-    /// Messages that were delivered, which means that they are in a handler's queue at the peer.
+    /// Messages that reached a handler's queue on the peer.
     pub delivered: u64,
-    /// Messages that were not delivered, or whose delivery is unknown.
+    /// Messages that were not delivered, or whose outcome is unknown.
     pub undelivered: u64,
-    /// Messages that have come from peers, each counted once.
+    /// Messages received from peers, excluding duplicates.
     pub received: u64,
-    /// Their bytes.
+    /// Total size of the received messages, in bytes.
     pub received_bytes: u64,
-    /// Received messages that were refused, since no handler's queue has accepted them.
+    /// Received messages that no handler's queue accepted.
     pub refused: u64,
 }

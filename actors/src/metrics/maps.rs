@@ -35,7 +35,7 @@ pub struct MapMetrics {
 }
 
 impl MapMetrics {
-    /// The exported values, in the order of their rows in the table of metrics.
+    /// Returns the exported values, in the order of their rows in the metrics table.
     pub(super) fn values(&self) -> [u64; 11] {
         [
             self.entries,

@@ -1,131 +1,131 @@
-//! The table of drop reasons: each has a counter, a name in the metrics, and the queue where it occurs.
+//! The table of drop reasons. Each reason has a counter, a `reason` label and a `queue` label.
 //!
-//! To add one, write its row here. Reasons of the protocol crate come from the lists that it keeps of them.
+//! To add a reason, add a row here. The protocol crate's reasons come from that crate's own lists.
 
 use memberlist_protocol::detector::probe::Unheard;
 use memberlist_protocol::membership::table::UpdateDropReason;
 use memberlist_protocol::wire::WireError;
 use memberlist_protocol::wire::state::Refusal;
 
-/// Makes [`DropReason`] of rows: the reason, the queue where it occurs, and its name in the metrics.
+/// Defines [`DropReason`] from rows of a variant, its `queue` label and its `reason` label.
 macro_rules! drop_reasons {
     ($( $(#[$doc:meta])+ $reason:ident $queue:literal $name:literal )*) => {
-        /// The reason for which the node itself dropped something.
+        /// Why the node dropped something. The protocol crate defines further reasons.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub(crate) enum DropReason {
             $( $(#[$doc])+ $reason, )*
         }
 
         impl DropReason {
-            /// All reasons in their order, each with its queue and its name.
+            /// All reasons in declaration order, each with its `queue` and `reason` labels.
             pub(super) const ALL: &[(Self, &str, &str)] = &[$( (Self::$reason, $queue, $name), )*];
         }
     };
 }
 
 drop_reasons! {
-    /// A membership update that found its inbox full.
+    /// A membership update was dropped because an inbox was full.
     InboxNews "inboxes" "inbox_news"
-    /// A control message that found its inbox full.
+    /// A control message was dropped because an inbox was full.
     InboxControl "inboxes" "inbox_control"
-    /// A packet for which the socket had no room just then.
+    /// The socket's send buffer was full.
     WouldBlock "packets_out" "would_block"
-    /// A packet that could not be sent at all.
+    /// Sending a packet failed.
     SendFailed "packets_out" "send_failed"
-    /// Messages that fit into no packet.
+    /// A message was too large for any packet.
     NoRoom "broadcasts" "no_room"
-    /// Membership updates or broadcasts that had to make room for newer ones.
+    /// A membership update or broadcast was evicted to make room for newer entries.
     Pruned "broadcasts" "pruned"
-    /// A stream that was not opened for want of room.
+    /// A stream was not opened because the stream limit was reached.
     TooManyStreams "streams" "too_many_streams"
-    /// A stream that was closed because too many from its address are open and wait.
+    /// A stream was closed because its source address had too many pending streams.
     TooManyStreamsOfSource "streams" "too_many_streams_of_source"
-    /// A push/pull that was not answered because too many answers to others were being sent.
+    /// A push/pull was not answered because too many other responses were being sent.
     TooManyStates "streams" "too_many_states"
-    /// A stream that took too long.
+    /// A stream timed out.
     StreamTimeout "streams" "stream_timeout"
-    /// A stream that broke.
+    /// A stream failed with an I/O error.
     StreamBroken "streams" "stream_broken"
-    /// A stream that the other side refused for its label or its key.
+    /// The peer refused a stream because the label or key did not match.
     StreamRefused "streams" "stream_refused"
-    /// A stream with a peer that speaks no TLS.
+    /// The peer on a stream does not use TLS.
     NoTls "streams" "no_tls"
-    /// A stream with a peer whose certificate is not accepted.
+    /// The peer's certificate was rejected.
     TlsCertificate "streams" "tls_certificate"
-    /// A stream that the other side has ended with a TLS alert.
+    /// The peer ended a stream with a TLS alert.
     TlsAlert "streams" "tls_alert"
-    /// A stream that ended without TLS's `close_notify`.
+    /// A stream ended without a TLS `close_notify`.
     TlsCut "streams" "tls_cut"
-    /// A stream with a broken TLS handshake or broken TLS records.
+    /// A stream had an invalid TLS handshake or record.
     TlsBroken "streams" "tls_broken"
-    /// A user's broadcast that was a duplicate.
+    /// An application broadcast was a duplicate.
     SeenBroadcast "users" "seen_broadcast"
-    /// A user's message for which this node has no handler.
+    /// This node has no handler for an application message.
     NoHandler "users" "no_handler"
-    /// A user's message whose handler has a full queue.
+    /// The queue of a message's handler was full.
     HandlerBusy "users" "handler_busy"
-    /// A user's message that is not of the type that its handler wants.
+    /// An application message did not decode as the type that its handler expects.
     Undecodable "users" "undecodable"
-    /// An answer to a peer's request for which there was no room.
+    /// There was no capacity to queue the response to a peer's request.
     AnswerUnfit "users" "answer_lost"
-    /// An answer of a peer to a request that is over, or was answered before.
+    /// A peer's response was a duplicate, or arrived after the request had ended.
     AnswerUnheard "users" "answer_unheard"
-    /// An answered probe that a subscriber had no room for.
+    /// A subscriber's queue had no capacity for a probe result.
     PingUnheard "users" "ping_unheard"
-    /// An event of a link that a subscriber had no room for.
+    /// A subscriber's queue had no capacity for a link event.
     LinkUnheard "users" "link_unheard"
-    /// A subscriber that lagged behind, and got a snapshot instead of events.
+    /// A subscriber lagged, and received a snapshot instead of the missed events.
     SubscriberLagged "users" "subscriber_lagged"
-    /// A message whose handler panicked.
+    /// A message's handler panicked.
     Panicked "actors" "panicked"
-    /// Messages and events that a handler took with it when it stopped.
+    /// A handler stopped while messages or events were still queued for it.
     HandlerGone "users" "handler_gone"
-    /// A peer's request whose time was over before its handler was free.
+    /// A peer's request expired before its handler was free.
     Expired "users" "expired"
-    /// A user's message over a stream that was not delivered, or whose delivery is unknown.
+    /// An application message on a stream was not delivered, or its outcome is unknown.
     Undelivered "outbox" "undelivered"
-    /// A user's bytes that were for another node.
+    /// An application message was addressed to another node.
     NotForUs "users" "not_for_us"
-    /// A user's bytes for an address that has not answered.
+    /// An application message was for an address that did not respond.
     NobodyThere "outbox" "nobody_there"
-    /// A request that the application did not answer in time.
+    /// The application did not answer a request in time.
     QuestionLate "questions" "question_late"
-    /// A request to an actor of the application that had stopped, or panicked over it.
+    /// An application actor had stopped, or panicked while handling a request.
     QuestionFailed "questions" "question_failed"
-    /// A shared state for which there was no room, or which this node does not share.
+    /// Shared state exceeded its budget, or this node does not share that state.
     Unshared "users" "unshared"
-    /// A peer's write to a shared map whose timestamp is more than an hour in the future.
+    /// A peer's write to a shared map had a timestamp more than an hour in the future.
     DeferredWrite "users" "deferred_write"
-    /// A pushed write to a shared map that had already expired on this node.
+    /// A pushed write to a shared map had already expired on this node.
     ExpiredWrite "users" "expired_write"
-    /// An unpersisted shared map with entries for which a leave or a close found no other holder.
+    /// A non-empty, unpersisted shared map had no other holder when it was closed or the node left.
     LostMap "users" "lost_map"
-    /// A joining node that refused this one in the end.
+    /// A joining node refused this node at the end of the exchange.
     JoinRefused "exchanges" "join_refused"
-    /// A socket that reported an error on reading.
+    /// Reading from a socket failed.
     ReadFailed "sockets" "read_failed"
-    /// A socket that reported an error on accepting a stream.
+    /// Accepting a stream failed.
     AcceptFailed "sockets" "accept_failed"
-    /// A packet from outside the networks that are allowed.
+    /// A packet came from outside the allowed networks.
     NotAllowedPacket "allow_list" "not_allowed_packet"
-    /// A stream from outside the networks that are allowed.
+    /// A stream came from outside the allowed networks.
     NotAllowedStream "allow_list" "not_allowed_stream"
-    /// A peer whose protocol version this node does not understand, or the other way round.
+    /// A peer was refused because its protocol version is incompatible.
     RefusedVersion "exchanges" "refused_version"
-    /// A peer whose address is outside the networks that are allowed.
+    /// A peer was refused because its address is outside the allowed networks.
     RefusedAddress "exchanges" "refused_address"
-    /// A peer whose name belongs to another one.
+    /// A peer was refused because another member has its name.
     RefusedName "exchanges" "refused_name"
-    /// A peer that was refused for another reason.
+    /// A peer was refused for another reason.
     RefusedOther "exchanges" "refused_other"
-    /// A seed beyond those that a source may give.
+    /// A source returned more seeds than the limit.
     TooManySeeds "seeds" "too_many_seeds"
-    /// An address beyond those that one name may have.
+    /// A host name resolved to more addresses than the limit.
     TooManyAddrs "seeds" "too_many_addresses"
 }
 
 impl DropReason {
-    /// The reason as which a refusal by this node is counted.
+    /// Returns the reason under which a refusal by this node is counted.
     pub(crate) fn refused(refusal: &Refusal) -> Self {
         match refusal {
             Refusal::Version => Self::RefusedVersion,
@@ -136,25 +136,26 @@ impl DropReason {
     }
 }
 
-/// Any drop reason by the place of its counter: a peer's bytes, a message that changes nothing, or the node's own limits.
+/// The index of a drop counter. It covers decoding errors, ignored updates, ignored probe messages and
+/// [`DropReason`].
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Reason(pub(super) usize);
 
 impl From<WireError> for Reason {
     fn from(error: WireError) -> Self {
-        Self(place(&WireError::ALL, error))
+        Self(index_of(&WireError::ALL, error))
     }
 }
 
 impl From<UpdateDropReason> for Reason {
     fn from(ignored: UpdateDropReason) -> Self {
-        Self(WIRE + place(&UpdateDropReason::ALL, ignored))
+        Self(WIRE + index_of(&UpdateDropReason::ALL, ignored))
     }
 }
 
 impl From<Unheard> for Reason {
     fn from(unheard: Unheard) -> Self {
-        Self(IGNORED + place(&Unheard::ALL, unheard))
+        Self(IGNORED + index_of(&Unheard::ALL, unheard))
     }
 }
 
@@ -173,7 +174,7 @@ const UNHEARD: usize = IGNORED + Unheard::ALL.len();
 pub(crate) const REASONS: usize = UNHEARD + DropReason::ALL.len();
 
 impl Reason {
-    /// The names of all reasons, each with the queue where it occurs.
+    /// Returns the `reason` and `queue` labels of all reasons, in counter order.
     pub(super) fn queues() -> impl Iterator<Item = (&'static str, &'static str)> {
         let wire = WireError::ALL.iter().map(|error| (error.name(), "wire"));
         let ignored = UpdateDropReason::ALL.iter().map(|ignored| (ignored.name(), "members"));
@@ -183,6 +184,6 @@ impl Reason {
     }
 }
 
-fn place<T: PartialEq>(all: &[T], one: T) -> usize {
+fn index_of<T: PartialEq>(all: &[T], one: T) -> usize {
     all.iter().position(|each| *each == one).unwrap_or(0)
 }

@@ -1,4 +1,5 @@
-//! The export of histograms to the `metrics` facade, which wants each value, while a node only counts values by size.
+//! Exports histograms to the `metrics` facade. The facade expects individual values, but a node keeps only
+//! bucket counts.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -9,20 +10,20 @@ use metrics::{Label, gauge, histogram};
 use super::samples::LabelValue;
 use super::{Histogram, Kind, Metrics, TABLE, facade};
 
-/// The most values of one bucket that are recorded at once. A recorder keeps each until the exporter
-/// reads it, and after a week without a call there are millions: the rest is recorded by the next
-/// calls.
-const MOST: u64 = 100_000;
+/// Maximum number of values recorded per bucket and call. Later calls record the rest. A recorder stores each
+/// value until the exporter reads it, and a week without a call can accumulate millions of values.
+const MAX_VALUES_PER_CALL: u64 = 100_000;
 
-/// Records the metrics of one node in the recorder of the `metrics` facade, with true histograms. Use
-/// one reporter for a node as long as the node runs, since it records only the values that are new
-/// since the last call.
+/// Exports the metrics of one node to the `metrics` facade, with real histograms.
 ///
-/// The count, the sum and the buckets of a histogram are those of the node. The node does not keep the
-/// values themselves, so each is recorded as another value of the same bucket. If an exporter needs the
-/// bounds of the buckets, give it those of [`histograms`](super::histograms); how that is done for
-/// Prometheus's is in
-/// [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md#prometheus).
+/// Use the same reporter for the node's whole lifetime, because each call records only the histogram values
+/// that are new since the previous call.
+///
+/// The count, sum and buckets of each exported histogram match the node's. The node does not store individual
+/// values, so the reporter records substitute values that fall into the same buckets. If an exporter needs
+/// bucket bounds, pass it the result of [`histograms`](super::histograms).
+/// [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md#prometheus)
+/// has an example for Prometheus.
 #[derive(Debug)]
 pub struct Reporter {
     labels: Vec<Label>,
@@ -34,7 +35,7 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// A reporter that gives the metrics these labels besides their own. Nodes of one process need some that tell them apart.
+    /// Creates a reporter that adds `labels` to every metric. Nodes in the same process need distinct labels.
     pub fn new(labels: &[(&str, &str)]) -> Self {
         Self {
             labels: facade::labels(labels),
@@ -44,11 +45,12 @@ impl Reporter {
         }
     }
 
-    /// Sets all metrics in the recorder to these values, as [`Metrics::record`] does. Call it when they are wanted.
+    /// Writes `metrics` to the recorder, like [`Metrics::record`]. Call this before each scrape, or
+    /// periodically if the exporter pushes.
     ///
-    /// The facade cannot remove a series, so the gauges of a shared map that was closed are set to NaN, once. An exporter
-    /// with an idle timeout then drops them. The same applies to the next occurrence of a scheduled job that no longer
-    /// has one.
+    /// The facade cannot remove a series, so the gauges of a closed shared map are set to NaN once. An
+    /// exporter with an idle timeout then drops the gauges. The next-occurrence gauge of a scheduled job is
+    /// likewise set to NaN when no occurrence remains.
     pub fn record(&self, metrics: &Metrics) {
         let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
         metrics.record_in(&self.labels, |name, labels, now| {
@@ -80,7 +82,7 @@ impl Reporter {
     }
 }
 
-/// The part of one histogram that was recorded already.
+/// The part of a histogram that has already been recorded.
 #[derive(Debug, Default)]
 struct Reported {
     counts: Vec<u64>,
@@ -88,14 +90,16 @@ struct Reported {
 }
 
 impl Reported {
-    /// A value for each bucket that has grown, and how often it is to be recorded: together they have
-    /// the count and the sum of all values since the last call. Each value lies at the same relative
-    /// position in its bucket. Where that does not give the sum, the value above the last bound makes
-    /// up for it.
+    /// Returns a substitute value and a repeat count for each bucket that has grown.
+    ///
+    /// Together, the substitutes have the same count and sum as the real values since the last call. All
+    /// substitutes lie at the same relative position in their buckets. If that cannot produce the sum, the
+    /// substitute above the last bound makes up the difference.
     fn new_values(&mut self, now: &Histogram) -> Vec<(f64, usize)> {
         self.counts.resize(now.counts.len(), 0);
         let counts = now.counts.iter().zip(&self.counts);
-        let new: Vec<u64> = counts.map(|(now, reported)| now.saturating_sub(*reported).min(MOST)).collect();
+        let new: Vec<u64> =
+            counts.map(|(now, reported)| now.saturating_sub(*reported).min(MAX_VALUES_PER_CALL)).collect();
         let last = now.bounds.last().copied().unwrap_or_default();
         let lower = std::iter::once(0.0).chain(now.bounds.iter().copied());
         let upper = now.bounds.iter().copied().chain([last]);
@@ -103,8 +107,7 @@ impl Reported {
             lower.zip(upper).zip(&new).map(|((lower, upper), n)| (lower, upper, *n)).collect();
         let total = |of: fn(&(f64, f64, u64)) -> f64| buckets.iter().map(|b| of(b) * b.2 as f64).sum::<f64>();
         let (least, most) = (total(|b| b.0), total(|b| b.1));
-        // Count and sum are read one after the other, while other threads add to them. The next call
-        // corrects the difference.
+        // The count and the sum are not read atomically. The next call corrects any mismatch.
         let sum = now.sum - self.sum;
         let share = if most > least { ((sum - least) / (most - least)).clamp(0.0, 1.0) } else { 0.0 };
         let mut values = Vec::new();
@@ -114,7 +117,7 @@ impl Reported {
             } else {
                 lower + (sum - most).max(0.0) / n as f64
             };
-            // A bound belongs to the bucket below it; below the first one there is none.
+            // Lower bounds are exclusive, except in the first bucket.
             let value = if at == 0 { value } else { value.max(lower.next_up()) };
             self.counts[at] += n;
             self.sum += value * n as f64;
@@ -131,7 +134,7 @@ mod tests {
     use super::*;
     use crate::metrics::histogram::{Buckets, ShortTimes};
 
-    /// Puts values into the buckets that they belong to.
+    /// Returns the number of values in each bucket of `like`.
     fn counted(values: &[(f64, usize)], like: &Histogram) -> Vec<u64> {
         let mut counts = vec![0; like.counts.len()];
         for (value, n) in values {
@@ -145,7 +148,7 @@ mod tests {
     fn reported_values_have_the_buckets_count_and_sum_of_the_histogram() {
         let (buckets, mut reported) = (Buckets::<ShortTimes>::default(), Reported::default());
         let (mut counts, mut sum) = (vec![0; buckets.read().counts.len()], 0.0);
-        // On a bound, within, at nothing, above all.
+        // Values on a bound, inside a bucket, at zero and above the last bound.
         for round in
             [&[100, 100, 250][..], &[], &[0], &[70, 9_000_000, 10_000_000], &[10_000_001, 60_000_000, 3]]
         {
@@ -156,17 +159,18 @@ mod tests {
             counts.iter_mut().zip(counted(&values, &now)).for_each(|(all, new)| *all += new);
             assert_eq!(counts, now.counts, "{values:?}");
             assert!((sum - now.sum).abs() < 1e-9, "{sum} of {} by {values:?}", now.sum);
-            assert_eq!(reported.new_values(&now), [], "nothing twice");
+            assert_eq!(reported.new_values(&now), [], "no value is reported twice");
         }
     }
 
     #[test]
     fn reported_values_beyond_the_limit_come_with_the_next_call() {
         let mut now = Buckets::<ShortTimes>::default().read();
-        (now.counts[3], now.sum) = (2 * MOST + 1, 0.0007 * (2 * MOST + 1) as f64);
+        (now.counts[3], now.sum) =
+            (2 * MAX_VALUES_PER_CALL + 1, 0.0007 * (2 * MAX_VALUES_PER_CALL + 1) as f64);
         let mut reported = Reported::default();
         let times: Vec<usize> =
             (0..4).flat_map(|_| reported.new_values(&now)).map(|(_, times)| times).collect();
-        assert_eq!(times, [MOST as usize, MOST as usize, 1]);
+        assert_eq!(times, [MAX_VALUES_PER_CALL as usize, MAX_VALUES_PER_CALL as usize, 1]);
     }
 }

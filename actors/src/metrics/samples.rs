@@ -1,4 +1,4 @@
-//! The exported form of the metrics: values under the names that dashboards know.
+//! Metrics in their exported form: values with names and labels.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,27 +12,28 @@ use memberlist_protocol::util::text::name;
 /// The kind of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// A number that only grows.
+    /// A value that only increases.
     Counter,
-    /// A number that goes up and down.
+    /// A value that can increase and decrease.
     Gauge,
-    /// The number of values between given bounds.
+    /// A distribution of values over buckets.
     Histogram,
 }
 
-/// The description of one metric.
+/// The descriptor of a metric: its name, kind, unit, label keys and help text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "descriptor")]
 pub struct Described {
-    /// Its name.
+    /// The exported name.
     pub name: &'static str,
-    /// Its kind.
+    /// Whether the metric is a counter, a gauge or a histogram.
     pub kind: Kind,
-    /// `seconds`, `bytes`, or nothing for plain numbers.
+    /// The unit: `seconds`, `bytes`, or an empty string for plain numbers.
     pub unit: &'static str,
-    /// The keys of its labels.
+    /// The label keys.
     pub labels: &'static [&'static str],
-    /// Its meaning, in a few words.
+    /// A short help text.
     pub help: &'static str,
 }
 
@@ -48,7 +49,8 @@ impl Described {
     }
 }
 
-/// The names of the histograms, each with the upper bounds of its buckets, for exporters that need them in advance.
+/// Returns the upper bucket bounds of each histogram, by metric name. Some exporters need the bounds in
+/// advance.
 #[must_use]
 pub fn histograms() -> BTreeMap<&'static str, Vec<f64>> {
     let samples = Counters::default().read().samples().into_iter();
@@ -70,19 +72,19 @@ pub enum Value {
     Histogram(Histogram),
 }
 
-/// One value under its name and labels.
+/// A single value, with its metric name and labels.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Sample {
-    /// A name of the [`TABLE`](super::TABLE).
+    /// The metric's name, as listed in [`TABLE`](super::TABLE).
     pub name: &'static str,
-    /// Keys and values. A value that comes from others is escaped and cut.
+    /// The labels, as key-value pairs. Values that come from peers are escaped and truncated.
     pub labels: Vec<(&'static str, Cow<'static, str>)>,
     /// The value.
     pub value: Value,
 }
 
-/// A value that is exported under the metrics of its row, with the values of their labels.
+/// A value that can be exported as samples of the metrics in one table row.
 pub(super) trait ToSamples {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>);
 }
@@ -105,21 +107,21 @@ impl ToSamples for u64 {
     }
 }
 
-/// A duration is a gauge in seconds.
+/// Exports a duration as a gauge, in seconds.
 impl ToSamples for Duration {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         Value::Gauge(self.as_secs_f64()).export(row, labels, samples);
     }
 }
 
-/// A time is a number of seconds since 1970.
+/// Exports a time as a Unix timestamp, in seconds.
 impl ToSamples for SystemTime {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         self.duration_since(Self::UNIX_EPOCH).ok().export(row, labels, samples);
     }
 }
 
-/// `None` has no sample.
+/// `None` produces no sample.
 impl<T: ToSamples> ToSamples for Option<T> {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         if let Some(value) = self {
@@ -134,7 +136,7 @@ impl ToSamples for Histogram {
     }
 }
 
-/// Several numbers, each under a metric of its own.
+/// Exports each element as the metric at the same position in the row.
 impl<const N: usize> ToSamples for [u64; N] {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         row.chunks(1).zip(self).for_each(|(metric, value)| value.export(metric, labels, samples));
@@ -172,7 +174,7 @@ impl<K: LabelValue, V: ToSamples> ToSamples for Vec<(K, V)> {
     }
 }
 
-/// Two values, one after the other.
+/// Exports both values in order.
 impl<A: ToSamples, B: ToSamples> ToSamples for (A, B) {
     fn export(&self, row: &[Described], labels: &[Cow<'static, str>], samples: &mut Vec<Sample>) {
         self.0.export(row, labels, samples);
@@ -197,7 +199,7 @@ impl LabelValue for &'static str {
     }
 }
 
-/// Escaped and cut, because names come from others.
+/// Names are escaped and truncated, because they come from peers.
 impl LabelValue for Name {
     fn text(&self) -> Cow<'static, str> {
         name(self).to_string().into()

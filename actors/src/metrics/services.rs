@@ -8,36 +8,37 @@ use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
 
-/// The number of names with metrics of their own. Further names share one entry.
+/// Maximum number of names with separate metrics. Further names share one entry.
 const MAX_NAMES: usize = 256;
 
-/// The metrics of the keyed actors of one name on one node.
+/// The metrics of the keyed actors that one node hosts under one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyedMetrics {
     /// The slots that this node owns, by state: `open` or `waiting`.
     pub slots: BTreeMap<&'static str, u64>,
-    /// The keys that have an actor, or requests that wait for one.
+    /// The number of keys that have an actor or pending requests.
     pub keys: u64,
-    /// The requests that wait or are being handled.
+    /// The number of requests that are queued or being handled.
     pub requests: u64,
-    /// The actor states that a crash of this node would lose.
+    /// The number of actor states that would be lost if this node crashed.
     pub states: u64,
-    /// Starts, moves, panics and other events, by kind.
+    /// The number of starts, moves, panics and other events, by kind.
     pub events: BTreeMap<&'static str, u64>,
-    /// The actor states that were lost, by reason.
+    /// The number of lost actor states, by reason.
     pub lost_states: BTreeMap<&'static str, u64>,
-    /// The states that this node handed over, and that the successor could not read. The successor counts them as lost.
+    /// The number of states that this node handed off but the new owner could not read. The new owner counts
+    /// these states as lost.
     pub refused_states: u64,
 }
 
-/// The metrics of the job of one name on one node.
+/// The metrics of one job on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobMetrics {
-    /// 1 while the job runs on this node.
+    /// 1 while the job runs on this node, otherwise 0.
     pub running: u64,
-    /// The runs, by event: `started`, `finished`, `interrupted` or `panicked`.
+    /// The number of runs, by event: `started`, `finished`, `interrupted` or `panicked`.
     pub events: BTreeMap<&'static str, u64>,
 }
 
@@ -48,17 +49,19 @@ pub struct JobMetrics {
 pub struct ScheduleMetrics {
     /// When the last successful run ended, on any replica.
     pub last_success: Option<SystemTime>,
-    /// The duration of that run.
+    /// The duration of the last successful run.
     pub last_duration: Duration,
     /// The next occurrence that has not been started or skipped.
     pub next_occurrence: Option<SystemTime>,
-    /// The time at which the job is overdue, unless a run succeeds first.
+    /// The time at which the job becomes overdue, unless a run succeeds first.
     pub overdue_at: Option<SystemTime>,
-    /// For how long the job has been overdue. It is zero while the job is on time.
+    /// How long the job has been overdue. Zero while the job is on time.
     pub overdue: Duration,
-    /// The failed runs, by reason: `error`, `panic`, or `lost` if a run was cut off without a result, as in a crash.
+    /// The number of failed runs, by reason: `error`, `panic` or `lost`. A run is `lost` if it ended without
+    /// a result, as in a crash.
     pub failures: BTreeMap<&'static str, u64>,
-    /// The occurrences that will never have a complete run, by reason: `downtime`, `overrun` or `failures`.
+    /// The number of occurrences that will never have a complete run, by reason: `downtime`, `overrun` or
+    /// `failures`.
     pub skipped: BTreeMap<&'static str, u64>,
     /// True while the job's record is more than an hour ahead of this node's clock.
     pub is_record_ahead: bool,
@@ -68,7 +71,6 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Metrics by name.
 #[derive(Debug, Default)]
 pub(crate) struct ByName<T>(Mutex<BTreeMap<Name, Arc<Mutex<T>>>>);
 
@@ -96,7 +98,7 @@ impl ByName<ScheduleMetrics> {
 }
 
 impl ByName<KeyedMetrics> {
-    /// Returns the number of states that were lost so far, and the number that this node still holds.
+    /// Returns the number of states lost so far, and the number of states that this node still holds.
     pub(crate) fn lost_and_held_states(&self) -> (u64, u64) {
         self.read().values().fold((0, 0), |(lost, held), keyed| {
             (lost + keyed.refused_states + keyed.lost_states.values().sum::<u64>(), held + keyed.states)
@@ -104,7 +106,7 @@ impl ByName<KeyedMetrics> {
     }
 }
 
-/// Selects one part of the metrics of each name, for its export.
+/// Applies `select` to the metrics of each name, for export.
 pub(super) fn part<'m, T, V>(all: &'m BTreeMap<Name, T>, select: impl Fn(&'m T) -> V) -> Vec<(Name, V)> {
     all.iter().map(|(name, metrics)| (name.clone(), select(metrics))).collect()
 }

@@ -1,6 +1,7 @@
-//! The table of metrics: one row makes a counter, its field in [`Metrics`], its name in [`TABLE`] and its sample.
+//! The table of metrics. Each row defines a counter, a field of [`Metrics`], an entry of [`TABLE`] and a
+//! sample.
 //!
-//! To add a metric, write its row here and one in `docs/metrics.md`, and count with `core.counters`.
+//! To add a metric, add a row here and in `docs/metrics.md`, and update the counter through `core.counters`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -18,7 +19,7 @@ use super::samples::{Described, Kind, Sample, ToSamples};
 use super::services::{ByName, JobMetrics, KeyedMetrics, ScheduleMetrics, part};
 use super::{ACTORS, Histogram, InboxMetrics, LabelledCounters, LaneMetrics, MapMetrics, Reason};
 
-/// The type of a counter: a plain number unless its row says otherwise.
+/// Expands to the storage type of a counter: `AtomicU64`, unless the row specifies a type.
 macro_rules! store {
     () => {
         AtomicU64
@@ -38,14 +39,15 @@ impl Read for AtomicU64 {
     }
 }
 
-/// Makes [`Counters`], [`Metrics`], [`TABLE`] and [`Metrics::samples`] of rows. A row is
+/// Defines [`Counters`], [`Metrics`], [`TABLE`] and [`Metrics::samples`] from rows of this form:
 ///
 /// ```text
 /// /// The documentation of the field.
 /// field of Metrics: type = field of Counters: type { kind "exported name" "unit" ["labels"] "help" }
 /// ```
 ///
-/// A field without a counter is set by [`Counters::read`] or its caller. A row without a field exports an expression.
+/// A field without a counter is set by [`Counters::read`] or its caller. A row without a field exports an
+/// expression.
 macro_rules! metrics_table {
     (
         counters { $($counters:tt)* }
@@ -64,26 +66,28 @@ macro_rules! metrics_table {
         }
 
         impl Counters {
-            /// The values of the counters that the table names.
+            /// Returns the values of the counters that are defined in the table.
             pub(super) fn read_table(&self) -> Metrics {
                 Metrics { $($($( $field: self.$counter.read(), )?)?)* ..Metrics::default() }
             }
         }
 
-        /// The counters of a node since its start, and its current values such as lengths of queues.
-        /// Times are in seconds.
+        /// A snapshot of a node's metrics: counters since startup, and gauges such as queue lengths.
+        /// Histograms of durations are in seconds.
         ///
-        /// [`Metrics::samples`] is the same under the names that dashboards know, which are HashiCorp memberlist's
-        /// where there is a counterpart. The exact meaning of each metric is in
-        /// [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md).
+        /// [`Metrics::samples`] returns the same values under their exported names, which match HashiCorp's
+        /// memberlist where it has an equivalent metric.
+        /// [docs/metrics.md](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/metrics.md)
+        /// defines each metric.
         #[derive(Clone, Debug, Default)]
         #[non_exhaustive]
         pub struct Metrics {
             $($( $(#[$doc])+ pub $field: $type, )?)*
-            /// The keyed actors that this node hosts or has hosted, by name. The lease of a numbered job appears under
-            /// `job/NAME`. Beyond 256 names, further ones share one entry.
+            /// The keyed actors that this node hosts or has hosted, by name. The lease of a fenced
+            /// (`numbered`) job appears under `job/NAME`. After the first 256 names, further names share one
+            /// entry.
             pub keyed: BTreeMap<Name, KeyedMetrics>,
-            /// The jobs for which this node stands by or has stood by, by name.
+            /// The jobs for which this node is or was a candidate, by name.
             pub jobs: BTreeMap<Name, JobMetrics>,
             /// The jobs that this node schedules or has scheduled, by name.
             pub schedules: BTreeMap<Name, ScheduleMetrics>,
@@ -91,12 +95,12 @@ macro_rules! metrics_table {
             pub maps: BTreeMap<Name, MapMetrics>,
         }
 
-        /// All metrics: first those that HashiCorp's memberlist has too, then the others.
+        /// The descriptors of all metrics. Metrics that also exist in HashiCorp's memberlist come first.
         pub const TABLE: &[Described] =
             &[$($( Described::new($name, Kind::$kind, $unit, &$labels, $help), )*)*];
 
         impl Metrics {
-            /// Each value under its name of the [`TABLE`], in that order.
+            /// Returns all values with their exported names and labels, in the order of [`TABLE`].
             #[must_use]
             pub fn samples(&self) -> Vec<Sample> {
                 let $metrics = self;
@@ -132,268 +136,271 @@ metrics_table! {
     }
     |metrics|
 
-    /// Alive messages that were accepted: members that are new, back or changed, and this node's
+    /// Accepted alive messages about members that joined, returned or changed. Includes this node's
     /// refutations of alive messages about itself.
     alive_messages: u64 = msg_alive { Counter "memberlist_msg_alive" "" [] "alive messages accepted" }
-    /// Suspicions that began.
-    suspect_messages: u64 = msg_suspect { Counter "memberlist_msg_suspect" "" [] "suspicions begun" }
-    /// Members that were found dead, or left, this node included.
-    dead_messages: u64 = msg_dead { Counter "memberlist_msg_dead" "" [] "members found dead or gone" }
-    /// Probes that took longer because local health was doubtful.
+    /// Suspicions started.
+    suspect_messages: u64 = msg_suspect { Counter "memberlist_msg_suspect" "" [] "suspicions started" }
+    /// Members that were declared dead or left, including this node.
+    dead_messages: u64 = msg_dead { Counter "memberlist_msg_dead" "" [] "members that were declared dead or left" }
+    /// Probes that used a longer interval because local health was degraded.
     degraded_probes: u64 = degraded_probes {
-        Counter "memberlist_degraded_probe" "" [] "probes lengthened for doubtful local health"
+        Counter "memberlist_degraded_probe" "" [] "probes extended because of degraded local health"
     }
-    /// Suspicions that ran out with fewer confirmations than hoped for.
+    /// Suspicions that timed out with fewer confirmations than expected.
     degraded_timeouts: u64 = degraded_timeouts {
-        Counter "memberlist_degraded_timeout" "" [] "suspicions run out with too few confirmations"
+        Counter "memberlist_degraded_timeout" "" [] "suspicions that timed out with too few confirmations"
     }
-    /// Duration of a probe round, until an answer or the end of the wait for one.
+    /// Duration of a probe round, until an ack arrives or the probe times out.
     probe_time: Histogram = probe: Buckets<ShortTimes> {
         Histogram "memberlist_probeNode" "seconds" [] "duration of a probe round"
     }
-    /// Time to pack one round of gossip and to pass it to the network.
+    /// Time taken to pack one round of gossip and hand it to the network.
     gossip_time: Histogram = gossip: Buckets<ShortTimes> {
         Histogram "memberlist_gossip" "seconds" [] "duration of a gossip tick"
     }
-    /// Duration of a push/pull that this node began, until the peer's state was merged.
+    /// Duration of an outgoing push/pull, until the peer's state is merged.
     push_pull_time: Histogram = push_pull: Buckets<ShortTimes> {
-        Histogram "memberlist_pushPullNode" "seconds" [] "duration of an exchange of states"
+        Histogram "memberlist_pushPullNode" "seconds" [] "duration of an outgoing push/pull"
     }
-    /// Streams opened by others.
+    /// Inbound streams accepted.
     streams_accepted: u64 = streams_accepted { Counter "memberlist_tcp_accept" "" [] "streams accepted" }
-    /// Streams opened to others for a push/pull.
+    /// Outbound streams dialled for a push/pull.
     states_dialled: u64 = states_dialled {
-        Counter "memberlist_tcp_connect" "" [] "streams dialled for an exchange of states"
+        Counter "memberlist_tcp_connect" "" [] "streams dialled for a push/pull"
     }
     /// Bytes sent on streams.
     stream_bytes_sent: u64 = stream_bytes_sent {
         Counter "memberlist_tcp_sent" "bytes" [] "bytes sent on streams"
     }
-    /// Bytes of datagrams sent.
-    bytes_sent: u64 = bytes_sent { Counter "memberlist_udp_sent" "bytes" [] "bytes of datagrams sent" }
-    /// Bytes of datagrams received.
+    /// Bytes sent in datagrams.
+    bytes_sent: u64 = bytes_sent { Counter "memberlist_udp_sent" "bytes" [] "bytes sent in datagrams" }
+    /// Bytes received in datagrams.
     bytes_received: u64 = bytes_received {
-        Counter "memberlist_udp_received" "bytes" [] "bytes of datagrams received"
+        Counter "memberlist_udp_received" "bytes" [] "bytes received in datagrams"
     }
-    /// Bytes of this node's full state when it was last sent to a peer.
-    state_size: u64 = size_local { Gauge "memberlist_size_local" "bytes" [] "size of the own full state" }
-    /// Bytes of the full states that peers have sent.
+    /// Size of this node's full state when it was last sent to a peer, in bytes.
+    state_size: u64 = size_local { Gauge "memberlist_size_local" "bytes" [] "size of this node's full state" }
+    /// Sizes of the full states received from peers, in bytes.
     remote_state_size: Histogram = size_remote: Buckets<ByteSizes> {
         Histogram "memberlist_size_remote" "bytes" [] "size of peers' full states"
     }
-    /// Members by state: `alive`, `suspect`, `dead`, `left`.
+    /// The number of members in each state: `alive`, `suspect`, `dead` and `left`.
     members: BTreeMap<&'static str, u64> {
         Gauge "memberlist_node_instances" "" ["node_state"] "members by state"
     }
-    /// Members by name, in states that an operator should know of: 1 while they are in the state, 0 afterwards.
+    /// Members in noteworthy states, by state and name. The value is 1 while the member is in the state, and
+    /// 0 afterwards.
     member_states: BTreeMap<&'static str, BTreeMap<Name, u64>> {
-        Gauge "memberlist_member_state" "" ["state", "member"] "1 while a member is in a state"
+        Gauge "memberlist_member_state" "" ["state", "member"] "1 while the member is in the given state"
     }
-    /// Membership updates and users' broadcasts that wait to be gossiped.
-    broadcasts_queued: u64 = broadcasts_queued { Gauge "memberlist_queue_broadcasts" "" [] "broadcasts that wait to be gossiped" }
-    /// Membership updates that wait to be gossiped.
+    /// Membership updates and application broadcasts queued for gossip.
+    broadcasts_queued: u64 = broadcasts_queued { Gauge "memberlist_queue_broadcasts" "" [] "broadcasts queued for gossip" }
+    /// Membership updates queued for gossip.
     news_queued: u64 = news_queued {}
-    /// Local health: 0 is good.
-    health_score: u64 = health { Gauge "memberlist_health_score" "" [] "local health, 0 is good" }
-    /// Members that are [unreachable](crate::View::is_unreachable). They are suspects, too.
-    unreachable: u64 { Gauge "memberlist_unreachable" "" [] "members whose hosts are silent" }
+    /// The local health score. 0 is healthy, and higher is worse.
+    health_score: u64 = health { Gauge "memberlist_health_score" "" [] "local health score (0 is healthy)" }
+    /// Members that are [unreachable](crate::View::is_unreachable). They also count as suspect.
+    unreachable: u64 { Gauge "memberlist_unreachable" "" [] "members whose hosts are unreachable" }
     /// Bytes received on streams.
     stream_bytes_received: u64 = stream_bytes_received {
         Counter "memberlist_tcp_received" "bytes" [] "bytes received on streams"
     }
-    /// Streams opened to others.
+    /// Outbound streams dialled, for any purpose.
     streams_dialled: u64 = streams_dialled {
         Counter "memberlist_streams_dialled" "" [] "streams dialled for any purpose"
     }
-    /// Connections of links that have come up.
-    links_up: u64 = links_up { Counter "memberlist_links_up" "" [] "connections of links that have come up" }
-    /// Connections of links that peers have opened to this node, and that are open now.
+    /// Link connections established.
+    links_up: u64 = links_up { Counter "memberlist_links_up" "" [] "link connections established" }
+    /// Inbound link connections that are currently open.
     links_open: u64 = links_open {
-        Gauge "memberlist_links_open" "" [] "connections of links that peers have opened"
+        Gauge "memberlist_links_open" "" [] "open inbound link connections"
     }
-    /// Connections of links that have ended.
+    /// Link connections closed.
     links_down: u64 = links_down {
-        Counter "memberlist_links_down" "" [] "connections of links that have ended"
+        Counter "memberlist_links_down" "" [] "link connections closed"
     }
-    /// Peers that this node has a link to.
+    /// Peers to which this node has a link.
     links: u64 { Gauge "memberlist_links" "" [] "peers with a link" }
-    /// Bytes of users' messages that wait to be sent to peers, without broadcasts.
+    /// Bytes of application messages queued for peers, excluding broadcasts.
     links_queued_bytes: u64 {
-        Gauge "memberlist_links_queued_bytes" "bytes" [] "bytes of users that wait for peers"
+        Gauge "memberlist_links_queued_bytes" "bytes" [] "bytes of application messages queued for peers"
     }
-    /// Messages over links, by lane: `urgent`, `ordered`, `bulk`.
+    /// Counters of messages over links, by lane: `urgent`, `ordered` and `bulk`.
     lanes: BTreeMap<&'static str, LaneMetrics> {
-        Counter "memberlist_lane_queued" "" ["lane"] "messages taken to be sent over links"
-        Counter "memberlist_lane_queued_bytes" "bytes" ["lane"] "their bytes"
-        Counter "memberlist_lane_delivered" "" ["lane"] "messages over links that peers have taken"
-        Counter "memberlist_lane_undelivered" "" ["lane"] "messages over links that may not have got through"
-        Counter "memberlist_lane_received" "" ["lane"] "messages that have come over links"
-        Counter "memberlist_lane_received_bytes" "bytes" ["lane"] "their bytes"
-        Counter "memberlist_lane_refused" "" ["lane"] "messages over links that no handler has taken"
+        Counter "memberlist_lane_queued" "" ["lane"] "messages queued on links"
+        Counter "memberlist_lane_queued_bytes" "bytes" ["lane"] "bytes queued on links"
+        Counter "memberlist_lane_delivered" "" ["lane"] "messages delivered over links"
+        Counter "memberlist_lane_undelivered" "" ["lane"] "messages on links that failed or whose outcome is unknown"
+        Counter "memberlist_lane_received" "" ["lane"] "messages received over links"
+        Counter "memberlist_lane_received_bytes" "bytes" ["lane"] "bytes received over links"
+        Counter "memberlist_lane_refused" "" ["lane"] "messages received over links that no handler accepted"
     }
-    /// Streams that are open, either way.
-    streams_open: u64 = streams_open { Gauge "memberlist_streams_open" "" [] "streams open" }
+    /// Inbound and outbound streams that are currently open.
+    streams_open: u64 = streams_open { Gauge "memberlist_streams_open" "" [] "open streams" }
     /// Datagrams sent.
     packets_sent: u64 = packets_sent { Counter "memberlist_packets_sent" "" [] "datagrams sent" }
-    /// Datagrams received, bad ones too.
+    /// Datagrams received, including invalid datagrams.
     packets_received: u64 = packets_received {
         Counter "memberlist_packets_received" "" [] "datagrams received"
     }
-    /// Commands about keys, labels and encryption that other nodes have sent.
+    /// Key, label and encryption commands received from peers.
     orders: u64 = orders {
-        Counter "memberlist_orders" "" [] "orders about keys, labels and seals that other nodes gave"
+        Counter "memberlist_orders" "" [] "key, label and encryption commands received from peers"
     }
-    /// Newcomers with an older key or label to which this node has sent the present one.
+    /// Joining nodes that had an older key or label, and received the current key or label from this node.
     handed_over: u64 = handed_over {
-        Counter "memberlist_handed_over" "" [] "newcomers under an older key or label that were told of the present one"
+        Counter "memberlist_handed_over" "" [] "joining nodes whose older key or label this node updated"
     }
-    /// Unencrypted packets that this node has accepted although it has a key. When this does not grow
-    /// any more, no node sends such packets, and
-    /// [`Config::gossip_verify_incoming`](crate::Config::gossip_verify_incoming) can be switched on.
+    /// Unencrypted packets that this node accepted although it has a key. Once this counter stops increasing,
+    /// all peers encrypt, and you can enable
+    /// [`Config::gossip_verify_incoming`](crate::Config::gossip_verify_incoming).
     packets_unsealed: u64 = packets_unsealed {
-        Counter "memberlist_packets_unsealed" "" [] "datagrams taken in though a key is there and they are not sealed"
+        Counter "memberlist_packets_unsealed" "" [] "unencrypted datagrams accepted although a key is configured"
     }
-    /// Unencrypted streams that this node has accepted although it has a key.
+    /// Unencrypted streams that this node accepted although it has a key.
     streams_unsealed: u64 = streams_unsealed {
-        Counter "memberlist_streams_unsealed" "" [] "streams served though a key is there and they are not sealed"
+        Counter "memberlist_streams_unsealed" "" [] "unencrypted streams accepted although a key is configured"
     }
-    /// Broadcasts of other nodes that this one has relayed to some of the members.
+    /// Broadcasts from peers that this node relayed to other members.
     broadcasts_relayed: u64 = broadcasts_relayed {
-        Counter "memberlist_broadcasts_relayed" "" [] "broadcasts of others that this node handed on"
+        Counter "memberlist_broadcasts_relayed" "" [] "broadcasts relayed for peers"
     }
-    /// Broadcasts that went by gossip because there were too many to relay them.
+    /// Broadcasts that fell back to gossip because the relay rate limit was reached.
     broadcasts_held_back: u64 = broadcasts_held_back {
-        Counter "memberlist_broadcasts_held_back" "" [] "broadcasts that were too many to be relayed"
+        Counter "memberlist_broadcasts_held_back" "" [] "broadcasts gossiped because the relay rate limit was reached"
     }
-    /// Messages in datagrams sent, by kind, without the gossip in the same datagrams.
+    /// Messages sent in datagrams, by kind. Piggybacked gossip is not counted.
     messages_sent: BTreeMap<&'static str, u64> {
-        Counter "memberlist_messages_sent" "" ["kind"] "messages sent at the head of datagrams"
+        Counter "memberlist_messages_sent" "" ["kind"] "messages sent in datagrams, excluding piggybacked gossip"
     }
-    /// Messages in datagrams received, by kind.
+    /// Messages received in datagrams, by kind.
     messages_received: BTreeMap<&'static str, u64> {
         Counter "memberlist_messages_received" "" ["kind"] "messages received in datagrams"
     }
-    /// Suspicions that this node raised itself, by evidence.
+    /// Suspicions raised by this node, by evidence.
     suspicions_own: BTreeMap<&'static str, u64> {}
-    /// Suspicions that others raised, by evidence.
+    /// Suspicions raised by peers, by evidence.
     suspicions_heard: BTreeMap<&'static str, u64> {}
     { Counter "memberlist_suspicions" "" ["accuser", "evidence"] "suspicions by evidence" }
         = vec![("self", &metrics.suspicions_own), ("others", &metrics.suspicions_heard)];
-    /// Suspicions by the name of the first accuser, this node included; at most 32 names.
+    /// Suspicions by the name of the node that first raised them, which may be this node. Holds at most 32
+    /// names.
     accusers: BTreeMap<Name, u64> {}
-    /// Suspicions by accusers that have no place in `accusers`, or are no members.
+    /// Suspicions raised by non-members, or by nodes that do not fit into `accusers`.
     other_accusers: u64 {}
-    { Counter "memberlist_accusations" "" ["accuser"] "suspicions by the accuser's name" }
+    { Counter "memberlist_accusations" "" ["accuser"] "suspicions by the node that first raised them" }
         = (&metrics.accusers, vec![(OTHER, metrics.other_accusers)]);
-    /// Accusations against this node that it has refuted.
+    /// Times this node refuted a report that it was suspect or dead.
     refutations: u64 = refutations {}
-    /// Suspicions that other members refuted.
+    /// Suspicions that peers refuted.
     refuted_by_others: u64 = refuted_by_others {}
     { Counter "memberlist_refutations" "" ["by"] "suspicions refuted" }
         = vec![("self", metrics.refutations), ("others", metrics.refuted_by_others)];
-    /// Members that answered over a stream when no datagram came through.
+    /// Probes that a member answered over a stream because no datagram got through.
     udp_lost: u64 = udp_lost {
-        Counter "memberlist_udp_lost" "" [] "members that answered over a stream only"
+        Counter "memberlist_udp_lost" "" [] "probes answered only over a stream"
     }
-    /// Time from a direct ping to its answer.
+    /// Round-trip time of direct pings.
     probe_rtt: Histogram = probe_rtt: Buckets<ShortTimes> {
-        Histogram "memberlist_probe_rtt_seconds" "seconds" [] "time from a direct ping to its answer"
+        Histogram "memberlist_probe_rtt_seconds" "seconds" [] "round-trip time of a direct ping"
     }
     { Histogram "memberlist_probe_seconds" "seconds" [] "duration of a probe round" } = metrics.probe_time;
-    { Histogram "memberlist_push_pull_seconds" "seconds" [] "duration of an exchange of states" }
+    { Histogram "memberlist_push_pull_seconds" "seconds" [] "duration of an outgoing push/pull" }
         = metrics.push_pull_time;
     /// Time from the start of this node's failed probe until the member was declared dead.
     detection_time: Histogram = detection: Buckets<LongTimes> {
-        Histogram "memberlist_detection_seconds" "seconds" [] "time from the failed probe to the verdict"
+        Histogram "memberlist_detection_seconds" "seconds" [] "time from a failed probe until the member is declared dead"
     }
-    /// Time from the start of a suspicion here to its end, by how it ended: `refuted`, `dead`, `left`.
+    /// Duration of suspicions on this node, by outcome: `refuted`, `dead` or `left`.
     suspicion_time: BTreeMap<&'static str, Histogram> {
         Histogram "memberlist_suspicion_seconds" "seconds" ["outcome"] "duration of a suspicion"
     }
-    /// Time from queueing until this node had sent it as often as it should: `news` of members, and `user`
-    /// broadcasts.
+    /// Time from queueing a broadcast until this node's last transmission of it, by kind: `news` for
+    /// membership updates, and `user` for application broadcasts.
     spread_time: BTreeMap<&'static str, Histogram> {
-        Histogram "memberlist_spread_seconds" "seconds" ["kind"] "time from queueing to the last transmission"
+        Histogram "memberlist_spread_seconds" "seconds" ["kind"] "time from queueing a broadcast to its last transmission"
     }
     /// Packets, messages, streams and events that were dropped, by reason.
     dropped: BTreeMap<&'static str, u64> {}
-    { Counter "memberlist_dropped" "" ["queue", "reason"] "what was dropped" }
+    { Counter "memberlist_dropped" "" ["queue", "reason"] "dropped packets, messages, streams and events" }
         = Reason::queues()
             .map(|(reason, queue)| (queue, vec![(reason, metrics.dropped.get(reason).copied().unwrap_or(0))]))
             .collect::<Vec<_>>();
-    /// The counters of the inbox of each actor.
+    /// Inbox counters, by actor.
     inboxes: BTreeMap<&'static str, InboxMetrics> {
-        Counter "memberlist_inbox_offered" "" ["actor"] "messages put into an inbox"
+        Counter "memberlist_inbox_offered" "" ["actor"] "messages added to an inbox"
         Counter "memberlist_inbox_taken" "" ["actor"] "messages taken from an inbox"
-        Counter "memberlist_inbox_dropped" "" ["actor"] "news that made room for newer"
-        Counter "memberlist_inbox_coalesced" "" ["actor"] "accusations that gave way to a higher one"
-        Counter "memberlist_inbox_refused" "" ["actor"] "commands refused for want of room"
-        Gauge "memberlist_inbox_waiting" "" ["actor"] "messages that wait in an inbox"
+        Counter "memberlist_inbox_dropped" "" ["actor"] "membership updates evicted from a full inbox"
+        Counter "memberlist_inbox_coalesced" "" ["actor"] "suspicions of this node superseded by a higher incarnation"
+        Counter "memberlist_inbox_refused" "" ["actor"] "commands refused because an inbox was full"
+        Gauge "memberlist_inbox_waiting" "" ["actor"] "messages waiting in an inbox"
     }
-    /// Restarts, by actor.
+    /// Restarts after panics, by actor.
     restarts: BTreeMap<&'static str, u64> {
         Counter "memberlist_restarts" "" ["actor"] "restarts after panics"
     }
-    /// Times that a source of seeds was asked.
+    /// Queries of seed sources.
     discoveries: u64 = discoveries {
-        Counter "memberlist_discoveries" "" [] "times that a source of seeds was asked"
+        Counter "memberlist_discoveries" "" [] "queries of seed sources"
     }
-    /// Times that a source of seeds failed, panicked or did not answer in time.
+    /// Queries of seed sources that failed, panicked or timed out.
     discoveries_failed: u64 = discoveries_failed {
-        Counter "memberlist_discoveries_failed" "" [] "times that a source of seeds gave no answer"
+        Counter "memberlist_discoveries_failed" "" [] "queries of seed sources that failed, panicked or timed out"
     }
-    /// Attempts to reach a dead member, or a seed at whose address no member is present.
+    /// Attempts to reach a dead member, or a seed that is not a member.
     heal_attempts: u64 = heal_attempts {
-        Counter "memberlist_heal_attempts" "" [] "attempts to reach somebody who is missing"
+        Counter "memberlist_heal_attempts" "" [] "attempts to reach a dead member or a missing seed"
     }
-    /// Attempts to reach a missing member or seed that ended with a push/pull.
-    heals: u64 = heals { Counter "memberlist_heals" "" [] "attempts that ended with an exchange of states" }
-    /// Push/pulls with a member whose view differed from this node's long after the last change.
+    /// Attempts to reach a dead member or a missing seed that resulted in a push/pull.
+    heals: u64 = heals { Counter "memberlist_heals" "" [] "heal attempts that resulted in a push/pull" }
+    /// Push/pulls started because a member's view still differed from this node's long after the last change.
     settlings: u64 = settlings {
-        Counter "memberlist_settlings" "" [] "exchanges of states with members whose view differed"
+        Counter "memberlist_settlings" "" [] "push/pulls started because a member's view differed"
     }
-    /// Members that were put on probation, because they flap.
+    /// Times that a flapping member was put on probation (flap damping).
     probations: u64 = probations {
-        Counter "memberlist_probations" "" [] "members that were put on probation, because they flap"
+        Counter "memberlist_probations" "" [] "flapping members put on probation"
     }
-    /// Times that the rejoin file was written.
+    /// Successful writes of the rejoin file.
     rejoin_saves: u64 = rejoin_saves {
-        Counter "memberlist_rejoin_saves" "" [] "times that the rejoin file was written"
+        Counter "memberlist_rejoin_saves" "" [] "successful writes of the rejoin file"
     }
     /// Times that the rejoin file could not be read, used or written.
     rejoin_failures: u64 = rejoin_failures {
-        Counter "memberlist_rejoin_failures" "" [] "times that the rejoin file was of no use"
+        Counter "memberlist_rejoin_failures" "" [] "failures to read, use or write the rejoin file"
     }
-    /// 1 while the rejoin file cannot be written.
+    /// 1 while the rejoin file cannot be written, otherwise 0.
     rejoin_failing: u64 = rejoin_failing {
         Gauge "memberlist_rejoin_failing" "" [] "1 while the rejoin file cannot be written"
     }
-    /// Users' messages that were sent over a stream and delivered.
+    /// Application messages delivered over a stream.
     user_messages_sent: u64 = user_messages_sent {
-        Counter "memberlist_user_messages_sent" "" [] "users' messages over streams that were taken"
+        Counter "memberlist_user_messages_sent" "" [] "application messages delivered over a stream"
     }
-    /// Messages of users to single nodes that wait to be sent.
+    /// Application messages to individual peers that are waiting to be sent.
     user_messages_waiting: u64 {
-        Gauge "memberlist_user_messages_waiting" "" [] "users' messages to single nodes that wait"
+        Gauge "memberlist_user_messages_waiting" "" [] "application messages to individual peers waiting to be sent"
     }
-    /// Handlers of the node's own that hung.
-    stalls: u64 = stalls { Counter "memberlist_stalls" "" [] "handlers of the node that hung" }
-    /// When the node's own certificate runs out; `None` without TLS, and with [`Tls::with_configs`](crate::Tls::with_configs).
+    /// Times that one of the node's internal handlers stalled.
+    stalls: u64 = stalls { Counter "memberlist_stalls" "" [] "stalls of the node's internal handlers" }
+    /// When this node's certificate expires. `None` without TLS, or with
+    /// [`Tls::with_configs`](crate::Tls::with_configs).
     certificate_expiry: Option<SystemTime> {
         Gauge "memberlist_certificate_expiry_timestamp_seconds" "seconds" []
-            "time at which the own certificate runs out, since 1970"
+            "Unix time at which this node's certificate expires"
     }
-    /// Lines of the log that were only counted, because their kind had been logged shortly before.
+    /// Log lines that were suppressed because a line of the same kind had been logged shortly before.
     log_lines_left_out: u64 {
-        Counter "memberlist_log_lines_left_out" "" [] "lines of the log that were only counted"
+        Counter "memberlist_log_lines_left_out" "" [] "log lines suppressed by rate limiting"
     }
     { Gauge "memberlist_keyed_slots" "" ["name", "state"] "slots of keyed actors that this node owns" }
     = part(&metrics.keyed, |keyed| &keyed.slots);
     {
-        Gauge "memberlist_keyed_keys" "" ["name"] "keys with an actor or with waiting requests"
-        Gauge "memberlist_keyed_requests" "" ["name"] "requests to keyed actors that wait or are being handled"
+        Gauge "memberlist_keyed_keys" "" ["name"] "keys with an actor or pending requests"
+        Gauge "memberlist_keyed_requests" "" ["name"] "requests to keyed actors that are queued or being handled"
         Gauge "memberlist_keyed_states" "" ["name"] "states of keyed actors that a crash would lose"
-        Counter "memberlist_keyed_refused_states" "" ["name"] "states that a successor could not read"
+        Counter "memberlist_keyed_refused_states" "" ["name"] "handed-off states that the new owner could not read"
     } = part(&metrics.keyed, |keyed| [keyed.keys, keyed.requests, keyed.states, keyed.refused_states]);
     { Counter "memberlist_keyed_events" "" ["name", "event"] "starts, moves and failures of keyed actors" }
     = part(&metrics.keyed, |keyed| &keyed.events);
@@ -401,7 +408,7 @@ metrics_table! {
     = part(&metrics.keyed, |keyed| &keyed.lost_states);
     { Gauge "memberlist_job_running" "" ["name"] "1 while the job runs on this node" }
     = part(&metrics.jobs, |job| job.running);
-    { Counter "memberlist_job_events" "" ["name", "event"] "starts and ends of a job" }
+    { Counter "memberlist_job_events" "" ["name", "event"] "job runs that started, finished, were interrupted or panicked" }
     = part(&metrics.jobs, |job| &job.events);
     { Gauge "memberlist_schedule_last_success_timestamp_seconds" "seconds" ["name"] "Unix time at which the last successful run of a scheduled job ended" }
     = part(&metrics.schedules, |job| job.last_success);
@@ -419,9 +426,9 @@ metrics_table! {
     = part(&metrics.schedules, |job| u64::from(job.is_record_ahead));
     {
         Gauge "memberlist_map_entries" "" ["name"] "live entries of a shared map"
-        Gauge "memberlist_map_tombstones" "" ["name"] "removed keys that a shared map remembers"
+        Gauge "memberlist_map_tombstones" "" ["name"] "tombstones of a shared map"
         Gauge "memberlist_map_bytes" "bytes" ["name"] "size of a shared map"
-        Gauge "memberlist_map_budget_bytes" "bytes" ["name"] "budget of a shared map"
+        Gauge "memberlist_map_budget_bytes" "bytes" ["name"] "memory budget of a shared map"
         Gauge "memberlist_map_budget_used_bytes" "bytes" ["name"] "bytes that count against the budget of a shared map"
         Gauge "memberlist_map_holders" "" ["name"] "other members that have a shared map open"
         Gauge "memberlist_map_synced" "" ["name"] "0 while a shared map may lack entries of other holders"

@@ -1,5 +1,5 @@
-//! The choice among a host's addresses, for a node that is bound to all of them and has no configured one, and its
-//! replacement by a better one.
+//! Automatic selection of the advertised address, for a node that is bound to a wildcard address and has no
+//! configured address to advertise.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -7,32 +7,32 @@ use std::net::IpAddr;
 use super::{AddressKind, kind};
 use crate::network::{Host, Interface};
 
-/// The quality of an address, the best first.
+/// The suitability of an address. Better ranks sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Merit {
-    /// Packets by the default route come from it.
+enum AddressRank {
+    /// The source address of the default route.
     Routed,
-    /// It is private, on an interface that works.
+    /// A private address on an interface that is up.
     Private,
-    /// Its interface does not work, or the address is deprecated.
+    /// The interface is down, or the address is deprecated.
     Down,
-    /// It leads to containers and virtual machines of this host, and cannot be reached from outside.
+    /// A bridge to this host's containers or virtual machines, which other hosts cannot reach.
     Bridge,
 }
 
-impl Merit {
+impl AddressRank {
     fn is_good(self) -> bool {
         self <= Self::Private
     }
 }
 
-impl fmt::Display for Merit {
+impl fmt::Display for AddressRank {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Routed => "it has the default route",
-            Self::Private => "it has a private address, and none has the default route",
-            Self::Down => "it does not work, and neither does another one",
-            Self::Bridge => "it leads to containers of this host alone, and there is no other one",
+            Self::Private => "it has a private address and no interface has the default route",
+            Self::Down => "it is down and no suitable interface is up",
+            Self::Bridge => "it is a container bridge and no other interface is suitable",
         })
     }
 }
@@ -62,101 +62,108 @@ const BRIDGES: [&str; 20] = [
 ];
 
 fn is_bridge(name: &str) -> bool {
-    // Docker names its networks br- and twelve hexadecimal digits; without those it may be the bridge of a LAN.
+    // Docker names its networks `br-` plus twelve hexadecimal digits. Any other `br-` interface may be a LAN
+    // bridge.
     let docker = |id: &str| id.len() == 12 && id.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
     BRIDGES.iter().any(|bridge| name.starts_with(bridge)) || name.strip_prefix("br-").is_some_and(docker)
 }
 
-/// A chosen address, with the reason.
+/// An automatically chosen address, and the reason for the choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AddressChoice {
     pub(super) ip: IpAddr,
-    merit: Merit,
+    rank: AddressRank,
     interface: Option<String>,
     others: Vec<String>,
 }
 
-/// The most other addresses that a log line shows.
-const SHOWN: usize = 8;
+/// Maximum number of alternative addresses in a log line.
+const MAX_LOGGED_ALTERNATIVES: usize = 8;
 
 impl AddressChoice {
-    /// The best address for a node bound to all of `bind`: that of the default route, else the first private one of
-    /// an interface that works, IPv4 before IPv6. `None` if others could reach none.
+    /// Returns the best address for a node that is bound to the wildcard address `bind`, or `None` if peers
+    /// could not reach any address.
+    ///
+    /// The source address of the default route is preferred, then the first private address on an interface
+    /// that is up. IPv4 is preferred to IPv6.
     pub(super) fn of(bind: IpAddr, host: &Host) -> Option<Self> {
         let mut all = candidates(bind, host);
-        all.sort_by_key(|(ip, merit, _)| (*merit, ip.is_ipv6()));
+        all.sort_by_key(|(ip, rank, _)| (*rank, ip.is_ipv6()));
         let mut all = all.into_iter();
-        let (ip, merit, on) = all.next()?;
-        let others = all.filter(|(other, ..)| *other != ip).take(SHOWN);
+        let (ip, rank, on) = all.next()?;
+        let others = all.filter(|(other, ..)| *other != ip).take(MAX_LOGGED_ALTERNATIVES);
         let others = others.map(|(ip, _, on)| match on {
             Some(on) if on.up => format!("{} {ip}", on.name),
             Some(on) => format!("{} {ip} (down)", on.name),
             None => ip.to_string(),
         });
-        Some(Self { ip, merit, interface: on.map(|on| on.name.clone()), others: others.collect() })
+        Some(Self { ip, rank, interface: on.map(|on| on.name.clone()), others: others.collect() })
     }
 
-    /// A better address, if the host has changed since this one was chosen.
+    /// Returns a better address if the host's addresses have changed since this choice was made.
     pub(super) fn better(&mut self, bind: IpAddr, host: &Host) -> Option<Self> {
-        let best = Self::of(bind, host).filter(|best| best.merit.is_good())?;
+        let best = Self::of(bind, host).filter(|best| best.rank.is_good())?;
         if best.ip == self.ip {
-            self.merit = self.merit.min(best.merit);
+            self.rank = self.rank.min(best.rank);
             return None;
         }
         let works = host.interfaces.iter().any(|one| one.up && one.ip.to_canonical() == self.ip);
-        let now = if works && self.merit == Merit::Routed {
-            // This one can still be reached when a tunnel takes the default route for a while.
-            Some(Merit::Routed)
+        let now = if works && self.rank == AddressRank::Routed {
+            // The current address stays reachable if a tunnel temporarily takes over the default route.
+            Some(AddressRank::Routed)
         } else {
             candidates(bind, host)
                 .into_iter()
                 .filter(|(ip, ..)| *ip == self.ip)
-                .map(|(_, merit, _)| merit)
+                .map(|(_, rank, _)| rank)
                 .min()
         };
-        now.is_none_or(|now| best.merit < now).then_some(best)
+        now.is_none_or(|now| best.rank < now).then_some(best)
     }
 
-    /// The reason why hardly any other node reaches it.
+    /// Returns a warning if peers are unlikely to reach this address.
     pub(super) fn warning(&self) -> Option<&'static str> {
-        match self.merit {
-            Merit::Routed | Merit::Private => None,
-            Merit::Down => {
-                Some("its interface does not work; the node takes another one as soon as there is any")
-            }
-            Merit::Bridge => Some(
-                "it leads to containers of this host alone; the node takes another one as soon as there is any",
+        match self.rank {
+            AddressRank::Routed | AddressRank::Private => None,
+            AddressRank::Down => Some(
+                "its interface is down; the node will switch to a better address when one is \
+                    available",
+            ),
+            AddressRank::Bridge => Some(
+                "it belongs to a container bridge; the node will switch to a better address when one \
+                    is available",
             ),
         }
     }
 }
 
-/// A phrase such as `eth0, since it has the default route; there are also docker0 172.17.0.1 and eth1 10.1.0.5 (down)`.
+/// Formats the choice, for example as `eth0, because it has the default route; alternatives: docker0
+/// 172.17.0.1, eth1 10.1.0.5 (down)`.
 impl fmt::Display for AddressChoice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, since {}", self.interface.as_deref().unwrap_or("its interface"), self.merit)?;
-        if self.others.is_empty() { Ok(()) } else { write!(f, "; there are also {}", self.others.join(", ")) }
+        write!(f, "{}, because {}", self.interface.as_deref().unwrap_or("an unknown interface"), self.rank)?;
+        if self.others.is_empty() { Ok(()) } else { write!(f, "; alternatives: {}", self.others.join(", ")) }
     }
 }
 
-/// Each address that others may reach, with its merit and its interface.
-fn candidates(bind: IpAddr, host: &Host) -> Vec<(IpAddr, Merit, Option<&Interface>)> {
+/// Returns the addresses that peers might reach, each with its rank and interface.
+fn candidates(bind: IpAddr, host: &Host) -> Vec<(IpAddr, AddressRank, Option<&Interface>)> {
     let fits = |ip: &IpAddr| bind.is_ipv6() || ip.is_ipv4();
     let routed = host.routed.iter().map(|ip| ip.to_canonical()).filter(fits);
     let routed =
         routed.filter(|ip| matches!(kind(*ip), AddressKind::Private | AddressKind::Public)).map(|ip| {
             let on = host.interfaces.iter().find(|one| one.ip.to_canonical() == ip);
-            // The route may still lead to an unplugged interface.
-            (ip, if on.is_none_or(|on| on.up) { Merit::Routed } else { Merit::Down }, on)
+            // The default route may still point to an unplugged interface.
+            (ip, if on.is_none_or(|on| on.up) { AddressRank::Routed } else { AddressRank::Down }, on)
         });
     let private = host.interfaces.iter().map(|one| (one.ip.to_canonical(), one));
     let private = private.filter(|(ip, _)| fits(ip) && kind(*ip) == AddressKind::Private).map(|(ip, one)| {
-        let merit = match one {
-            one if is_bridge(&one.name) => Merit::Bridge,
-            one if one.up => Merit::Private,
-            _ => Merit::Down,
+        let rank = match one {
+            one if is_bridge(&one.name) => AddressRank::Bridge,
+            one if one.up => AddressRank::Private,
+            _ => AddressRank::Down,
         };
-        (ip, merit, Some(one))
+        (ip, rank, Some(one))
     });
     routed.chain(private).collect()
 }
@@ -169,7 +176,8 @@ mod tests {
         text.parse().unwrap()
     }
 
-    /// A host with these addresses of the default routes, and these interfaces: `eth0 10.0.0.7`, `eth1 10.0.0.8 down`.
+    /// Builds a host from the source addresses of its default routes, and from interfaces such as
+    /// `eth0 10.0.0.7` or `eth1 10.0.0.8 down`.
     fn host(routed: &[&str], interfaces: &[&str]) -> Host {
         let interface = |text: &&str| {
             let mut words = text.split(' ');
@@ -194,7 +202,7 @@ mod tests {
                 host(&["10.0.0.7"], &["eth 127.0.0.1", "eth 192.168.1.1", "eth 10.0.0.7"]),
                 Some("10.0.0.7"),
             ),
-            // A host with a public address, and a bridge of containers that nobody reaches.
+            // A host with a public address and an unreachable container bridge.
             ("0.0.0.0", host(&["8.8.4.4"], &["eth 8.8.4.4", "eth 172.17.0.1"]), Some("8.8.4.4")),
             ("0.0.0.0", host(&[], &["eth 8.8.4.4", "eth 172.17.0.1"]), Some("172.17.0.1")),
             (
@@ -203,9 +211,9 @@ mod tests {
                 Some("100.64.0.9"),
             ),
             ("0.0.0.0", host(&[], &["eth 127.0.0.1", "eth 169.254.3.4"]), None),
-            // Its cable is not in yet.
+            // The cable is not plugged in yet.
             ("0.0.0.0", host(&[], &["eth 10.0.0.1 down", "eth 127.0.0.1"]), Some("10.0.0.1")),
-            // memberlist chooses IPv6 on such a host, for a socket that takes IPv4.
+            // HashiCorp's memberlist would choose the IPv6 address here, although the socket is IPv4.
             ("0.0.0.0", host(&["fd00::1"], &["eth 203.0.113.5", "eth fd00::1"]), None),
             ("::", host(&["fd00::1"], &["eth 203.0.113.5", "eth fd00::1"]), Some("fd00::1")),
             ("::", host(&["fd00::1", "10.0.0.7"], &[]), Some("10.0.0.7")),
@@ -227,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn address_choice_takes_bridges_of_containers_last() {
+    fn address_choice_ranks_container_bridges_last() {
         for bridge in ["docker0", "br-0a1b2c3d4e5f", "veth12ab", "virbr0", "cni0", "podman1", "kube-ipvs0"] {
             let bridge = format!("{bridge} 172.17.0.1");
             assert_eq!(chosen(&host(&[], &[&bridge, "eth0 10.0.0.7"])).ip, ip("10.0.0.7"), "{bridge}");
@@ -235,11 +243,11 @@ mod tests {
             let alone = chosen(&host(&[], &[&bridge]));
             assert!(alone.ip == ip("172.17.0.1") && alone.warning().is_some(), "{bridge}");
         }
-        // The LAN of a router, and of a host with virtual machines in it.
+        // LAN bridges, as found on a router or on a host with bridged virtual machines.
         for lan in ["br-lan 192.168.1.1", "br0 192.168.1.1"] {
             assert_eq!(chosen(&host(&[], &["docker0 172.17.0.1", lan])).ip, ip("192.168.1.1"));
         }
-        // The route of a cable that is out stays there, as a rule.
+        // The route through an unplugged interface usually remains.
         let cables = host(&["10.1.0.5"], &["eth0 10.1.0.5 down", "eth1 10.2.0.5"]);
         assert_eq!(chosen(&cables).ip, ip("10.2.0.5"));
     }
@@ -249,11 +257,12 @@ mod tests {
         let all = ["docker0 172.17.0.1", "eth0 10.0.0.7", "eth1 10.1.0.5 down", "lo 127.0.0.1"];
         assert_eq!(
             chosen(&host(&["10.0.0.7"], &all)).to_string(),
-            "eth0, since it has the default route; there are also eth1 10.1.0.5 (down), docker0 172.17.0.1"
+            "eth0, because it has the default route; alternatives: eth1 10.1.0.5 (down), docker0 \
+                172.17.0.1"
         );
         assert_eq!(
             chosen(&host(&[], &all[1..2])).to_string(),
-            "eth0, since it has a private address, and none has the default route"
+            "eth0, because it has a private address and no interface has the default route"
         );
     }
 
@@ -274,7 +283,7 @@ mod tests {
             (&before_the_route, &routed, Some("10.0.0.7")),
             (&dhcp, &dhcp, None),
             (&dhcp, &tunnel, None),
-            // The network is being set up anew: nobody reaches what is left.
+            // The network is being reconfigured, and the remaining addresses are unreachable.
             (&dhcp, &host(&[], &early), None),
             (&dhcp, &Host::default(), None),
         ] {

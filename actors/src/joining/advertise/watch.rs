@@ -1,4 +1,5 @@
-//! The watch on a host's addresses, which change under a running node: by DHCP, an unplugged cable, an expired lease.
+//! Monitors the host's addresses, which can change while a node runs (DHCP, an unplugged cable, an expired
+//! lease).
 
 use std::net::{IpAddr, SocketAddr};
 use std::panic::resume_unwind;
@@ -16,10 +17,11 @@ use crate::joining::JoiningNode;
 use crate::network::Network;
 use crate::runtime::{LogLine, log};
 
-/// The time between two checks. Two in a row have to agree, because addresses change quickly while a network is configured.
+/// The interval between checks. Two consecutive checks must agree, because addresses change quickly while a
+/// network is being configured.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Looks for a better address than the chosen one, and advertises it.
+/// Periodically looks for a better address than `choice`, and advertises any that it finds.
 pub(crate) async fn watch(
     node: &JoiningNode,
     network: &Arc<dyn Network>,
@@ -28,8 +30,8 @@ pub(crate) async fn watch(
 ) {
     let (bind, mut seen): (_, Option<IpAddr>) = (canonical(bind).ip(), None);
     loop {
-        // This may block, so it has a thread of its own. The result is used only after the pause, so that tests in virtual time
-        // are deterministic.
+        // `host()` may block, so it runs on a separate thread. The result is read only after the sleep, so
+        // that tests in virtual time are deterministic.
         let host = spawn_blocking({
             let network = network.clone();
             move || network.host()
@@ -45,15 +47,15 @@ pub(crate) async fn watch(
         let before = std::mem::replace(&mut seen, better.as_ref().map(|better| better.ip));
         let Some(better) = better.filter(|better| before == Some(better.ip)) else { continue };
         let (reply, answer) = oneshot::channel();
-        let said = Box::new(OwnUpdate { ip: Some(better.ip), ..OwnUpdate::default() });
+        let update = Box::new(OwnUpdate { ip: Some(better.ip), ..OwnUpdate::default() });
         // A node that has left refuses the update. The next check tries again.
-        if node.mailboxes.state.command(ToState::Update { update: said, reply }).is_err()
+        if node.mailboxes.state.command(ToState::Update { update, reply }).is_err()
             || !matches!(answer.await, Ok(Ok(())))
         {
             continue;
         }
         let (before, addr) = (choice.ip, better.ip);
-        log!(node, LogLine::Address, info, %addr, %before, "the others are told another address of this host: {better}");
+        log!(node, LogLine::Address, info, %addr, %before, "advertised address changed; using {better}");
         *choice = better;
     }
 }

@@ -1,4 +1,4 @@
-//! Seeds from the output of a program.
+//! A seed source that runs an external command.
 
 use std::ffi::OsString;
 use std::io;
@@ -12,15 +12,19 @@ use tokio::time::timeout;
 use super::lines::Lines;
 use super::{Discover, Seeds};
 
-/// The most bytes that a program may print: a thousand of the longest names.
+/// Maximum size of the command's output, in bytes. Enough for a thousand names of maximum length.
 const MAX_BYTES: usize = 512 << 10;
 
-/// The most bytes of its standard error that an error repeats.
-const QUOTED: usize = 300;
+/// Maximum number of bytes of standard error that are quoted in an error.
+const MAX_STDERR_BYTES: usize = 300;
 
-/// The output of a program as a source of seeds: one or several a line, comments after `#`, at most 512 KiB; bad seeds are
-/// logged and skipped, as in a [file](super::FromFile). The program is started for each search, with an empty standard input,
-/// and must exit with success. It is killed when it takes too long, and when the node ends; its own child processes are not.
+/// A seed source that runs a command and reads seeds from its standard output.
+///
+/// The output has the same format as a [seed file](super::FromFile): one or more seeds per line, and comments
+/// after `#`. It is limited to 512 KiB. Invalid seeds are logged and skipped.
+///
+/// The command is started for each search, with empty standard input, and must exit successfully. It is
+/// killed when it times out or the node shuts down. Its child processes are not killed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FromCommand {
     program: OsString,
@@ -30,7 +34,7 @@ pub struct FromCommand {
 }
 
 impl FromCommand {
-    /// The output of `program`, which is found as the system finds programs, without a shell.
+    /// Creates a source that runs `program`. The program is looked up in `PATH` and run without a shell.
     pub fn new(program: impl Into<OsString>) -> Self {
         Self {
             program: program.into(),
@@ -46,8 +50,9 @@ impl FromCommand {
         self
     }
 
-    /// The time limit, 10 s by default. The limit for every source,
-    /// [`Config::join_timeout`](crate::Config::join_timeout), applies as well.
+    /// Sets the timeout of the command. The default is 10 s.
+    /// [`Config::join_timeout`](crate::Config::join_timeout), which limits every source, also applies.
+    #[doc(alias = "timeout")]
     pub fn within(mut self, limit: Duration) -> Self {
         self.within = limit;
         self
@@ -63,44 +68,45 @@ impl FromCommand {
             .spawn()?;
         let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
         let work = async {
-            let (text, complaint, status) =
-                tokio::try_join!(at_most(stdout, MAX_BYTES), beginning(stderr), child.wait())?;
+            let (text, stderr_text, status) =
+                tokio::try_join!(read_limited(stdout, MAX_BYTES), read_prefix(stderr), child.wait())?;
             if status.success() {
                 return Ok(text);
             }
-            let complaint: String = String::from_utf8_lossy(&complaint).trim().chars().take(QUOTED).collect();
-            Err(io::Error::other(format!("it ended with {status}: {complaint}")))
+            let stderr_text: String =
+                String::from_utf8_lossy(&stderr_text).trim().chars().take(MAX_STDERR_BYTES).collect();
+            Err(io::Error::other(format!("command failed with {status}: {stderr_text}")))
         };
         let done = timeout(self.within, work).await;
         if !matches!(done, Ok(Ok(_))) {
-            // This fails if the program has ended already, which is fine.
+            // This fails harmlessly if the process has already exited.
             let _ = child.kill().await;
         }
-        let late =
-            || io::Error::new(io::ErrorKind::TimedOut, format!("it took longer than {:?}", self.within));
-        let text = done.map_err(|_| late())??;
+        let timed_out =
+            || io::Error::new(io::ErrorKind::TimedOut, format!("timed out after {:?}", self.within));
+        let text = done.map_err(|_| timed_out())??;
         self.lines.read(self.program.to_string_lossy(), text)
     }
 }
 
-/// The whole output, unless it exceeds the limit.
-async fn at_most(from: Option<impl AsyncRead + Unpin>, max: usize) -> io::Result<Vec<u8>> {
+/// Reads the whole output. Fails if the output is longer than `max` bytes.
+async fn read_limited(from: Option<impl AsyncRead + Unpin>, max: usize) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     if let Some(from) = from {
         from.take(max as u64 + 1).read_to_end(&mut text).await?;
     }
     if text.len() > max {
-        Err(io::Error::other(format!("it prints more than {max} bytes")))
+        Err(io::Error::other(format!("output too large (max {max} bytes)")))
     } else {
         Ok(text)
     }
 }
 
-/// The first bytes of the output. The rest is read and dropped, so that the program does not block.
-async fn beginning(from: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
+/// Returns the first bytes of the output. The rest is read and discarded, so that the command does not block.
+async fn read_prefix(from: Option<impl AsyncRead + Unpin>) -> io::Result<Vec<u8>> {
     let mut text = Vec::new();
     if let Some(mut from) = from {
-        (&mut from).take(QUOTED as u64).read_to_end(&mut text).await?;
+        (&mut from).take(MAX_STDERR_BYTES as u64).read_to_end(&mut text).await?;
         tokio::io::copy(&mut from, &mut tokio::io::sink()).await?;
     }
     Ok(text)
@@ -115,7 +121,7 @@ impl Discover for FromCommand {
         })
     }
 
-    /// The program without its arguments, which may contain a secret.
+    /// Returns the program name. The arguments are omitted because they may contain a secret.
     fn called(&self) -> String {
         format!("the command {}", self.program.to_string_lossy())
     }

@@ -1,4 +1,4 @@
-//! Seeds from a file.
+//! A seed source that reads a file.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,11 +8,13 @@ use tokio::io::AsyncReadExt;
 use super::lines::Lines;
 use super::{Discover, Seeds};
 
-/// The most bytes that are read from a file: a thousand seeds with comments.
+/// Maximum size of a seed file, in bytes. Enough for a thousand seeds with comments.
 const MAX_BYTES: u64 = 1 << 20;
 
-/// A file as a source of seeds: one or several a line, comments after `#`, at most 1 MiB. It is read again for each
-/// search. A bad seed is skipped, and logged once as long as its line stays.
+/// A seed source that reads a file.
+///
+/// The file lists one or more seeds per line, with comments after `#`, and is limited to 1 MiB. It is read
+/// again for each search. An invalid seed is skipped, and is logged only once while its line is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FromFile {
     path: PathBuf,
@@ -20,7 +22,7 @@ pub struct FromFile {
 }
 
 impl FromFile {
-    /// The seeds in this file, which need not exist yet.
+    /// Creates a source that reads the file at `path`. The file does not need to exist yet.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into(), lines: Lines::default() }
     }
@@ -31,7 +33,7 @@ impl Discover for FromFile {
         Box::pin(async move {
             let path = self.path.display();
             let error = |error: io::Error| io::Error::new(error.kind(), format!("{path}: {error}"));
-            // Opening a pipe would block its thread until there is a writer.
+            // Opening a named pipe would block the thread until a writer connects.
             if !tokio::fs::metadata(&self.path).await.map_err(error)?.is_file() {
                 return Err(error(io::Error::other("not a regular file")));
             }
@@ -39,7 +41,7 @@ impl Discover for FromFile {
             let mut text = Vec::new();
             file.read_to_end(&mut text).await.map_err(error)?;
             if text.len() as u64 > MAX_BYTES {
-                return Err(error(io::Error::other(format!("it has more than {MAX_BYTES} bytes"))));
+                return Err(error(io::Error::other(format!("file too large (max {MAX_BYTES} bytes)"))));
             }
             self.lines.read(&path, text).map_err(error)
         })

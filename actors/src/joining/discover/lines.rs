@@ -1,4 +1,4 @@
-//! The parser for seeds in lines of text, from a file or from the output of a program.
+//! Parses seeds from a file or from the output of a command.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -9,14 +9,14 @@ use memberlist_protocol::util::text::list;
 
 use super::MAX_SEEDS;
 
-/// The parser of one source, which logs each bad line once.
+/// The parser for one source. It logs each invalid line only once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lines {
-    /// The bad lines of the last text.
+    /// The invalid lines of the previous input.
     logged: BTreeSet<String>,
 }
 
-/// Always equal: what was logged does not distinguish two sources.
+/// All parsers are equal, so that the logging state does not affect the comparison of two sources.
 impl PartialEq for Lines {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -26,16 +26,16 @@ impl PartialEq for Lines {
 impl Eq for Lines {}
 
 impl Lines {
-    /// The seeds of a text: one or several a line, comments after `#`. Bad ones are skipped, and logged with `from`,
-    /// their origin.
+    /// Parses one or more seeds per line, ignoring comments after `#`. Invalid seeds are skipped, and logged
+    /// with their origin `from`.
     ///
     /// # Errors
-    /// The text is not UTF-8, or has nothing but bad seeds.
+    /// Fails if the text is not UTF-8, or if all of its seeds are invalid.
     pub(super) fn read(&mut self, from: impl Display, text: Vec<u8>) -> io::Result<Vec<String>> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
         let text = String::from_utf8(text).map_err(|error| {
             let is_utf16 = matches!(error.as_bytes(), [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
-            invalid(if is_utf16 { "it is UTF-16: save it as UTF-8" } else { "not UTF-8" }.to_owned())
+            invalid(if is_utf16 { "encoded as UTF-16; save it as UTF-8" } else { "not UTF-8" }.to_owned())
         })?;
         let (mut seeds, mut bad) = (Vec::new(), Vec::new());
         for (number, line) in (1..).zip(text.lines()) {
@@ -55,7 +55,7 @@ impl Lines {
         }
         let new: Vec<_> = bad.iter().filter(|(line, _)| !self.logged.contains(*line)).collect();
         if !new.is_empty() {
-            tracing::warn!("bad seeds of {from} are left out: {}", list(new.iter().map(|(_, why)| why)));
+            tracing::warn!("skipping invalid seeds in {from}: {}", list(new.iter().map(|(_, why)| why)));
         }
         self.logged = bad.iter().map(|(line, _)| (*line).to_owned()).collect();
         Ok(seeds)

@@ -1,16 +1,24 @@
-//! Discovery: sources of seeds that a node asks for as long as it runs.
+//! Seed discovery: sources of seeds that a node queries for as long as it runs.
 //!
-//! A fixed list of seeds fails if they start later than the node, or move. So the node asks its *sources* again: at the
-//! start; soon after, as long as it is alone; and every [`Config::discover_interval`](crate::Config::discover_interval)
-//! once it has joined, so that the two halves of a partition meet again. It joins the seeds that are not members yet.
-//! When the last seed of a source leaves or fails, some members ask the source every second for ten minutes, so that they
-//! find a restarted seed quickly.
+//! A single attempt to join a list of seeds fails if the seeds start later than the node, or if they move.
+//! The node therefore queries its *sources* repeatedly, and joins the seeds that are not yet members:
+//!
+//! - at startup;
+//! - at short intervals while the node has no peers;
+//! - every [`Config::discover_interval`](crate::Config::discover_interval) after it has joined, so that a
+//!   partition heals.
+//!
+//! When the last seed of a source leaves or fails, some members query the source every second for ten
+//! minutes, so that they find a restarted seed quickly.
 //!
 //! ```
-//! use actix_memberlist::{Cluster, Config, discover::{Discover, FromDns, FromFile, Seeds}};
+//! use actix_memberlist::discover::{Discover, FromDns, FromFile, Seeds};
+//! use actix_memberlist::{Cluster, Config};
 //!
-//! /// A custom source: anything that knows addresses.
-//! struct Registry { entries: Vec<String> }
+//! /// A custom source, such as a client of a service registry.
+//! struct Registry {
+//!     entries: Vec<String>,
+//! }
 //!
 //! impl Discover for Registry {
 //!     fn seeds(&mut self) -> Seeds<'_> {
@@ -21,7 +29,7 @@
 //! # actix::System::new().block_on(async {
 //! let node = Cluster::builder("a")
 //!     .config(Config::local())
-//!     .bind("127.0.0.1:0".parse()?)
+//!     .bind_addr("127.0.0.1:0")
 //!     .seeds(["127.0.0.1:7946", "_gossip._tcp.shop.example"])
 //!     .seeds(FromDns::new("shop.example:7946"))
 //!     .seeds(FromFile::new("/etc/shop/seeds"))
@@ -33,10 +41,11 @@
 //! # }).unwrap();
 //! ```
 //!
-//! A source other than a fixed list or a name runs on a thread of its own, so one that blocks or panics affects neither
-//! the node nor another source. An answer may take [`Config::join_timeout`](crate::Config::join_timeout); after that, or
-//! after a panic, the source is asked again later. When the node ends, so do the pending future and the thread; a thread
-//! that is blocked ends as soon as the call returns.
+//! Every source except a fixed list or a DNS name runs on its own thread, so a source that blocks or panics
+//! does not affect the node or other sources. A query times out after
+//! [`Config::join_timeout`](crate::Config::join_timeout). After a timeout or a panic, the source is queried
+//! again later. When the node shuts down, the pending future is dropped and the thread exits. A blocked
+//! thread exits as soon as the blocking call returns.
 
 use std::future::Future;
 use std::io;
@@ -59,39 +68,47 @@ pub use command::FromCommand;
 pub use file::FromFile;
 pub(crate) use search::{RunningSource, SeedSource, spawn_search};
 
-/// The most sources of one node.
+/// Maximum number of seed sources per node.
 pub(crate) const MAX_SOURCES: usize = 16;
 
-/// The most seeds that are used of one answer; the rest is counted as `too_many_seeds`.
+/// Maximum number of seeds used from one query. Excess seeds are counted as `too_many_seeds`.
 pub(crate) const MAX_SEEDS: usize = 1024;
 
-/// A pending answer of a source.
+/// The future returned by [`Discover::seeds`].
 pub type Seeds<'a> = Pin<Box<dyn Future<Output = io::Result<Vec<String>>> + Send + 'a>>;
 
-/// A source of seeds, in the forms of [`Seed`], one or several to a text.
+/// A source of seeds. Each string that it returns holds one or more seeds, in any format that [`Seed`]
+/// accepts.
 pub trait Discover: Send + 'static {
-    /// The current seeds; at most 1,024 are used. This is called repeatedly, one call at a time, on a thread of its
-    /// own with a tokio runtime. The future is dropped when it takes too long, and when the node ends.
+    /// Returns the current seeds. At most 1,024 are used.
+    ///
+    /// The node calls this method repeatedly but never concurrently, on a dedicated thread with a tokio
+    /// runtime. The future is dropped when it times out or the node shuts down.
     ///
     /// # Errors
-    /// Any error: it is logged, and the source is asked again later.
+    /// The node logs any error and queries the source again later.
     fn seeds(&mut self) -> Seeds<'_>;
 
-    /// The seeds if they never change. This is called once, when the builder gets the source; such a source needs no
-    /// thread. Names among the seeds are still resolved for each search.
+    /// Returns the seeds if they never change, in which case the source needs no thread.
+    ///
+    /// The builder calls this method once, when the source is added. Host names among the seeds are still
+    /// resolved for each search.
     fn fixed(&self) -> Option<Vec<String>> {
         None
     }
 
-    /// The name of this source in the log and in [`JoinState::Alone`](crate::JoinState::Alone): its configuration, such as `the
-    /// file /etc/shop/seeds`, without secrets. The builder calls this once. The default is the name of the type.
+    /// Returns the name of this source for logs and for [`JoinState::Alone`](crate::JoinState::Alone).
+    ///
+    /// The name should describe the configuration, such as `the file /etc/shop/seeds`, and must not contain
+    /// secrets. The builder calls this method once. The default is based on the type name.
+    #[doc(alias = "name")]
     fn called(&self) -> String {
         let path = std::any::type_name::<Self>().split('<').next().unwrap_or_default();
         format!("the source {}", path.rsplit("::").next().unwrap_or_default())
     }
 }
 
-fn listed(seeds: &[String]) -> String {
+fn describe_list(seeds: &[String]) -> String {
     let what = if seeds.len() == 1 { "the seed" } else { "the list" };
     format!("{what} {}", list(seeds.iter().map(|seed| name(seed))))
 }
@@ -100,7 +117,7 @@ fn owned<S: ToString>(seeds: &[S]) -> Vec<String> {
     seeds.iter().map(ToString::to_string).collect()
 }
 
-/// The seeds of a text: one, or several separated by commas or spaces, as in an environment variable.
+/// Splits a string of seeds separated by commas or spaces, such as the value of an environment variable.
 fn separated(seeds: &str) -> Vec<String> {
     Seed::split(seeds).map(str::to_owned).collect()
 }
@@ -109,7 +126,8 @@ fn alone(addr: &SocketAddr) -> Vec<String> {
     vec![addr.to_string()]
 }
 
-/// Sources that never change: how their seeds are read, and their types.
+/// Implements `Discover` for fixed sources. Each rule names a function that extracts the seeds, and the types
+/// that use it.
 macro_rules! fixed {
     ($( $read:ident => $( [$($generics:tt)*] $source:ty ),*; )*) => { $($(
         impl<$($generics)*> Discover for $source {
@@ -122,7 +140,7 @@ macro_rules! fixed {
             }
 
             fn called(&self) -> String {
-                listed(&$read(self))
+                describe_list(&$read(self))
             }
         }
     )*)* };
@@ -137,13 +155,14 @@ fixed! {
     alone => [] SocketAddr;
 }
 
-/// A name that the node's [`Resolver`](crate::Resolver) looks up for each search: `host`, `host:port`, or
-/// `_service._proto.domain`.
+/// A seed source that resolves a DNS name: `host`, `host:port` or `_service._proto.domain`.
+///
+/// The node's [`Resolver`](crate::Resolver) looks up the name again for each search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FromDns([String; 1]);
 
 impl FromDns {
-    /// The addresses of this name.
+    /// Creates a source that resolves `name`.
     pub fn new(name: impl Into<String>) -> Self {
         Self([name.into()])
     }
@@ -176,7 +195,7 @@ mod tests {
             }
         }
         let addr = SocketAddr::from(([10, 0, 0, 1], 9));
-        for (called, says) in [
+        for (called, expected) in [
             (["a:1", "b\n"].called(), "the list a:1 and b\\n"),
             (vec!["a".to_owned(); 7].called(), "the list a, a, a, a, a and 2 more"),
             ("a:1, b".called(), "the list a:1 and b"),
@@ -187,7 +206,7 @@ mod tests {
             (FromCommand::new("find-nodes").arg("--token=secret").called(), "the command find-nodes"),
             (Registry(Vec::<u8>::new()).called(), "the source Registry"),
         ] {
-            assert_eq!(called, says);
+            assert_eq!(called, expected);
         }
     }
 
@@ -196,7 +215,7 @@ mod tests {
         assert_eq!(["a"].fixed(), Some(vec!["a".to_owned()]));
         assert_eq!(vec!["a".to_owned()].fixed(), Some(vec!["a".to_owned()]));
         assert_eq!("a:1, b\tc,\n".fixed(), Some(["a:1", "b", "c"].map(str::to_owned).to_vec()));
-        assert_eq!(String::new().fixed(), Some(Vec::new()), "a variable that is not set");
+        assert_eq!(String::new().fixed(), Some(Vec::new()), "an unset variable yields no seeds");
         let addr = SocketAddr::from(([10, 0, 0, 1], 9));
         assert_eq!(
             (addr.fixed(), [addr].fixed()),

@@ -1,4 +1,4 @@
-//! The pauses between searches for seeds: short, then longer, while a node is alone, with jitter.
+//! Delays between seed searches, with jitter. A node without peers uses exponential backoff.
 
 use std::time::Duration;
 
@@ -6,28 +6,28 @@ use memberlist_protocol::membership::View;
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
-/// The pause of a node that is alone, after its first search. Each further one is twice as long.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
+/// The initial backoff of a node without peers. It doubles after each search.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The longest pause of a node that is alone.
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// The maximum backoff of a node without peers.
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The longest pause of a node that is refused because its name is taken: the others need some seconds to declare its
-/// former instance dead.
-const LONGEST_REFUSED: Duration = Duration::from_secs(5);
+/// The maximum backoff of a node that is refused because its name is taken. Peers need a few seconds to
+/// declare the previous instance dead.
+const MAX_REFUSED_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The share by which pauses vary, so that nodes which start together do not search at the same time.
+/// The fraction by which delays vary, so that nodes that start together do not search simultaneously.
 const JITTER: f64 = 0.25;
 
-/// The progress of a node in finding its cluster.
+/// How far a node has got in finding its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
-    /// It has left, and must not come back by itself.
+    /// The node has left and must not rejoin automatically.
     Left,
     Alone,
-    /// It sees other members, but the cluster that it looks for does not admit it yet.
+    /// The node may see peers, but the intended cluster has not admitted it yet.
     Refused,
-    /// It sees other members.
+    /// The node sees peers.
     Joined,
 }
 
@@ -42,11 +42,11 @@ impl Progress {
 }
 
 pub(crate) fn pause_alone(discover_interval: Duration) -> Duration {
-    at_most(LONGEST_PAUSE, discover_interval)
+    cap_to_interval(MAX_BACKOFF, discover_interval)
 }
 
-/// The shorter one of a pause and the interval; an interval of 0 stands for none.
-fn at_most(pause: Duration, interval: Duration) -> Duration {
+/// Returns the shorter of `pause` and `interval`. A zero interval means no limit.
+fn cap_to_interval(pause: Duration, interval: Duration) -> Duration {
     if interval.is_zero() { pause } else { interval.min(pause) }
 }
 
@@ -58,18 +58,18 @@ pub(crate) struct SearchPace {
 
 impl SearchPace {
     pub(crate) fn new(interval: Duration, rng: Xoshiro256PlusPlus) -> Self {
-        Self { interval, alone: FIRST_PAUSE, rng }
+        Self { interval, alone: INITIAL_BACKOFF, rng }
     }
 
-    /// The pause before the next search; none if no search is due.
+    /// Returns the delay before the next search, or `None` if no search should be scheduled.
     pub(crate) fn pause(&mut self, progress: Progress) -> Option<Duration> {
-        let longest = if progress == Progress::Refused { LONGEST_REFUSED } else { LONGEST_PAUSE };
-        let longest = at_most(longest, self.interval);
+        let longest = if progress == Progress::Refused { MAX_REFUSED_BACKOFF } else { MAX_BACKOFF };
+        let longest = cap_to_interval(longest, self.interval);
         let pause = match progress {
             Progress::Left => return None,
             Progress::Joined if self.interval.is_zero() => return None,
             Progress::Joined => {
-                self.alone = FIRST_PAUSE;
+                self.alone = INITIAL_BACKOFF;
                 self.interval
             }
             Progress::Alone | Progress::Refused => {

@@ -1,4 +1,4 @@
-//! Discovery while a node runs: it asks its sources for seeds, and joins those that are not members.
+//! The discovery task, which queries a source for seeds and joins the seeds that are not yet members.
 
 use std::cell::Cell;
 use std::io;
@@ -25,16 +25,16 @@ use crate::public_types::errors::Refusal;
 use crate::public_types::{JoinError, Joined};
 use crate::runtime::{LogLine, Subject, ThreadError, log, logs};
 
-/// The minimum time limit of a fast retry. The limit is short, so that a dial to a host that is down does not delay the next
-/// retry. A join that needs longer succeeds in a regular search.
+/// The minimum timeout of a fast retry. The timeout is short, so that dialling a host that is down does not
+/// delay the next retry. A join that needs longer succeeds in a regular search.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct SeedSource {
-    /// Its name in the log.
+    /// The name of the source in logs.
     name: Arc<str>,
-    /// Its seeds, if they never change.
+    /// The seeds of a fixed source.
     fixed: Vec<String>,
-    /// Itself, if its seeds may change.
+    /// The source, if its seeds may change.
     changing: Option<Box<dyn Discover>>,
 }
 
@@ -47,7 +47,7 @@ impl SeedSource {
         }
     }
 
-    /// True if it never gives a seed, like an environment variable that is not set.
+    /// Returns true if the source never yields a seed, as with an unset environment variable.
     pub(crate) fn is_empty(&self) -> bool {
         self.fixed.is_empty() && self.changing.is_none()
     }
@@ -56,7 +56,7 @@ impl SeedSource {
         &self.fixed
     }
 
-    /// Starts its thread, if it needs one. Each answer may take `limit`.
+    /// Starts the source's thread, if it needs a thread. `limit` is the timeout of each query.
     pub(crate) fn start(self, limit: Duration) -> io::Result<RunningSource> {
         let seeds = match self.changing {
             None => SourceSeeds::Fixed(self.fixed),
@@ -67,34 +67,35 @@ impl SeedSource {
     }
 }
 
-/// A source of seeds that a running node asks.
+/// A seed source of a running node.
 pub(crate) struct RunningSource {
     name: Arc<str>,
     limit: Duration,
-    /// The time between two searches of a node that has joined, if it is not the one of the settings.
+    /// Overrides `Config::discover_interval` for this source.
     interval: Option<Duration>,
     seeds: SourceSeeds,
-    /// True if the log needs no warning any more that all its seeds are this node itself.
+    /// Suppresses the warning that all seeds point to this node.
     warned: Cell<bool>,
     watch: SeedWatch,
 }
 
 enum SourceSeeds {
     Fixed(Vec<String>),
-    /// The lock keeps a regular search and a fast retry from asking concurrently.
+    /// The lock prevents a regular search and a fast retry from querying concurrently.
     Thread(Mutex<SourceThread>),
     Snapshot(Vec<Peer>),
 }
 
 impl RunningSource {
-    /// The members of the snapshot from before a restart. They are tried while the node is alone.
+    /// Creates a source from the members in the rejoin file. These members are tried only while the node has
+    /// no peers.
     pub(crate) fn from_snapshot(peers: Vec<Peer>, limit: Duration) -> Self {
         let (interval, seeds) = (Some(Duration::ZERO), SourceSeeds::Snapshot(peers));
         let (warned, watch) = (Cell::new(true), SeedWatch::default());
         Self { name: "the rejoin file".into(), limit, interval, seeds, warned, watch }
     }
 
-    /// The requester of its joins, if it is the source of that number.
+    /// Returns the `JoinRequester` for this source, given the source's index.
     pub(crate) fn requester(&self, number: usize) -> JoinRequester {
         match self.seeds {
             SourceSeeds::Fixed(_) | SourceSeeds::Snapshot(_) => JoinRequester::Source(number),
@@ -107,13 +108,14 @@ impl RunningSource {
     }
 }
 
-/// True if a seed still has the former instance of this node as a member. It may not know yet that this one is dead. Other nodes
-/// in the same position may be members here, but are not the cluster that the node looks for.
+/// Returns true if a seed still lists the previous instance of this node as a member. The seed may not have
+/// detected the failure yet. This node may already see other refused nodes, but they are not the intended
+/// cluster.
 fn is_name_taken(failed: &[(String, JoinError)]) -> bool {
     failed.iter().any(|(_, error)| *error == JoinError::Refused(Refusal::NameTaken))
 }
 
-/// Starts the task that searches one source.
+/// Spawns the discovery task for one source.
 pub(crate) fn spawn_search(
     node: &NodeLocal,
     joining: Arc<JoiningNode>,
@@ -127,7 +129,7 @@ pub(crate) fn spawn_search(
                 return;
             }
             let join_peer = async |addr: SocketAddr| {
-                // As for a changing source, the address is not remembered as a seed.
+                // `Changing` prevents the address from being remembered as a seed.
                 let (seeds, limit) = ([addr.to_string()], retry_timeout(&joining));
                 join::retry_seeds(joining.clone(), &seeds, JoinRequester::Changing(0), limit).await;
             };
@@ -144,10 +146,10 @@ fn retry_timeout(node: &JoiningNode) -> Duration {
     MIN_RETRY_TIMEOUT.max(node.config.probe_timeout * 2)
 }
 
-/// Makes one fast retry, which logs no failure because the regular searches do. Returns true if a seed was reached.
+/// Makes one fast retry, and returns true if a seed was reached. Only regular searches log failures.
 async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.counters.discoveries);
-    // The source is asked again, because an address that it no longer lists may belong to another cluster.
+    // Query the source again, because an address that it has stopped listing may belong to another cluster.
     let Ok(seeds) = seeds_of(node, source).await else {
         up(&node.counters.discoveries_failed);
         return false;
@@ -158,7 +160,7 @@ async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinR
     !reached.is_empty()
 }
 
-/// Asks one source again and again for as long as the node runs.
+/// Queries one source repeatedly until the node stops.
 async fn search(
     node: &Arc<JoiningNode>,
     source: &RunningSource,
@@ -169,14 +171,14 @@ async fn search(
     let mut pace = SearchPace::new(source.interval.unwrap_or(node.config.discover_interval), rng);
     let (mut due, mut name_taken) = (true, false);
     loop {
-        // A node that has left meanwhile does not search.
+        // The node may have left during the delay.
         if due && Progress::of(&view.see()) != Progress::Left {
             name_taken = search_once(node, source, requester).await;
         }
         let progress = Progress::of(&view.see());
         let pause = pace.pause(match progress {
             Progress::Joined | Progress::Alone if name_taken => Progress::Refused,
-            // Other nodes that look for the same seeds are no reason to search less often.
+            // Keep searching often if the only peers are nodes that are looking for the same seeds.
             Progress::Joined if node.attempts.is_searching() => Progress::Refused,
             _ => progress,
         });
@@ -192,13 +194,14 @@ async fn search(
     }
 }
 
-/// Asks a source once, and joins its seeds that are not members. Returns true if the name of this node is still taken there.
+/// Queries a source once, and joins the seeds that are not yet members. Returns true if a seed refused this
+/// node because its name is taken.
 async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.counters.discoveries);
     let seeds = match seeds_of(node, source).await {
         Ok(seeds) => limited(node, source, each(seeds)),
         Err(trouble) => {
-            no_answer(node, source, requester, trouble);
+            report_source_error(node, source, requester, trouble);
             return false;
         }
     };
@@ -220,17 +223,18 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
         }
     };
     match joined {
-        Ok(joined) => some_joined(node, source, &joined),
+        Ok(joined) => report_partial_join(node, source, &joined),
         Err(JoinError::Stopped) => false,
-        Err(error) => none_joined(node, source, requester, &error),
+        Err(error) => report_failed_join(node, source, requester, &error),
     }
 }
 
-/// The answer of a source. One that blocks is logged and waited for: it never gets a second request meanwhile.
+/// Queries a source for its seeds. If the source blocks, logs a warning and keeps waiting, so that queries
+/// never overlap.
 async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> Answer {
     match &source.seeds {
         SourceSeeds::Fixed(seeds) => Ok(seeds.clone()),
-        // They are joined as peers, not as texts.
+        // `search_once` joins these members by name and address, not as seed strings.
         SourceSeeds::Snapshot(_) => Ok(Vec::new()),
         SourceSeeds::Thread(thread) => {
             let thread = thread.lock().await;
@@ -245,7 +249,8 @@ async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> Answer {
                         LogLine::SourceSilent.of(source.subject()),
                         warn,
                         source = %source.name,
-                        "a source of seeds blocks its thread: it is not asked again before it returns"
+                        "seed source is blocking its thread; it will not be queried again until the \
+                            call returns"
                     );
                     ask.await
                 }
@@ -265,14 +270,19 @@ fn limited(node: &JoiningNode, source: &RunningSource, mut seeds: Vec<String>) -
             source = %source.name,
             seeds = n,
             max,
-            "a source has too many seeds: those beyond the first are left out"
+            "seed source returned too many seeds; ignoring the excess"
         );
         seeds.truncate(MAX_SEEDS);
     }
     seeds
 }
 
-fn no_answer(node: &JoiningNode, source: &RunningSource, requester: JoinRequester, trouble: ThreadError) {
+fn report_source_error(
+    node: &JoiningNode,
+    source: &RunningSource,
+    requester: JoinRequester,
+    trouble: ThreadError,
+) {
     up(&node.counters.discoveries_failed);
     let line = match trouble {
         ThreadError::Failed(_) | ThreadError::Gone => LogLine::SourceFailed,
@@ -284,40 +294,42 @@ fn no_answer(node: &JoiningNode, source: &RunningSource, requester: JoinRequeste
     let trouble = logs::text(trouble);
     log!(
         node, line.of(source.subject()), warn, source = %source.name, %trouble,
-        "a source of seeds gave none: it is asked again"
+        "seed source failed; will retry"
     );
 }
 
-/// Reports the seeds that were not joined, while others were, or there were no others. Returns the same as [`none_joined`].
-fn some_joined(node: &JoiningNode, source: &RunningSource, joined: &Joined) -> bool {
+/// Logs the failed seeds of a search that did not fail as a whole. Returns true if a seed refused this node
+/// because its name is taken.
+fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Joined) -> bool {
     if joined.reached.is_empty() && joined.failed.is_empty() && !source.warned.get() {
         let view = node.view.borrow().clone();
-        // Alone, although no seed has failed: there was no other node to try.
+        // The node is alone although no seed failed, so there was no other node to try.
         if Progress::of(&view) == Progress::Alone {
             source.warned.set(true);
             let addr = view.local().addr;
             log!(
                 node, LogLine::OnlyOneself, warn, source = %source.name, %addr,
-                "all seeds are this node itself: it is the first of its cluster, or was given the wrong ones"
+                "all seeds point to this node; it is the first node of its cluster, or the seeds are \
+                    wrong"
             );
         }
     }
     for (seed, error) in &joined.failed {
         let (seed, error) = (logs::name(seed), logs::text(error));
-        log!(node, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "a seed was not joined");
+        log!(node, LogLine::SeedNotJoined, debug, source = %source.name, %seed, %error, "failed to join seed");
     }
     is_name_taken(&joined.failed)
 }
 
-/// Reports that no seed was joined. Returns true if the name of this node is still taken there.
-fn none_joined(
+/// Logs that no seed was joined. Returns true if a seed refused this node because its name is taken.
+fn report_failed_join(
     node: &JoiningNode,
     source: &RunningSource,
     requester: JoinRequester,
     error: &JoinError,
 ) -> bool {
     let line = if *error == JoinError::NoSeeds {
-        // Without seeds the search is over for now.
+        // An empty seed list completes the search until the next query.
         node.attempts.record(node, requester, true, Vec::new());
         LogLine::NoSeeds
     } else {
@@ -330,7 +342,7 @@ fn none_joined(
         warn,
         source = %source.name,
         error = %text,
-        "no seed of a source could be joined: they are tried again"
+        "failed to join any seed of the source; will retry"
     );
     match error {
         JoinError::NoneReached(failed) => is_name_taken(failed),
@@ -344,10 +356,10 @@ mod tests {
 
     use super::*;
 
-    fn pauses(interval: u64, company: Progress, n: usize) -> Vec<f64> {
+    fn pauses(interval: u64, progress: Progress, n: usize) -> Vec<f64> {
         let rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let mut pace = SearchPace::new(Duration::from_secs(interval), rng);
-        (0..n).map_while(|_| pace.pause(company)).map(|pause| pause.as_secs_f64()).collect()
+        (0..n).map_while(|_| pace.pause(progress)).map(|pause| pause.as_secs_f64()).collect()
     }
 
     fn about(pauses: &[f64], expected: &[f64]) {

@@ -1,11 +1,11 @@
-//! Fast retries after a source's last seed has gone.
+//! Fast retries after the last seed of a source has left or failed.
 //!
-//! A node that is the only seed of its cluster knows no peer after a restart, so its peers must contact it. Until
-//! they do, it serves as a cluster of one. If another seed is still a member, the restarted node joins through that
-//! seed, and no fast retries are needed.
+//! A node that is the only seed of its cluster knows no peers after a restart, so its peers must contact it.
+//! Until then, the node runs as a single-node cluster. If another seed is still a member, the restarted node
+//! joins through that seed, and no fast retries are needed.
 //!
-//! A seed that crashes and restarts immediately is not missed until a probe has failed. It shortens that time by joining the
-//! sender of the probe.
+//! If a seed crashes and restarts immediately, its peers notice only after a probe has failed. The seed
+//! shortens that delay by joining the sender of the probe.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -19,26 +19,27 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::joining::JoiningNode;
 
-/// The time between two retries of the first members in name order.
+/// The retry interval of the first three members in name order.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long fast retries continue. Afterwards only the regular searches look for the seed.
 const RETRY_PERIOD: Duration = Duration::from_secs(600);
 
-/// The maximum number of addresses of a watched source, because each retry dials all of them.
+/// The maximum number of addresses of a watched source, because each retry dials every address.
 const MAX_ADDRS: usize = 8;
 
-/// The maximum number of retries that reach a seed without making it a member, as when the seed has left and its
-/// process keeps running. Each such retry costs a full state.
+/// The maximum number of retries that reach a seed without making it a member, as when the seed has left but
+/// its process keeps running. Each such retry costs a full state exchange.
 const MAX_FUTILE_EXCHANGES: u32 = 10;
 
-/// How long after its start a seed joins the senders of pings for its previous instance.
+/// How long after startup a seed joins the senders of pings addressed to its previous instance.
 const FORMER_PEER_PERIOD: Duration = Duration::from_secs(10);
 
-/// The maximum number of such joins. It is small because the source address of a ping can be forged.
+/// The maximum number of joins that such pings trigger. The limit is low because the source address of a ping
+/// can be forged.
 const MAX_FORMER_PEERS: usize = 3;
 
-/// The members that were last found at the seeds of one source. This node can be one of them.
+/// The members most recently found at the seed addresses of one source. They may include this node.
 #[derive(Default)]
 pub(super) struct SeedWatch(RefCell<Vec<Name>>);
 
@@ -48,7 +49,7 @@ impl SeedWatch {
         if addrs.len() > MAX_ADDRS {
             return self.0.borrow_mut().clear();
         }
-        // A seed behind NAT or a load balancer advertises another address than the one that was dialed.
+        // A seed behind NAT or a load balancer advertises an address that differs from the dialled address.
         let at_seeds = view.alive().filter(|member| addrs.contains(&member.addr)).map(|member| &member.id);
         let names: Vec<_> = at_seeds.chain(reached).map(|id| id.shared_name().clone()).collect();
         if !names.is_empty() {
@@ -65,7 +66,8 @@ impl SeedWatch {
         !names.is_empty() && !names.iter().any(is_running) && !view.local().state.is_gone()
     }
 
-    /// Returns the delay of the first retry. It is random, which spreads the retries of different members.
+    /// Returns the delay before the first retry. The delay is random, to spread the retries of different
+    /// members.
     fn first_delay(&self, view: &View, rng: &mut Xoshiro256PlusPlus) -> Duration {
         let is_suspect = |name: &Name| view.get(name).is_some_and(|seed| seed.state == MemberState::Suspect);
         match retry_interval(view) {
@@ -119,10 +121,11 @@ impl SeedWatch {
     }
 }
 
-/// Returns this node's time between two retries: 1 s for the first three members in name order, then 2 s, 3 s and so on.
+/// Returns this node's retry interval: 1 s for the first three members in name order, then 2 s, 3 s and so
+/// on.
 ///
-/// The total rate grows only logarithmically with the cluster, and is below 10 per second. Every member takes part,
-/// because the first three may have other seeds.
+/// The total rate grows only logarithmically with the cluster size, and stays below 10 per second. Every
+/// member takes part, because the first three may have different seeds.
 fn retry_interval(view: &View) -> Duration {
     let rank = view.rank(&view.local().id).unwrap_or(0);
     RETRY_INTERVAL.saturating_mul(u32::try_from(rank.saturating_sub(1).max(1)).unwrap_or(u32::MAX))

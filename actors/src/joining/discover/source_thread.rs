@@ -1,4 +1,4 @@
-//! The thread of a source of seeds, whose code belongs to the application and may block or panic.
+//! Runs a seed source on a dedicated thread, because the source is application code that may block or panic.
 
 use std::io;
 use std::pin::pin;
@@ -12,22 +12,23 @@ use crate::runtime::ThreadError;
 use crate::runtime::user_thread::{ResultSender, UserThread};
 use crate::supervisor::{CatchPanic, catch};
 
-/// The most threads for a source's blocking calls, such as reads of files.
-const BLOCKING: usize = 4;
+/// Maximum number of threads for a source's blocking calls, such as file reads.
+const MAX_BLOCKING_THREADS: usize = 4;
 
 pub(super) type Answer = Result<Vec<String>, ThreadError>;
 
-/// A source on its thread. Dropping this cancels the answer that is under way, and ends the thread.
+/// A handle to a source's thread. Dropping the handle cancels the query in flight and stops the thread.
 pub(super) struct SourceThread(UserThread<SourceRuntime>);
 
 impl SourceThread {
     pub(super) fn start(source: Box<dyn Discover>) -> io::Result<Self> {
-        let runtime = Builder::new_current_thread().enable_all().max_blocking_threads(BLOCKING).build()?;
+        let runtime =
+            Builder::new_current_thread().enable_all().max_blocking_threads(MAX_BLOCKING_THREADS).build()?;
         let runtime = SourceRuntime { source: Some(source), runtime: Some(runtime) };
         UserThread::start("seeds", runtime).map(Self)
     }
 
-    /// The answer, which may take `limit`.
+    /// Queries the source, with `limit` as the timeout.
     pub(super) async fn ask(&self, limit: Duration) -> Answer {
         self.0.run(move |source, sender| source.ask(limit, sender)).await
     }
@@ -57,7 +58,7 @@ impl Drop for SourceRuntime {
     fn drop(&mut self) {
         let source = self.source.take();
         let _ = catch(|| drop(source));
-        // Without waiting for a blocking call that hangs.
+        // Do not wait for blocking calls, which may hang.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
@@ -70,7 +71,7 @@ async fn answer(source: &mut dyn Discover) -> Answer {
     Ok(answer.map_err(ThreadError::Panicked)??)
 }
 
-/// A future of the application. A panic in its destructor is caught.
+/// Wraps a future from the application, and catches panics in the future's destructor.
 struct Guarded<'a>(Option<Seeds<'a>>);
 
 impl Future for Guarded<'_> {

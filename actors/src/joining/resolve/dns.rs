@@ -1,4 +1,4 @@
-//! Name resolution by DNS, without the system's resolver.
+//! A DNS client that bypasses the system resolver.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,37 +20,40 @@ use self::system::{HostsFile, Setup, options};
 use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::join_all;
 
-/// The time that the second address family has to answer after the first: RFC 8305 uses 50 ms for one connection, but
-/// here all addresses are wanted, and a join has seconds.
-const SECOND_FAMILY: Duration = Duration::from_millis(500);
+/// How long to wait for the second address family after the first has resolved. RFC 8305 uses 50 ms for a
+/// single connection, but a join needs all addresses and can afford to wait longer.
+const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The time for which the system's settings are cached. Short, so that changes of `/etc/hosts` are seen soon; long
-/// enough that a thousand seeds do not read the files a thousand times.
-const SETTINGS_LAST: Duration = Duration::from_secs(2);
+/// How long the system's DNS settings are cached. Changes to `/etc/hosts` take effect quickly, but a thousand
+/// seeds do not cause a thousand file reads.
+const SETTINGS_TTL: Duration = Duration::from_secs(2);
 
-/// The most hosts of one service that are looked up.
+/// Maximum number of SRV targets that are resolved per service.
 const MAX_TARGETS: usize = 64;
 
-/// A DNS resolver: A and AAAA records of a host, SRV records of a service; over UDP, and over TCP when the answer is
-/// truncated. Answers are not cached, so that a name which moves is followed at once. The first server's answer
-/// counts; the next one is asked when it fails or is silent.
+/// A DNS resolver that looks up A and AAAA records for hosts, and SRV records for services.
+///
+/// Queries use UDP, and fall back to TCP if the response is truncated. Responses are not cached, so address
+/// changes take effect immediately. Servers are tried in order: the next server is queried only if the
+/// previous server fails or is slow to respond.
 ///
 /// ```
 /// use actix_memberlist::{Cluster, Config, DnsResolver};
 ///
-/// // Another server than the system's, such as Consul's.
+/// // Use a specific DNS server, such as a Consul agent.
 /// let dns = DnsResolver::with_servers(&["127.0.0.1:8600".parse().unwrap()]);
 /// let _ = Cluster::builder("a").resolver(dns);
 /// ```
 #[derive(Clone)]
 pub struct DnsResolver(Arc<Settings>);
 
-/// The limit for DNS queries at once, of all nodes of the process: each holds a socket for each server that is asked.
+/// Limits concurrent DNS queries across all nodes in the process, because each query holds one socket per
+/// server that it contacts.
 static QUERIES: Semaphore = Semaphore::const_new(64);
 
 enum Settings {
     Given(Arc<Setup>),
-    System { kept: Mutex<Option<(Instant, Arc<Setup>)>>, hosts: Arc<std::sync::Mutex<HostsFile>> },
+    System { cached: Mutex<Option<(Instant, Arc<Setup>)>>, hosts: Arc<std::sync::Mutex<HostsFile>> },
 }
 
 impl std::fmt::Debug for DnsResolver {
@@ -63,13 +66,15 @@ impl std::fmt::Debug for DnsResolver {
 }
 
 impl DnsResolver {
-    /// The system's settings: its hosts file, then its servers and search domains (`/etc/resolv.conf`), read again
-    /// when they may have changed. Other sources of the system, such as mDNS, are not used.
+    /// Creates a resolver that uses the system's hosts file, then the servers and search domains in
+    /// `/etc/resolv.conf`.
+    ///
+    /// The settings are reloaded when they may have changed. Other name services, such as mDNS, are not used.
     pub fn system() -> Self {
-        Self(Arc::new(Settings::System { kept: Mutex::default(), hosts: Arc::default() }))
+        Self(Arc::new(Settings::System { cached: Mutex::default(), hosts: Arc::default() }))
     }
 
-    /// These servers alone, without a hosts file and search domains.
+    /// Creates a resolver that queries only `servers`, and ignores the hosts file and search domains.
     pub fn with_servers(servers: &[SocketAddr]) -> Self {
         let server = |addr: &SocketAddr| {
             let connections = [ConnectionConfig::udp(), ConnectionConfig::tcp()].map(|mut connection| {
@@ -86,15 +91,15 @@ impl DnsResolver {
     async fn setup(&self) -> io::Result<Arc<Setup>> {
         match &*self.0 {
             Settings::Given(setup) => Ok(setup.clone()),
-            Settings::System { kept, hosts } => {
-                let mut kept = kept.lock().await;
-                if let Some((_, setup)) = kept.as_ref().filter(|(at, _)| at.elapsed() < SETTINGS_LAST) {
+            Settings::System { cached, hosts } => {
+                let mut cached = cached.lock().await;
+                if let Some((_, setup)) = cached.as_ref().filter(|(at, _)| at.elapsed() < SETTINGS_TTL) {
                     return Ok(setup.clone());
                 }
                 let hosts = hosts.clone();
                 let setup = tokio::task::spawn_blocking(move || Setup::read(&hosts)).await;
                 let setup = Arc::new(setup.map_err(io::Error::other)?);
-                *kept = Some((Instant::now(), setup.clone()));
+                *cached = Some((Instant::now(), setup.clone()));
                 Ok(setup)
             }
         }
@@ -102,7 +107,7 @@ impl DnsResolver {
 }
 
 impl Default for DnsResolver {
-    /// [`DnsResolver::system`].
+    /// Returns [`DnsResolver::system`].
     fn default() -> Self {
         Self::system()
     }
@@ -122,7 +127,7 @@ impl Resolver for DnsResolver {
     }
 }
 
-/// One resolution. It has its own sockets, and leaves nothing behind when it ends or is dropped.
+/// A single lookup. It owns its sockets, and releases all resources when it completes or is dropped.
 struct Resolution {
     setup: Arc<Setup>,
     servers: Servers,
@@ -142,7 +147,8 @@ impl Resolution {
                     let mut targets: Vec<_> = records
                         .into_iter()
                         .filter_map(|record| match record {
-                            // The target "." or port 0 means that the service does not exist here.
+                            // The target "." or port 0 means that the service is not available in this
+                            // domain.
                             RData::SRV(srv) if srv.port != 0 && !srv.target.is_root() => {
                                 Some((srv.priority, srv.target, srv.port))
                             }
@@ -153,9 +159,9 @@ impl Resolution {
                     targets.truncate(MAX_TARGETS);
                     let found =
                         join_all(targets.iter().map(|(_, host, port)| self.full_name(host, *port))).await;
-                    return together(found);
+                    return merge_results(found);
                 }
-                Err(error) => last = worse(last, error),
+                Err(error) => last = more_informative(last, error),
             }
         }
         Err(last)
@@ -163,7 +169,7 @@ impl Resolution {
 
     async fn host(&self, name: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         let names = self.setup.candidates(name)?;
-        // The file may have the short name as it is.
+        // The hosts file may list the name without a search domain.
         if let Ok(name) = Name::from_utf8(name).or_else(|_| Name::from_ascii(name)) {
             let listed = self.in_hosts_file(&name, port);
             if !listed.is_empty() {
@@ -174,7 +180,7 @@ impl Resolution {
         for name in names {
             match self.full_name(&name, port).await {
                 Ok(addrs) => return Ok(addrs),
-                Err(error) => last = worse(last, error),
+                Err(error) => last = more_informative(last, error),
             }
         }
         Err(last)
@@ -188,8 +194,8 @@ impl Resolution {
             .collect()
     }
 
-    /// The addresses of a fully qualified name, of both families. A family that does not answer delays the other one
-    /// only briefly.
+    /// Returns the IPv4 and IPv6 addresses of a fully qualified name. If one query gets no response, it
+    /// delays the result only briefly.
     async fn full_name(&self, name: &Name, port: u16) -> io::Result<Vec<SocketAddr>> {
         let listed = self.in_hosts_file(name, port);
         if !listed.is_empty() {
@@ -206,17 +212,18 @@ impl Resolution {
             first = &mut v6 => (first, v4),
         };
         let second = match &first {
-            Ok(_) => timeout(SECOND_FAMILY, second).await.unwrap_or(Ok(Vec::new())),
+            Ok(_) => timeout(SECOND_FAMILY_TIMEOUT, second).await.unwrap_or(Ok(Vec::new())),
             Err(_) => second.await,
         };
-        together([first, second].map(|family| family.map(|records| with_port(&records, port))).into())
+        merge_results([first, second].map(|family| family.map(|records| with_port(&records, port))).into())
     }
 
     async fn records(&self, name: &Name, kind: RecordType) -> io::Result<Vec<RData>> {
-        if let Some(trouble) = &self.setup.trouble {
-            return Err(io::Error::other(format!("no DNS server is known: {trouble}")));
+        if let Some(config_error) = &self.setup.config_error {
+            return Err(io::Error::other(format!("no DNS server is known: {config_error}")));
         }
-        let _place = QUERIES.acquire().await.map_err(|_| io::Error::other("no more questions"))?;
+        let _permit =
+            QUERIES.acquire().await.map_err(|_| io::Error::other("the DNS query limiter is closed"))?;
         self.servers.records(name, kind).await
     }
 }
@@ -225,20 +232,21 @@ fn with_port<'a>(records: impl IntoIterator<Item = &'a RData>, port: u16) -> Vec
     records.into_iter().filter_map(RData::ip_addr).map(|ip| SocketAddr::new(ip, port)).collect()
 }
 
-/// All addresses that were found, or the most useful error.
-fn together(found: Vec<io::Result<Vec<SocketAddr>>>) -> io::Result<Vec<SocketAddr>> {
+/// Returns all addresses that were found, or the most informative error if there are none.
+fn merge_results(found: Vec<io::Result<Vec<SocketAddr>>>) -> io::Result<Vec<SocketAddr>> {
     let (mut addrs, mut last) = (Vec::new(), no_address());
     for found in found {
         match found {
             Ok(more) => addrs.extend(more),
-            Err(error) => last = worse(last, error),
+            Err(error) => last = more_informative(last, error),
         }
     }
     if addrs.is_empty() { Err(last) } else { Ok(addrs) }
 }
 
-/// The more useful of two errors: one that is not just "not found", because it may be temporary.
-fn worse(one: io::Error, other: io::Error) -> io::Error {
+/// Returns the more informative error. Any error is preferred to `NotFound`, because the failure may be
+/// temporary.
+fn more_informative(one: io::Error, other: io::Error) -> io::Error {
     if one.kind() == io::ErrorKind::NotFound { other } else { one }
 }
 
@@ -252,11 +260,11 @@ mod tests {
     async fn hosts_file_answers_for_short_names_without_a_server() {
         let mut hosts = Hosts::default();
         hosts.read_hosts_conf(&b"10.1.2.3 db db.example\nfd00::1 db\n"[..]).unwrap();
-        // There is no server to ask, and a search domain that would come first.
+        // No server is configured, and the search domain would otherwise be tried first.
         let search = vec![Name::from_ascii("x.example.").unwrap()];
         let config = ResolverConfig::from_parts(None, search, vec![]);
-        let trouble = Some("none".into());
-        let setup = Setup { config, hosts: Arc::new(hosts), trouble, ..Setup::default() };
+        let config_error = Some("none".into());
+        let setup = Setup { config, hosts: Arc::new(hosts), config_error, ..Setup::default() };
         let resolution = Resolution::new(Arc::new(setup)).unwrap();
         let addrs = resolution.host("db", 7).await.unwrap();
         assert_eq!(addrs, ["10.1.2.3:7".parse().unwrap(), "[fd00::1]:7".parse().unwrap()]);

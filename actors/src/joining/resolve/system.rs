@@ -1,4 +1,4 @@
-//! Name resolution by the system.
+//! Name resolution with the system resolver.
 
 use std::io;
 use std::net::ToSocketAddrs;
@@ -8,12 +8,14 @@ use tokio::sync::Semaphore;
 use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::user_thread::on_own_thread;
 
-/// The limit for lookups at once, of all nodes of the process. Each blocks a thread until the system has answered,
-/// which may be long after the node has abandoned it.
+/// Limits concurrent lookups across all nodes in the process. Each lookup blocks a thread until the system
+/// responds, which may be long after the node has timed out.
 static LOOKUPS: Semaphore = Semaphore::const_new(64);
 
-/// The system's resolver, `getaddrinfo`, with all sources that the system is configured for, such as the hosts file,
-/// DNS and mDNS. It supports hosts only: a service, `_gossip._tcp.example`, is an error.
+/// A resolver that calls `getaddrinfo`.
+///
+/// It uses every name service that the system is configured for, such as the hosts file, DNS and mDNS. SRV
+/// records are not supported, so a service name such as `_gossip._tcp.example` is an error.
 ///
 /// ```
 /// use actix_memberlist::{Cluster, SystemResolver};
@@ -28,12 +30,12 @@ impl Resolver for SystemResolver {
         let name = name.to_owned();
         Box::pin(async move {
             if is_service(&name) {
-                let text = "services (SRV records) need the feature `dns` and its `DnsResolver`";
+                let text = "SRV lookups require the feature `dns` and its `DnsResolver`";
                 return Err(io::Error::new(io::ErrorKind::Unsupported, text));
             }
             let permit = LOOKUPS.acquire().await.map_err(io::Error::other)?;
-            // This blocks and cannot be cancelled. Tokio's threads for blocking calls would keep the
-            // node's own thread from ending until the last call has returned.
+            // The lookup blocks and cannot be cancelled. It runs on its own thread, because tokio's blocking
+            // pool would prevent the node's thread from exiting until the lookup returned.
             let lookup = move || {
                 let found = (name.as_str(), port).to_socket_addrs().map(Vec::from_iter);
                 drop(permit);
@@ -46,7 +48,8 @@ impl Resolver for SystemResolver {
     }
 }
 
-/// Error texts of C libraries for a name that does not exist or has no address: glibc, musl, macOS and the BSDs.
+/// The messages with which glibc, musl, macOS and the BSDs report that a name does not exist or has no
+/// address.
 const NO_ADDRESS: [&str; 5] = [
     "Name or service not known",
     "No address associated with hostname",
@@ -55,10 +58,11 @@ const NO_ADDRESS: [&str; 5] = [
     "nodename nor servname provided, or not known",
 ];
 
-/// The error codes of Windows for that: `WSAHOST_NOT_FOUND` and `WSANO_DATA`.
+/// The Windows error codes for a name without an address: `WSAHOST_NOT_FOUND` and `WSANO_DATA`.
 const NO_ADDRESS_CODES: [i32; 2] = [11001, 11004];
 
-/// Sets the kind of the error for a name without an address: the standard library has only a text or a number for it.
+/// Maps the error for a name without an address to `NotFound`. The standard library provides only a message
+/// or an error code.
 fn with_kind(error: io::Error) -> io::Error {
     let text = error.to_string();
     let known = NO_ADDRESS.iter().any(|known| text.contains(known))

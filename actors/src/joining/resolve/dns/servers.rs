@@ -1,4 +1,5 @@
-//! The DNS servers of one resolution, asked in their order, as by the system's resolver: the first one's answer counts.
+//! Queries DNS servers in their configured order, like the system resolver. An earlier server's response
+//! takes precedence.
 
 use std::io;
 use std::pin::{Pin, pin};
@@ -15,20 +16,22 @@ use tokio::time::timeout;
 
 use crate::joining::resolve::no_address;
 
-/// The time without an answer after which the next server is asked as well. A name may take 1.5 s in all with
-/// [`Config::local`](crate::Config::local), which has to be enough for the third.
-const SILENCE: Duration = Duration::from_millis(300);
+/// How long to wait for a server before also querying the next server. With
+/// [`Config::local`](crate::Config::local), a lookup times out after 1.5 s, which must be enough to reach the
+/// third server.
+const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
-/// The additional time for a silent server when a later one has no such name: the silent one may have it.
-const LAST_WORD: Duration = Duration::from_millis(700);
+/// How much longer to wait for a slow server after a later server has reported that the name does not exist.
+/// The slow server may know the name.
+const NOT_FOUND_GRACE_PERIOD: Duration = Duration::from_millis(700);
 
-const NO_SERVER: &str = "no DNS server is known, or none can be reached";
+const NO_SERVER: &str = "no DNS server is configured or reachable";
 
-/// One server, with sockets of its own.
+/// A DNS server, with its own sockets.
 struct Server {
     dns: TokioResolver,
-    /// True if it has not answered a query of this resolution in time. Then it is asked last.
-    silent: AtomicBool,
+    /// True if a query to this server has timed out during this lookup. Such a server is queried last.
+    timed_out: AtomicBool,
 }
 
 pub(super) struct Servers(Vec<Server>);
@@ -38,24 +41,25 @@ type Answer<'a> = Pin<Box<dyn Future<Output = io::Result<Vec<RData>>> + Send + '
 impl Servers {
     pub(super) fn new(config: &ResolverConfig, options: &ResolverOpts) -> io::Result<Self> {
         let server = |server: &NameServerConfig| {
-            // With several servers the DNS crate asks two at once, and accepts the first "no such name".
+            // Use one hickory resolver per server. Given several servers, hickory queries two concurrently
+            // and accepts the first NXDOMAIN.
             let alone = ResolverConfig::from_name_servers(vec![server.clone()]);
             let mut builder = TokioResolver::builder_with_config(alone, TokioRuntimeProvider::default());
             *builder.options_mut() = options.clone();
-            Ok(Server { dns: builder.build().map_err(said)?, silent: AtomicBool::new(false) })
+            Ok(Server { dns: builder.build().map_err(to_io_error)?, timed_out: AtomicBool::new(false) })
         };
         config.name_servers.iter().map(server).collect::<io::Result<_>>().map(Self)
     }
 
-    /// The records of a fully qualified name.
+    /// Returns the records of a fully qualified name.
     pub(super) async fn records(&self, name: &Name, kind: RecordType) -> io::Result<Vec<RData>> {
         let mut servers: Vec<_> = self.0.iter().collect();
-        servers.sort_by_key(|server| server.silent.load(Relaxed));
+        servers.sort_by_key(|server| server.timed_out.load(Relaxed));
         ask(&servers, name, kind).await
     }
 }
 
-/// Asks the first server; the others only once it has failed, or has been silent for a while.
+/// Queries the first server, and falls back to the remaining servers if it fails or is slow to respond.
 fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> Answer<'a> {
     Box::pin(async move {
         let Some((first, others)) = servers.split_first() else {
@@ -65,8 +69,8 @@ fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> Answe
         if others.is_empty() {
             return answer.await;
         }
-        match timeout(SILENCE, &mut answer).await {
-            Ok(Err(failure)) if !is_no(&failure) => return ask(others, name, kind).await,
+        match timeout(FALLBACK_DELAY, &mut answer).await {
+            Ok(Err(failure)) if !is_not_found(&failure) => return ask(others, name, kind).await,
             Ok(answer) => return answer,
             Err(_) => {}
         }
@@ -74,7 +78,7 @@ fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> Answe
         let error = tokio::select! {
             biased;
             answer = &mut answer => match answer {
-                Err(failure) if !is_no(&failure) => return rest.await,
+                Err(failure) if !is_not_found(&failure) => return rest.await,
                 answer => return answer,
             },
             found = &mut rest => match found {
@@ -82,14 +86,14 @@ fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> Answe
                 Err(error) => error,
             },
         };
-        if !is_no(&error) {
+        if !is_not_found(&error) {
             return answer.await;
         }
-        match timeout(LAST_WORD, answer).await {
+        match timeout(NOT_FOUND_GRACE_PERIOD, answer).await {
             Ok(Ok(records)) => Ok(records),
             Ok(Err(_)) => Err(error),
             Err(_) => {
-                first.silent.store(true, Relaxed);
+                first.timed_out.store(true, Relaxed);
                 Err(error)
             }
         }
@@ -98,21 +102,21 @@ fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> Answe
 
 impl Server {
     async fn records(&self, name: &Name, kind: RecordType) -> io::Result<Vec<RData>> {
-        let lookup = self.dns.lookup(name.clone(), kind).await.map_err(said)?;
+        let lookup = self.dns.lookup(name.clone(), kind).await.map_err(to_io_error)?;
         let records: Vec<RData> = lookup.answers().iter().map(|record| record.data.clone()).collect();
         if records.is_empty() { Err(no_address()) } else { Ok(records) }
     }
 }
 
-/// True if a server has answered that there is no such name, or no such record of it.
-fn is_no(error: &io::Error) -> bool {
+/// Returns true if a server responded that the name or the record does not exist.
+fn is_not_found(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound
 }
 
-fn said(error: NetError) -> io::Error {
+fn to_io_error(error: NetError) -> io::Error {
     match error {
         error if error.is_no_records_found() => no_address(),
-        NetError::Timeout => io::Error::new(io::ErrorKind::TimedOut, "the DNS server does not answer"),
+        NetError::Timeout => io::Error::new(io::ErrorKind::TimedOut, "the DNS query timed out"),
         NetError::NoConnections => io::Error::other(NO_SERVER),
         error => io::Error::other(error.to_string()),
     }

@@ -1,4 +1,4 @@
-//! The system's DNS settings: its hosts file, its servers and its search domains.
+//! The system's DNS settings: the hosts file, the servers and the search domains.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -12,30 +12,30 @@ use hickory_resolver::system_conf::read_system_conf;
 
 use crate::supervisor::lock;
 
-/// The time-out of one DNS query before it is repeated.
-const ATTEMPT: Duration = Duration::from_secs(2);
+/// The timeout after which a DNS query is retried.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Setup {
     pub(super) config: ResolverConfig,
     pub(super) options: ResolverOpts,
     pub(super) hosts: Arc<Hosts>,
-    /// The reason why no server is known.
-    pub(super) trouble: Option<String>,
+    /// The error from reading the system's settings, in which case no server is known.
+    pub(super) config_error: Option<String>,
 }
 
 impl Setup {
-    /// Reads the system's files, which blocks.
+    /// Reads the system's configuration files. This function blocks.
     pub(super) fn read(hosts: &Mutex<HostsFile>) -> Self {
         let hosts = lock(hosts).read();
         match read_system_conf() {
-            Ok((config, system)) => Self { config, options: options(system), hosts, trouble: None },
+            Ok((config, system)) => Self { config, options: options(system), hosts, config_error: None },
             // The hosts file may be enough.
-            Err(error) => Self { hosts, trouble: Some(error.to_string()), ..Self::default() },
+            Err(error) => Self { hosts, config_error: Some(error.to_string()), ..Self::default() },
         }
     }
 
-    /// The full names that a name may stand for, the likeliest first, by the rules of resolv.conf(5).
+    /// Returns the fully qualified names to try for `name`, in the order that resolv.conf(5) specifies.
     pub(super) fn candidates(&self, name: &str) -> io::Result<Vec<Name>> {
         let parsed = if name.is_ascii() { Name::from_ascii(name) } else { Name::from_utf8(name) };
         let name = parsed.map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string()))?;
@@ -46,7 +46,7 @@ impl Setup {
         let own = if self.config.search.is_empty() { self.config.domain.as_slice() } else { &[] };
         let mut names: Vec<Name> = Vec::new();
         for domain in self.config.search.iter().chain(own) {
-            // A name that gets too long with the domain cannot exist.
+            // Skip names that exceed the length limit once the domain is appended.
             if let Ok(long) = name.clone().append_domain(domain)
                 && !names.contains(&long)
             {
@@ -64,24 +64,26 @@ impl Setup {
 
 pub(super) fn options(mut options: ResolverOpts) -> ResolverOpts {
     options.cache_size = 0;
-    options.timeout = options.timeout.min(ATTEMPT);
-    // The crate would read it for each resolution, on the node's thread.
+    options.timeout = options.timeout.min(QUERY_TIMEOUT);
+    // Otherwise hickory would read the hosts file for each lookup, on the node's thread.
     options.use_hosts_file = ResolveHosts::Never;
     options
 }
 
-/// The hosts file, read again only when it has changed: it may have a hundred thousand lines.
+/// A cache of the hosts file. The file is reloaded only after a change, because it may have a hundred
+/// thousand lines.
 pub(super) struct HostsFile {
     path: PathBuf,
     read: Option<(Stamp, Arc<Hosts>)>,
 }
 
-/// The properties by which a change of a file is noticed.
+/// The file metadata used to detect changes.
 #[derive(PartialEq, Eq)]
 struct Stamp {
     len: u64,
     modified: Option<SystemTime>,
-    /// The inode, and the time of its last change: a copy may have the time stamp of its original.
+    /// The inode number and its change time. These detect a replacement by a copy with the same modification
+    /// time.
     #[cfg(unix)]
     inode: (u64, i64, i64),
 }
@@ -100,7 +102,7 @@ impl Stamp {
 }
 
 impl Default for HostsFile {
-    /// The system's hosts file.
+    /// Uses the system's hosts file.
     fn default() -> Self {
         let path = match std::env::var_os("SystemRoot").filter(|_| cfg!(windows)) {
             Some(root) => PathBuf::from(root).join(r"System32\drivers\etc\hosts"),
@@ -111,9 +113,9 @@ impl Default for HostsFile {
 }
 
 impl HostsFile {
-    /// The present entries; none if the file cannot be read.
+    /// Returns the current entries. The result is empty if the file cannot be read.
     fn read(&mut self) -> Arc<Hosts> {
-        // Before the file is read, so that a change during the read is noticed the next time.
+        // Get the metadata first, so that the next call detects a change made during the read.
         let Ok(stamp) = fs::metadata(&self.path).map(|file| Stamp::of(&file)) else {
             self.read = None;
             return Arc::default();
@@ -122,7 +124,7 @@ impl HostsFile {
             return hosts.clone();
         }
         let mut hosts = Hosts::default();
-        // The parser would refuse a file with a single comment in another encoding.
+        // Decode lossily, because the parser would reject the whole file if a comment were not UTF-8.
         let text = fs::read(&self.path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
         if text.and_then(|text| hosts.read_hosts_conf(text.as_bytes())).is_err() {
             self.read = None;
@@ -147,7 +149,7 @@ mod tests {
         use hickory_resolver::system_conf::parse_resolv_conf;
 
         let (mut config, options) = parse_resolv_conf(format!("nameserver 127.0.0.1\n{conf}\n")).unwrap();
-        // That of the host that runs the test.
+        // Override the domain of the host that runs the test.
         if !conf.contains("domain") {
             config.domain = Some(Name::from_ascii("own.example.").unwrap());
         }
@@ -162,7 +164,7 @@ mod tests {
         assert_eq!(names(two, "db"), ["db.one.example.", "db.two.example.", "db."]);
         assert_eq!(names(two, "db.x"), ["db.x.", "db.x.one.example.", "db.x.two.example."]);
         assert_eq!(names(two, "db.x."), ["db.x."]);
-        // As it is in a pod of Kubernetes.
+        // The configuration of a Kubernetes pod.
         let five = "search ns.svc.cluster.local\noptions ndots:5";
         assert_eq!(names(five, "db.other"), ["db.other.ns.svc.cluster.local.", "db.other."]);
     }
@@ -174,7 +176,7 @@ mod tests {
         assert_eq!(names("search one.example", "db"), ["db.one.example.", "db."]);
         assert_eq!(names("search .", "db"), ["db."]);
         assert_eq!(names("domain a.example", "db"), ["db.a.example.", "db."]);
-        // The last one holds.
+        // The last directive wins.
         assert_eq!(names("domain a.example\nsearch one.example", "db"), ["db.one.example.", "db."]);
     }
 
