@@ -1,6 +1,7 @@
-//! The entries of all nodes, and which of them count: those of present members, and of several
-//! claims of a name only one. No I/O, no clock. How nodes bring each other up to date is in
-//! [`updates`].
+//! The local replica of all nodes' entries, without I/O or a clock.
+//!
+//! An entry is *visible* if its node is a present member and, for a claim, if it wins against the other
+//! claims of its name. Replication between nodes is in [`updates`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound;
@@ -18,51 +19,51 @@ mod updates;
 
 pub(crate) use self::updates::{Known, Update};
 
-/// How many changes of a node the log keeps, in addition to as many as the node has entries.
+/// The number of changes that a node's log keeps, in addition to one change per entry of that node.
 const LOG: usize = 256;
 
-/// How long the entries of a node are kept after it is gone, in case it comes back.
+/// How long the entries of a dead or departed node are retained, in case the node returns.
 const KEPT: Duration = Duration::from_secs(300);
 
-/// A change of a node's registrations.
+/// A change to a node's registrations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// A new entry. Its number is that of this change.
+    /// Adds an entry. The version of this change becomes the entry's number.
     Up(Record),
-    /// The entry with that number has ended.
+    /// Removes the entry with the given number.
     Down(u64),
 }
 
-/// A change of the entries that count.
+/// A change to the set of visible entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     Up(Arc<Entry>),
     Down(Arc<Entry>, Ended),
 }
 
-/// A copy of the registrations of one node.
+/// The local copy of one node's registrations.
 #[derive(Default)]
 struct NodeEntries {
-    /// Whether the node is a member that is present.
+    /// Whether the node is a present member.
     present: bool,
-    /// Since when the node has been gone, once that was noticed.
+    /// When the node was first noticed to be absent.
     absent: Option<Instant>,
-    /// Whether the node is present and its host is silent. Its entries share this.
+    /// Whether the node is present but its machine does not respond. The node's entries share this flag.
     unreachable: Arc<AtomicBool>,
     version: u64,
     /// The highest version that any node has announced.
     announced: u64,
     covered: Option<u64>,
-    /// Whether the copy was confirmed since the node was last gone.
+    /// Whether the copy has been confirmed as current since the node last became present.
     sure: bool,
     entries: BTreeMap<u64, Arc<Entry>>,
-    /// The bytes that count for the entries.
+    /// The total size of the entries, in bytes.
     bytes: usize,
     log: VecDeque<Change>,
 }
 
 impl NodeEntries {
-    /// The changes from number `first` on, if the log reaches back that far.
+    /// Returns the changes from version `first` onwards, or `None` if the log does not reach back that far.
     fn since(&self, first: u64) -> Option<impl Iterator<Item = &Change>> {
         let oldest = self.version + 1 - self.log.len() as u64;
         (first >= oldest).then(|| self.log.iter().skip((first - oldest) as usize))
@@ -76,17 +77,17 @@ impl NodeEntries {
 /// All entries of all nodes.
 pub(crate) struct Registry {
     nodes: BTreeMap<NodeId, NodeEntries>,
-    /// The entries that count, in the order of their nodes and numbers. A look-up in a tree of
-    /// 100,000 names takes twice as long.
+    /// The visible entries by name, sorted by node and number. This is a hash map because a lookup in a tree
+    /// of 100,000 names takes twice as long.
     names: HashMap<Arc<str>, Vec<Arc<Entry>>>,
-    /// The same names in order, for patterns.
+    /// The keys of `names` in sorted order, for prefix patterns.
     order: BTreeSet<Arc<str>>,
-    /// Claims of present nodes that do not count: because another claim has a lower number, or
-    /// because the claim may be out of date.
+    /// Claims of present nodes that are not visible, because they lost to a lower claim number or may be
+    /// stale.
     beaten: Vec<Arc<Entry>>,
-    /// All KINDs, so that entries share their texts: there are few.
+    /// The interned KINDs. There are few, so entries share the strings.
     kinds: BTreeSet<Arc<str>>,
-    /// The bytes of the entries of present nodes.
+    /// The total size of the entries of present nodes, in bytes.
     bytes: usize,
     pub(crate) max_bytes: usize,
 }
@@ -97,44 +98,44 @@ impl Registry {
         Self { nodes, names, order, beaten, kinds, bytes: 0, max_bytes }
     }
 
-    /// The bytes that count for the entries of present nodes.
+    /// Returns the total size of the entries of present nodes, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The number of entries of present nodes.
+    /// Returns the number of entries of present nodes.
     pub(crate) fn len(&self) -> usize {
         self.nodes.values().filter(|of| of.present).map(|of| of.entries.len()).sum()
     }
 
-    /// The entry of a node with that number.
+    /// Returns the entry of `node` with the given number.
     pub(crate) fn get(&self, node: &NodeId, number: u64) -> Option<&Arc<Entry>> {
         self.nodes.get(node)?.entries.get(&number)
     }
 
-    /// The entries of a name that count.
+    /// Returns the visible entries of a name.
     pub(crate) fn of_name(&self, name: &str) -> &[Arc<Entry>] {
         self.names.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// The entries that count and match a pattern.
+    /// Returns the visible entries that match a pattern.
     pub(crate) fn matching(&self, pattern: &Pattern) -> Vec<Arc<Entry>> {
         let from = self.order.range::<str, _>((Bound::Included(pattern.text.as_str()), Bound::Unbounded));
         from.take_while(|name| pattern.matches(name)).flat_map(|name| self.of_name(name)).cloned().collect()
     }
 
-    /// The version of a node's entries.
+    /// Returns the version of the local copy of a node's entries.
     pub(crate) fn version(&self, node: &NodeId) -> u64 {
         self.nodes.get(node).map_or(0, |of| of.version)
     }
 
-    /// Whether a node is present and its copy has all changes up to that number.
+    /// Returns whether a node is present and its copy includes all changes up to version `number`.
     pub(crate) fn has_reached(&self, node: &NodeId, number: u64) -> bool {
         let of = self.nodes.get(node);
         of.is_some_and(|of| of.present && of.covered.is_none() && of.version >= number)
     }
 
-    /// Applies the next change of this node itself.
+    /// Applies the next local change.
     pub(crate) fn change_own(&mut self, own: &NodeId, change: Change, events: &mut Vec<Event>) {
         self.change(own, change, events);
         let of = self.nodes.entry(own.clone()).or_default();
@@ -157,8 +158,8 @@ impl Registry {
 
     fn add(&mut self, node: &NodeId, number: u64, mut record: Record, events: &mut Vec<Event>) {
         let Some(of) = self.nodes.get_mut(node) else { return };
-        // The entry may have come with a page already. No node may have more bytes than the limit
-        // for all nodes together.
+        // The entry may already have arrived in a page. A single node must not exceed the size limit of the
+        // whole registry.
         if of.entries.contains_key(&number) || !record.is_valid() || of.bytes > self.max_bytes {
             return;
         }
@@ -189,14 +190,13 @@ impl Registry {
         }
     }
 
-    /// Adds an entry to those that count, unless it is a claim and another claim has a lower
-    /// number.
+    /// Makes an entry visible, unless it is a claim that loses to another claim.
     fn list(&mut self, entry: Arc<Entry>, events: &mut Vec<Event>) {
         if entry.record.is_claim()
             && let Some(rival) = self.claim(entry.name(), entry.kind()).cloned()
         {
-            // The copy of a node that has come back may be out of date: its claim waits until the
-            // copy is confirmed.
+            // The copy of a node that has returned may be stale, so its claim waits until the copy is
+            // confirmed.
             if !self.is_sure(&entry.node) || self.is_sure(&rival.node) && rank(&rival) <= rank(&entry) {
                 return self.beaten.push(entry);
             }
@@ -216,12 +216,12 @@ impl Registry {
         self.nodes.get(node).is_some_and(|of| of.sure)
     }
 
-    /// The claim that counts for a name and a KIND.
+    /// Returns the winning claim for a name and KIND.
     pub(crate) fn claim(&self, name: &str, kind: &str) -> Option<&Arc<Entry>> {
         self.of_name(name).iter().find(|entry| entry.record.is_claim() && entry.kind() == kind)
     }
 
-    /// A claim of a node that is back and has not yet confirmed that it still has the name.
+    /// Returns a claim of a returned node that has not yet confirmed that it still holds the name.
     pub(crate) fn unsure_claim(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         let of_key = |claim: &&Arc<Entry>| claim.name() == &*key.0 && claim.kind() == &*key.1;
         self.beaten.iter().filter(of_key).find(|claim| !self.is_sure(&claim.node))
@@ -232,7 +232,7 @@ impl Registry {
         if !self.take_out(entry, why, events) || !entry.record.is_claim() {
             return;
         }
-        // Now the claim with the lowest number among the others counts.
+        // Promote the remaining claim with the lowest number.
         let rivals = self
             .beaten
             .iter()
@@ -245,7 +245,7 @@ impl Registry {
         }
     }
 
-    /// Removes an entry from those that count. Returns whether it was one of them.
+    /// Removes an entry from the visible set. Returns whether the entry was visible.
     fn take_out(&mut self, entry: &Arc<Entry>, why: Ended, events: &mut Vec<Event>) -> bool {
         let Some(all) = self.names.get_mut(&entry.record.name) else { return false };
         let at = place_of(entry, all);
@@ -262,7 +262,7 @@ impl Registry {
         true
     }
 
-    /// Replaces an entry that has ended by a new one for the same actor.
+    /// Replaces an ended entry with a new entry for the same actor.
     fn afresh(&mut self, entry: &Entry) -> Arc<Entry> {
         let new = Arc::new(entry.again(&entry.node));
         if let Some(of) = self.nodes.get_mut(&entry.node) {
@@ -271,13 +271,13 @@ impl Registry {
         new
     }
 
-    /// Handles that a node is a present member: its entries count from now on, and those of its
-    /// earlier instances do no more.
+    /// Marks a node as a present member. Its entries become visible, and the entries of its earlier instances
+    /// are removed.
     pub(crate) fn present(&mut self, node: &NodeId, at: Instant, events: &mut Vec<Event>) {
         let instances = NodeId::new(node.name(), 0)..=NodeId::new(node.name(), u64::MAX);
         let gone = self.nodes.range(instances).map(|(id, _)| id).filter(|id| *id != node);
         for id in gone.cloned().collect::<Vec<_>>() {
-            // An earlier instance does not come back.
+            // An earlier instance never returns.
             self.gone(&id, Ended::NodeDead, at, events);
             self.nodes.remove(&id);
         }
@@ -293,7 +293,7 @@ impl Registry {
         }
     }
 
-    /// Makes this node another instance, with the same entries and numbers.
+    /// Moves the local entries to a new instance of this node, keeping their numbers.
     pub(crate) fn rename(&mut self, before: &NodeId, after: &NodeId, at: Instant, events: &mut Vec<Event>) {
         self.gone(before, Ended::NodeLeft, at, events);
         let Some(mut of) = self.nodes.remove(before) else { return };
@@ -305,22 +305,22 @@ impl Registry {
         self.present(after, at, events);
     }
 
-    /// Handles that a node is no present member any more: its entries do not count until it is
-    /// back.
+    /// Marks a node as absent. Its entries are hidden until it returns.
     pub(crate) fn gone(&mut self, node: &NodeId, why: Ended, at: Instant, events: &mut Vec<Event>) {
         let Some(of) = self.nodes.get_mut(node).filter(|of| of.present) else { return };
         (of.present, of.absent, of.sure) = (false, Some(at), false);
         of.unreachable.store(false, Relaxed);
         self.bytes -= of.bytes;
         let entries: Vec<_> = of.entries.values().cloned().collect();
-        // The node's waiting claims go first, or one of them would take the place of another.
+        // Remove the node's hidden claims first, so that none of them is promoted below.
         self.beaten.retain(|entry| entry.node != *node);
         for entry in entries {
             self.unlist(&entry, why, events);
         }
     }
 
-    /// Notes whether a present node is unreachable. Returns its entries that count, if that is new.
+    /// Records whether a present node is unreachable. If the flag changed, returns the node's visible
+    /// entries.
     pub(crate) fn reach(&self, node: &NodeId, is_unreachable: bool) -> Vec<Arc<Entry>> {
         let Some(of) = self.nodes.get(node).filter(|of| of.present) else { return Vec::new() };
         if of.unreachable.swap(is_unreachable, Relaxed) == is_unreachable {
@@ -331,7 +331,7 @@ impl Registry {
         of.entries.values().filter(counts).cloned().collect()
     }
 
-    /// Forgets nodes that have been gone for long.
+    /// Drops the nodes that have been absent for longer than the retention time.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.nodes
             .retain(|_, of| of.present || at.saturating_duration_since(*of.absent.get_or_insert(at)) < KEPT);
@@ -340,19 +340,19 @@ impl Registry {
         }
     }
 
-    /// Whether a node is known, present or not.
+    /// Returns whether the registry has a copy for a node, whether present or not.
     pub(crate) fn knows(&self, node: &NodeId) -> bool {
         self.nodes.contains_key(node)
     }
 }
 
-/// The rank of a claim, which is the same on all nodes: the lowest one counts.
+/// Returns the rank of a claim, which is the same on all nodes. The lowest rank wins.
 fn rank(entry: &Entry) -> (u64, &NodeId, u64) {
     let claim = if let Role::Claim(number) = entry.record.role { number } else { u64::MAX };
     (claim, &entry.node, entry.number)
 }
 
-/// The index of an entry among those of its name, which are sorted by node and number.
+/// Returns the index of an entry in `all`, which is sorted by node and number.
 fn place_of(entry: &Entry, all: &[Arc<Entry>]) -> usize {
     all.partition_point(|other| (&other.node, other.number) < (&entry.node, entry.number))
 }

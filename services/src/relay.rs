@@ -1,4 +1,4 @@
-//! An actix `Recipient` for the actors of a name: a small local actor that forwards the messages.
+//! An actix `Recipient` for the actors of a name, implemented by a local actor that forwards messages.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -21,13 +21,13 @@ use crate::error::NotFound;
 use crate::inner::Inner;
 use crate::service::{Choice, Service};
 
-/// The capacity of the actor's mailbox; `Recipient::do_send` ignores it.
+/// The capacity of the relay's mailbox. `Recipient::do_send` ignores this limit.
 const MAILBOX: usize = 1024;
 
-/// The least time between two log lines about the same kind of loss.
+/// The minimum time between two log lines about the same kind of loss.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Starts the actor on the node's thread. It ends with its last address.
+/// Starts the relay on the node's thread. The relay stops when its last address is dropped.
 pub(crate) fn start<M>(services: &Arc<Inner>, name: &str, within: Duration) -> Result<Recipient<M>, Stopped>
 where
     M: PeerMessage + Unpin,
@@ -55,7 +55,7 @@ fn spawn_relay(relay: Relay, mailbox: AddressReceiver<Relay>) {
     actix::spawn(poll_fn(move |task| {
         catch_unwind(AssertUnwindSafe(|| Pin::new(&mut context).poll(task))).unwrap_or_else(|_| {
             losses.log("may be lost", &"the forwarding actor panicked, and was restarted");
-            // This drops the message that waited for room, whose `Drop` may panic again.
+            // This drops the message that was waiting for queue capacity, whose `Drop` may panic again.
             let _ = catch_unwind(AssertUnwindSafe(|| context.restart()));
             task.waker().wake_by_ref();
             Poll::Pending
@@ -95,7 +95,7 @@ where
     }
 }
 
-/// A message whose result comes from another actor.
+/// A handler response that forwards the message and takes its result from the registered actor.
 struct Forwarded<M> {
     to: Result<Service<M>, NotFound>,
     msg: M,
@@ -112,7 +112,7 @@ where
         // Without a reply, the sender gets `MailboxError::Closed`.
         let to = match to {
             Ok(to) => to,
-            Err(error) => return losses.log("found nobody", &error),
+            Err(error) => return losses.log("had no receiver", &error),
         };
         let known = losses.clone();
         let mut queued = Box::pin(async move {
@@ -131,18 +131,18 @@ where
                 losses.log("was not sent", &error);
             }
         });
-        // Usually there is room in the queue at once. If not, further messages wait, as they do for
-        // a slow actor. If the message's `Serialize` panics, only that message is lost.
+        // The queue usually has capacity. If it does not, further messages wait, as they would for a slow
+        // actor. If the message's `Serialize` panics, only that message is lost.
         let first = AssertUnwindSafe(|| queued.as_mut().poll(&mut Task::from_waker(Waker::noop())));
         match catch_unwind(first) {
             Ok(Poll::Ready(())) => {}
             Ok(Poll::Pending) => ctx.wait(wrap_future(queued.instrument(Span::current()))),
-            Err(_) => known.log("was not sent", &"its Serialize has panicked"),
+            Err(_) => known.log("was not sent", &"its `Serialize` implementation panicked"),
         }
     }
 }
 
-/// Waits for the delivery of a message, and for its result if there is one, and logs its loss.
+/// Waits for the delivery of a message and for any result, and logs a failure.
 #[expect(clippy::disallowed_methods, reason = "a context polls all its futures whenever one is woken")]
 fn wait_for(outcome: impl Future<Output = Result<(), AskError>> + 'static, losses: Arc<Losses>) {
     actix::spawn(async move {
@@ -154,9 +154,9 @@ fn wait_for(outcome: impl Future<Output = Result<(), AskError>> + 'static, losse
     });
 }
 
-/// The log of the messages that one `Recipient` has lost, since it cannot return the reason. The
-/// first loss of each kind is logged at once, and then one a minute with the number of those left
-/// out.
+/// Logs the messages that one `Recipient` loses, because a `Recipient` cannot return the reason. The first
+/// loss of each kind is logged immediately. After that, one line per minute reports the number of suppressed
+/// losses.
 struct Losses {
     node: NodeId,
     name: Box<str>,
@@ -175,6 +175,6 @@ impl Losses {
         };
         last.insert(how, (now, 0));
         let (node, name, kind) = (self.node.name(), &self.name, self.kind);
-        tracing::warn!(node, %name, kind, left_out, "a message to the Recipient of a name {how}: {why}");
+        tracing::warn!(node, %name, kind, left_out, "message to a named `Recipient` {how}: {why}");
     }
 }

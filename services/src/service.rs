@@ -1,4 +1,4 @@
-//! An actor that was found by its name, and how one is chosen.
+//! Handles to registered actors, and load balancing between them.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -13,22 +13,24 @@ use crate::error::NotFound;
 use crate::inner::Inner;
 use crate::state::State;
 
-/// Which of several actors of a name [`Services::find_by`](crate::Services::find_by) gives.
+/// The load-balancing strategy that [`Services::find_by`](crate::Services::find_by) uses when several actors
+/// share a name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Choice {
-    /// All of them in turn.
+    /// Selects the actors in round-robin order.
     #[default]
     Any,
-    /// The one whose node has the shortest round trip. One on this node is the nearest.
+    /// Selects the actor whose node has the shortest round-trip time. A local actor is always the nearest.
     Nearest,
-    /// The one with the fewest requests from this node under way; if there are several, all of them
-    /// in turn.
+    /// Selects the actor with the fewest requests in flight from this node. Ties are broken in round-robin
+    /// order.
     LeastLoaded,
 }
 
-/// A registered actor on this node or another one. It always stands for the same actor: if that
-/// ends, find another one.
+/// A handle to a registered actor, which may be local or remote.
+///
+/// The handle always refers to the same actor. If that actor stops, look up the name again.
 pub struct Service<M> {
     entry: Arc<Entry>,
     services: Arc<Inner>,
@@ -47,7 +49,7 @@ impl<M> fmt::Debug for Service<M> {
     }
 }
 
-/// Counts a request as under way until it is dropped.
+/// A guard that counts a request as in flight.
 struct Busy(Arc<Entry>);
 
 impl Busy {
@@ -71,10 +73,10 @@ impl<M: PeerMessage> Service<M> {
     /// Finds an actor that is registered under a name and handles messages `M`.
     pub(crate) fn find(inner: &Arc<Inner>, name: &str, choice: Choice) -> Result<Self, NotFound> {
         let state = inner.read();
-        // Those on unreachable nodes are chosen only if there are no others.
+        // Choose an actor on an unreachable node only if there is no alternative.
         let is_last_resort = state.actors(name, M::KIND).all(|entry| entry.is_unreachable());
         let all = || state.actors(name, M::KIND).filter(|entry| entry.is_unreachable() == is_last_resort);
-        // Begins with another actor each time.
+        // Rotate the starting position on each call.
         let in_turn = |count: usize| inner.turn.fetch_add(1, Relaxed) % count.max(1);
         let entry = match choice {
             Choice::Any => all().nth(in_turn(all().count())),
@@ -88,35 +90,37 @@ impl<M: PeerMessage> Service<M> {
         entry.map(|entry| Self::new(inner, entry)).ok_or_else(|| not_found::<M>(&state, name))
     }
 
-    /// What all nodes know of the actor.
+    /// Returns the actor's registry entry.
     pub fn entry(&self) -> &Arc<Entry> {
         &self.entry
     }
 
-    /// The way to the actor: messages to this [`Peer`] are handled by it.
+    /// Returns a [`Peer`] handle that addresses the actor.
     fn peer(&self) -> Result<Peer, SendError> {
         let (node, id) = (self.services.node.upgrade().ok_or(SendError::Stopped)?, &self.entry.node);
-        // The actors of this node go on when it becomes another instance.
+        // Compare names only, because local actors keep running when this node becomes a new instance.
         let is_own = id.name() == node.view().local().name();
         let peer = if is_own { Some(node.loopback()) } else { node.peer(id) };
         let gone = if node.is_running() { SendError::Gone } else { SendError::Stopped };
         peer.map(|peer| peer.at(self.entry.number)).ok_or(gone)
     }
 
-    /// Sends the actor a message, and waits for its result: [`Peer::ask`].
+    /// Sends a message to the actor and waits for the result, like [`Peer::ask`].
     ///
     /// # Errors
-    /// [`AskError`]. With `NotSent(Never(..))` the actor has not received the request, so another
-    /// one can be asked.
+    /// Returns an [`AskError`]. After `NotSent(Never(..))` the request was not executed, so it is safe to
+    /// retry with another actor.
     pub async fn ask(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
         let _busy = Busy::new(&self.entry);
         self.peer().map_err(AskError::Send)?.ask(msg, within).await
     }
 
-    /// [`ask`](Self::ask) that waits for room in the queue to the actor's node: [`Peer::ask_wait`].
+    /// Sends a request like [`ask`](Self::ask), but applies backpressure by waiting for capacity in the queue
+    /// to the actor's node. See [`Peer::ask_wait`].
     ///
     /// # Errors
-    /// [`SendError`], except `Full`; those of the response are those of [`ask`](Self::ask).
+    /// Returns any [`SendError`] except `Full`. The returned future fails with the same errors as
+    /// [`ask`](Self::ask).
     pub async fn ask_wait(
         &self,
         msg: &M,
@@ -130,28 +134,31 @@ impl<M: PeerMessage> Service<M> {
         })
     }
 
-    /// Sends the actor a message; the future is the delivery result: [`Peer::send`].
+    /// Sends a message to the actor, like [`Peer::send`]. The returned future resolves to the delivery
+    /// result.
     ///
     /// # Errors
-    /// [`SendError`]; nothing has been queued then.
+    /// Returns a [`SendError`] if the message was not queued.
     pub fn send(&self, msg: &M) -> Result<Sent, SendError> {
         self.peer()?.send(msg)
     }
 
-    /// [`send`](Self::send) that waits for room in the queue to the actor's node: [`Peer::send_wait`].
+    /// Sends a message like [`send`](Self::send), but applies backpressure by waiting for capacity in the
+    /// queue to the actor's node. See [`Peer::send_wait`].
     ///
     /// # Errors
-    /// [`SendError`], except `Full`.
+    /// Returns any [`SendError`] except `Full`.
     pub async fn send_wait(&self, msg: &M) -> Result<Sent, SendError> {
         self.peer()?.send_wait(msg).await
     }
 
-    /// Waits for the end of the actor. There is always exactly one reason: a node that was cut off
-    /// reports the actor's node as dead, and does not change that when it learns the real reason
-    /// later.
+    /// Waits until the actor's registration ends, and returns the reason.
     ///
-    /// This may be ready before the actor's last messages have been handled, since they take
-    /// another way.
+    /// The reason is final. For example, a partitioned node reports the actor's node as dead, and does not
+    /// revise that when it later learns the real reason.
+    ///
+    /// The future may complete before the actor's last messages have been handled, because those messages
+    /// take a different path.
     pub fn ended(&self) -> impl Future<Output = Ended> + Send + use<M> {
         self.services.ended(&self.entry)
     }

@@ -1,4 +1,4 @@
-//! The handle by which a program registers actors and finds them.
+//! The handle with which the application registers and finds actors.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
@@ -21,23 +21,31 @@ use crate::stopped_actors::StoppedActors;
 use crate::topic::Topic;
 use crate::watch::{Next, ServiceEvent, Watch, WatchQueue};
 
-/// The default limit for the bytes of all entries that a node keeps: some 200,000 entries.
+/// The default size limit of the registry on each node, in bytes. It allows about 200,000 entries.
 pub const MAX_BYTES: usize = 64 << 20;
 
-/// The registries of the nodes in this process. Each node has one, since a second one would take
-/// the first one's messages.
+/// The registries of the nodes in this process. Each node has only one, because a second registry would take
+/// over the handlers of the first.
 static RUNNING: Mutex<Vec<(WeakCluster, Weak<Inner>)>> = Mutex::new(Vec::new());
 
-/// The registry of a cluster: the actors that are registered on any node, by name. Clones stand for
-/// the same registry.
+/// A handle to the cluster-wide registry of named actors. Clones refer to the same registry.
 ///
-/// Every node has all entries, so a look-up sends nothing. Start the registry on each node that
-/// registers or finds actors. A node has one registry, however often it is started. It ends with
-/// the node, and does not keep the node running.
+/// Every node has a copy of all entries, so lookups are local. Start the registry on each node that registers
+/// or finds actors. A node has a single registry, even if you call [`start`](Self::start) several times. The
+/// registry stops with the node, and does not keep the node running.
+///
+/// | task | method |
+/// |---|---|
+/// | register and find actors by name | [`register`](Self::register), [`find`](Self::find) |
+/// | notify all nodes | [`topic`](Self::topic), then [`Topic::publish`] |
+/// | run periodic work on one node | [`schedule`](Self::schedule) |
+/// | run continuous work on one node | [`while_claimed`](Self::while_claimed) |
+/// | run one actor per key | [`keyed`](Self::keyed) |
+/// | add fencing to jobs and keyed actors | [`numbered`](Self::numbered) |
 #[derive(Clone)]
 pub struct Services {
     pub(crate) inner: Arc<Inner>,
-    /// Whether claims are refused, and end, where not more than half of the members are in sight.
+    /// Whether claims require this node to reach a quorum of the members.
     pub(crate) needs_majority: bool,
 }
 
@@ -48,21 +56,25 @@ impl fmt::Debug for Services {
 }
 
 impl Services {
-    /// Starts the registry of a node. If other members are there, this waits until it has their
-    /// entries, or three seconds at most: see [`ready`](Services::ready).
+    /// Starts the node's registry, or returns the running registry.
+    ///
+    /// If the node has peers, this waits up to three seconds for their entries; see
+    /// [`ready`](Services::ready). With the HashiCorp wire protocol, which has no typed messages, no entries
+    /// are replicated.
     ///
     /// # Errors
-    /// [`Stopped`]. On HashiCorp's wire, which has no typed messages, no entries are exchanged.
+    /// Returns [`Stopped`] if the node has stopped.
     pub async fn start(node: &Cluster) -> Result<Self, Stopped> {
         Self::start_with(node, MAX_BYTES).await
     }
 
-    /// [`start`](Services::start) with another limit for the bytes of all entries: an entry takes
-    /// 256 and its texts. The limit should be the same on all nodes. Of a registry that runs
-    /// already, the limit stays as it is.
+    /// Starts the registry like [`start`](Services::start), with a custom size limit in bytes.
+    ///
+    /// Each entry counts as 256 bytes plus the lengths of its name, KIND and label. Use the same limit on all
+    /// nodes. If the registry is already running, its limit does not change.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub async fn start_with(node: &Cluster, max_bytes: usize) -> Result<Self, Stopped> {
         let inner = Self::of(node, max_bytes)?;
         let mut ready = inner.started_up.subscribe();
@@ -70,7 +82,7 @@ impl Services {
         if node.is_running() { Ok(Self { inner, needs_majority: false }) } else { Err(Stopped) }
     }
 
-    /// The registry of a node, which is started if there is none.
+    /// Returns the registry of a node, starting it if necessary.
     fn of(node: &Cluster, max_bytes: usize) -> Result<Arc<Inner>, Stopped> {
         let weak = node.downgrade();
         let mut running = RUNNING.lock().unwrap_or_else(PoisonError::into_inner);
@@ -104,11 +116,13 @@ impl Services {
         Ok(inner)
     }
 
-    /// Registers an actor as one that handles messages `M`. There may be several of one name, on
-    /// one node or on many.
+    /// Registers an actor under `name` as a handler for messages of type `M`.
+    ///
+    /// Several actors may share a name, on one node or on many.
     ///
     /// # Errors
-    /// [`RegisterError`].
+    /// Returns a [`RegisterError`] if the name is invalid, the registry is full, another type has the same
+    /// KIND, or the actor or the node has stopped.
     pub fn register<M: PeerMessage>(
         &self,
         name: &str,
@@ -119,17 +133,24 @@ impl Services {
         Registration::enter(&self.inner, record, is_connected, None, |node, number| serve(node, number))
     }
 
-    /// Registers an actor that is to be the only one of its name for messages `M`.
+    /// Registers an actor as a cluster singleton: the only actor with this name for messages of type `M`.
     ///
-    /// Two that claim a name at the same time, or on two sides of a partition, both get it. As soon
-    /// as their nodes know of each other one claim counts, on all nodes, and the other registration
-    /// has [ended](Registration::ended): the claim stays with the side that sees at least half of
-    /// the members, and after a pause of its holder with the successor. So there is at most one on
-    /// each side of a partition.
+    /// To run work on one node, prefer [`schedule`](Services::schedule) or
+    /// [`while_claimed`](Services::while_claimed), which handle failover for you. Use `claim` if peers need
+    /// to send messages to the singleton, and the call should fail when the name is taken. To wait for the
+    /// name instead, use [`stand_by`](Services::stand_by).
+    ///
+    /// Claims are best-effort. Two actors both get the name if they claim it concurrently, or on opposite
+    /// sides of a partition. As soon as their nodes learn of each other, the same claim wins on all nodes and
+    /// the losing registration [ends](Registration::ended). After a partition, the side that could reach at
+    /// least half of the members wins. After a pause of the holder, its successor wins.
     ///
     /// # Errors
-    /// [`RegisterError::Taken`] if a claim is known, [`RegisterError::NotReady`] before this node
-    /// has the entries of the others, and others. [`stand_by`](Services::stand_by) waits.
+    /// - [`RegisterError::Taken`] if another claim is known.
+    /// - [`RegisterError::NotReady`] if this node has not received the entries of its peers yet.
+    /// - [`RegisterError::NoMajority`] if the handle is [`by_majority`](Services::by_majority) and there is
+    ///   no quorum.
+    /// - The errors of [`register`](Services::register).
     pub fn claim<M: PeerMessage>(
         &self,
         name: &str,
@@ -145,67 +166,74 @@ impl Services {
         )
     }
 
-    /// The same registry, whose claims need more than half of the members, dead ones included:
-    /// without them a claim is refused with [`RegisterError::NoMajority`], and one that was made
-    /// before ends with [`Ended::NoMajority`](crate::Ended::NoMajority). So a small side of a
-    /// partition has no holder once it has noticed the partition, which takes it some seconds.
+    /// Returns a handle to the same registry whose claims require a quorum.
+    ///
+    /// A quorum is more than half of the members, where dead members count towards the total. Without a
+    /// quorum, a new claim fails with [`RegisterError::NoMajority`], and an existing claim ends with
+    /// [`Ended::NoMajority`](crate::Ended::NoMajority).
+    ///
+    /// The minority side of a partition therefore has no holder once it has detected the partition, which
+    /// takes a few seconds.
     #[must_use]
     pub fn by_majority(&self) -> Self {
         Self { inner: self.inner.clone(), needs_majority: true }
     }
 
-    /// Whether this node has the entries of the others. Until then a name that is not found may
-    /// well be registered, and claims are refused. That is so while the registry starts, and again
-    /// when a node that was alone finds others.
+    /// Returns whether this node has received the entries of its peers.
+    ///
+    /// Until then, lookups may miss registered actors, and claims are refused. The registry is not ready
+    /// while it starts, and again when a node that was alone meets its first peers.
     pub fn is_ready(&self) -> bool {
         *self.inner.complete.borrow()
     }
 
-    /// Waits until this node [has the entries](Services::is_ready) of the others.
+    /// Waits until the registry is [ready](Services::is_ready).
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub async fn ready(&self) -> Result<(), Stopped> {
         let mut complete = self.inner.complete.subscribe();
         let _ = complete.wait_for(|complete| *complete).await;
         if self.inner.read().closed { Err(Stopped) } else { Ok(()) }
     }
 
-    /// Finds an actor that is registered under a name and handles messages `M`. If there are
-    /// several, each is found in turn. One whose node is [unreachable](Entry::is_unreachable) is
-    /// found only if there is no other.
+    /// Finds an actor that is registered under `name` and handles messages of type `M`.
+    ///
+    /// If several actors match, successive calls return them in round-robin order. An actor on an
+    /// [unreachable](Entry::is_unreachable) node is returned only if there is no alternative.
     ///
     /// # Errors
-    /// [`NotFound`].
+    /// Returns [`NotFound`] if no actor matches.
     pub fn find<M: PeerMessage>(&self, name: &str) -> Result<Service<M>, NotFound> {
         self.find_by(name, Choice::Any)
     }
 
-    /// Finds an actor that is registered under a name and handles messages `M`. If there are
-    /// several, `choice` says which one of those whose nodes are
-    /// [reachable](Entry::is_unreachable), or of all if none is.
+    /// Finds an actor like [`find`](Services::find), using `choice` to select among several matches.
+    ///
+    /// An actor on an [unreachable](Entry::is_unreachable) node is returned only if there is no alternative.
     ///
     /// # Errors
-    /// [`NotFound`].
+    /// Returns [`NotFound`] if no actor matches.
     pub fn find_by<M: PeerMessage>(&self, name: &str, choice: Choice) -> Result<Service<M>, NotFound> {
         Service::find(&self.inner, name, choice)
     }
 
-    /// All actors that are registered under a name and handle messages `M`.
+    /// Returns all actors that are registered under `name` and handle messages of type `M`.
     pub fn all<M: PeerMessage>(&self, name: &str) -> Vec<Service<M>> {
         self.inner.read().actors(name, M::KIND).map(|entry| Service::new(&self.inner, entry)).collect()
     }
 
-    /// An actix [`Recipient`] whose messages go to an actor of that name, each to the next one if
-    /// there are several: code that was written for actors of its own process works with those of
-    /// others.
+    /// Returns an actix [`Recipient`] that forwards messages to the actors registered under `name`, in
+    /// round-robin order.
     ///
-    /// `send` returns the result of the actor. It is `MailboxError::Closed` if there is no such
-    /// actor, if the message was not delivered, or if there was no answer `within` that time.
-    /// Messages sent by `do_send` may be lost, as between local actors. The log says why.
+    /// This lets code that was written for local actors work with remote actors.
+    ///
+    /// `send` returns the actor's result. It fails with `MailboxError::Closed` if no actor matches, if the
+    /// message is not delivered, or if no response arrives before the timeout `within`. Messages sent with
+    /// `do_send` may be lost, as they may between local actors. The reason for a loss is logged.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn recipient<M>(&self, name: &str, within: Duration) -> Result<Recipient<M>, Stopped>
     where
         M: PeerMessage + Unpin,
@@ -214,21 +242,26 @@ impl Services {
         relay::start(&self.inner, name, within)
     }
 
-    /// All actors that are registered under a name, or with `"desk/*"` under any name that begins
-    /// with `desk/`. Subscribers of topics are included.
+    /// Returns all actors whose name matches `pattern`, including topic subscribers.
+    ///
+    /// A pattern is either an exact name or a prefix followed by `*`, such as `"desk/*"`.
     ///
     /// # Errors
-    /// [`RegisterError::Text`].
+    /// Returns [`RegisterError::Text`] if the pattern is invalid.
     pub fn list(&self, pattern: &str) -> Result<Vec<Arc<Entry>>, RegisterError> {
         let pattern = read_pattern(pattern)?;
         Ok(self.inner.read().matching(&pattern))
     }
 
-    /// Sends an actor a snapshot of what is registered under a name, and then each change.
-    /// `"desk/*"` stands for all names that begin with `desk/`. Subscribers of topics are included.
+    /// Sends `to` a snapshot of the actors whose name matches `pattern`, followed by every change. Topic
+    /// subscribers are included.
+    ///
+    /// A pattern is either an exact name or a prefix followed by `*`, such as `"desk/*"`.
     ///
     /// # Errors
-    /// [`RegisterError::Text`], [`RegisterError::ActorStopped`], [`RegisterError::Stopped`].
+    /// - [`RegisterError::Text`] if the pattern is invalid.
+    /// - [`RegisterError::ActorStopped`] if the watcher has stopped.
+    /// - [`RegisterError::Stopped`] if the node has stopped.
     pub fn watch(
         &self,
         pattern: &str,
@@ -245,13 +278,14 @@ impl Services {
         Ok(watch)
     }
 
-    /// A topic: published messages go to its subscribers on all nodes. Keep it for as long as you
-    /// publish, since it numbers the messages.
+    /// Returns a handle to a publish/subscribe topic, whose messages go to subscribers on all nodes.
+    ///
+    /// Keep the handle for as long as you publish, because it holds the sequence numbers of the messages.
     pub fn topic<M: PeerMessage + Sync>(&self, name: &str) -> Topic<M> {
         Topic::new(&self.inner, name)
     }
 
-    /// The number of entries that this node knows, and the bytes that count for them.
+    /// Returns the number of entries that this node knows, and their total size in bytes.
     pub fn size(&self) -> (usize, usize) {
         let state = self.inner.read();
         (state.registry.len(), state.registry.bytes())
@@ -279,8 +313,8 @@ async fn pump(inner: Weak<Inner>, pattern: Pattern, queue: Arc<WatchQueue>, to: 
     }
 }
 
-/// Two functions for an actor: the first returns whether it runs, the second has it handle the
-/// messages to its entry number.
+/// Returns two closures for an actor. The first reports whether the actor is running, and the second installs
+/// it as the handler for an entry number.
 pub(crate) fn handler<M: PeerMessage>(
     inner: &Inner,
     name: &str,

@@ -1,10 +1,8 @@
-//! Standing by for a name: all nodes know who waits for it, and one of those takes over when its
-//! holder is gone.
+//! Standbys, which wait for a name and take it over when its holder is gone.
 //!
-//! Each one that waits has an entry under the name, with the KIND of the claim as its label. The
-//! first in line is the one whose node was started last: so a rolling restart moves the claim once
-//! or twice, and not with each node. If the first does not claim the name, the next one does so a
-//! little later.
+//! Each standby has a registry entry under the name, labelled with the KIND of the claim. The standby on the
+//! most recently started node is first in line, so a rolling restart moves the claim once or twice instead of
+//! once per node. If the first standby does not claim the name, the next standby does so after a short delay.
 
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -26,22 +24,28 @@ use crate::registration::Registration;
 use crate::services::{Services, handler};
 use crate::state::{IsConnected, ServeClaim, State};
 
-/// How long a new waiter lets pass before it claims a free name: nodes that are started together
-/// learn of each other in that time.
+/// How long a new standby waits before it claims a free name. Nodes that start together discover each other
+/// in this time.
 const SETTLING: Duration = Duration::from_millis(500);
 
-/// How long each one in line has to claim a free name before it is the next one's turn.
+/// How long each standby has to claim a free name before the next standby in line may try.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Services {
-    /// Waits until the name is free and it is this actor's turn, and claims it then: see
-    /// [`claim`](Services::claim). All nodes know who [stands by](Services::standing_by). Dropping
-    /// the future ends the wait.
+    /// Waits until `name` is free and this actor is first in line, and then [claims](Services::claim) it.
+    ///
+    /// To run work on one node, prefer [`schedule`](Services::schedule) or
+    /// [`while_claimed`](Services::while_claimed). Use `stand_by` for a cluster singleton that peers send
+    /// messages to, with a standby actor on each node.
+    ///
+    /// All nodes can list the standbys with [`standing_by`](Services::standing_by). Dropping the future
+    /// cancels the wait.
     ///
     /// # Errors
-    /// [`RegisterError`], except for those that pass by themselves.
+    /// Returns the errors of [`register`](Services::register). Temporary errors, such as
+    /// [`RegisterError::Taken`], are retried.
     pub async fn stand_by<M: PeerMessage>(
         &self,
         name: &str,
@@ -51,7 +55,7 @@ impl Services {
         self.wait_for((name.into(), M::KIND.into()), is_connected, serve, Duration::ZERO).await
     }
 
-    /// The nodes that stand by for a name. The first one is the next to get it.
+    /// Returns the nodes that are standing by for `name`, in the order in which they would take over.
     pub fn standing_by(&self, name: &str) -> Vec<NodeId> {
         let Some(node) = self.inner.node.upgrade() else { return Vec::new() };
         let (view, state) = (node.view(), self.inner.read());
@@ -60,8 +64,8 @@ impl Services {
         all.into_iter().map(|entry| entry.node.clone()).collect()
     }
 
-    /// Waits for a claim in a task of the node, so that any executor of the application will do. The node
-    /// begins to stand by after `delay`.
+    /// Stands by after `delay` and waits for the claim. The wait runs in a task of the node, so the caller
+    /// may use any executor.
     pub(crate) async fn wait_for(
         &self,
         key: ClaimKey,
@@ -104,7 +108,7 @@ impl Services {
         let (mut place, mut gate) = (None, JoinGate::default());
         let news = inner.write().claim_news(&key);
         let alone = inner.read().registry.members() <= 1;
-        // Until the peers know that this node waits, one of them may take itself for the first in line.
+        // Until the peers know of this standby, one of them may assume that it is first in line.
         let mut settles = Instant::now() + if alone { Duration::ZERO } else { SETTLING };
         let mut free_since = None;
         loop {
@@ -117,10 +121,10 @@ impl Services {
                 !inner.jobs.is_leaving(&node) && (*key.1 != *JOB || gate.is_open(&node, &key.0))
             };
             if !inner.node.upgrade().filter(Cluster::is_running).map(may_claim).ok_or(Stopped)? {
-                // Otherwise the next node in line would wait for this one.
+                // Leave the queue, because otherwise the next standby would wait for this node.
                 place = None;
                 sleep(JOIN_CHECK_INTERVAL).await;
-                // The registry learns of a join a moment after the node does.
+                // The registry learns of a join slightly later than the node.
                 (settles, free_since) = (Instant::now() + SETTLING, None);
                 continue;
             }
@@ -140,8 +144,7 @@ impl Services {
                     claimed => return claimed,
                 }
             }
-            // A check without a notification finds actors that have stopped, and notifications that
-            // were lost.
+            // Also check periodically, to detect a stopped actor or a lost notification.
             let look = Instant::now() + PATIENCE;
             let next = due.filter(|due| *due > Instant::now()).map_or(look, |due| due.min(look));
             tokio::select! {
@@ -152,7 +155,7 @@ impl Services {
     }
 }
 
-/// How many others are to claim the name before this one. `None` while the name is taken.
+/// Returns the number of standbys ahead of `own`, or `None` while the name is taken.
 fn own_turn(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, Stopped> {
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let (view, state) = (node.view(), inner.read());
@@ -166,12 +169,12 @@ fn own_turn(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, S
     Ok(state.holder(key).is_none().then_some(first as u32))
 }
 
-/// The entries of those that stand by for a name.
+/// Returns the entries of the standbys for a name.
 fn waiting<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
     state.registry.of_name(name).iter().filter(|entry| entry.kind() == WAITS)
 }
 
-/// The sort key of an entry among those that stand by: the lowest is the first in line.
+/// Returns the sort key of a standby. The lowest key is first in line.
 fn turn<'e>(entry: &'e Entry, view: &View) -> (Reverse<Option<std::time::SystemTime>>, &'e NodeId, u64) {
     let started = view.get(entry.node.name()).and_then(|member| member.started());
     (Reverse(started), &entry.node, entry.number)

@@ -1,5 +1,4 @@
-//! The part of a node's registry that is under one lock: the entries, and everyone who is notified
-//! of changes.
+//! The registry state that is guarded by one lock: the entries and everything that observes them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,34 +17,34 @@ use crate::watch::{ServiceEvent, Watchers};
 /// The state that a [`Registration`](crate::Registration) and the registry share.
 #[derive(Debug)]
 pub(crate) struct Held {
-    /// The number of the entry. It changes if the node finds that it was cut off, and registers a
-    /// claim again.
+    /// The entry's number. It changes if the node detects that it was partitioned and registers a claim
+    /// again.
     pub(crate) number: AtomicU64,
     ended: watch::Sender<Option<Ended>>,
 }
 
 impl Held {
-    /// Sets the reason why the registration has ended. Later reasons are ignored.
+    /// Records why the registration ended. Later reasons are ignored.
     pub(crate) fn end(&self, why: Ended) {
         self.ended.send_if_modified(|ended| ended.is_none() && ended.replace(why).is_none());
     }
 
-    /// Waits for the end of the registration, and returns the reason.
+    /// Waits until the registration ends, and returns the reason.
     pub(crate) fn ended(&self) -> impl Future<Output = Ended> + Send + use<> {
         let mut ended = self.ended.subscribe();
         async move { ended.wait_for(Option::is_some).await.map_or(None, |ended| *ended).unwrap_or(Ended::Unknown) }
     }
 }
 
-/// An actor of this node that is registered.
+/// A registered local actor.
 pub(crate) struct Own {
     pub(crate) since: Instant,
-    /// Shared with the program's [`Registration`](crate::Registration).
+    /// Shared with the application's [`Registration`](crate::Registration).
     pub(crate) held: Arc<Held>,
     pub(crate) is_connected: Arc<IsConnected>,
-    /// The subscription by which it gets messages. It ends with this.
+    /// The subscription that delivers messages to the actor.
     pub(crate) serving: Option<Subscription>,
-    /// Called at the end: a subscriber leaves its topic by it.
+    /// Called when the registration ends. A subscriber uses this to leave its topic.
     pub(crate) on_end: Option<Box<dyn FnOnce() + Send + Sync>>,
     /// Set if the actor has claimed its name.
     pub(crate) claim: Option<OwnClaim>,
@@ -58,18 +57,18 @@ impl Own {
     }
 }
 
-/// Returns whether an actor runs.
+/// Returns whether an actor is running.
 pub(crate) type IsConnected = dyn Fn() -> bool + Send + Sync;
 
-/// Has an actor handle the messages to an entry number.
+/// Installs an actor as the handler for an entry number.
 pub(crate) type ServeClaim = dyn Fn(&Cluster, u64) -> Result<Option<Subscription>, Stopped> + Send + Sync;
 
-/// A claim of this node.
+/// A claim held by this node.
 pub(crate) struct OwnClaim {
     pub(crate) made: Instant,
-    /// The claim's number in case fewer than half of the members are in sight.
+    /// The number that the claim gets if it turns out to have been made on a minority side.
     pub(crate) by_few: u64,
-    /// Whether the claim ends when this node does not see more than half of the members.
+    /// Whether the claim ends when this node cannot reach a quorum.
     pub(crate) needs_majority: bool,
     pub(crate) serve: Arc<ServeClaim>,
 }
@@ -84,32 +83,31 @@ impl Drop for Own {
     }
 }
 
-/// The time by the clock that tests can pause.
+/// Returns the current time from tokio's clock, which tests can pause.
 pub(crate) fn now() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
 pub(crate) struct State {
-    /// This node. It is another instance after it has left and joined again.
+    /// The ID of this node. It changes when the node leaves and joins again as a new instance.
     pub(crate) id: NodeId,
     pub(crate) registry: Registry,
-    /// The actors of this node, by their numbers.
+    /// The local actors, by entry number.
     pub(crate) own: BTreeMap<u64, Own>,
-    /// The number of the first change of this node that was not broadcast yet.
+    /// The version of the first local change that has not been broadcast yet.
     pub(crate) unsent: u64,
-    /// Whether the next broadcast is sent even without changes, so that others learn of this node.
+    /// Whether to send the next broadcast even without changes, so that peers learn of this node.
     pub(crate) announces: bool,
     /// Whether the node has stopped.
     pub(crate) closed: bool,
     pub(crate) sight: Sight,
     pub(crate) ended_claims: EndedClaims,
-    /// Notifies those who stand by for a name when its claim changes, or others begin or cease to
-    /// wait.
+    /// Wakes the standbys for a name when its claim or its set of standbys changes.
     claim_news: BTreeMap<ClaimKey, Arc<Notify>>,
-    /// Notifies those who host or ask the keyed actors of a name when its hosts change.
+    /// Notifies the hosts and callers of keyed actors when the hosts of their name change.
     host_news: BTreeMap<Arc<str>, watch::Sender<()>>,
     pub(crate) watchers: Watchers,
-    /// The waiters for the end of an entry.
+    /// The tasks that are waiting for an entry to end.
     pub(crate) ends: BTreeMap<(NodeId, u64), Vec<oneshot::Sender<Ended>>>,
     pub(crate) publishers: Publishers,
     /// Round-trip times to other nodes.
@@ -140,9 +138,8 @@ impl State {
         }
     }
 
-    /// Changes the registry, and notifies everyone of the events. Returns the actors of this node
-    /// whose registrations ended by that. Drop them without the lock, since that runs code of the
-    /// program.
+    /// Changes the registry and dispatches the resulting events. Also returns the local actors whose
+    /// registrations ended. Drop those after releasing the lock, because dropping them runs application code.
     #[must_use]
     pub(crate) fn change<T>(
         &mut self,
@@ -154,8 +151,7 @@ impl State {
         while !events.is_empty() {
             let mut more = Vec::new();
             for event in events {
-                // This node withdraws its claim when another one counts, so that the other nodes
-                // forget it.
+                // Withdraw a local claim that has lost, so that peers forget it.
                 if let Event::Down(entry, Ended::Replaced) = &event
                     && entry.node == self.id
                 {
@@ -173,7 +169,7 @@ impl State {
         (result, over)
     }
 
-    /// Waits for the end of an entry. `known` is the reason if it has ended already.
+    /// Waits until an entry ends. `known` is the reason if the entry has already ended.
     pub(crate) fn end_of(
         &mut self,
         entry: (NodeId, u64),
@@ -194,24 +190,24 @@ impl State {
         }
     }
 
-    /// Applies a change of this node's registrations.
+    /// Applies a change to the local registrations.
     #[must_use]
     pub(crate) fn change_own(&mut self, change: Change) -> Vec<Own> {
         let id = self.id.clone();
         self.change(|registry, events| registry.change_own(&id, change, events)).1
     }
 
-    /// Whether there is something to broadcast.
+    /// Returns whether a broadcast is pending.
     pub(crate) fn is_unsent(&self) -> bool {
         self.announces || self.registry.version(&self.id) >= self.unsent
     }
 
-    /// Makes this node another instance, with the same actors.
+    /// Switches this node to a new instance ID, keeping its actors.
     #[must_use]
     pub(crate) fn become_instance(&mut self, id: NodeId) -> Vec<Own> {
         let before = std::mem::replace(&mut self.id, id.clone());
         let numbers: Vec<u64> = self.own.keys().copied().collect();
-        // Waiters for the end of an actor go on waiting.
+        // The actors keep running, so move their waiters to the new ID.
         for number in numbers {
             if let Some(waiting) = self.ends.remove(&(before.clone(), number)) {
                 self.ends.insert((id.clone(), number), waiting);
@@ -260,7 +256,7 @@ impl State {
         }
     }
 
-    /// Notes whether a node is unreachable, and notifies those who watch its actors.
+    /// Records whether a node is unreachable, and notifies the watchers of its actors.
     pub(crate) fn reach(&mut self, node: &NodeId, is_unreachable: bool) {
         let event = if is_unreachable { ServiceEvent::Unreachable } else { ServiceEvent::Reachable };
         for entry in self.registry.reach(node, is_unreachable) {
@@ -270,12 +266,12 @@ impl State {
         }
     }
 
-    /// The notification for those who stand by for a name.
+    /// Returns the notifier that wakes the standbys for a name.
     pub(crate) fn claim_news(&mut self, key: &ClaimKey) -> Arc<Notify> {
         self.claim_news.entry(key.clone()).or_default().clone()
     }
 
-    /// The notification that the hosts of the keyed actors of a name have changed.
+    /// Returns a receiver that signals changes to the hosts of the keyed actors of `name`.
     pub(crate) fn host_news(&mut self, name: &Arc<str>) -> watch::Receiver<()> {
         self.host_news.entry(name.clone()).or_default().subscribe()
     }
@@ -284,13 +280,12 @@ impl State {
         self.claim_news.get(key).iter().for_each(|news| news.notify_waiters());
     }
 
-    /// Notifies everyone who stands by for a name, since this node now has the entries of the
-    /// others.
+    /// Wakes all standbys, because this node has received the entries of its peers.
     pub(crate) fn notify_all_claimants(&self) {
         self.claim_news.values().for_each(|news| news.notify_waiters());
     }
 
-    /// Drops what is too old, and what is no longer used.
+    /// Drops expired and unused data.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.registry.forget(at);
         self.ended_claims.forget(at);
@@ -301,20 +296,20 @@ impl State {
         self.sight.forget(|node| self.registry.knows(node));
     }
 
-    /// The claim that keeps others from claiming a name: the one that counts, or one of a node that
-    /// is back and has not yet confirmed that it still has the name.
+    /// Returns the claim that blocks new claims of a name. This is either the winning claim or the
+    /// unconfirmed claim of a returned node.
     pub(crate) fn holder(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         self.registry.claim(&key.0, &key.1).or_else(|| self.registry.unsure_claim(key))
     }
 
-    /// The actors that match a pattern.
+    /// Returns the actors that match a pattern.
     pub(crate) fn matching(&self, pattern: &Pattern) -> Vec<Arc<Entry>> {
         let mut all = self.registry.matching(pattern);
         all.retain(|entry| entry.record.role != Role::Hub);
         all
     }
 
-    /// The entries of a name that handle messages of that KIND.
+    /// Returns the actors of a name that handle messages of the given KIND.
     pub(crate) fn actors<'s>(&'s self, name: &str, kind: &'s str) -> impl Iterator<Item = &'s Arc<Entry>> {
         let handles = |entry: &&Arc<Entry>| matches!(entry.record.role, Role::Actor | Role::Claim(_));
         self.registry.of_name(name).iter().filter(handles).filter(move |entry| entry.kind() == kind)

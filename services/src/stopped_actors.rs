@@ -1,5 +1,4 @@
-//! The log of actors that have stopped while they were registered, whether by a panic or in good
-//! order.
+//! Logs the actors that stop while they are registered, whether normally or by a panic.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -7,10 +6,10 @@ use std::time::{Duration, Instant};
 use crate::entry::Entry;
 use crate::state::now;
 
-/// The interval of the rate limit: a program may start an actor for each of its users.
+/// The interval of the rate limit, which is needed because an application may start an actor per user.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// How many lines are logged in one interval.
+/// The maximum number of lines per interval.
 const MOST: u32 = 10;
 
 #[derive(Default)]
@@ -20,12 +19,12 @@ struct Lines {
     left_out: u64,
 }
 
-/// The log, with a rate limit.
+/// A rate-limited log of stopped actors.
 #[derive(Default)]
 pub(crate) struct StoppedActors(Mutex<Lines>);
 
 impl StoppedActors {
-    /// Logs that an actor of this node has stopped. Beyond the limit it is only counted, for the
+    /// Logs that a local actor has stopped. If the rate limit is exceeded, the actor is only counted in the
     /// next line.
     pub(crate) fn log(&self, entry: &Entry) {
         let (now, mut lines) = (now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
@@ -40,6 +39,6 @@ impl StoppedActors {
         let left_out = std::mem::take(&mut lines.left_out);
         drop(lines);
         let (node, name, kind) = (entry.node().name(), entry.name(), entry.kind());
-        tracing::info!(node, %name, kind, left_out, "a registered actor has stopped, and is found no more");
+        tracing::info!(node, %name, kind, left_out, "registered actor stopped; removing its entry");
     }
 }

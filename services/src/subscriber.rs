@@ -1,4 +1,4 @@
-//! A subscriber of a topic, with a limit for the messages that wait for it.
+//! Topic subscribers, and the limit on their pending messages.
 
 use std::fmt;
 use std::ops::Deref;
@@ -8,17 +8,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use actix::{Message, Recipient};
 use actix_memberlist::NodeId;
 
-/// How many messages may wait for one subscriber, in its mailbox or wherever it keeps them. It
-/// misses those beyond that.
+/// The maximum number of pending messages per subscriber, in its mailbox or retained elsewhere. The
+/// subscriber misses further messages.
 const DEPTH: usize = 4096;
 
-/// The message that a subscriber of a topic handles.
+/// The message that a topic subscriber handles.
 #[derive(Debug)]
 pub enum TopicEvent<M: Send + Sync + 'static> {
     /// A published message.
     Message(TopicMessage<M>),
-    /// The subscriber has missed this many messages: a node was out of reach, a queue was full, or
-    /// the subscriber is too slow.
+    /// The subscriber missed this many messages, because a node was unreachable, a queue was full, or the
+    /// subscriber was too slow.
     Missed(u64),
 }
 
@@ -26,13 +26,13 @@ impl<M: Send + Sync + 'static> Message for TopicEvent<M> {
     type Result = ();
 }
 
-/// A published message, which all subscribers of a node share.
+/// A published message, shared by all subscribers on a node.
 ///
-/// Until this is dropped it counts as waiting for the subscriber, and at most 4,096 messages may
-/// wait. To keep the message, clone `msg`.
+/// This value counts as a pending message until it is dropped, and a subscriber can have at most 4,096
+/// pending messages. To retain the message, clone `msg` and drop this value.
 #[derive(Debug)]
 pub struct TopicMessage<M: Send + Sync + 'static> {
-    /// The node that has published it.
+    /// The node that published the message.
     pub from: NodeId,
     /// The message.
     pub msg: Arc<M>,
@@ -41,8 +41,8 @@ pub struct TopicMessage<M: Send + Sync + 'static> {
 }
 
 impl<M: Send + Sync + 'static> TopicMessage<M> {
-    /// Whether the message was published before the subscription. Such messages come if the
-    /// publisher keeps the last ones ([`Topic::keep_last`](crate::Topic::keep_last)).
+    /// Returns whether this is a retained message, which was published before the subscription began. See
+    /// [`Topic::keep_last`](crate::Topic::keep_last).
     pub fn is_kept(&self) -> bool {
         self.is_kept
     }
@@ -56,16 +56,16 @@ impl<M: Send + Sync + 'static> Deref for TopicMessage<M> {
     }
 }
 
-/// An actor that has subscribed.
+/// An actor that is subscribed to a topic.
 pub(crate) struct Subscriber<M: Send + Sync + 'static>(Arc<Inbox<M>>);
 
 struct Inbox<M: Send + Sync + 'static> {
     to: Recipient<TopicEvent<M>>,
     waiting: AtomicUsize,
-    /// The number of missed messages that were not reported to it yet.
+    /// The number of missed messages that have not been reported to the subscriber yet.
     missed: AtomicU64,
-    /// Held while events are sent, which keeps them in order. A thread that finds it locked leaves
-    /// the rest to the holder.
+    /// Held while sending events, to keep them in order. A thread that finds it locked leaves the remaining
+    /// work to the lock holder.
     order: Mutex<()>,
 }
 
@@ -75,8 +75,8 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
         Self(Arc::new(Inbox { to, waiting, missed, order }))
     }
 
-    /// Sends a new subscriber a message that was kept, after the number of those missing before it.
-    /// There is no limit for these, since a new subscriber could not handle any of them yet.
+    /// Sends a retained message to a new subscriber, preceded by the number of missed messages. The pending
+    /// limit does not apply, because a new subscriber has had no chance to handle any messages.
     pub(crate) fn begin_with(&self, from: &NodeId, missed: u64, msg: Option<M>) {
         let to = &self.0.to;
         if missed > 0 {
@@ -88,7 +88,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
         }
     }
 
-    /// Sends the subscriber a message, after the number of those before it that did not arrive.
+    /// Sends a message to the subscriber, preceded by the number of missed messages.
     pub(crate) fn give(&self, from: &NodeId, missed: u64, msg: Option<&Arc<M>>, is_kept: bool) {
         let inbox = &self.0;
         let order = inbox.order.lock().unwrap_or_else(PoisonError::into_inner);
@@ -116,7 +116,7 @@ impl<M: Send + Sync + 'static> Inbox<M> {
         }
     }
 
-    /// Reports the missed messages to a subscriber once it has handled half of those that waited.
+    /// Reports the missed messages once the subscriber's backlog has dropped to half of the limit.
     fn flush(&self) {
         while self.waiting.load(SeqCst) <= DEPTH / 2 && self.missed.load(SeqCst) > 0 {
             let Ok(_order) = self.order.try_lock() else { return };
@@ -125,7 +125,7 @@ impl<M: Send + Sync + 'static> Inbox<M> {
     }
 }
 
-/// Counts a message as waiting for its subscriber until this is dropped.
+/// A guard that counts a message as pending for its subscriber.
 struct Waiting<M: Send + Sync + 'static>(Arc<Inbox<M>>);
 
 impl<M: Send + Sync + 'static> fmt::Debug for Waiting<M> {

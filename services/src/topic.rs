@@ -1,17 +1,16 @@
-//! Topics: a published message goes once to each node with subscribers, whose hub gives it to all
-//! of them.
+//! Publish/subscribe topics. A message is sent once to each node with subscribers, where a hub fans it out.
 //!
 //! ```text
-//!   publish ──► a message for each node ══ links ══► Hub ──► subscribers there
+//!  publish ──► one message per node ══ links ══► Hub ──► local subscribers
 //! ```
 //!
-//! A publishing node learns of a hub a little after the hub was opened. So it keeps its recent
-//! messages, asks for how long the hub has been open, and sends it those that were published since
-//! then, before all further ones.
+//! A publisher learns of a hub shortly after the hub opens. The publisher therefore buffers its recent
+//! messages, asks how long the hub has been open, and replays the messages from that period before it sends
+//! newer messages.
 //!
-//! A publishing node numbers the messages of a topic, so that a hub sees which ones are missing.
-//! The publisher also sends it the first and the last number: when the hub is new, and after a link
-//! has dropped something. So no loss at the beginning or at the end goes unnoticed.
+//! A publisher numbers the messages of each topic, so that a hub can detect gaps. It also sends the first and
+//! last sequence numbers when a hub is new, and after a link has dropped messages. This reveals losses at
+//! either end of the sequence.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock};
@@ -40,14 +39,15 @@ pub use self::publication::MAX_PUBLISHED;
 use self::publisher::Publisher;
 pub use self::reach::{Missed, Published, Reach};
 
-/// The name of a topic, and the KIND of its messages.
+/// The name of a topic and the KIND of its messages.
 pub(crate) type TopicKey = (Arc<str>, &'static str);
 
-/// A topic of messages `M`, under a name: [`Services::topic`](crate::Services::topic).
+/// A named publish/subscribe topic for messages of type `M`, returned by
+/// [`Services::topic`](crate::Services::topic).
 pub struct Topic<M> {
     inner: Arc<Inner>,
     name: Arc<str>,
-    /// Set by the first message that is published.
+    /// Initialized by the first call of `publish` or `keep_last`.
     publisher: OnceLock<Arc<Publisher>>,
     _publishes: PhantomData<fn(M)>,
 }
@@ -70,23 +70,28 @@ impl<M: PeerMessage + Sync> Topic<M> {
         Self { inner: inner.clone(), name: name.into(), publisher: OnceLock::new(), _publishes: PhantomData }
     }
 
-    /// Sends an actor all messages that are published from now on, by any node. It gets the
-    /// messages of each publishing node in order and once; [`TopicEvent::Missed`] counts those that
-    /// it does not get. A node that learns of the subscription later sends what it has published
-    /// meanwhile, and perhaps a message from just before. [`Registration::known`] waits until all
-    /// nodes know of it.
+    /// Subscribes an actor to all messages that any node publishes from now on.
+    ///
+    /// The messages of each publishing node arrive in order and at most once. [`TopicEvent::Missed`] reports
+    /// the number of messages that did not arrive.
+    ///
+    /// A publisher that learns of the subscription late replays the messages that it published in the
+    /// meantime, which may include a message from just before the subscription. Use [`Registration::known`]
+    /// to wait until all nodes know of the subscription.
     ///
     /// # Errors
-    /// [`RegisterError`].
+    /// Returns a [`RegisterError`] if the topic's name is invalid, the registry is full, another type has the
+    /// same KIND, or the actor or the node has stopped.
     pub fn subscribe(&self, to: impl Into<Recipient<TopicEvent<M>>>) -> Result<Registration, RegisterError> {
         self.subscribe_as("", to)
     }
 
-    /// [`subscribe`](Topic::subscribe) with a label of at most 255 bytes, which
-    /// [`presence`](Topic::presence) shows.
+    /// Subscribes an actor like [`subscribe`](Topic::subscribe), with a label that
+    /// [`presence`](Topic::presence) reports.
     ///
     /// # Errors
-    /// [`RegisterError`].
+    /// Returns the errors of [`subscribe`](Topic::subscribe), or [`RegisterError::Text`] if the label is
+    /// longer than 255 bytes.
     pub fn subscribe_as(
         &self,
         label: &str,
@@ -106,15 +111,17 @@ impl<M: PeerMessage + Sync> Topic<M> {
         Registration::enter(&self.inner, record, is_connected, Some(Box::new(leave)), |_, _| Ok(None))
     }
 
-    /// Keeps the last `count` messages that this node publishes to the topic, for those who
-    /// subscribe later on any node. They get these first, marked by
-    /// [`TopicMessage::is_kept`](crate::TopicMessage::is_kept), and then the following ones without
-    /// a gap.
+    /// Retains the last `count` messages that this node publishes to the topic, and replays them to later
+    /// subscribers on any node.
     ///
-    /// This holds from now on for all messages that this node publishes to the topic, until the
-    /// node ends. It keeps at most 4,096 messages or 4 MiB of a topic. If it needs room, the topics
-    /// that were silent for longest lose theirs. A subscriber that lacks some of the last messages
-    /// gets [`TopicEvent::Missed`].
+    /// A new subscriber first receives the retained messages, marked by
+    /// [`TopicMessage::is_kept`](crate::TopicMessage::is_kept), and then the subsequent messages without a
+    /// gap.
+    ///
+    /// The setting applies to everything that this node publishes to the topic, until the node stops. At most
+    /// 4,096 messages or 4 MiB are retained per topic. When the node's total budget runs low, it evicts the
+    /// messages of the topics that have been idle longest. A subscriber receives [`TopicEvent::Missed`] for
+    /// evicted messages.
     #[must_use]
     pub fn keep_last(self, count: usize) -> Self {
         let publisher = self.publisher();
@@ -130,14 +137,21 @@ impl<M: PeerMessage + Sync> Topic<M> {
         self.publisher.get_or_init(|| self.inner.write().publishers.open::<M>(self.key()))
     }
 
-    /// Publishes a message to the subscribers on all nodes, this one included. It is sent at once.
-    /// The future returns which nodes have received it; dropping the future changes nothing. This
-    /// never waits: if the queue to a node is full, the node misses the message, and its
-    /// subscribers learn that.
+    /// Publishes a message to the subscribers on all nodes, including this node.
+    ///
+    /// This is the usual way to notify all nodes. To collect responses, use
+    /// [`Cluster::ask_all`](actix_memberlist::Cluster::ask_all).
+    ///
+    /// The message is sent immediately. The returned future reports which nodes received it, and dropping the
+    /// future does not cancel delivery. This method never waits: if the queue to a node is full, that node
+    /// misses the message and its subscribers receive [`TopicEvent::Missed`].
     ///
     /// # Errors
-    /// [`SendError::Encode`], [`SendError::TooLarge`] above 20 MiB, [`SendError::Stopped`]. Nothing
-    /// was sent then.
+    /// Nothing is sent if one of these errors is returned:
+    ///
+    /// - [`SendError::Encode`] if the message cannot be serialized.
+    /// - [`SendError::TooLarge`] if the message exceeds 20 MiB.
+    /// - [`SendError::Stopped`] if the node has stopped.
     pub fn publish(&self, msg: &M) -> Result<Published, SendError> {
         let message = to_bytes(msg)?;
         if message.len() > MAX_PUBLISHED {
@@ -148,8 +162,8 @@ impl<M: PeerMessage + Sync> Topic<M> {
         publisher.publish(&node, &message)
     }
 
-    /// All subscribers, on all nodes. [`Entry::is_unreachable`] tells which of them nobody reaches
-    /// now.
+    /// Returns the subscribers on all nodes. Use [`Entry::is_unreachable`] to find the subscribers that are
+    /// currently unreachable.
     pub fn presence(&self) -> Vec<Arc<Entry>> {
         let state = self.inner.read();
         let all = state.registry.of_name(&self.name).iter();

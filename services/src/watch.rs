@@ -1,4 +1,4 @@
-//! Watches: an actor gets all registrations under a name, and then each change.
+//! Watches, which send an actor a snapshot of the matching registrations and then every change.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,24 +9,24 @@ use tokio::sync::Notify;
 use crate::entry::{Ended, Entry, Pattern};
 use crate::registry::Event;
 
-/// How many events may wait for one watcher. Beyond that a snapshot replaces them.
+/// The maximum number of queued events per watcher. On overflow, a snapshot replaces the queued events.
 const DEPTH: usize = 1024;
 
-/// A change of the actors that are watched.
+/// A change to the watched actors, sent by [`Services::watch`](crate::Services::watch).
 #[derive(Message, Clone, Debug, PartialEq, Eq)]
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub enum ServiceEvent {
-    /// All registered actors. This comes first, and in place of events if the watcher has lagged
-    /// behind.
+    /// All matching actors. A snapshot is always the first event, and also replaces the pending events if the
+    /// watcher falls behind.
     Snapshot(Vec<Arc<Entry>>),
-    /// An actor was registered, or its node is back.
+    /// An actor was registered, or its node has returned.
     Up(Arc<Entry>),
-    /// The registration of an actor has ended. This comes once for each.
+    /// An actor's registration ended. This event is sent once per entry.
     Down(Arc<Entry>, Ended),
-    /// The actor's node is unreachable: its host is silent. `Reachable` or `Down` follows.
+    /// The actor's node is unreachable, because its machine does not respond. `Reachable` or `Down` follows.
     Unreachable(Arc<Entry>),
-    /// The actor's node was unreachable, and answers again.
+    /// The actor's node was unreachable and is responding again.
     Reachable(Arc<Entry>),
 }
 
@@ -39,8 +39,8 @@ impl From<Event> for ServiceEvent {
     }
 }
 
-/// A watch. Dropping it ends it, unless it is [detached](Watch::detach).
-#[must_use = "a watch ends when it is dropped, with `let _ =` too: keep it in a variable, or call `.detach()`"]
+/// A guard for a watch. Dropping it ends the watch, unless it is [detached](Watch::detach).
+#[must_use = "a watch ends when it is dropped, even by `let _ =`; keep it in a variable, or call `.detach()`"]
 pub struct Watch(Option<Arc<WatchQueue>>);
 
 impl std::fmt::Debug for Watch {
@@ -77,7 +77,7 @@ impl Watchers {
         (Watch(Some(queue.clone())), queue)
     }
 
-    /// Queues an event about an actor for all who watch its name.
+    /// Queues an event for every watch whose pattern matches the actor's name.
     pub(crate) fn notify(&mut self, about: &Entry, event: &ServiceEvent) {
         self.0.retain(|(pattern, queue)| !pattern.matches(about.name()) || queue.push(event));
     }
@@ -88,7 +88,7 @@ impl Watchers {
     }
 }
 
-/// The events that wait for a watcher.
+/// The pending events for one watcher.
 #[derive(Default)]
 pub(crate) struct WatchQueue {
     waiting: Mutex<Waiting>,
@@ -99,12 +99,12 @@ pub(crate) struct WatchQueue {
 #[derive(Default)]
 struct Waiting {
     events: VecDeque<ServiceEvent>,
-    /// Whether events are queued. If not, a snapshot is due, which will include all events until then.
+    /// Whether events are being queued. If not, a snapshot is due, which will cover the skipped events.
     is_current: bool,
     closed: bool,
 }
 
-/// What a watcher gets next.
+/// The next item to deliver to a watcher.
 pub(crate) enum Next {
     Event(ServiceEvent),
     Snapshot,
@@ -112,7 +112,7 @@ pub(crate) enum Next {
 }
 
 impl WatchQueue {
-    /// Begins to queue events again, after a snapshot with all events until now.
+    /// Resumes queueing events after a snapshot has been taken.
     pub(crate) fn resume(&self) {
         self.lock().is_current = true;
     }
@@ -143,7 +143,7 @@ impl WatchQueue {
         self.added.notify_one();
     }
 
-    /// Waits for what the watcher gets next.
+    /// Waits for the next item to deliver.
     pub(crate) async fn next(&self) -> Next {
         loop {
             let next = self.lock().next();

@@ -12,7 +12,7 @@ fn up(name: &str, role: Role) -> Change {
     Change::Up(Record { name: name.into(), kind: "quote/1".into(), label: None, role })
 }
 
-/// Registries of nodes that all know each other.
+/// Returns the registries of `count` nodes that all know each other.
 fn nodes(count: usize) -> Vec<Registry> {
     let mut all: Vec<_> = (0..count).map(|_| Registry::new(1 << 30)).collect();
     for registry in &mut all {
@@ -23,7 +23,7 @@ fn nodes(count: usize) -> Vec<Registry> {
     all
 }
 
-/// One node requests everything that it lacks from another one, page by page.
+/// Makes node `to` pull all missing entries from node `from`, page by page.
 fn pull(nodes: &mut [Registry], to: usize, from: usize) {
     for _ in 0..1000 {
         let (updates, more) = nodes[from].missing(&nodes[to].digest(), true);
@@ -34,10 +34,10 @@ fn pull(nodes: &mut [Registry], to: usize, from: usize) {
             return;
         }
     }
-    panic!("there is always more");
+    panic!("the pull never completed");
 }
 
-/// The names that count, with their nodes and numbers.
+/// Returns the name, node and number of each visible entry.
 fn held(registry: &Registry) -> Vec<(String, NodeId, u64)> {
     let all = registry.matching(&Pattern::read("*").unwrap());
     all.iter().map(|entry| (entry.name().to_owned(), entry.node.clone(), entry.number)).collect()
@@ -49,7 +49,7 @@ fn registries_agree_after_losses_and_entries_come_and_go_in_turn() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut all = nodes(3);
         let mut live = vec![BTreeSet::new(); 3];
-        // The entries of each registry, by its events.
+        // The entries of each registry, reconstructed from its events.
         let mut told = vec![BTreeSet::new(); 3];
         for _ in 0..rng.random_range(1..3000) {
             let owner = rng.random_range(0..3);
@@ -121,7 +121,7 @@ fn newcomer_gets_100000_entries_in_pages_while_they_change() {
         for update in updates {
             all[1].update(update, &mut events);
         }
-        // An entry in the part that was sent ends, and a new one comes.
+        // Remove an entry from the part that was already sent, and add a new entry.
         if pulls < 40 {
             all[0].change_own(&id(0), Change::Down(pulls), &mut events);
             all[0].change_own(&id(0), up("new", Role::Actor), &mut events);
@@ -155,11 +155,11 @@ fn claim_with_the_lower_number_counts_and_the_other_one_after_it() {
         }
         let replaced =
             events.iter().filter(|e| matches!(e, Event::Down(e, Ended::Replaced) if e.node == id(2)));
-        assert!(replaced.count() >= 1, "node 2 is told");
+        assert!(replaced.count() >= 1, "node 2 should be notified");
         all[3].gone(&id(1), Ended::NodeDead, Instant::now(), &mut events);
         assert_eq!(held(&all[3]), [("leader".into(), id(2), 1)]);
         all[3].present(&id(1), Instant::now(), &mut events);
-        // It is back, and may have given up its claim meanwhile.
+        // Node 1 has returned, but may have released its claim in the meantime.
         assert_eq!(held(&all[3]), [("leader".into(), id(2), 1)]);
         all[3].confirm(&id(1), &mut events);
         assert_eq!(held(&all[3]), [("leader".into(), id(1), 1)]);
@@ -170,13 +170,13 @@ fn claim_with_the_lower_number_counts_and_the_other_one_after_it() {
 fn entries_count_while_their_node_is_present_and_are_dropped_later() {
     let (mut registry, mut events, start) = (Registry::new(1 << 20), Vec::new(), Instant::now());
     assert!(registry.apply(&id(1), 1, vec![up("a", Role::Actor)], &mut events));
-    assert_eq!((held(&registry).len(), registry.len()), (0, 0), "its node is no member yet");
+    assert_eq!((held(&registry).len(), registry.len()), (0, 0), "the node is not a member yet");
     registry.present(&id(1), start, &mut events);
     registry.gone(&id(1), Ended::NodeDead, start, &mut events);
     registry.present(&id(1), start, &mut events);
     let kinds: Vec<_> = events.iter().map(|event| matches!(event, Event::Up(_))).collect();
     assert_eq!(kinds, [true, false, true]);
-    assert_eq!(registry.unsure(), [id(1)], "it may have changed something meanwhile");
+    assert_eq!(registry.unsure(), [id(1)], "the node's entries may have changed while it was absent");
     registry.gone(&id(1), Ended::NodeLeft, start, &mut events);
     registry.forget(start + KEPT / 2);
     assert!(registry.knows(&id(1)));
@@ -194,7 +194,7 @@ fn entries_are_unreachable_with_their_node_until_it_answers_or_is_gone() {
         all.iter().map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
     };
     assert_eq!((registry.reach(&id(1), true).len(), registry.reach(&id(1), true).len()), (1, 0));
-    // Other nodes may tell of one more meanwhile.
+    // A peer may report another entry in the meantime.
     registry.apply(&id(1), 2, vec![up("b", Role::Actor)], &mut events);
     assert_eq!(states(&registry), [true, true]);
     assert_eq!((registry.reach(&id(1), false).len(), states(&registry)), (2, vec![false, false]));
@@ -240,13 +240,13 @@ fn registry_withstands_impossible_updates() {
         registry.apply(&NodeId::new("stranger", run + 1), 1, vec![up("a", Role::Actor)], &mut events);
     }
     assert!(registry.nodes.len() < 2000);
-    // Only the node itself knows how many entries it has.
+    // Only the owner is authoritative for its version.
     registry.is_behind(&[known(u64::MAX, None)]);
     assert!(registry.lacking().contains(&id(1)));
     registry.nodes.get_mut(&id(1)).unwrap().covered = None;
     let announced = registry.announced(&id(1));
     registry.has_all_of(&id(1), announced - 1);
-    assert!(registry.lacking().contains(&id(1)), "there was more since");
+    assert!(registry.lacking().contains(&id(1)), "a higher version was announced after the request");
     registry.has_all_of(&id(1), announced);
     assert_eq!(registry.lacking(), []);
 }
@@ -263,7 +263,7 @@ fn registry_that_is_full_applies_ends_and_frees_dead_instances() {
         assert_eq!(registry.len(), 30, "{run}");
     }
     let node = NodeId::new("a", 19);
-    // Entries beyond a node's limit are left out, and later changes still apply.
+    // Entries beyond a node's size limit are skipped, and later changes still apply.
     registry.apply(&node, 31, (0..100).map(|i| up(&format!("more/{i}"), Role::Actor)).collect(), &mut events);
     assert!(registry.len() < 50 && registry.lacking().is_empty());
     registry.apply(&node, 131, (1..=130).map(Change::Down).collect(), &mut events);

@@ -1,12 +1,12 @@
-//! How nodes bring each other up to date.
+//! Replication of registry entries between nodes.
 //!
-//! Each node numbers its own changes. An entry has the number of the change that made it. So a copy
-//! is right if it has all changes up to its version, which it gets in one of two ways:
+//! Each node numbers its own changes, and an entry has the number of the change that created it. A copy is
+//! correct if it includes all changes up to its version. A copy is updated in one of two ways:
 //!
-//! - **changes** that follow directly on the version of the copy;
-//! - **pages** of all present entries, if the log does not reach back far enough. The entries of a
-//!   page are right as of the version that came with the first page, or a later one. The changes
-//!   since that version follow the pages, and are skipped where a page has them already.
+//! - **Changes** that directly follow the copy's version.
+//! - **Pages** of a snapshot of all current entries, if the log does not reach back far enough. Each page is
+//!   at least as new as the version sent with the first page. The changes since that version follow the
+//!   pages, and are skipped if a page already included them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -17,24 +17,24 @@ use serde::{Deserialize, Serialize};
 use super::{Change, Event, NodeEntries, Registry};
 use crate::entry::Record;
 
-/// The most bytes of texts in one message: it is read in less than a millisecond, and within the
-/// limits of any node.
+/// The maximum size of the changes or entries in one message, in bytes. A message of this size is processed
+/// in less than a millisecond, and is within the limits of any node.
 const PAGE: usize = 32 << 10;
 
-/// The bytes that a change takes in addition to its texts.
+/// The size of a change apart from its strings, in bytes.
 const CHANGE: usize = 24;
 
-/// Copies are kept for at most twice the present nodes and this many more. News of further nodes is
-/// dropped.
+/// The registry keeps copies for at most twice the number of present nodes plus this number. Updates about
+/// further nodes are dropped.
 const STRANGERS: usize = 1024;
 
-/// The version that a node has of another node's entries.
+/// The version of the sender's copy of one node's entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Known {
     pub(crate) name: String,
     pub(crate) run: u64,
     pub(crate) version: u64,
-    /// While pages arrive: the last entry number that they have covered.
+    /// While a snapshot is being received, the last entry number that its pages have covered.
     pub(crate) covered: Option<u64>,
 }
 
@@ -47,7 +47,7 @@ impl Change {
     }
 }
 
-/// The first items that fit into `room` bytes, and one at least.
+/// Returns the leading items until `room` bytes are used up. The last item may exceed the limit.
 fn page<T>(items: impl Iterator<Item = T>, mut room: usize, len: impl Fn(&T) -> usize) -> Vec<T> {
     let fits = |item: &T| {
         let fits = room > 0;
@@ -63,7 +63,7 @@ impl Known {
     }
 }
 
-/// A part of one node's entries that the receiver lacks.
+/// The part of one node's entries that the receiver is missing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Update {
     pub(crate) name: String,
@@ -79,16 +79,15 @@ impl Update {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum News {
-    /// Changes from that number on.
+    /// The changes starting at the given version.
     Changes(u64, Vec<Change>),
-    /// The entries with numbers above `after`, as of `version`. If `ends` is set, no further ones
-    /// follow.
+    /// The entries with numbers above `after`, as of `version`. `ends` is set on the last page.
     Page { version: u64, after: u64, entries: Vec<(u64, Record)>, ends: bool },
 }
 
 impl Registry {
-    /// Applies changes of a node, from number `first` on. An empty list announces that the next
-    /// change will have the number `first`. Returns false if earlier changes are missing.
+    /// Applies a node's changes, starting at version `first`. An empty list announces that the next change
+    /// will have the version `first`. Returns `false` if earlier changes are missing.
     pub(crate) fn apply(
         &mut self,
         node: &NodeId,
@@ -100,13 +99,14 @@ impl Registry {
         let Some(of) = self.copy_of(node) else { return true };
         let next = of.version + 1;
         of.announced = of.announced.max(first.saturating_add(changes.len() as u64).saturating_sub(1));
-        // If the node is no member yet, the rest is requested when it is one.
+        // Limit the data accepted from a node that is not a member yet. The rest is pulled after it joins.
         let is_stranger = !of.present && of.bytes > max_bytes / 64;
         if first > next || of.covered.is_some() || is_stranger {
             return false;
         }
         let known = (next - first) as usize;
-        // Claims wait for the last of the changes: one that has ended by then must replace no other.
+        // Defer claims until the last change is applied, so that a claim that has already ended cannot
+        // replace another claim.
         of.sure &= changes.len() <= known + 1;
         for change in changes.into_iter().skip(known) {
             self.change(node, change, events);
@@ -115,8 +115,8 @@ impl Registry {
         true
     }
 
-    /// The copy of a node's entries. It is created if there is none, unless there are too many
-    /// copies of unknown nodes.
+    /// Returns the copy of a node's entries. A missing copy is created, unless there are too many copies for
+    /// unknown nodes.
     fn copy_of(&mut self, node: &NodeId) -> Option<&mut NodeEntries> {
         if !self.nodes.contains_key(node) && self.nodes.len() >= 2 * self.members() + STRANGERS {
             return None;
@@ -124,7 +124,7 @@ impl Registry {
         Some(self.nodes.entry(node.clone()).or_default())
     }
 
-    /// Applies an update from another node's answer. Returns whether it has changed anything.
+    /// Applies an update from a pull response. Returns whether anything changed.
     pub(crate) fn update(&mut self, update: Update, events: &mut Vec<Event>) -> bool {
         let node = NodeId::new(update.name, update.run);
         let state = |this: &Self| this.nodes.get(&node).map(|of| (of.version, of.covered));
@@ -147,7 +147,7 @@ impl Registry {
         ends: bool,
         events: &mut Vec<Event>,
     ) {
-        // The numbers have to rise, and to be above those of the page before.
+        // Entry numbers must increase, both within the page and relative to the previous page.
         let numbers = std::iter::once(after).chain(entries.iter().map(|(number, _)| *number));
         if !numbers.is_sorted_by(|one, next| one < next) || version > u64::MAX / 2 {
             return;
@@ -176,19 +176,19 @@ impl Registry {
         }
     }
 
-    /// The versions of the present nodes that have registered anything.
+    /// Returns the versions of the present nodes that have registered anything.
     pub(crate) fn digest(&self) -> Vec<Known> {
         let present = self.nodes.iter().filter(|(_, of)| of.present && of.version > 0);
         present.map(|(id, of)| known(id, of)).collect()
     }
 
-    /// The versions of these nodes.
+    /// Returns the versions of the given nodes.
     pub(crate) fn known<'i>(&self, nodes: impl IntoIterator<Item = &'i NodeId>) -> Vec<Known> {
         let none = NodeEntries::default();
         nodes.into_iter().map(|id| known(id, self.nodes.get(id).unwrap_or(&none))).collect()
     }
 
-    /// Takes in the versions that another node has. Returns whether something is missing here.
+    /// Records the versions that a peer has. Returns whether the local registry is missing anything.
     pub(crate) fn is_behind(&mut self, others: &[Known]) -> bool {
         let mut behind = false;
         for other in others {
@@ -199,24 +199,24 @@ impl Registry {
         behind
     }
 
-    /// The versions of all nodes.
+    /// Returns the versions of all nodes.
     pub(crate) fn all_known(&self) -> Vec<Known> {
         self.nodes.iter().map(|(id, of)| known(id, of)).collect()
     }
 
-    /// The present nodes whose copies are known to lack something.
+    /// Returns the present nodes whose copies are known to be incomplete.
     pub(crate) fn lacking(&self) -> Vec<NodeId> {
         let present = self.nodes.iter().filter(|(_, of)| of.present && of.lacks());
         present.map(|(id, _)| id.clone()).collect()
     }
 
-    /// The present nodes that are new or have come back, and whose copies are not confirmed since.
+    /// Returns the present nodes whose copies have not been confirmed since they joined or returned.
     pub(crate) fn unsure(&self) -> Vec<NodeId> {
         let present = self.nodes.iter().filter(|(_, of)| of.present && !of.sure);
         present.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Confirms the copy of a node as up to date. Claims that have waited for that count now.
+    /// Marks the copy of a node as current, and lists the claims that were waiting for this confirmation.
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
         let Some(of) = self.nodes.get_mut(node) else { return };
         if !std::mem::replace(&mut of.sure, true) {
@@ -228,32 +228,30 @@ impl Registry {
         }
     }
 
-    /// The highest version of a node that any node has announced.
+    /// Returns the highest version that anyone has announced for a node.
     pub(crate) fn announced(&self, node: &NodeId) -> u64 {
         self.nodes.get(node).map_or(0, |of| of.announced)
     }
 
-    /// Handles that a node has sent all its entries. If another node had announced a higher version
-    /// before that request, it was wrong, and the version is lowered.
+    /// Records that a node has sent all its entries. If a peer announced a higher version before the request,
+    /// that announcement was wrong and is discarded.
     pub(crate) fn has_all_of(&mut self, node: &NodeId, announced: u64) {
         if let Some(of) = self.nodes.get_mut(node).filter(|of| of.announced == announced) {
             of.announced = of.version;
         }
     }
 
-    /// The nodes that are present.
     pub(crate) fn present_nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.nodes.iter().filter(|(_, of)| of.present).map(|(id, _)| id)
     }
 
-    /// The number of present nodes.
+    /// Returns the number of present nodes.
     pub(crate) fn members(&self) -> usize {
         self.present_nodes().count()
     }
 
-    /// The changes of this node from that number on, and the number of the first one. If there are
-    /// none, or the log does not reach back that far, the list is empty and the number is that of
-    /// the next change.
+    /// Returns the version of the first change, and the local changes starting at version `from`. If there
+    /// are none, or the log does not reach back that far, returns the next version and an empty list.
     pub(crate) fn own_changes(&self, own: &NodeId, from: u64) -> (u64, Vec<Change>) {
         let next = self.version(own) + 1;
         let changes = self.nodes.get(own).and_then(|of| of.since(from));
@@ -262,8 +260,8 @@ impl Registry {
         (if changes.is_empty() { next } else { from }, changes)
     }
 
-    /// What a node with the versions `theirs` lacks, and whether there is more than fits into one
-    /// answer. With `of_all` that includes present nodes that are not in `theirs`.
+    /// Returns the updates for a peer that has the versions `theirs`, and whether more updates remain. If
+    /// `of_all` is set, this includes the present nodes that `theirs` does not mention.
     pub(crate) fn missing(&self, theirs: &[Known], of_all: bool) -> (Vec<Update>, bool) {
         let asked: BTreeMap<NodeId, &Known> = theirs.iter().map(|known| (known.id(), known)).collect();
         let (mut updates, mut room, mut more) = (Vec::new(), PAGE, false);
@@ -295,7 +293,8 @@ fn known(id: &NodeId, of: &NodeEntries) -> Known {
 }
 
 impl NodeEntries {
-    /// What a copy of that version lacks, in at most `room` bytes, or in one change or entry.
+    /// Returns the next update for a copy at `version`. The update has about `room` bytes at most, but
+    /// includes at least one change or entry.
     fn news(&self, version: u64, covered: Option<u64>, room: usize) -> News {
         if covered.is_none()
             && let Some(changes) = self.since(version + 1)
@@ -321,7 +320,7 @@ impl News {
         }
     }
 
-    /// Whether a copy has reached that version once this is applied.
+    /// Returns whether applying this update brings a copy up to `version`.
     fn is_all(&self, version: u64) -> bool {
         match self {
             Self::Changes(first, changes) => first + changes.len() as u64 > version,

@@ -1,4 +1,4 @@
-//! Why a schedule is invalid.
+//! Errors for invalid schedules.
 
 use super::field::Field;
 

@@ -6,7 +6,8 @@
 use super::error::{Problem, shorten};
 use super::input::MAX_INPUT_BYTES;
 
-/// The canonical form can be longer than the input, and must still be valid input with a zone prefix.
+/// The maximum length of the canonical form. It can be longer than the input, and must still be valid input
+/// with a zone prefix.
 const MAX_CANONICAL_BYTES: usize = MAX_INPUT_BYTES - 100;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -77,7 +78,7 @@ pub(super) fn canonical_fields(words: &[&str]) -> Result<String, Problem> {
     Ok(text)
 }
 
-/// Digits after `#` or `/` are not weekdays.
+/// Returns whether a field gives a weekday as a number. Digits after `#` or `/` are not weekdays.
 fn has_weekday_number(field: &str) -> bool {
     field.split([',', '-']).any(|item| item.starts_with(|c: char| c.is_ascii_digit()))
 }
@@ -94,7 +95,8 @@ pub(super) fn resembles_field(word: &str) -> bool {
 }
 
 impl Field {
-    /// A larger step would not do what it suggests: `*/90` in the minute field would occur every hour.
+    /// Returns the maximum step. A larger step would be misleading: `*/90` in the minute field would occur
+    /// every hour.
     pub(super) fn max_step(&self) -> u8 {
         self.max - self.min + 1
     }

@@ -84,7 +84,8 @@ impl Input {
     }
 }
 
-/// The closing quote is optional, because it is removed with a comment inside the quotes.
+/// Removes surrounding quotes. The closing quote is optional, because stripping a comment inside the quotes
+/// also removes it.
 fn unquote(text: &str) -> &str {
     text.strip_prefix(QUOTES).map_or(text, |inner| inner.strip_suffix(QUOTES).unwrap_or(inner)).trim()
 }

@@ -59,7 +59,7 @@ impl Interval {
     }
 }
 
-// Written here because this is a stored format, which must not change with a dependency.
+// Implemented by hand because this is a stored format, which must not change with a dependency.
 impl fmt::Display for Interval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.millis == 0 { "@every 0s" } else { "@every" })?;

@@ -1,4 +1,4 @@
-//! Sets a scheduled job up.
+//! The builder for scheduled jobs.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use crate::services::Services;
 
 const DEFAULT_POLICY: Policy = Policy { retries: 10, catch_up: 1 };
 
-/// Each decision walks through this many occurrences at most.
+/// The maximum value of `catch_up`, which bounds the occurrences that each planning step visits.
 const MAX_CATCH_UP: u32 = 1000;
 
 /// The reason why a job could not be scheduled.
@@ -54,7 +54,7 @@ pub enum JobError {
 
 actix_memberlist::debug_as_display!(JobError);
 
-/// The settings of a job, apart from the place of its record.
+/// The settings of a job, apart from where its record is stored.
 #[derive(Debug)]
 pub(super) struct Settings {
     pub(super) name: Arc<str>,
@@ -90,10 +90,13 @@ impl<S> fmt::Debug for ScheduleBuilder<S> {
 impl Services {
     /// Schedules a job that runs once for each occurrence, on one of the replicas that make this call.
     ///
-    /// Execution is at least once: a run that fails, or that a crash or a deploy cuts off, is repeated. Each side of a
-    /// partition may run the job, which [`Numbered::schedule`] prevents. The
-    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/scheduled-jobs.md) lists all
-    /// guarantees.
+    /// This is the usual way to run periodic work on one node. For continuous work, use
+    /// [`while_claimed`](Services::while_claimed).
+    ///
+    /// Execution is at least once: a run is retried if it fails, or if a crash or a deploy interrupts it.
+    /// Each side of a partition may run the job, which [`Numbered::schedule`] prevents. The
+    /// [manual](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/scheduled-jobs.md) lists
+    /// all guarantees.
     ///
     /// ```
     /// # use actix_memberlist_services::{Schedule, Services};
@@ -145,10 +148,11 @@ impl<S> ScheduleBuilder<S> {
         self
     }
 
-    /// Sets how many missed occurrences are run after downtime or an overrun. These are the latest ones, and all
-    /// earlier ones are skipped. The default is 1, and values above 1,000 count as 1,000.
+    /// Sets how many missed occurrences are run after downtime or an overrun. The latest occurrences are run,
+    /// and all earlier occurrences are skipped. The default is 1, and values above 1,000 count as 1,000.
     ///
-    /// A delay of up to a minute while a replica stands by is not downtime. All its occurrences are run.
+    /// A delay of up to a minute while a replica stands by does not count as downtime, so all occurrences in
+    /// that time are run.
     #[doc(alias = "misfire", alias = "backfill")]
     pub fn catch_up(mut self, occurrences: u32) -> Self {
         self.settings.policy.catch_up = occurrences.min(MAX_CATCH_UP);
@@ -165,20 +169,22 @@ impl<S> ScheduleBuilder<S> {
 }
 
 impl ScheduleBuilder<Services> {
-    /// Keeps the job's record in a file, so that it survives a stop of all replicas. The directory must exist, and each
-    /// replica needs its own file for each job. This opens the record, which waits for up to ten seconds for the join.
+    /// Keeps the job's record in a file, so that it survives a stop of all replicas. The directory must
+    /// exist, and each replica needs its own file for each job. This method opens the record, and waits up to
+    /// ten seconds for the node to join.
     ///
     /// # Errors
-    /// [`JobError::Record`] if the file is damaged, locked or not writable, and the errors of `run`.
+    /// Returns [`JobError::Record`] if the file is damaged, locked or not writable. Also returns the errors
+    /// of `run`.
     pub async fn persist(self, path: impl Into<PathBuf>) -> Result<Self, JobError> {
         self.persist_with(MapOptions::new().persist(path)).await
     }
 
-    /// Opens the record like [`persist`](Self::persist), with the options of its shared map. Tests in virtual time use
-    /// this with `MapOptions::persist_in_memory`. Do not set a TTL, because the record would expire.
+    /// Opens the record like [`persist`](Self::persist), with the options of its shared map. Tests in virtual
+    /// time use this with `MapOptions::persist_in_memory`. Do not set a TTL, because the record would expire.
     ///
     /// # Errors
-    /// The same errors as [`persist`](Self::persist).
+    /// Returns the same errors as [`persist`](Self::persist).
     pub async fn persist_with(self, options: MapOptions) -> Result<Self, JobError> {
         self.settings.check()?;
         let store = MapStore::new(&self.services.inner, &self.settings.name, options.clone());
@@ -186,15 +192,15 @@ impl ScheduleBuilder<Services> {
         Ok(Self { record_options: options, ..self })
     }
 
-    /// Starts the schedule on this replica, and returns immediately. The job runs on the calling thread, so move
-    /// blocking work to `spawn_blocking`.
+    /// Starts the schedule on this replica, and returns immediately. The job runs on the calling thread, so
+    /// move blocking work to `spawn_blocking`.
     ///
     /// # Errors
-    /// [`JobError`] if the name or the interval is invalid, this node already schedules the name or 200 jobs, the
-    /// thread has no actix system, or the node has stopped.
+    /// Returns a [`JobError`] if the name or the interval is invalid, this node already schedules the name or
+    /// 200 jobs, the thread has no actix system, or the node has stopped.
     ///
     /// # Panics
-    /// In a task of `tokio::spawn`, as `actix::spawn` does.
+    /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
     pub fn run<R: JobResult>(
         self,
         mut job: impl AsyncFnMut(Run) -> R + 'static,
@@ -208,18 +214,18 @@ impl ScheduleBuilder<Services> {
 }
 
 impl ScheduleBuilder<Numbered> {
-    /// Starts the schedule on this replica, and returns immediately. While the register fails, no run starts, and the
-    /// log gives the reason.
+    /// Starts the schedule on this replica, and returns immediately. While the register is unavailable, no
+    /// run starts, and the log gives the reason.
     ///
-    /// The job runs on the calling thread. Move blocking work to `spawn_blocking`, because a blocked thread loses its
-    /// lease.
+    /// The job runs on the calling thread. Move blocking work to `spawn_blocking`, because a blocked thread
+    /// loses its lease.
     ///
     /// # Errors
-    /// [`JobError`] if the name or the interval is invalid, this node already schedules the name or 200 jobs, the
-    /// thread has no actix system, or the node has stopped.
+    /// Returns a [`JobError`] if the name or the interval is invalid, this node already schedules the name or
+    /// 200 jobs, the thread has no actix system, or the node has stopped.
     ///
     /// # Panics
-    /// In a task of `tokio::spawn`, as `actix::spawn` does.
+    /// Panics if called from a `tokio::spawn` task, as `actix::spawn` does.
     pub fn run<R: JobResult>(
         self,
         mut job: impl AsyncFnMut(Run, Term) -> R + 'static,

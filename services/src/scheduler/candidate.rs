@@ -33,7 +33,7 @@ impl Mode {
     }
 }
 
-/// This replica while it stands by for a job, or holds it.
+/// This replica's candidacy for a job, both while it stands by and while it holds the job.
 pub(super) enum Candidate<'m> {
     Claim { services: &'m Services, name: &'m str },
     Lease(keyed::Candidate),

@@ -15,7 +15,7 @@ use crate::job::RunCounter;
 use crate::schedule::Schedule;
 use crate::state::now;
 
-/// The longest time between two reads of the record. It is well below the default allowance of an overdue job.
+/// The maximum time between two reads of the record. It is well below the default for `overdue_after`.
 pub(super) const MAX_READ_INTERVAL: Duration = Duration::from_secs(15);
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -28,8 +28,8 @@ pub(super) struct Job {
     pub(super) monitor: Monitor,
     pub(super) runs: RunCounter,
     pub(super) scheduled_at: Instant,
-    /// The result of this replica's last run, until the store has it. It outlives a lost lease, so that a short outage
-    /// of the register does not repeat a complete run.
+    /// The result of this replica's last run, until it is saved. It outlives a lost lease, so that a short
+    /// register outage does not cause a completed run to be repeated.
     pub(super) unsaved: RefCell<Option<Record>>,
     pub(super) has_seen_record: Cell<bool>,
     /// Whether this replica has the claim or the lease.
@@ -73,7 +73,8 @@ impl Job {
         self.monitor.show(record, &self.schedule_in_force(record));
     }
 
-    /// Saves the result of the last run if necessary, and returns the current record. Logs why it returns `None`.
+    /// Saves the result of the last run if necessary, and returns the current record. If the store fails,
+    /// logs the error and returns `None`.
     pub(super) async fn sync(&self) -> Option<(Version, Option<Record>)> {
         let (version, record) =
             self.save_result_and_load().await.inspect_err(|error| self.monitor.store_failed(error)).ok()?;

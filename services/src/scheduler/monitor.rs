@@ -14,7 +14,7 @@ use super::time::{MINUTE, Millis, display, millis, system_time};
 use crate::schedule::Schedule;
 use crate::state::now;
 
-/// The limits of the default time from an occurrence until the job is overdue, apart from the job's duration.
+/// The bounds on the default delay before a job is overdue, excluding the allowance for the job's duration.
 const MIN_ALLOWANCE: Millis = MINUTE;
 const MAX_ALLOWANCE: Millis = 15 * MINUTE;
 

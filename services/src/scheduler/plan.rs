@@ -4,10 +4,10 @@ use super::record::{Gap, Jump, MAX_CLOCK_SKEW, Occurrence, Record, State};
 use super::time::{MINUTE, Millis, SECOND};
 use crate::schedule::Schedule;
 
-/// A longer wait of a due occurrence, with no run in progress, counts as downtime.
+/// A due occurrence that waits longer than this, with no run in progress, indicates downtime.
 const MAX_HAND_OVER: Millis = MINUTE;
 
-/// In a quick deploy, the successor may have started a moment after the hand-over began.
+/// The tolerance for a quick deploy, in which the successor may start shortly after the handoff began.
 const START_SLACK: Millis = 5 * SECOND;
 
 /// A job that falls further behind than this many periods, and more than a minute, cannot keep up.
@@ -33,7 +33,7 @@ pub(super) struct Times {
 }
 
 impl Times {
-    /// Returns whether a wait that began at `since` was downtime, and not just a hand-over.
+    /// Returns whether a wait that began at `since` was downtime, and not just a handoff.
     fn is_downtime(self, since: Millis) -> bool {
         self.now.saturating_sub(since) > MAX_HAND_OVER || self.scheduled.saturating_sub(since) > START_SLACK
     }
@@ -84,7 +84,7 @@ pub(super) enum Step {
     CloseGap(Option<Skip>),
     /// The record shows a run that has ended without a result.
     RecordLostRun,
-    /// A clock that was behind has reset the record.
+    /// Undo a reset of the record that was caused by a clock that was behind.
     Undo(Jump),
     /// The previous schedule has no occurrence left, and this replica's schedule applies after this time.
     ChangeSchedule(Millis),
@@ -148,7 +148,8 @@ fn repeat(latest: Occurrence, next: Millis, policy: Policy, times: Times) -> Ste
     if now < due { Step::WaitUntil(due) } else { Step::Run(Attempt { occurrence, deadline, spans_downtime }) }
 }
 
-/// The first delay is at most a tenth of the period, so that frequent jobs are retried too.
+/// Returns the delay before a retry. The first delay is at most a tenth of the period, so that frequent jobs
+/// are retried too.
 fn backoff(failures: u32, period: Millis) -> Millis {
     FIRST_BACKOFF.min(period / 10).saturating_mul(2u64.saturating_pow(failures - 1)).min(MAX_BACKOFF)
 }
@@ -160,7 +161,7 @@ fn run_or_skip(record: &Record, schedule: &Schedule, next: Millis, policy: Polic
     let has_overrun = record.latest.is_some_and(|latest| {
         latest.duration >= next - latest.time && now.saturating_sub(latest.ended) <= MAX_HAND_OVER
     });
-    // The time during which an earlier occurrence was being run and handed over is not downtime.
+    // The time during which an earlier occurrence was being run and handed off is not downtime.
     let busy_until = record.latest.filter(|latest| latest.failures == 0 && !latest.spans_downtime);
     let waiting_since = busy_until.map_or(next, |latest| latest.ended.max(next));
     let is_far_behind = || now - next > MAX_HAND_OVER && schedule.count(next, now) >= MAX_BACKLOG;

@@ -15,9 +15,9 @@ pub(super) const MAX_CLOCK_SKEW: Millis = HOUR;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
     pub(super) created: Millis,
-    /// The schedule that is in force, as text.
+    /// The schedule that is in force, as a string.
     pub(super) schedule: String,
-    /// That schedule applies to the occurrences after this time.
+    /// The schedule applies to the occurrences after this time.
     pub(super) since: Millis,
     /// The number of changes that `latest` does not show.
     pub(super) revision: u32,
@@ -28,7 +28,7 @@ pub(super) struct Record {
     pub(super) jump: Option<Jump>,
     /// A period whose occurrences no replica has run or counted yet.
     pub(super) gap: Option<Gap>,
-    /// The fencing token of the last writer, with a register.
+    /// The fencing token of the last writer, if the record is stored in a register.
     pub(super) term: Option<Term>,
 }
 
@@ -36,9 +36,9 @@ pub(super) struct Record {
 pub(super) struct Occurrence {
     pub(super) time: Millis,
     pub(super) state: State,
-    /// The runs that were started.
+    /// The number of runs that were started.
     pub(super) attempts: u32,
-    /// The runs that have failed. A run that a leave has interrupted is not one of them.
+    /// The number of failed runs. A run interrupted by a leave does not count.
     pub(super) failures: u32,
     /// When the last run ended, and how long it took.
     pub(super) ended: Millis,
@@ -141,7 +141,7 @@ impl Record {
         Self { created, last_success, term, ..if other.rank() > self.rank() { other } else { self } }
     }
 
-    /// No occurrence up to this time is started for the first time any more.
+    /// Returns the time up to which no new occurrence will be started.
     pub(super) fn handled_until(&self) -> Millis {
         self.latest.map_or(self.since, |latest| latest.time.max(self.since))
     }
@@ -203,7 +203,7 @@ impl Record {
         record
     }
 
-    /// Returns true if either the record or the clock that shows `now` is wrong.
+    /// Returns whether the record is so far ahead of `now` that either the record or the clock must be wrong.
     pub(super) fn is_ahead(&self, now: Millis) -> bool {
         self.handled_until().saturating_sub(now) > MAX_CLOCK_SKEW
     }
@@ -214,7 +214,8 @@ impl Record {
         if let Some(jump) = self.jump.filter(|jump| (jump.from..jump.to).contains(&now)) {
             return Some(self.undo(jump));
         }
-        // The record has runs for the time after its creation, which makes a late clock the likelier cause.
+        // If `now` is after the record's creation, the record may have real runs for this time, so a late
+        // clock is the more likely cause.
         let max_lateness = if now < self.created { DAY } else { 30 * DAY };
         (self.handled_until().saturating_sub(now) > max_lateness).then(|| {
             let (created, jump) = (self.created.min(now), Some(self.jump_to(now)));

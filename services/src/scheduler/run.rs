@@ -8,7 +8,7 @@ use tokio::sync::watch;
 /// A request to stop a job on this replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stop {
-    /// When a run is dropped. `None` waits for the run.
+    /// The time at which a run in progress is dropped. `None` waits for the run to finish.
     pub(super) deadline: Option<Instant>,
 }
 
@@ -20,7 +20,7 @@ pub struct Run {
     pub(super) scheduled_for: SystemTime,
     pub(super) attempt: u32,
     pub(super) previous_success: Option<SystemTime>,
-    /// Its sender is dropped when the replica loses the job.
+    /// Closed when the replica loses the job.
     pub(super) stop: StopSignal,
 }
 
@@ -65,10 +65,10 @@ impl Run {
     note = "discard the value of a `Result` with `.map(drop)`"
 )]
 pub trait JobResult {
-    /// Returns the text of the error, which is logged.
+    /// Converts the job's return value into success, or an error message for the log.
     ///
     /// # Errors
-    /// The run has failed.
+    /// Returns the error message if the run failed.
     fn into_result(self) -> Result<(), String>;
 }
 

@@ -1,4 +1,4 @@
-//! The two places of a job's record.
+//! Storage for a job's record, in either a shared map or the register.
 
 use std::time::Duration;
 
@@ -12,24 +12,24 @@ mod row;
 pub(super) use self::map::MapStore;
 pub(super) use self::row::RowStore;
 
-/// The shared map or the row of a job has this prefix before the job's name.
+/// The prefix that precedes the job's name in the name of its shared map or register row.
 const PREFIX: &str = "schedule/";
 
-/// The name of a shared map is limited to 64 bytes.
+/// The maximum length of a job's name, because the name of a shared map is limited to 64 bytes.
 pub(super) const MAX_JOB_NAME: usize = 64 - PREFIX.len();
 
-/// The number of a register's row when it was read. A shared map has no such number, and always gives 0.
+/// The version number of the register row when it was read. It is always 0 for a shared map.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Version(u64);
 
-/// Errors are texts for the log.
+/// The storage for a job's record. Its errors are messages for the log.
 pub(super) enum Store {
     Map(MapStore),
     Row(RowStore),
 }
 
 impl Store {
-    /// Opens the record. A replica must do this before it stands by, so that it can receive a hand-over.
+    /// Opens the record. A replica must do this before it stands by, so that it can receive a handoff.
     pub(super) async fn open(&self) -> Result<(), String> {
         match self {
             Self::Map(map) => map.open().await.map(drop).map_err(|error| error.to_string()),

@@ -1,4 +1,5 @@
-//! The supervised task of a scheduled job: it stands by, takes its turns, and ends them for a leave or a stop.
+//! The supervised task of a scheduled job. It stands by, takes turns as the holder, and ends a turn for a
+//! leave or a stop.
 
 use std::fmt;
 use std::future::pending;
@@ -25,16 +26,19 @@ use crate::job::Leave;
 use crate::keyed::panic_text;
 use crate::state::now;
 
-/// A node has metrics for 256 names, and 256 shared maps, of which the application needs some.
+/// The maximum number of jobs. A node supports metrics for 256 names and 256 shared maps, and the application
+/// needs some of those.
 pub(super) const MAX_JOBS: usize = 200;
 
-/// The first and the longest delay before the task starts again after a failure.
+/// The initial and maximum backoff before the task restarts after a failure.
 const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
 
-/// The first and the longest time for which the job is left to replicas whose clocks agree with its record.
+/// The initial and maximum time for which this replica yields the job to replicas whose clocks agree with the
+/// record.
 const OFFER_TIME: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 
-/// If this replica gets the job within this time of standing by again, no other replica has kept it.
+/// If this replica regains the job within this time after it resumes standing by, no other replica has kept
+/// the job.
 const UNCONTESTED_TIME: Duration = Duration::from_secs(5);
 
 /// The maximum time that a leave reserves for saving the record and resigning.
@@ -55,7 +59,7 @@ pub struct ScheduledJob {
 }
 
 impl ScheduledJob {
-    /// Keeps the job scheduled until the node stops. [`Cluster::leave`] hands it over.
+    /// Keeps the job scheduled until the node stops. [`Cluster::leave`] hands the job off.
     pub fn detach(mut self) {
         self.is_detached = true;
     }
@@ -107,11 +111,11 @@ pub(super) fn start(
 struct Task {
     job: Job,
     mode: Mode,
-    /// The requests of the handle. The sender is gone if the job is detached.
+    /// Stop requests from the handle. The channel is closed if the job is detached.
     unscheduled: StopSignal,
 }
 
-/// The reason why the task has to start again, or to end.
+/// The reason why the task must restart or end.
 enum Fault {
     NodeStopped,
     Other(String),
@@ -179,7 +183,7 @@ impl Task {
         self.unless_unscheduled(self.job.store.open()).await.transpose().map_err(Fault::Other)?;
         let (mut offer_time, mut has_offered) = (Backoff::new(OFFER_TIME.0, OFFER_TIME.1), false);
         while !self.is_unscheduled() {
-            // These come before the check, so that no leave is missed.
+            // Subscribe before the check, so that no leave is missed.
             let (leave, running) = (jobs.leave.subscribe(), jobs.running.subscribe());
             if jobs.is_leaving(&self.job.running_node()?) {
                 drop(running);
@@ -201,7 +205,7 @@ impl Task {
         Ok(())
     }
 
-    /// Takes turns until one ends by itself, or a stop is requested. Then resigns.
+    /// Takes turns until a turn ends without losing the job, or a stop is requested. Then resigns.
     async fn stand_by(
         &self,
         stop: StopSignal,
@@ -252,7 +256,8 @@ impl Task {
         }
     }
 
-    /// Turns a leave and the requests of the handle into a stop request. Returns when the time for stopping is over.
+    /// Converts a leave and the handle's requests into a stop request. Returns when the stop deadline has
+    /// passed.
     async fn forward_stops(
         &self,
         mut leave: watch::Receiver<Option<Leave>>,
@@ -301,9 +306,9 @@ impl Task {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct StopLimits {
-    /// When a run is dropped.
+    /// The time at which a run in progress is dropped.
     run: Instant,
-    /// When saving and resigning are abandoned.
+    /// The time at which saving and resigning are abandoned.
     end: Instant,
 }
 

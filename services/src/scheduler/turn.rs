@@ -18,13 +18,13 @@ use crate::backoff::Backoff;
 use crate::keyed::Term;
 use crate::state::now;
 
-/// Timers do not follow a wall clock that is set, so a wait reads the clock this often.
+/// The interval at which a wait reads the wall clock, because timers do not follow changes to that clock.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The first and the longest delay after a failed call of the store.
+/// The initial and maximum backoff after a failed store call.
 const STORE_BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-/// The application's job. An error is a text for the log.
+/// The application's job. Its error is a message for the log.
 pub(super) trait Work: AsyncFnMut(Run, Option<Term>) -> Result<(), String> {}
 
 impl<F: AsyncFnMut(Run, Option<Term>) -> Result<(), String>> Work for F {}
@@ -58,7 +58,7 @@ pub(super) struct Turn<'j> {
     term: Option<Term>,
     stop: StopSignal,
     began: Instant,
-    /// Whether the other replicas have been offered the job because of the clocks, and none has kept it.
+    /// Whether this replica has already yielded the job because of clock skew, and no other replica kept it.
     is_last_resort: bool,
 }
 
@@ -71,12 +71,7 @@ impl<'j> Turn<'j> {
     pub(super) async fn run(mut self, work: &mut impl Work) -> Result<TurnEnd, Stopped> {
         let job = self.job;
         if let Some(Err(cause)) = self.unless_stopped(job.store.read_holders()).await {
-            log!(
-                job.monitor,
-                warn,
-                cause,
-                "taking a scheduled job over with a record that may be incomplete"
-            );
+            log!(job.monitor, warn, cause, "taking over a scheduled job whose record may be incomplete");
         }
         log!(job.monitor, info, schedule = job.schedule_text, "this node now runs a scheduled job");
 
@@ -102,7 +97,8 @@ impl<'j> Turn<'j> {
         Ok(TurnEnd::Stopped)
     }
 
-    /// Loads the record, and repeats that while the store fails. A stop takes effect once the last result is saved.
+    /// Loads the record, and retries while the store fails. A stop takes effect once the last result is
+    /// saved.
     async fn load_unless_stopped(&self) -> Result<Option<(Version, Option<Record>)>, Stopped> {
         let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);
         while self.stop.borrow().is_none() || self.job.unsaved.borrow().is_some() {
@@ -115,7 +111,8 @@ impl<'j> Turn<'j> {
         Ok(None)
     }
 
-    /// Derives earlier times from the present, so that they are right after the clock has been corrected.
+    /// Derives the earlier times from the current time, so that they stay correct after the clock is
+    /// adjusted.
     fn times(&self) -> Result<Times, Stopped> {
         let wall_clock = self.job.now()?;
         let at = |instant| wall_clock.saturating_sub(millis(now().saturating_duration_since(instant)));
@@ -123,12 +120,13 @@ impl<'j> Turn<'j> {
     }
 
     async fn create(&self, version: Version, times: Times) {
-        // If there has been a record, its occurrences may have run since this replica scheduled the job.
+        // If a record existed earlier, its occurrences may have run since this replica scheduled the job.
         let created = if self.job.has_seen_record.get() { times.now } else { times.scheduled };
         self.save(version, &mut Record::new(self.job.schedule_text.clone(), created)).await;
     }
 
-    /// The clocks of a paused virtual machine stop, so a replica can outlive its lease without noticing.
+    /// Waits after finding a record with a later term. The clocks of a paused virtual machine stop, so a
+    /// replica can outlive its lease without noticing.
     async fn wait_as_former_holder(&self, record: &Record) {
         let term = record.term.map(u64::from).unwrap_or_default();
         self.job.monitor.store_failed(&format!("the record belongs to the later term {term}"));
@@ -247,15 +245,15 @@ impl<'j> Turn<'j> {
                 log!(job.monitor, debug, %scheduled_for, attempt, ?duration, "run of a scheduled job completed");
             }
             RunEnd::Stopped(cause) => {
-                log!(job.monitor, info, %scheduled_for, cause, "run of a scheduled job was stopped, and is repeated");
+                log!(job.monitor, info, %scheduled_for, cause, "run of a scheduled job was stopped and will be repeated");
             }
             RunEnd::Failed(failure, error) => job.monitor.failed(occurrence, failure, &error),
         }
         Ok(())
     }
 
-    /// Shows a stop request to the run, and returns when the run must be dropped. The run has its own signal, so that
-    /// threads which it has started also see its end.
+    /// Forwards a stop request to the run, and returns when the run must be dropped. The run has its own
+    /// signal, so that any threads that it has started also see it end.
     async fn pass_on_stop(&self, run: &watch::Sender<Option<Stop>>) {
         let mut signal = self.stop.clone();
         loop {
@@ -270,7 +268,7 @@ impl<'j> Turn<'j> {
         }
     }
 
-    /// Saves a record, and repeats that while the store fails. Returns false if another replica has written first.
+    /// Saves a record, and retries while the store fails. Returns false if another replica has written first.
     async fn save(&self, version: Version, record: &mut Record) -> bool {
         record.term = self.term;
         let mut backoff = Backoff::new(STORE_BACKOFF.0, STORE_BACKOFF.1);

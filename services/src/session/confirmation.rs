@@ -74,7 +74,8 @@ impl Confirmations {
     }
 }
 
-/// A replica that is not in the view yet counts as alive, because it has just joined.
+/// Returns whether a replica is alive. A replica that is not in the view yet counts as alive, because it has
+/// just joined.
 fn is_alive(node: &Cluster, replica: &NodeId) -> bool {
     let view = node.view();
     let member = view.get(replica.name()).filter(|member| member.id == *replica);

@@ -111,13 +111,14 @@ impl SessionOptions {
         Err(SessionError::Options(problem))
     }
 
-    /// An update must outlive the extensions that a replica wrote without having received it. Otherwise their older
-    /// state would reappear.
+    /// Returns the options for the session map. An update must outlive the extensions that a replica wrote
+    /// without having received it. Otherwise their older state would reappear.
     pub(super) fn for_sessions(&self) -> MapOptions {
         MapOptions::new().ttl(2 * self.ttl).max_bytes(self.max_bytes)
     }
 
-    /// The TTL covers a key that was renewed at the end of a long partition, and the hour covers clock skew.
+    /// Returns the options for the revocation set. Its TTL adds the session TTL for a key that was renewed at
+    /// the end of a long partition, and an hour for clock skew.
     pub(super) fn for_revocations(&self) -> MapOptions {
         MapOptions::new().ttl(self.max_lifetime + self.ttl + HOUR).max_bytes(self.max_revocation_bytes)
     }

@@ -30,7 +30,8 @@ pub struct ClusterSessionStore {
     options: Arc<SessionOptions>,
     sessions: Records,
     revoked: SharedSet<Revocation>,
-    /// Only the middleware's clone has this. For any other caller, a `save` after a `delete` is an unrelated login.
+    /// Set only in the middleware's clone. For any other caller, a `save` after a `delete` is an unrelated
+    /// login.
     deletion: Option<Arc<PendingDeletion>>,
     cookie_key: Arc<CookieKey>,
     confirmations: Arc<Confirmations>,
@@ -97,7 +98,8 @@ impl ClusterSessionStore {
             .unwrap_or(SyncState::Synced)
     }
 
-    /// An incomplete copy could accept a session that was logged out, or make the middleware replace a valid cookie.
+    /// Waits until the local copy is synced. An incomplete copy could accept a session that was logged out,
+    /// or make the middleware replace a valid cookie.
     async fn wait_until_synced(&self) -> Result<(), SessionError> {
         if !self.node.is_running() || self.node.view().local().state.is_gone() {
             return Err(SessionError::Stopped);
@@ -168,7 +170,8 @@ impl ClusterSessionStore {
             .await
     }
 
-    /// Writes the state of a session. Returns `key` if that key is valid or the session has ended, and else a new key.
+    /// Writes the state of a session. Returns `key` if that key is valid or the session has ended. Otherwise
+    /// returns a new key.
     async fn store(
         &self,
         id: SessionId,

@@ -1,4 +1,4 @@
-//! Catching up: how a hub gets the messages that were published before this node knew of it.
+//! Catch-up for a new hub: replays the messages that were published before this node knew of the hub.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,24 +10,24 @@ use tokio::time::Instant;
 
 use super::publisher::{Behind, Publisher};
 
-/// The time limit for the answer to [`OpenFor`].
+/// The timeout for an [`OpenFor`] request.
 const WITHIN: Duration = Duration::from_secs(5);
 
-/// How many messages and bytes are sent before the hub has acknowledged them.
+/// The maximum number and size of the messages that are sent before waiting for an acknowledgement.
 const COUNT: usize = 256;
 const BYTES: usize = 1 << 20;
 
-/// The question to a node for how long its hub with that number has been open.
+/// Asks a node how long its hub with the given entry number has been open.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Duration>")]
 #[peer_message(kind = "services.open_for/1")]
 pub(crate) struct OpenFor(pub(crate) u64);
 
-/// The node of a hub, and its number there.
+/// The node and entry number of a hub.
 type HubAddress = (NodeId, u64);
 
-/// Sends the last number to hubs that have missed something, and begins to bring those up to date
-/// that lack messages.
+/// Sends the last sequence number to the hubs that may have missed messages, and starts a catch-up task for
+/// each hub that is behind.
 pub(crate) fn settle(publisher: &Arc<Publisher>, node: &Cluster) {
     let mut state = publisher.lock();
     let number = state.number;
@@ -42,21 +42,21 @@ pub(crate) fn settle(publisher: &Arc<Publisher>, node: &Cluster) {
                 lacking.push(Served(publisher.clone(), (to.node.clone(), to.hub)));
             }
         } else if to.owed {
-            // If the link drops this as well, it is sent again.
+            // If the link drops this notice too, it is sent again.
             let owed = state.send_last(node, i, number).is_err();
             let to = &mut state.to[i];
             (to.owed, to.lost) = (owed, to.lost.filter(|_| owed));
         }
     }
     drop(state);
-    // Without the lock: if the node has stopped, the task is dropped at once, which takes the lock.
+    // Spawn without the lock. If the node has stopped, the task is dropped immediately, and its `Drop` takes
+    // the lock.
     for served in lacking {
         let _ = node.spawn(serve(served, node.downgrade()));
     }
 }
 
-/// A hub that a task brings up to date. If the task ends before that is done, the next [`settle`]
-/// begins another one.
+/// The catch-up of one hub. If its task ends early, the next [`sync_hubs`] starts a new task.
 struct Served(Arc<Publisher>, HubAddress);
 
 impl Drop for Served {
@@ -73,7 +73,7 @@ async fn serve(to: Served, node: WeakCluster) {
         && let Some(last) = to.send_some(&node)
     {
         drop(node);
-        // Once this is decided, all messages sent before it have arrived, or never will.
+        // When this completes, all earlier messages have either arrived or failed.
         let _ = last.await;
     }
 }
@@ -85,7 +85,7 @@ impl Served {
         to.and_then(|to| to.behind.as_mut()).map(change)
     }
 
-    /// Finds out which message is the first for the hub. Returns false if its node does not answer.
+    /// Determines the first message for the hub. Returns `false` if the hub's node does not respond.
     async fn begin(&self, node: &WeakCluster) -> bool {
         let (publisher, (id, hub)) = (&self.0, &self.1);
         let (Some(peer), asked) = (node.upgrade().and_then(|node| node.peer(id)), Instant::now()) else {
@@ -93,20 +93,20 @@ impl Served {
         };
         let open_for = match peer.ask(&OpenFor(*hub), WITHIN).await {
             Ok(open_for) => open_for,
-            // A registry of the release, which cannot answer: it gets what was published since this
-            // node knew of it.
+            // Older releases have no handler for this request. Their hubs get the messages published since
+            // this node learned of them.
             Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => None,
             Err(error) => {
-                tracing::debug!(%id, %error, "a node has not said for how long it has had subscribers");
+                tracing::debug!(%id, %error, "failed to ask a peer for the age of its subscription");
                 return false;
             }
         };
         let mut state = publisher.lock();
-        // The node got the question after it was sent, so this time is no later than that of the
-        // hub's opening. The margin is for clocks of different speed.
+        // The peer received the request after `asked`, so the result is no later than the time at which the
+        // hub opened. The margin allows for clock drift.
         let opened = open_for.map(|open_for| asked.checked_sub(open_for + open_for / 1000));
-        // Messages that this node has published as an earlier instance are not this instance's for
-        // others.
+        // Do not replay messages that an earlier instance of this node published, because peers would
+        // attribute them to this instance.
         let is_before = |at| opened.is_some_and(|opened| opened.is_none_or(|opened| opened < at));
         let oldest = state.renamed.filter(|(at, _)| is_before(*at)).map_or(1, |(_, first)| first);
         let since = opened.map(|opened| state.recent.since(opened).max(oldest));
@@ -121,8 +121,8 @@ impl Served {
         true
     }
 
-    /// Sends the next messages. Returns the delivery of the last one, or `None` if the hub is up to
-    /// date or out of reach, or a queue is full.
+    /// Sends the next batch of messages, and returns the future for its delivery. Returns `None` if the hub
+    /// has caught up or is unreachable, or if a queue is full.
     fn send_some(&self, node: &Cluster) -> Option<Sent> {
         let (mut guard, (id, hub)) = (self.0.lock(), &self.1);
         let state = &mut *guard;
@@ -131,14 +131,15 @@ impl Served {
         state.send_keeps_last(node, at).ok()?;
         let kept = state.recent.first().unwrap_or(state.number + 1);
         if next < kept {
-            // The hub has missed the messages that are no longer kept.
+            // Report the messages that are no longer buffered as missed.
             let told = state.send_last(node, at, kept - 1).ok()?;
             drop(told);
             next = kept;
         }
         let (mut bytes, mut pieces) = (0, Vec::new());
         for piece in state.recent.from(next) {
-            // Messages from before the subscription are not traced, whether the publisher or a hub has kept them.
+            // Messages from before the subscription are not traced, whether the publisher or a hub retained
+            // them.
             let trace = piece.trace.as_deref().copied().filter(|_| piece.number >= state.to[at].live);
             pieces.push((piece.number, piece.ends, piece.bytes.clone(), trace));
             bytes += piece.bytes.len();
@@ -202,6 +203,6 @@ mod tests {
                 sender.send(()).unwrap();
             });
         });
-        returned.recv_timeout(Duration::from_secs(10)).expect("it waits for its own lock");
+        returned.recv_timeout(Duration::from_secs(10)).expect("`sync_hubs` deadlocked on its own lock");
     }
 }

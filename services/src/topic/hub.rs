@@ -1,5 +1,5 @@
-//! The receiving end of a topic: a node's hub gets each message once, notices missing ones, and
-//! passes the message to all subscribers of the node.
+//! The receiving side of a topic. A node's hub receives each message once, detects gaps, and passes the
+//! message to all local subscribers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -23,8 +23,8 @@ impl OpenHub {
     }
 }
 
-/// Adds a subscriber to the hub of this node, and opens the hub if there is none. Returns the
-/// subscriber's number there.
+/// Adds a subscriber to the local hub, opening the hub if necessary. Returns the subscriber's ID within the
+/// hub.
 pub(super) fn join<M: PeerMessage + Sync>(
     inner: &Arc<Inner>,
     key: TopicKey,
@@ -52,14 +52,14 @@ pub(super) fn join<M: PeerMessage + Sync>(
     Ok(number)
 }
 
-/// Removes a subscriber from the hub of this node, and closes the hub after the last one.
+/// Removes a subscriber from the local hub, and closes the hub if no subscribers remain.
 pub(super) fn leave<M: PeerMessage + Sync>(inner: &Inner, key: &TopicKey, number: u64) {
     let mut hubs = inner.hubs();
     let subscribers = hubs.open.get(key).and_then(OpenHub::subscribers::<M>);
     let left = subscribers.map(|subscribers| subscribers.remove(number));
     let closed = left.as_ref().filter(|(_, is_empty)| *is_empty).and_then(|_| hubs.open.remove(key));
     drop(hubs);
-    // This drops an address of an actor, which may run code of the program.
+    // Dropping an actor's address may run application code, so do it after releasing the lock.
     drop(left);
     if let Some(hub) = closed {
         inner.end(hub.number, Ended::Stopped);
@@ -70,10 +70,10 @@ pub(super) fn leave<M: PeerMessage + Sync>(inner: &Inner, key: &TopicKey, number
 struct Subscribers<M: Send + Sync + 'static>(Mutex<SubscriberList<M>>);
 
 struct SubscriberList<M: Send + Sync + 'static> {
-    /// The number of the next one.
+    /// The ID for the next subscriber.
     next: u64,
     all: Vec<(u64, Subscriber<M>)>,
-    /// The messages that later subscribers get first.
+    /// The retained messages, which are replayed to new subscribers.
     kept: Kept,
 }
 
@@ -101,7 +101,7 @@ impl<M: Send + Sync + 'static> Subscribers<M> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes a subscriber. Returns it, and whether there is none left.
+    /// Removes a subscriber. Returns the subscriber, and whether the list is now empty.
     fn remove(&self, number: u64) -> (Option<Subscriber<M>>, bool) {
         let mut subscribers = self.lock();
         let at = subscribers.all.iter().position(|(n, _)| *n == number);
@@ -110,24 +110,24 @@ impl<M: Send + Sync + 'static> Subscribers<M> {
     }
 }
 
-/// Receives the messages of a topic for all subscribers of this node.
+/// Receives the messages of a topic on behalf of all local subscribers.
 struct Hub<M: Send + Sync + 'static> {
     subscribers: Arc<Subscribers<M>>,
-    /// The numbers received, by publishing node.
+    /// The sequence state for each publishing node.
     received: BTreeMap<NodeId, Numbers>,
     services: Weak<Inner>,
 }
 
-/// The numbers received from one publisher.
+/// Tracks the sequence numbers received from one publisher.
 struct Numbers {
     epoch: u64,
     next: u64,
-    /// The first number received, until the publisher has said which one is the first.
+    /// The first sequence number received. Cleared when the publisher reports the actual first number.
     began: Option<u64>,
     pieces: Option<Pieces>,
 }
 
-/// The first pieces of a message that is sent in several.
+/// A partially received message that is sent in several pieces.
 struct Pieces {
     number: u64,
     next: u32,
@@ -135,9 +135,8 @@ struct Pieces {
 }
 
 impl Numbers {
-    /// Records the number of a message, or if `first` is set a notice with the first and the last
-    /// number. Returns how many messages were missed, or `None` for a message that was received
-    /// before.
+    /// Records the sequence number of a message or, if `first` is set, a notice with the first and last
+    /// numbers. Returns the number of missed messages, or `None` for a duplicate.
     fn note(&mut self, at: Place, first: Option<u64>) -> Option<u64> {
         let begins = first.unwrap_or(at.number);
         if at.epoch > self.epoch {
@@ -151,7 +150,7 @@ impl Numbers {
         missed =
             missed.saturating_add(at.number.saturating_add(u64::from(!is_message)).saturating_sub(self.next));
         self.next = self.next.max(at.number.saturating_add(1));
-        // A message of which only some pieces have come is missed.
+        // A partially received message counts as missed.
         self.pieces = self.pieces.take().filter(|pieces| pieces.number >= self.next);
         Some(missed)
     }
@@ -160,8 +159,8 @@ impl Numbers {
         Self { epoch, next: begins, began: Some(begins), pieces: None }
     }
 
-    /// Adds a piece. Returns the whole message after its last piece. A message that lacks a piece
-    /// is missed.
+    /// Adds a piece, and returns the whole message after the last piece. A message with a missing piece
+    /// counts as missed.
     fn add(&mut self, number: u64, index: u32, left: u32, bytes: &[u8]) -> Option<Vec<u8>> {
         let begun = self.pieces.take().filter(|pieces| pieces.number == number && pieces.next == index);
         let mut pieces = match begun {
@@ -221,7 +220,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
 }
 
 impl<M: Send + Sync + 'static> Hub<M> {
-    /// Drops publishing nodes that are no longer known. It is called before one is added.
+    /// Drops the publishing nodes that are no longer known. Called before a publisher is added.
     fn forget(&mut self) {
         if let Some(services) = self.services.upgrade() {
             let state = services.read();

@@ -13,14 +13,14 @@ use super::TopicKey;
 #[derive(Default)]
 pub(crate) struct Hubs {
     pub(super) open: BTreeMap<TopicKey, OpenHub>,
-    /// How many bytes the hubs keep for later subscribers.
+    /// The total size of the messages that the hubs retain for new subscribers, in bytes.
     pub(super) kept: Arc<AtomicUsize>,
 }
 
-/// The hub of a topic that has subscribers on this node.
+/// The hub of a topic that has local subscribers.
 pub(crate) struct OpenHub {
     pub(super) subscribers: Arc<dyn Any + Send + Sync>,
-    /// The number of its entry.
+    /// The number of the hub's registry entry.
     pub(super) number: u64,
     pub(super) _keepers: Option<Subscription>,
 }

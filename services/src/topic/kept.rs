@@ -1,4 +1,4 @@
-//! The last messages of a topic, which a hub keeps for later subscribers of its node.
+//! Retained messages, which a hub replays to new local subscribers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,43 +13,42 @@ use tokio::time::Instant;
 use super::publication::Place;
 use super::recent::Recent;
 
-/// The label of a hub that understands [`KeepsLast`].
+/// The label of a hub that supports [`KeepsLast`].
 pub(super) const KEEPS: &str = "keeps";
 
-/// A notice to a hub: the sender keeps its last messages for later subscribers, and the hub is to
-/// do so, too.
+/// Notifies a hub that the sender retains its last `count` messages, and that the hub must retain them too.
 #[derive(Clone, Copy, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.keeps_last/1")]
 pub(super) struct KeepsLast {
     pub(super) epoch: u64,
     pub(super) count: u64,
-    /// The number of the first message that the hub is to get.
+    /// The sequence number of the first message that the hub will receive.
     pub(super) first: u64,
-    /// The number of the first message that was published after the hub was opened.
+    /// The sequence number of the first message published after the hub opened.
     pub(super) live: u64,
 }
 
-/// The last messages of all publishing nodes that keep them.
+/// The retained messages of one topic, by publishing node.
 #[derive(Default)]
 pub(super) struct Kept {
     by_node: BTreeMap<NodeId, KeptOfNode>,
-    /// How many bytes all hubs of this node keep.
+    /// The total size of the retained messages in all local hubs, in bytes.
     total: Arc<AtomicUsize>,
 }
 
 struct KeptOfNode {
     told: KeepsLast,
-    /// The number of the next message.
+    /// The next expected sequence number.
     next: u64,
     messages: Recent,
 }
 
-/// A message that was kept, and how many are missing before it.
+/// A retained message, with the number of messages that are missing before it.
 pub(super) struct KeptMessage<'a> {
     pub(super) from: &'a NodeId,
     pub(super) missed: u64,
-    /// `None` if the last messages are missing.
+    /// `None` if this item only reports missing messages at the end of the sequence.
     pub(super) bytes: Option<&'a Bytes>,
     at: Option<Instant>,
 }
@@ -59,7 +58,7 @@ impl Kept {
         Self { by_node: BTreeMap::new(), total }
     }
 
-    /// Applies a notice that a node keeps its last messages.
+    /// Applies a notice that a node retains its last messages.
     pub(super) fn apply(&mut self, from: NodeId, told: KeepsLast) {
         let new = || KeptOfNode { told, next: told.first, messages: Recent::new(self.total.clone()) };
         let known = self.by_node.entry(from).or_insert_with(new);
@@ -70,14 +69,14 @@ impl Kept {
         known.messages.keep(usize::try_from(told.count).unwrap_or(usize::MAX));
     }
 
-    /// Whether a message was published before the hub was opened. `None` if the messages of that
-    /// node are not kept.
+    /// Returns whether a message was published before the hub opened, or `None` if its publisher does not
+    /// retain messages.
     pub(super) fn keeps(&self, from: &NodeId, at: Place) -> Option<bool> {
         let known = self.by_node.get(from).filter(|known| known.told.epoch == at.epoch);
         known.map(|known| at.number < known.told.live)
     }
 
-    /// Adds the next message of a node. Without a message this records that it is missing.
+    /// Adds a publisher's next message. If `message` is `None`, records the message as missing.
     pub(super) fn add(&mut self, from: &NodeId, at: Place, message: Option<Bytes>) {
         let Some(known) = self.by_node.get_mut(from).filter(|known| known.told.epoch == at.epoch) else {
             return;
@@ -89,7 +88,7 @@ impl Kept {
         }
     }
 
-    /// All kept messages, in the order in which they came.
+    /// Returns all retained messages in order of arrival.
     pub(super) fn all(&self) -> Vec<KeptMessage<'_>> {
         let mut all = Vec::new();
         for (from, known) in &self.by_node {
@@ -103,7 +102,7 @@ impl Kept {
                 all.push(KeptMessage { from, missed: known.next - next, bytes: None, at: None });
             }
         }
-        // Those of each node are in order already.
+        // The sort is stable, and each publisher's messages are already in order.
         all.sort_by_key(|message| (message.at.is_none(), message.at));
         all
     }

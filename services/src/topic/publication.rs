@@ -1,4 +1,4 @@
-//! A published message as it travels between nodes.
+//! The wire format of published messages.
 
 use actix::Message;
 use actix_memberlist::{PeerMessage, SendError, to_bytes};
@@ -6,26 +6,26 @@ use bytes::{Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The longest message that can be published, in bytes.
+/// The maximum size of a published message, in bytes.
 pub const MAX_PUBLISHED: usize = 20 << 20;
 
-/// The longest message, in bytes, for which the limits of the receivers need no check: any node
-/// takes this much.
+/// The message size, in bytes, that every node accepts. Up to this size, the limits of the receivers are not
+/// checked.
 pub(super) const SHORT: usize = 1024;
 
-/// The bytes around a message, or a piece of one.
+/// The framing overhead of a message or piece, in bytes.
 const AROUND: usize = 64;
 
-/// The position of a message among those that a node publishes to a topic.
+/// The position of a message in the sequence that one node publishes to a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Place {
-    /// Raised when the node begins to number its messages anew.
+    /// Incremented when the node restarts its sequence numbers.
     pub(super) epoch: u64,
     pub(super) number: u64,
 }
 
-/// A placeholder for a message of any type, whose bytes follow. It reads no field, so its schema
-/// counts as unknown, which is compatible with every type.
+/// A placeholder for a message of any type, whose bytes are appended separately. It reads no fields, so its
+/// schema is unknown and is compatible with every type.
 pub(super) struct AnyMessage;
 
 impl Serialize for AnyMessage {
@@ -40,19 +40,19 @@ impl<'de> Deserialize<'de> for AnyMessage {
     }
 }
 
-/// What a publishing node sends to a hub.
+/// A message from a publisher to a hub.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Publication<M> {
     Message(Place, M),
-    /// A piece of a message that is too long to be sent in order as a whole. `left` is the number
-    /// of pieces that follow.
+    /// A piece of a message that is too large for a single ordered message. `left` is the number of pieces
+    /// that follow.
     Piece {
         at: Place,
         index: u32,
         left: u32,
         bytes: Bytes,
     },
-    /// A notice with the first number for this receiver, and the last one that was published.
+    /// A notice with the first sequence number for this receiver, and the last published number.
     Last {
         first: u64,
         at: Place,
@@ -67,14 +67,13 @@ impl<M: Serialize + DeserializeOwned + Send + 'static> PeerMessage for Publicati
     const KIND: &'static str = "services.publication/1";
 }
 
-/// The size of a buffer that short messages of a busy topic share, in bytes: one allocation for
-/// many of them.
+/// The size of the buffer that the short messages of a busy topic share to save allocations, in bytes.
 const SHARED: usize = 16 << 10;
 
-/// After how many messages a topic counts as busy.
+/// The number of messages after which a topic counts as busy.
 const FEW: u64 = 64;
 
-/// Encodes a message for sending, in pieces of at most `longest` bytes. One that needs no pieces is
+/// Encodes a message for sending, in pieces of at most `longest` bytes. A message that fits in one piece is
 /// written to the buffer `room`.
 pub(super) fn publications(
     at: Place,
@@ -84,7 +83,7 @@ pub(super) fn publications(
 ) -> Result<Vec<Bytes>, SendError> {
     let longest = longest.saturating_sub(AROUND).max(SHORT);
     if message.len() <= longest {
-        // The fields of the publication come first, and then those of the message.
+        // The publication's fields precede the encoded message.
         let own = to_bytes(&Publication::Message(at, AnyMessage))?;
         let len = own.len() + message.len();
         if room.capacity() < len {

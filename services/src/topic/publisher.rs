@@ -1,5 +1,5 @@
-//! The sending end of a topic: it numbers the messages of this node, and sends them to the nodes
-//! with subscribers.
+//! The sending side of a topic. The publisher numbers this node's messages and sends them to the nodes with
+//! subscribers.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,22 +23,20 @@ pub(crate) struct Publisher(Mutex<PublisherState>);
 
 pub(super) struct PublisherState {
     pub(super) epoch: u64,
-    /// The number of the last message.
+    /// The sequence number of the last message.
     pub(super) number: u64,
     pub(super) to: Vec<Destination>,
     pub(super) recent: Recent,
-    /// The number of the first message that counts among the last ones that are kept for later
-    /// subscribers.
+    /// The lowest sequence number that may be replayed as a retained message.
     kept_from: u64,
-    /// When this node last became another instance, and the number of its first message since then.
+    /// When this node last became a new instance, and the first sequence number after that.
     pub(super) renamed: Option<(Instant, u64)>,
     /// A buffer for the next messages.
     room: BytesMut,
     topic: TopicKey,
-    /// The nodes whose subscribers want another KIND of messages, with that KIND.
+    /// The nodes whose subscribers expect a different KIND, each with that KIND.
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
-    /// When the last warning about that was logged for any topic. `None` once it was logged for
-    /// this one.
+    /// When a KIND mismatch was last logged for any topic. `None` once it has been logged for this topic.
     warned: Option<Arc<Mutex<Option<Instant>>>>,
     send: SendEncoded,
 }
@@ -46,25 +44,26 @@ pub(super) struct PublisherState {
 /// Sends an encoded [`Publication`] of the topic's type.
 type SendEncoded = fn(&Peer, Bytes) -> Result<Sent, SendError>;
 
-/// The state of a hub that lacks messages. Until it is up to date, new messages for it wait, in
-/// their order.
+/// The state of a hub that is catching up. New messages for the hub are held back, in order, until it has
+/// caught up.
 #[derive(Default)]
 pub(super) struct Behind {
-    /// The number of the next message to send, once it is known for how long the hub has been open.
+    /// The next sequence number to send. `None` until the age of the hub is known.
     pub(super) next: Option<u64>,
-    /// Whether a task is bringing the hub up to date.
+    /// Whether a catch-up task is running.
     pub(super) is_served: bool,
-    /// The callers of `publish` that wait for the outcome, by the numbers of their messages.
+    /// The callers of `publish` that are waiting for the outcome, with the sequence numbers of their
+    /// messages.
     pub(super) waiting: VecDeque<(u64, oneshot::Sender<SentLater>)>,
 }
 
 impl Behind {
-    /// The state of a hub that lacks the messages from that number on.
+    /// Creates the state for a hub that needs the messages from `next` onwards.
     pub(super) fn from(next: u64) -> Self {
         Self { next: Some(next), ..Self::default() }
     }
 
-    /// Fails the messages before that number, which are no longer kept.
+    /// Fails the messages before `first`, which are no longer buffered.
     pub(super) fn give_up(&mut self, first: u64) {
         while self.waiting.front().is_some_and(|(number, _)| *number < first)
             && let Some((_, program)) = self.waiting.pop_front()
@@ -73,7 +72,7 @@ impl Behind {
         }
     }
 
-    /// Gives the caller that has published a message the deliveries of its pieces.
+    /// Passes the delivery futures of a message's pieces to the caller that published it.
     pub(super) fn report(&mut self, number: u64, sent: Vec<Sent>) {
         self.give_up(number);
         if self.waiting.front().is_some_and(|(waiting, _)| *waiting == number)
@@ -84,43 +83,42 @@ impl Behind {
     }
 }
 
-/// A hub to which messages are sent: that of a node with subscribers, or with subscribers when it
-/// was last a member.
+/// A hub to which messages are sent. Its node has subscribers, or had them when it was declared dead.
 pub(super) struct Destination {
     pub(super) node: NodeId,
-    /// The number of its hub.
+    /// The hub's entry number.
     pub(super) hub: u64,
-    /// The number of the first message for this hub.
+    /// The sequence number of the first message for this hub.
     pub(super) first: u64,
-    /// The number of the first message that was published after the hub was opened.
+    /// The sequence number of the first message published after the hub opened.
     pub(super) live: u64,
     pub(super) is_there: bool,
-    /// Whether the last number is still to be sent to it.
+    /// Whether the hub still needs a notice with the last sequence number.
     pub(super) owed: bool,
-    /// The first message since then that could not even be queued for it.
+    /// The first message since the last notice that could not be queued for the hub.
     pub(super) lost: Option<u64>,
     peer: Option<Peer>,
-    /// Set until the hub has the messages that were published before this node knew of it.
+    /// Set until the hub has received the messages that were published before this node knew of it.
     pub(super) behind: Option<Behind>,
-    /// Whether the hub understands [`KeepsLast`].
+    /// Whether the hub supports [`KeepsLast`].
     can_keep: bool,
-    /// Whether it was sent [`KeepsLast`].
+    /// Whether [`KeepsLast`] has been sent to the hub.
     pub(super) knows_keeper: bool,
 }
 
 impl Destination {
-    /// Sends the hub [`KeepsLast`] for the last `count` messages, unless it was sent before.
+    /// Sends [`KeepsLast`] for the last `count` messages, unless it was already sent.
     fn send_keeps_last(&mut self, node: &Cluster, epoch: u64, count: u64) -> Result<(), SendError> {
         if count > 0 && self.can_keep && !self.knows_keeper {
             let (first, live) = (self.first, self.live);
-            // If the link drops it, it is sent again.
+            // If the link drops the notice, it is sent again.
             drop(self.peer(node)?.send(&KeepsLast { epoch, count, first, live })?);
             self.knows_keeper = true;
         }
         Ok(())
     }
 
-    /// Sends the hub a message, or a piece of one.
+    /// Sends a message or a piece to the hub.
     fn send(
         &mut self,
         node: &Cluster,
@@ -144,8 +142,7 @@ impl Destination {
 }
 
 impl PublisherState {
-    /// Logs once that subscribers want another KIND and get nothing, for at most one topic a
-    /// second.
+    /// Logs a KIND mismatch once per topic, and for at most one topic per second.
     fn warn(&mut self, now: Instant) {
         let (Some((node, theirs)), Some(warned)) = (self.other_kinds.first(), &self.warned) else { return };
         let mut last = warned.lock().unwrap_or_else(PoisonError::into_inner);
@@ -156,10 +153,10 @@ impl PublisherState {
         drop(last);
         self.warned = None;
         let ((topic, kind), nodes) = (&self.topic, self.other_kinds.len());
-        tracing::warn!(%topic, kind, %node, %theirs, nodes, "subscribers want another KIND than is published, and get nothing");
+        tracing::warn!(%topic, kind, %node, %theirs, nodes, "subscribers expect a different KIND and do not receive the published messages");
     }
 
-    /// Sends a hub a message, or a piece of one.
+    /// Sends a message or a piece to a hub.
     pub(super) fn send(
         &mut self,
         node: &Cluster,
@@ -170,8 +167,8 @@ impl PublisherState {
         self.to[to].send(node, self.send, bytes, trace)
     }
 
-    /// Sets the first message of a hub: `live`, or before it those that are kept for new
-    /// subscribers, from `oldest` on.
+    /// Sets the first message for a hub. This is `live`, or the first retained message before it that is not
+    /// older than `oldest`.
     pub(super) fn begin(&mut self, to: usize, live: u64, oldest: u64) {
         let (to, kept) = (&mut self.to[to], self.recent.kept());
         let first =
@@ -179,17 +176,17 @@ impl PublisherState {
         (to.first, to.live) = (first.min(live), live);
     }
 
-    /// Sends a hub [`KeepsLast`] if this topic keeps messages and the hub does not know.
+    /// Sends [`KeepsLast`] to a hub if this topic retains messages and the hub has not been notified.
     pub(super) fn send_keeps_last(&mut self, node: &Cluster, to: usize) -> Result<(), SendError> {
         self.to[to].send_keeps_last(node, self.epoch, self.recent.kept())
     }
 
-    /// Sends a hub the number of the last message.
+    /// Sends the last sequence number to a hub.
     pub(super) fn send_last(&mut self, node: &Cluster, to: usize, number: u64) -> Result<Sent, SendError> {
         self.send_keeps_last(node, to)?;
         let (first, at) = (self.to[to].first, Place { epoch: self.epoch, number });
-        // This also reaches a hub with another type of messages. It refuses the messages
-        // themselves, and so learns that it has missed them.
+        // This notice also reaches a hub whose message type is incompatible. That hub rejects the messages,
+        // and learns from the notice that it has missed them.
         self.to[to].peer(node)?.send(&Publication::<AnyMessage>::Last { first, at })
     }
 }
@@ -221,8 +218,8 @@ impl Publisher {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies an event of a hub. `may_lack` says whether messages may have been published since it
-    /// was opened. Returns whether something is to be sent to it.
+    /// Applies a registry event for a hub. `may_lack` indicates that messages may have been published since
+    /// the hub opened. Returns whether anything must be sent to the hub.
     pub(super) fn apply(&self, event: &Event, may_lack: bool) -> bool {
         let mut state = self.lock();
         let first = state.number + 1;
@@ -230,7 +227,8 @@ impl Publisher {
             Event::Up(entry) => {
                 let known = state.to.iter_mut().find(|to| to.node == entry.node && to.hub == entry.number);
                 match known {
-                    // The hub was away, and has missed the messages published meanwhile.
+                    // The hub's node was declared dead, so the hub has missed the messages published in the
+                    // meantime.
                     Some(to) => (to.is_there, to.owed) = (true, true),
                     None => {
                         state.to.push(Destination {
@@ -239,7 +237,7 @@ impl Publisher {
                             first,
                             live: first,
                             is_there: true,
-                            // So that the hub learns which message is the first.
+                            // The notice tells the hub the first sequence number.
                             owed: true,
                             lost: None,
                             peer: None,
@@ -271,7 +269,7 @@ impl Publisher {
         false
     }
 
-    /// Keeps the last messages for later subscribers. Returns whether the hubs have to be notified.
+    /// Retains the last `count` messages for later subscribers. Returns whether the hubs must be notified.
     pub(super) fn keep_last(&self, count: usize) -> bool {
         let mut state = self.lock();
         if state.recent.kept() == 0 {
@@ -292,7 +290,8 @@ impl Publisher {
         let at = Place { epoch: state.epoch, number: state.number + 1 };
         let mut longest = usize::MAX;
         if message.len() > SHORT {
-            // The message may also be sent later to hubs that are not known yet.
+            // Include the local limit, because the message may later be replayed to hubs that are not known
+            // yet.
             let peers = state.to.iter_mut().filter(|to| to.is_there).filter_map(|to| to.peer(node).ok());
             longest = peers.map(Peer::max_ordered).fold(node.loopback().max_ordered(), usize::min);
         }
@@ -334,7 +333,7 @@ impl Publisher {
         deliveries.retain(|(to, _)| {
             let is_unreachable = view.is_unreachable(to.name());
             if is_unreachable && !missed.iter().any(|(known, _)| known == to) {
-                // The message stays on its way, since the node may be back in time.
+                // The message stays queued, because the node may become reachable in time.
                 missed.push((to.clone(), Missed::NotSent(NotSent::Unknown(Cause::Unreachable))));
             }
             !is_unreachable

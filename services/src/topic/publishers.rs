@@ -1,4 +1,4 @@
-//! The publishers of a node, and the hubs of all nodes, by which it knows who has subscribers.
+//! The local publishers, and an index of all nodes' hubs that shows where the subscribers are.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -14,28 +14,27 @@ use super::recent::{Recent, TOTAL};
 use crate::entry::Entry;
 use crate::registry::{Event, Registry};
 
-/// The name of a topic and the KIND of its messages, as an entry has them.
+/// The name and KIND of a topic, as stored in a registry entry.
 type ToldTopic = (Arc<str>, Arc<str>);
 
 /// The publishers of a node, by topic.
 #[derive(Default)]
 pub(crate) struct Publishers {
     all: BTreeMap<TopicKey, Arc<Publisher>>,
-    /// How many publishers there have been.
+    /// The number of publishers created so far.
     epoch: u64,
-    /// The hubs of all nodes, by topic. Topics to which this node has published nothing are
-    /// included.
+    /// The hubs of all nodes by topic, including topics to which this node has not published.
     hubs: BTreeMap<ToldTopic, Vec<Arc<Entry>>>,
-    /// How many bytes of recent messages are kept.
+    /// The total size of the buffered messages, in bytes.
     kept: Arc<AtomicUsize>,
-    /// When the last warning about subscribers to other KINDs was logged.
+    /// When a KIND mismatch was last logged.
     warned: Arc<Mutex<Option<Instant>>>,
-    /// Publishers with a new hub, to which something has to be sent.
+    /// The publishers that must send something to a new hub.
     pub(crate) due: Vec<Arc<Publisher>>,
 }
 
 impl Publishers {
-    /// The publisher of a topic on this node.
+    /// Returns the local publisher for a topic, creating it if necessary.
     pub(super) fn open<M: PeerMessage>(&mut self, key: TopicKey) -> Arc<Publisher> {
         if let Some(known) = self.all.get(&key) {
             return known.clone();
@@ -53,7 +52,7 @@ impl Publishers {
         publisher
     }
 
-    /// The nodes whose subscribers to a topic want another KIND of messages, with that KIND.
+    /// Returns the nodes whose subscribers to a topic expect a different KIND, each with that KIND.
     fn other_kinds(&self, (name, kind): &TopicKey) -> Vec<(NodeId, Arc<str>)> {
         let of_name = self
             .hubs
@@ -65,8 +64,8 @@ impl Publishers {
             .collect()
     }
 
-    /// Handles that this node is another instance, which has published nothing yet for the others.
-    /// They learn what was lost while it had left.
+    /// Handles this node becoming a new instance. To peers, the new instance has published nothing yet. They
+    /// are notified of the messages that were lost while the node was not a member.
     pub(crate) fn become_instance(&mut self) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
@@ -82,7 +81,7 @@ impl Publishers {
         }
     }
 
-    /// Handles that a hub was opened or closed. `own` is this node.
+    /// Handles the opening or closing of a hub. `own` is the ID of this node.
     pub(crate) fn apply(&mut self, event: &Event, own: &NodeId) {
         let (Event::Up(entry) | Event::Down(entry, _)) = event;
         let key = (entry.record.name.clone(), entry.record.kind.clone());
@@ -103,8 +102,8 @@ impl Publishers {
         }
     }
 
-    /// Handles that links to these nodes have dropped messages: their hubs are sent the last
-    /// number.
+    /// Schedules a notice with the last sequence number for the hubs of the selected nodes, whose links have
+    /// dropped messages.
     pub(crate) fn owe(&self, to_whom: impl Fn(&NodeId) -> bool) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
@@ -118,7 +117,7 @@ impl Publishers {
         self.all.values().for_each(|publisher| settle(publisher, node));
     }
 
-    /// Drops nodes that are no longer known, and topics without a publisher here and without
+    /// Drops the nodes that are no longer known, and the topics that have neither a local handle nor
     /// subscribers.
     pub(crate) fn forget_unused(&mut self, registry: &Registry) {
         self.all.retain(|_, publisher| {
@@ -133,7 +132,7 @@ impl Publishers {
         }
     }
 
-    /// Drops the messages of the topics that have been silent for longest, to make room for others.
+    /// Frees memory by dropping the messages of the topics that have been idle longest.
     fn make_room(&mut self) {
         let mut all: Vec<_> = self
             .all

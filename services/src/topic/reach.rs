@@ -1,4 +1,4 @@
-//! The delivery of a published message: which nodes have received it.
+//! Delivery reports for published messages.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -8,52 +8,51 @@ use std::task::{Context, Poll};
 use actix_memberlist::{NodeId, NotSent, SendError, Sent};
 use tokio::sync::oneshot;
 
-/// The nodes that have received a published message for their subscribers, and those that have not.
+/// The delivery report for a published message, which lists the nodes that did and did not receive it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reach {
-    /// The nodes that have it. A node of whose subscription this node does not know yet gets the
-    /// message later, and is not listed.
+    /// The nodes that received the message. A node whose subscription is not yet known to this node receives
+    /// the message later, and is not listed.
     pub reached: Vec<NodeId>,
-    /// The nodes that do not have it, or whose delivery is unknown. Their subscribers learn that
-    /// they have missed it, unless it comes after all. A node that is unreachable when the message
-    /// is published is listed at once.
+    /// The nodes that did not receive the message, or for which the outcome is unknown. Their subscribers are
+    /// notified of the missed message, unless it arrives after all. A node that is unreachable at the time of
+    /// publishing is listed without waiting.
     pub missed: Vec<(NodeId, Missed)>,
-    /// The nodes whose subscribers to the topic want another
-    /// [`KIND`](actix_memberlist::PeerMessage::KIND) of messages, with that `KIND`. They do not get
-    /// this message.
+    /// The nodes whose subscribers expect a different [`KIND`](actix_memberlist::PeerMessage::KIND), each
+    /// with that `KIND`. These subscribers do not receive the message.
     pub other_kinds: Vec<(NodeId, Arc<str>)>,
 }
 
-/// The reason why a node has missed a message.
+/// The reason why a node missed a published message.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Missed {
-    /// It was not sent.
+    /// The message could not be queued for the node.
     #[error(transparent)]
     NotQueued(SendError),
-    /// It was not delivered, or the delivery is unknown.
+    /// The message was queued, but it was not delivered or the outcome is unknown.
     #[error(transparent)]
     NotSent(NotSent),
 }
 
 actix_memberlist::debug_as_display!(Missed);
 
-/// The outcome of a message that had to wait: the deliveries of its pieces, or the error if it was
-/// not sent.
+/// The result of sending a message that was held back: the delivery futures of its pieces, or the send error.
 pub(super) type SentLater = Result<Vec<Sent>, SendError>;
 
-/// The delivery of a message, or of a piece of one, to one node.
+/// The delivery of a message or piece to one node.
 #[derive(Debug)]
 pub(super) enum Delivery {
-    /// It was sent. The message has arrived with its last piece, for which `ends` is set.
+    /// The message or piece was sent. `ends` is set for the last piece, whose arrival completes the message.
     Sent { sent: Sent, ends: bool },
-    /// It will be sent, with all its pieces, once the node has all earlier messages.
+    /// The message will be sent when the node has caught up on all earlier messages.
     Later(oneshot::Receiver<SentLater>),
 }
 
-/// A published message. The future is ready once it is known which nodes have received it.
+/// A future that resolves to the delivery report for a published message, returned by
+/// [`Topic::publish`](crate::Topic::publish).
 #[derive(Debug)]
-#[must_use = "nothing tells else whether anybody has got it; `drop` it if that does not matter"]
+#[must_use = "only this future reports which nodes received the message; `drop` it if you do not need the report"]
 pub struct Published {
     pub(super) deliveries: VecDeque<(NodeId, Delivery)>,
     pub(super) reach: Reach,

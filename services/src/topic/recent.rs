@@ -1,4 +1,4 @@
-//! The recent messages of a topic, for hubs that get them later. No I/O, no clock.
+//! A buffer of a topic's recent messages, for replay to hubs. It uses no I/O and no clock.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,48 +9,47 @@ use actix_memberlist::TraceContext;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-/// How long messages are kept. Within this time other nodes learn of a subscription, even if
-/// packets are lost.
+/// How long messages are buffered. Peers learn of a subscription within this time, even with packet loss.
 const TIME: Duration = Duration::from_secs(60);
 
-/// How many messages and bytes of a topic are kept at the most. A single message may be longer.
+/// The maximum number and total size of the buffered messages per topic. A single message may exceed the size
+/// limit.
 const COUNT: usize = 4096;
 const BYTES: usize = 4 << 20;
 
-/// How many bytes are kept for all topics of a node at the most.
+/// The maximum size of the buffered messages of all topics on a node, in bytes.
 pub(super) const TOTAL: usize = 64 << 20;
 
-/// The bytes that count for a message in addition to its own, and for a topic that keeps its last
-/// messages.
+/// The overhead, in bytes, that is counted for each message and for each topic that retains messages.
 const AROUND: usize = 64;
 const TOPIC: usize = 1024;
 
-/// How many publishing times are remembered of messages that are no longer kept, and the least time
-/// between two of them.
+/// The maximum number of timestamps to remember for evicted messages, and the minimum gap between two
+/// timestamps.
 const MARKS: usize = 128;
 const BETWEEN: Duration = Duration::from_millis(50);
 
-/// A message, or a piece of one, as it is sent.
+/// An encoded message or piece.
 pub(super) struct Piece {
     pub(super) number: u64,
     pub(super) at: Instant,
-    /// Whether it is the last one of its message.
+    /// Whether this is the last piece of its message.
     pub(super) ends: bool,
     pub(super) bytes: Bytes,
     /// The publisher's trace context, on the last piece of a message.
     pub(super) trace: Option<Box<TraceContext>>,
 }
 
-/// The last messages of a topic.
+/// The recent messages of a topic.
 pub(super) struct Recent {
     pieces: VecDeque<Piece>,
     bytes: usize,
-    /// The bytes that all topics of the node keep.
+    /// The total size of the buffers of all topics on the node, in bytes.
     total: Arc<AtomicUsize>,
-    /// Publishing times and numbers of some messages that are no longer kept. The newest of those
-    /// is always included.
+    /// The publishing times and sequence numbers of a sample of the evicted messages. The newest evicted
+    /// message is always included.
     marks: VecDeque<(Instant, u64)>,
-    /// How many of the last messages are kept however old they are.
+    /// The number of most recent messages to retain regardless of age.
     keep: u64,
 }
 
@@ -59,8 +58,8 @@ impl Recent {
         Self { pieces: VecDeque::new(), bytes: 0, total, marks: VecDeque::new(), keep: 0 }
     }
 
-    /// Keeps at least `count` of the last messages from now on, within the limits above. Returns
-    /// whether that is more than before.
+    /// Retains at least the last `count` messages from now on, within the size limits. Returns whether the
+    /// retained count increased.
     pub(super) fn keep(&mut self, count: usize) -> bool {
         let (before, count) = (self.keep, count.min(COUNT) as u64);
         if before == 0 && count > 0 {
@@ -74,7 +73,7 @@ impl Recent {
         self.keep
     }
 
-    /// Adds the next message, and drops old ones beyond the limits.
+    /// Adds the next message, and evicts old messages that exceed the limits.
     pub(super) fn push(&mut self, number: u64, at: Instant, pieces: Vec<Bytes>, trace: Option<TraceContext>) {
         let last = pieces.len().saturating_sub(1);
         for (i, bytes) in pieces.into_iter().enumerate() {
@@ -94,7 +93,7 @@ impl Recent {
         self.pieces.front().map(|piece| piece.number) < self.pieces.back().map(|piece| piece.number)
     }
 
-    /// Changes the count of bytes that are kept.
+    /// Updates the size of this buffer, and the node's total.
     fn count(&mut self, change: impl Fn(usize) -> usize) {
         let before = self.bytes;
         self.bytes = change(before);
@@ -105,7 +104,7 @@ impl Recent {
         }
     }
 
-    /// Drops the oldest message, and remembers when it was published.
+    /// Evicts the oldest message, and remembers when it was published.
     fn drop_first(&mut self) {
         let Some((number, at)) = self.pieces.front().map(|piece| (piece.number, piece.at)) else { return };
         while let Some(piece) = self.pieces.front().filter(|piece| piece.number == number) {
@@ -119,7 +118,7 @@ impl Recent {
         }
         self.marks.push_back((at, number));
         if self.marks.len() > MARKS {
-            // The times are thinned out, so that old ones lie further apart.
+            // Thin out the timestamps, so that older timestamps are further apart.
             let gap = |i: &usize| {
                 let [before, mark, after] = [i - 1, *i, i + 1].map(|i| self.marks[i].0);
                 (after - before).as_secs_f64() / (at - mark).as_secs_f64()
@@ -138,7 +137,7 @@ impl Recent {
         }
     }
 
-    /// Drops all messages except the last ones that are to be kept.
+    /// Drops all messages except the retained messages.
     pub(super) fn trim(&mut self) {
         let kept = self.pieces.back().map_or(0, |last| (last.number + 1).saturating_sub(self.keep));
         while self.pieces.front().is_some_and(|piece| piece.number < kept) {
@@ -146,14 +145,13 @@ impl Recent {
         }
     }
 
-    /// Drops all messages.
     pub(super) fn clear(&mut self) {
         while !self.pieces.is_empty() {
             self.drop_first();
         }
     }
 
-    /// The time of the last message that is kept.
+    /// Returns the time of the newest buffered message.
     pub(super) fn last_at(&self) -> Option<Instant> {
         self.pieces.back().map(|piece| piece.at)
     }
@@ -162,13 +160,13 @@ impl Recent {
         self.pieces.is_empty()
     }
 
-    /// The number of the first message that is kept.
+    /// Returns the sequence number of the oldest buffered message.
     pub(super) fn first(&self) -> Option<u64> {
         self.pieces.front().map(|piece| piece.number)
     }
 
-    /// The number of the first message that was published at that time or later. If that is no
-    /// longer known, it is the number of an earlier message. Without a time it is 1.
+    /// Returns the sequence number of the first message published at or after `at`. If that is no longer
+    /// known exactly, returns an earlier number. Returns 1 if `at` is `None`.
     pub(super) fn since(&self, at: Option<Instant>) -> u64 {
         let Some(at) = at else { return 1 };
         let before = self.pieces.partition_point(|piece| piece.at < at);
@@ -179,7 +177,7 @@ impl Recent {
         last.map_or(1, |last| last + 1)
     }
 
-    /// The kept pieces from that message on.
+    /// Returns the buffered pieces, starting at the message `number`.
     pub(super) fn from(&self, number: u64) -> impl Iterator<Item = &Piece> {
         self.pieces.range(self.pieces.partition_point(|piece| piece.number < number)..)
     }
@@ -228,12 +226,15 @@ mod tests {
             for recent in &mut all {
                 recent.push(n, now, vec![vec![0; 50_000].into(), vec![0; 50_000].into()], None);
                 assert!(recent.bytes <= BYTES && total.load(Relaxed) <= TOTAL);
-                assert!(recent.from(0).next().is_none_or(|piece| !piece.ends), "whole messages go");
+                assert!(
+                    recent.from(0).next().is_none_or(|piece| !piece.ends),
+                    "only whole messages are evicted"
+                );
             }
         }
         all.truncate(1);
         all[0].push(101, now, message(10 << 20), None);
-        assert_eq!(all[0].first(), Some(101), "a single one may be longer");
+        assert_eq!(all[0].first(), Some(101), "a single message may exceed the limit");
         drop(all);
         assert_eq!(total.load(Relaxed), 0);
     }

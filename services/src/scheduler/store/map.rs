@@ -27,7 +27,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 const READ_ROUND: Duration = Duration::from_millis(2500);
 const READ_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The name and the run of the node that wrote a value.
+/// The name and instance of the node that wrote a value.
 type Writer = (String, u64);
 
 type Records = SharedMap<Writer, Json<Record>>;
@@ -86,7 +86,7 @@ impl MapStore {
         if map.flush(FLUSH_TIMEOUT).await.is_complete() {
             let view = self.node()?.view();
             for (writer @ (name, run), old) in &map.to_vec() {
-                // A dead member may only be partitioned away, and a removal would erase what it has written since.
+                // A dead member may only be partitioned, and a removal would erase what it has written since.
                 let may_write = view
                     .get(name)
                     .is_some_and(|member| member.id.run() == *run && member.state != MemberState::Left);
