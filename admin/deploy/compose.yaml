@@ -1,4 +1,4 @@
-# Three agents on one host, to play with: MEMBERLIST_KEY=$(memberlist keygen) podman compose up --scale memberlist=3
+# Three agents on one host, for experiments: MEMBERLIST_KEY=$(memberlist keygen) podman compose up --scale memberlist=3
 services:
   memberlist:
     build:
@@ -6,6 +6,6 @@ services:
       dockerfile: admin/deploy/Containerfile
     command: ["--join", "memberlist:7946"]
     environment:
-      MEMBERLIST_KEY: ${MEMBERLIST_KEY:?memberlist keygen prints one}
-    # A leave takes 5 s at most.
+      MEMBERLIST_KEY: ${MEMBERLIST_KEY:?generate a key with memberlist keygen}
+    # A graceful leave takes at most 5 s.
     stop_grace_period: 15s

@@ -1,4 +1,4 @@
-# Three agents that find each other by the names of a service. Make the secret first:
+# Three agents that discover each other through a headless service. Create the secret first:
 #   kubectl create secret generic memberlist --from-literal=key="$(memberlist keygen)" --from-literal=token="$(memberlist keygen)"
 apiVersion: v1
 kind: Service
@@ -6,7 +6,7 @@ metadata:
   name: memberlist
 spec:
   clusterIP: None
-  # Nodes have to find each other before they are ready.
+  # Nodes must discover each other before they can become ready.
   publishNotReadyAddresses: true
   selector:
     app: memberlist
@@ -22,7 +22,7 @@ metadata:
 spec:
   serviceName: memberlist
   replicas: 3
-  # All at once: a node that seeks others is ready when it has found one, and by default the second pod would wait for that.
+  # A node with seeds is ready only after it has found a peer, so starting the pods one by one would deadlock.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -32,12 +32,12 @@ spec:
       labels:
         app: memberlist
     spec:
-      # A leave takes 5 s at most.
+      # A graceful leave takes at most 5 s.
       terminationGracePeriodSeconds: 15
       containers:
         - name: memberlist
           image: memberlist
-          # One that was loaded on the hosts, without a registry, is fine.
+          # Allows an image that was loaded onto the hosts without a registry.
           imagePullPolicy: IfNotPresent
           args: ["--join", "memberlist:7946", "--http", "[::]:8946", "--keyring-file", "/var/lib/memberlist/keys", "--rejoin-file", "/var/lib/memberlist/members"]
           env:
@@ -62,7 +62,7 @@ spec:
         runAsNonRoot: true
         seccompProfile: { type: RuntimeDefault }
         fsGroup: 65532
-        # Each start would otherwise let the group read the file of the keys.
+        # Without this, every start would make the keyring file readable by the group.
         fsGroupChangePolicy: OnRootMismatch
   volumeClaimTemplates:
     - metadata:

@@ -1,34 +1,35 @@
-# Alerts for Prometheus. A job is one cluster, and each of its nodes is scraped, at least once a minute.
+# Prometheus alerts. They assume one job per cluster, and that every node is scraped at least once a minute.
 #
-# Most of them ask for memberlist_member_state: 1 while a node sees that member in that state. A node that runs says of itself that it
-# has "joined", or is "cut_off".
+# Most alerts use memberlist_member_state, which is 1 while a node sees a member in a given state. A running node reports
+# its own state as "joined" or "cut_off".
 groups:
   - name: memberlist
     rules:
-      # The number of nodes that see a member in a state. Who is cut off cannot tell.
+      # The number of nodes that see a member in a state. Isolated nodes are excluded, because their view is unreliable.
       - record: memberlist:member_state:nodes
         expr: |
           count by (job, member, state) (
             memberlist_member_state{state!~"joined|cut_off"} == 1
             and ignoring (member, state) memberlist_member_state{state="joined"} == 1
           )
-      # The same of those who are dead, and do not report themselves: a node that does runs, and is not reached.
+      # The number of nodes that see a member as dead. A member that still exports its own state is partitioned, not dead.
       - record: memberlist:member_dead:nodes
         expr: |
           memberlist:member_state:nodes{state=~"dead|dead_together"}
           unless on (job, member) memberlist_member_state{state=~"joined|cut_off"} == 1
-      # The most members that a node has seen alive in two minutes. Who has just joined is not known to all.
+      # The maximum number of live members that a node saw in two minutes. Nodes that just joined are excluded, because not
+      # all peers know them yet.
       - record: memberlist:members_seen:max2m
         expr: |
           (memberlist_member_state{state="joined"} == 1 and memberlist_member_state{state="joined"} offset 1m == 1)
           * ignoring (member, state, node_state) group_left () max_over_time(memberlist_node_instances{node_state="alive"}[2m])
-      # The share of its pings that others have answered over TCP alone.
+      # The fraction of a node's probes that were answered only over TCP.
       - record: memberlist:udp_lost:share3m
         expr: |
           increase({__name__=~"memberlist_udp_lost(_total)?"}[3m]) / increase(memberlist_probe_seconds_count[3m])
 
       - alert: MemberlistViewsDiffer
-        # More nodes run than one of them sees, without those that flap; or several see nobody.
+        # Fires if some node sees fewer members than are running, ignoring flapping members, or if several nodes are isolated.
         expr: |
           count by (job) (memberlist:members_seen:max2m unless on (job, member) memberlist:member_state:nodes{state="flapping"})
           > min by (job) (memberlist:members_seen:max2m)
@@ -36,21 +37,21 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          # With the view of one of those that see the fewest.
+          # The summary includes the view of a node that sees the fewest members.
           summary: >-
-            {{ $labels.job }} is cut: its nodes run, and do not all see each other.
+            {{ $labels.job }} is partitioned: its nodes are running but do not all see each other.
             {{- with printf "memberlist:members_seen:max2m{job=%q} == scalar(min(memberlist:members_seen:max2m{job=%q}))" $labels.job $labels.job | query }}
             {{- with . | sortByLabel "member" | first }}
             {{ .Labels.member }} sees {{ .Value }}
-            {{- with printf "memberlist_member_state{job=%q, instance=%q, state=~'dead.*'} == 1" .Labels.job .Labels.instance | query }}, and misses
+            {{- with printf "memberlist_member_state{job=%q, instance=%q, state=~'dead.*'} == 1" .Labels.job .Labels.instance | query }} members and is missing
             {{- range . | sortByLabel "member" }} {{ .Labels.member }}{{ end }}{{ end }}{{ end }}{{ end }}
-          runbook: "memberlist doctor on both sides, then look at the network between them"
+          runbook: "memberlist doctor on both sides, then check the network between them"
       - alert: MemberlistNodeAlone
         expr: memberlist_member_state{state="cut_off"} == 1 unless on (job) sum by (job) (memberlist_member_state{state="cut_off"}) > 1
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.member }} is cut off: it reaches no other member, or none reaches it"
+          summary: "{{ $labels.member }} is isolated: it cannot reach its peers, or they cannot reach it"
           runbook: "memberlist info, then memberlist doctor on that host"
       - alert: MemberlistManyDead
         expr: count by (job) (memberlist:member_dead:nodes{state="dead_together"})
@@ -58,53 +59,53 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: >-
-            {{ $value }} members of {{ $labels.job }} have died at once: their site is cut off, or down. They are
+            {{ $value }} members of {{ $labels.job }} died together, so their site may be partitioned or down:
             {{- range printf "memberlist:member_dead:nodes{job=%q, state='dead_together'}" $labels.job | query | sortByLabel "member" }} {{ .Labels.member }}{{ end }}
-          runbook: "look at what they have in common: a network, a switch, a supply of power"
+          runbook: "check what the members share, such as a network, a switch or a power supply"
       - alert: MemberlistMemberDead
         expr: memberlist:member_dead:nodes{state="dead"} unless on (job, member) memberlist:member_dead:nodes{state="dead_together"}
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.job }} is dead; nodes that say so: {{ $value }}"
+          summary: "{{ $labels.member }} of {{ $labels.job }} is dead; reporting nodes: {{ $value }}"
           runbook: "memberlist why {{ $labels.member }}; memberlist force-leave {{ $labels.member }} if it will not come back"
       - alert: MemberlistNodeRefused
         expr: memberlist:member_state:nodes{state="refused"}
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.job }} refuses {{ $labels.member }}: its key, label, version or network is another one"
-          runbook: "memberlist doctor names its address, and the difference"
+          summary: "{{ $labels.job }} refuses {{ $labels.member }}: its key, label, version or network does not match"
+          runbook: "memberlist doctor shows the node's address and the mismatch"
       - alert: MemberlistFlapping
         expr: max_over_time(memberlist:member_state:nodes{state="flapping"}[3m])
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.job }} comes and goes; nodes that say so: {{ $value }}"
+          summary: "{{ $labels.member }} of {{ $labels.job }} is flapping; reporting nodes: {{ $value }}"
           runbook: "memberlist why {{ $labels.member }}"
       - alert: MemberlistUdpBlocked
-        # Where one is blocked all others notice it with the pings that they send there: it is who loses the most.
+        # The peers of a blocked node also lose some probes, so alert only for the nodes with the highest loss.
         expr: |
           memberlist:udp_lost:share3m > 0.5
           and memberlist:udp_lost:share3m > on (job) group_left () 0.8 * max by (job) (memberlist:udp_lost:share3m)
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} reaches {{ $value | humanizePercentage }} of the members over TCP alone"
-          runbook: "memberlist doctor, then open UDP between the hosts, both ways"
+          summary: "{{ $labels.instance }} reaches {{ $value | humanizePercentage }} of the members only over TCP"
+          runbook: "memberlist doctor, then open UDP between the hosts in both directions"
       - alert: MemberlistUnhealthy
         expr: memberlist_health_score > 3 unless ignoring (member, state) memberlist_member_state{state="cut_off"} == 1
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is overloaded, or hardly reaches others"
+          summary: "{{ $labels.instance }} is overloaded or has poor connectivity"
           runbook: memberlist doctor
       - alert: MemberlistSnapshotNotWritten
         expr: memberlist_rejoin_failing == 1
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} cannot keep what it needs after a restart"
-          runbook: "memberlist monitor, then look at the disk"
+          summary: "{{ $labels.instance }} cannot write its rejoin file"
+          runbook: "memberlist monitor, then check the disk"
       - alert: MemberlistJobOverdue
         # Every replica exports this gauge from the shared record. The label `name` is the scheduled job.
         expr: max by (job, name) (memberlist_schedule_overdue_seconds) > 0

@@ -1,4 +1,4 @@
-//! Access control for the routes: who may query and change a node over HTTP.
+//! Access control for the admin routes.
 
 use std::any::Any;
 use std::fmt;
@@ -15,10 +15,10 @@ use crate::hosts;
 use crate::refused::Refused;
 use crate::state::AdminState;
 
-/// The shortest token. A random one of 16 characters cannot be guessed over a network.
-const SHORTEST: usize = 16;
+/// Minimum token length. A random token of 16 characters cannot be guessed over a network.
+const MIN_TOKEN_LEN: usize = 16;
 
-/// A secret that requests carry as `Authorization: Bearer TOKEN`.
+/// A secret that clients send as `Authorization: Bearer TOKEN`.
 #[derive(Clone)]
 pub struct Token(Arc<str>);
 
@@ -28,14 +28,16 @@ impl fmt::Debug for Token {
     }
 }
 
-/// The reason why a text is not a valid token.
+/// The error returned when a string is not a valid [`Token`].
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TokenError {
-    /// It can be guessed.
-    #[error("the token is too short (min {SHORTEST} characters); generate a token with `memberlist keygen`")]
+    /// The token is shorter than 16 characters, so it could be guessed.
+    #[error(
+        "the token is too short (min {MIN_TOKEN_LEN} characters); generate a token with `memberlist keygen`"
+    )]
     Short,
-    /// No header can carry it.
+    /// The token contains whitespace or characters other than printable ASCII.
     #[error("invalid token: use only printable ASCII characters, without spaces")]
     Characters,
 }
@@ -45,37 +47,42 @@ actix_memberlist::debug_as_display!(TokenError);
 impl FromStr for Token {
     type Err = TokenError;
 
-    /// Reads a token, for instance from a file: blanks and line ends around it are ignored.
+    /// Parses a token. Surrounding whitespace is ignored, so the contents of a file can be passed unchanged.
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim_start_matches('\u{feff}').trim();
         if !text.chars().all(|c| c.is_ascii_graphic()) {
             return Err(TokenError::Characters);
         }
-        if text.len() < SHORTEST { Err(TokenError::Short) } else { Ok(Self(text.into())) }
+        if text.len() < MIN_TOKEN_LEN { Err(TokenError::Short) } else { Ok(Self(text.into())) }
     }
 }
 
-/// Who may query and change a node. `livez` and `readyz` answer every request, but give reasons
-/// only to those who have access.
+/// The authentication policy of the admin routes.
+///
+/// `/livez` and `/readyz` answer every request, but include details only for authorized clients.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Access {
-    /// Requests that carry the token.
+    /// Accepts requests that carry this token.
     Token(Token),
-    /// All requests: the application has a check of its own in front of the routes. Browsers are
-    /// accepted by an address, by a local name, over https, and by the names of
-    /// [`Admin::with_host`](crate::Admin::with_host).
+    /// Accepts requests without authentication. Use this if the application authenticates clients in front of
+    /// the routes.
+    ///
+    /// To prevent DNS rebinding, a browser must use an IP address, a local host name, HTTPS, or a host name
+    /// added with [`Admin::with_host`](crate::Admin::with_host).
     Anybody,
-    /// No requests, except over connections that [`trust_socket`] accepts.
+    /// Rejects all requests, except on connections marked by [`trust_socket`].
     Nobody,
 }
 
-/// Marks a connection whose requests are all accepted.
+/// Marks a connection whose requests need no authentication.
 struct Trusted;
 
-/// Accepts all requests over a Unix socket, since the permissions of its file say who may connect.
-/// Pass this to [`HttpServer::on_connect`](actix_web::HttpServer::on_connect) if no proxy forwards
-/// requests of others over that socket.
+/// Authorizes all requests that arrive over a Unix socket, because the socket's file permissions control who
+/// can connect.
+///
+/// Pass this function to [`HttpServer::on_connect`](actix_web::HttpServer::on_connect). Do not use it if a
+/// proxy forwards untrusted requests over the socket.
 pub fn trust_socket(connection: &dyn Any, of: &mut Extensions) {
     #[cfg(unix)]
     if connection.is::<actix_web::rt::net::UnixStream>() {
@@ -85,35 +92,32 @@ pub fn trust_socket(connection: &dyn Any, of: &mut Extensions) {
     let _ = (connection, of);
 }
 
-/// Whether a request came over a connection that [`trust_socket`] has accepted.
+/// Returns whether the request arrived on a connection marked by [`trust_socket`].
 pub(crate) fn is_trusted(request: &HttpRequest) -> bool {
     request.conn_data::<Trusted>().is_some()
 }
 
 impl Access {
-    /// Checks whether the sender of a request may query and change the node.
+    /// Checks that the client is authorized to query and change the node.
     pub(crate) fn check(&self, request: &HttpRequest, admin: &AdminState) -> Result<(), Refused> {
         let (headers, is_trusted) = (request.headers(), is_trusted(request));
         self.check_headers(request.method(), headers, is_trusted)?;
         match self {
-            Self::Anybody if !is_trusted => hosts::check(headers, |name| admin.is_called(name)),
+            Self::Anybody if !is_trusted => hosts::check(headers, |name| admin.is_own_host(name)),
             _ => Ok(()),
         }
     }
 
     fn check_headers(&self, method: &Method, headers: &HeaderMap, is_trusted: bool) -> Result<(), Refused> {
         let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
-        // A page of another site can make a browser send requests here. The browser marks them with
-        // that site's name.
-        let foreign = text(ORIGIN).is_some_and(|origin| {
+        // Prevent cross-site request forgery. Browsers name the site that caused a request in the `Origin`
+        // header.
+        let is_cross_origin = text(ORIGIN).is_some_and(|origin| {
             let site = origin.split_once("://").map_or(origin, |(_, site)| site);
             text(HOST) != Some(site)
         });
-        if foreign && *method != Method::GET {
-            return Err(Refused(
-                StatusCode::FORBIDDEN,
-                "the request comes from a page of another site".into(),
-            ));
+        if is_cross_origin && *method != Method::GET {
+            return Err(Refused(StatusCode::FORBIDDEN, "cross-origin request rejected".into()));
         }
         if is_trusted {
             return Ok(());
@@ -121,7 +125,7 @@ impl Access {
         let refused = |why: &str| Err(Refused(StatusCode::UNAUTHORIZED, why.into()));
         match self {
             Self::Anybody => Ok(()),
-            Self::Nobody => refused("this node has no token: ask over its socket"),
+            Self::Nobody => refused("this node has no token configured; use its Unix socket"),
             Self::Token(token) => {
                 let given = text(AUTHORIZATION).and_then(|value| value.split_once(' '));
                 match given.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) {
@@ -129,7 +133,7 @@ impl Access {
                         Ok(())
                     }
                     Some(_) => refused("wrong token"),
-                    None => refused("no token: send `Authorization: Bearer TOKEN`"),
+                    None => refused("missing token; send `Authorization: Bearer TOKEN`"),
                 }
             }
         }
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_read_as_files_have_it_and_never_shown() {
+    fn token_ignores_surrounding_whitespace_and_is_redacted() {
         let token: Token = format!("\u{feff}  {SECRET}\r\n").parse().unwrap();
         assert_eq!(
             (&*token.0, format!("{:?}", Access::Token(token.clone()))),
@@ -183,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn request_from_a_page_of_another_site_changes_nothing() {
+    fn cross_origin_post_is_rejected() {
         let from = |origin| [(ORIGIN, origin), (HOST, "node:8946")];
         let post = |origin| check(&Access::Anybody, Method::POST, &from(origin));
         assert_eq!([post("http://node:8946"), post("https://node:8946")], [200, 200]);

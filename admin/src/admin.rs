@@ -1,4 +1,4 @@
-//! The handle by which an application mounts the routes.
+//! The handle that an application uses to mount the admin routes.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -19,13 +19,13 @@ use crate::refused::Refused;
 use crate::state::AdminState;
 use crate::{history, reports, routes};
 
-/// How many event streams may be open at once.
-const STREAMS: usize = 32;
+/// Maximum number of concurrent event streams.
+const MAX_STREAMS: usize = 32;
 
-/// How many requests may be under way at once, event streams excepted.
-const REQUESTS: usize = 64;
+/// Maximum number of requests in flight, excluding event streams.
+const MAX_REQUESTS: usize = 64;
 
-/// The routes by which operators, and the program `memberlist`, query and change a node.
+/// HTTP routes that let operators and the `memberlist` CLI query and change a node.
 ///
 /// ```no_run
 /// use actix_memberlist::Cluster;
@@ -50,50 +50,53 @@ impl fmt::Debug for Admin {
 }
 
 impl Admin {
-    /// Creates the routes of a node. Call this in an actix system that runs as long as the routes
-    /// are used, such as that of `#[actix_web::main]`. The node then also answers requests from the
-    /// routes of other members.
+    /// Creates the admin routes for a node. The node also starts to answer the admin queries of its peers.
+    ///
+    /// Call this inside an actix system that runs for as long as the routes are used, such as the system of
+    /// `#[actix_web::main]`.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn new(node: &Cluster) -> Result<Self, Stopped> {
         let state = Arc::new(AdminState {
             node: node.clone(),
             exporter: Exporter::new(),
             history: history::record(node)?,
-            streams: [(); 2].map(|()| Arc::new(Semaphore::new(STREAMS))),
-            requests: Semaphore::new(REQUESTS),
+            streams: [(); 2].map(|()| Arc::new(Semaphore::new(MAX_STREAMS))),
+            requests: Semaphore::new(MAX_REQUESTS),
             left: Notify::new(),
             logs: OnceLock::new(),
-            lately: Mutex::default(),
+            recent: Mutex::default(),
             hosts: Mutex::default(),
         });
         reports::serve(&state)?;
         Ok(Self(state))
     }
 
-    /// Serves the program's log by the routes, too.
+    /// Exposes the application's log through the routes, for `memberlist monitor` and `memberlist doctor`.
     #[must_use]
     pub fn with_logs(self, lines: &LogLines) -> Self {
         let _ = self.0.logs.set(lines.clone());
         self
     }
 
-    /// Accepts requests of browsers by this host name, such as `ops.example.com`, over plain HTTP
-    /// and with [`Access::Anybody`]. If any public name were accepted, a page of another site could
-    /// send requests in a visitor's place (DNS rebinding).
+    /// Allows browsers to use this host name, such as `ops.example.com`, over plain HTTP with
+    /// [`Access::Anybody`].
+    ///
+    /// Other public host names are rejected, because another site could use DNS rebinding to send requests
+    /// through a visitor's browser.
     #[must_use]
     pub fn with_host(self, name: &str) -> Self {
         self.0.hosts.lock().unwrap_or_else(PoisonError::into_inner).push(name.to_owned());
         self
     }
 
-    /// The routes below `path`, for [`App::service`](actix_web::App::service).
+    /// Returns the routes mounted under `path`. Pass the result to [`App::service`](actix_web::App::service).
     pub fn scope(&self, path: &str, access: Access) -> impl HttpServiceFactory + use<> {
-        let (state, let_in) = (self.0.clone(), access.clone());
-        let check = move |request, next| check(state.clone(), let_in.clone(), request, next);
-        // The first route that matches is taken. So each request to a path that is not open is
-        // checked, whether the path exists or not.
+        let (state, policy) = (self.0.clone(), access.clone());
+        let check = move |request, next| check(state.clone(), policy.clone(), request, next);
+        // The first matching route wins, so every request outside the open routes is checked, even if its
+        // path does not exist.
         web::scope(path)
             .app_data(web::Data::from(self.0.clone()))
             .app_data(web::Data::new(access))
@@ -101,20 +104,23 @@ impl Admin {
             .service(web::scope("").configure(routes::guarded).wrap(from_fn(check)))
     }
 
-    /// `/livez`, `/readyz` and `/metrics` alone, for [`App::service`](actix_web::App::service). They answer
-    /// anybody, and change nothing. The metrics name members that are in trouble.
+    /// Returns only `/livez`, `/readyz` and `/metrics`. Pass the result to
+    /// [`App::service`](actix_web::App::service).
+    ///
+    /// These routes are read-only and require no authentication. Note that the metrics include the names of
+    /// unhealthy members.
     pub fn probes_and_metrics(&self) -> impl HttpServiceFactory + use<> {
         let (state, access) = (web::Data::from(self.0.clone()), web::Data::new(Access::Nobody));
         Vec::from(routes::monitoring().map(|route| route.app_data(state.clone()).app_data(access.clone())))
     }
 
-    /// Waits until an operator has asked the node to leave, and it has.
+    /// Waits until the node has left the cluster at an operator's request.
     pub async fn left(&self) {
         self.0.left.notified().await;
     }
 }
 
-/// Passes a request on to its route, or refuses it.
+/// Forwards a request to its route if it is authorized and within the limits.
 async fn check(
     admin: Arc<AdminState>,
     access: Access,
@@ -123,12 +129,12 @@ async fn check(
 ) -> Result<ServiceResponse<BoxBody>, Error> {
     let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     if length.is_some_and(|length: usize| length > routes::MAX_BODY) {
-        let why = format!("a body has {} bytes at most", routes::MAX_BODY);
+        let why = format!("request body too large (max {} bytes)", routes::MAX_BODY);
         return Ok(request.into_response(Refused(StatusCode::PAYLOAD_TOO_LARGE, why).error_response()));
     }
-    let turn = admin.requests.try_acquire().map_err(|_| Refused::busy("requests"));
-    match access.check(request.request(), &admin).and(turn) {
-        Ok(_turn) => next.call(request).await,
+    let permit = admin.requests.try_acquire().map_err(|_| Refused::busy("requests"));
+    match access.check(request.request(), &admin).and(permit) {
+        Ok(_permit) => next.call(request).await,
         Err(refused) => Ok(request.into_response(refused.error_response())),
     }
 }

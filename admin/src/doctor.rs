@@ -1,5 +1,31 @@
-//! The findings of `doctor`: each node looks for trouble in itself, and the node that is asked
-//! compares them all.
+//! Cluster diagnosis for `memberlist doctor`, `memberlist status` and the live page.
+//!
+//! The node that receives the request builds a list of [`Finding`]s in four steps.
+//!
+//! 1. **Collect.** The node requests a [`Report`] from every live member. Findings have three sources:
+//!    - Each member checks itself ([`local`], [`jobs`], [`maps`]) and includes the findings in its report.
+//!    - The queried node reports the dead and unreachable members in its own view ([`failed`]), and the members
+//!      that sent no report.
+//!    - The queried node compares the reports: keys, labels, clocks and views in this module, and packet loss
+//!      and blocked paths in [`reach`].
+//! 2. **Merge.** Findings from several members become one finding if they have the same [`Kind`] and their
+//!    texts differ only in numbers ([`causes::merge`]). Findings that identify a culprit are never merged. An
+//!    overdue job is reported only by the replicas on which it failed, if there are any
+//!    ([`jobs::prefer_failures`]).
+//! 3. **Suppress side effects.** A culprit is a member that is dead, unreachable, isolated, paused, flapping
+//!    or losing packets. Such a member also causes log warnings, poor health scores, missing reports and
+//!    differing views. Those findings are dropped if they come from the culprit or mention its name
+//!    ([`causes::prioritize`]). If the queried node is isolated itself, its findings about lost peers are
+//!    dropped.
+//! 4. **Sort.** Membership and network failures come first. Health scores, clocks and log warnings come last
+//!    ([`Kind::rank`]).
+//!
+//! # Compatibility
+//!
+//! Reports travel as JSON between nodes of different versions, and any of those nodes can run the steps
+//! above. The serialized names of [`Kind`] must therefore not change. The text of a finding can be reworded,
+//! provided that member names and numbers remain separate words. The live page also expects the text of a
+//! `probation` finding to start with `NAME is`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,34 +37,33 @@ use crate::reports::{NoReport, Report, Reports};
 use crate::state::AdminState;
 
 mod causes;
+mod failed;
 pub(crate) mod finding;
-mod gone;
 mod jobs;
-pub(crate) mod lately;
+pub(crate) mod local;
 mod maps;
-pub(crate) mod own;
 mod paths;
 pub(crate) mod reach;
+pub(crate) mod recent;
 
-use self::finding::{Finding, finding, named};
-pub(crate) use self::gone::probation;
+pub(crate) use self::failed::probation;
+use self::finding::{Finding, Kind, finding, list_names};
 
-/// How far two clocks may differ without a finding.
-const CLOCKS: Duration = Duration::from_secs(5);
+/// Maximum clock difference that is not reported.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// For how many nodes with another view the difference is looked up.
-const COMPARED: usize = 5;
+/// Maximum number of differing views that are fetched and compared in detail.
+const MAX_COMPARED_VIEWS: usize = 5;
 
-/// All findings, of each node about itself and of the comparison: the worst first, and each cause
-/// once.
+/// Returns the findings for the whole cluster, most severe first, with one finding per cause.
 pub(crate) async fn all(admin: &AdminState) -> Vec<Value> {
     let reports = reports::all(admin).await;
     let (view, mut found) = (admin.node.view(), Vec::new());
     let own = view.local().name();
     let known: BTreeMap<_, _> =
         reports.iter().filter_map(|(name, report)| Some((name, report.as_ref().ok()?))).collect();
-    found.extend(gone::of(&admin.node).into_iter().map(|found| (own.to_owned(), found)));
-    found.extend(gone::unreachable(&admin.node, &view).map(|found| (own.to_owned(), found)));
+    found.extend(failed::of(&admin.node).into_iter().map(|found| (own.to_owned(), found)));
+    found.extend(failed::unreachable(&admin.node, &view).map(|found| (own.to_owned(), found)));
     let reach = known.iter().map(|(name, report)| (name.as_str(), &report.reach)).collect();
     found.extend(reach::unreached(&reach).into_iter().map(|(at, about, text)| (at, finding(about, text))));
     found.extend(silent(&reports).map(|found| (own.to_owned(), found)));
@@ -47,57 +72,58 @@ pub(crate) async fn all(admin: &AdminState) -> Vec<Value> {
         let differ = known.iter().filter(|(_, report)| {
             mine.view.is_some() && report.view.is_some_and(|view| Some(view) != mine.view)
         });
-        for (name, _) in differ.take(COMPARED) {
+        for (name, _) in differ.take(MAX_COMPARED_VIEWS) {
             if let Some(text) = reports::difference(admin, name).await {
-                found.push(((*name).clone(), finding("views", text)));
+                found.push(((*name).clone(), finding(Kind::Views, text)));
             }
         }
     }
-    let of_each =
+    let reported =
         known.iter().flat_map(|(name, report)| report.findings.iter().map(|found| (name.as_str(), found)));
-    found.extend(jobs::prefer_failures(causes::joined(of_each)));
-    // A node that others answer is not alone. If it is alone, it reports all others as gone, which
-    // means nothing.
-    let is_heard = known.len() > 1;
-    let is_alone = !is_heard && found.iter().any(|(_, found)| found.about == "alone");
-    found.retain(|(_, found)| match &*found.about {
-        "alone" => !is_heard,
-        "cut" | "dead" | "unreachable" | "reach" | "silent" => !is_alone,
+    found.extend(jobs::prefer_failures(causes::merge(reported)));
+    // A node that receives reports from peers is not isolated. An isolated node sees all peers as lost, so
+    // those findings carry no information.
+    let has_peer_reports = known.len() > 1;
+    let is_alone = !has_peer_reports && found.iter().any(|(_, found)| found.about == Kind::Alone);
+    found.retain(|(_, found)| match found.about {
+        Kind::Alone => !has_peer_reports,
+        Kind::Cut | Kind::Dead | Kind::Unreachable | Kind::Reach | Kind::Silent => !is_alone,
         _ => true,
     });
-    let found = causes::sorted(found, view.all().map(|member| member.name()));
+    let found = causes::prioritize(found, view.all().map(|member| member.name()));
     found
         .iter()
-        .map(|(node, Finding { about, text })| json!({ "at": node, "about": about, "text": text }))
+        .map(|(node, Finding { about, text, .. })| json!({ "at": node, "about": about, "text": text }))
         .collect()
 }
 
-/// A finding about the members that have sent no report.
+/// Returns a finding that lists the members that did not respond to the report request.
 fn silent(reports: &Reports) -> Option<Finding> {
     let silent = reports.iter().filter(|(_, report)| matches!(report, Err(NoReport::Silent)));
     let names: Vec<_> = silent.map(|(name, _)| name.as_str()).collect();
-    (!names.is_empty()).then(|| finding("silent", format!("have not said how they are: {}", named(&names))))
+    (!names.is_empty())
+        .then(|| finding(Kind::Silent, format!("no report received from {}", list_names(&names))))
 }
 
-/// Compares what should be the same on all nodes: keys, label and clock.
+/// Compares each member's keys, label and clock with those of this node.
 fn compare(known: &BTreeMap<&String, &Report>, mine: &Report, found: &mut Vec<(String, Finding)>) {
     for (name, report) in known {
-        let mut tell = |about, text: String| found.push(((*name).clone(), finding(about, text)));
+        let mut add = |about, text: String| found.push(((*name).clone(), finding(about, text)));
         if report.keys.first() != mine.keys.first() {
             let id = |report: &Report| report.keys.first().cloned().unwrap_or_else(|| "none".to_owned());
-            tell("keys", format!("it encrypts with {}, this node with {}", id(report), id(mine)));
+            add(Kind::Keys, format!("encrypts with key {}, but this node uses key {}", id(report), id(mine)));
         } else if report.keys.iter().collect::<BTreeSet<_>>() != mine.keys.iter().collect() {
             let accepted = |report: &Report| report.keys.join(", ");
-            let text = format!("it accepts {}, this node {}", accepted(report), accepted(mine));
-            tell("keys", format!("{text}: a rotation has stopped, or goes on"));
+            let text = format!("accepts keys {}, but this node accepts {}", accepted(report), accepted(mine));
+            add(Kind::Keys, format!("{text}: a key rotation is in progress or was interrupted"));
         }
         if report.label != mine.label {
-            tell("label", format!("it sends {:?}, this node {:?}", report.label, mine.label));
+            add(Kind::Label, format!("uses label {:?}, but this node uses {:?}", report.label, mine.label));
         }
-        let apart = mine.time.abs_diff(report.time);
-        if report.time != 0 && u128::from(apart) > CLOCKS.as_millis() {
-            let way = if report.time < mine.time { "behind" } else { "ahead of" };
-            tell("clock", format!("its clock is {} s {way} the one of this node", apart / 1000));
+        let skew = mine.time.abs_diff(report.time);
+        if report.time != 0 && u128::from(skew) > MAX_CLOCK_SKEW.as_millis() {
+            let direction = if report.time < mine.time { "behind" } else { "ahead of" };
+            add(Kind::Clock, format!("clock is {} s {direction} this node's clock", skew / 1000));
         }
     }
 }
@@ -120,14 +146,14 @@ mod tests {
         compare(&BTreeMap::from([(&n1, &mine), (&n2, &other), (&n3, &mine)]), &mine, &mut found);
         let found: Vec<_> = found
             .iter()
-            .map(|(node, found)| (node.as_str(), found.about.as_str(), found.text.as_str()))
+            .map(|(node, found)| (node.as_str(), found.about.clone(), found.text.as_str()))
             .collect();
         assert_eq!(
             found,
             [
-                ("n2", "keys", "it encrypts with b, this node with a"),
-                ("n2", "label", "it sends \"x\", this node \"\""),
-                ("n2", "clock", "its clock is 70 s ahead of the one of this node"),
+                ("n2", Kind::Keys, "encrypts with key b, but this node uses key a"),
+                ("n2", Kind::Label, "uses label \"x\", but this node uses \"\""),
+                ("n2", Kind::Clock, "clock is 70 s ahead of this node's clock"),
             ]
         );
     }

@@ -31,7 +31,7 @@ where
     S: Service<ServiceRequest, Response = ServiceResponse<B>, Error = Error> + 'static,
     B: MessageBody + 'static,
 {
-    // A clone of the shutdown for each request would update counters that all workers share.
+    // Cloning the shutdown handle for each request would update counters that all workers share.
     let shutdown = Rc::new(shutdown.clone());
     from_fn(move |request: ServiceRequest, next: Next<B>| {
         let shutdown = shutdown.clone();

@@ -1,4 +1,4 @@
-//! The metrics of one node as Prometheus reads them, whatever recorder the application has.
+//! Renders a node's metrics in the Prometheus text format, independently of the application's recorder.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use metrics::{Label, counter, gauge};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusRecorder};
 use metrics_util::MetricKindMask;
 
-/// After this time a gauge that the node no longer has is dropped. Some gauges are for single
-/// members, which come and go.
-const FORGOTTEN: Duration = Duration::from_secs(3600);
+/// Time after which a gauge that is not updated is dropped. Some gauges describe individual members, which
+/// can leave.
+const GAUGE_IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The metrics of a node in a recorder of their own.
+/// A private Prometheus recorder for the metrics of one node.
 pub(crate) struct Exporter {
     recorder: PrometheusRecorder,
     reporter: Reporter,
@@ -22,18 +22,18 @@ impl Exporter {
     pub(crate) fn new() -> Self {
         let begin = || {
             let builder = PrometheusBuilder::new().with_recommended_naming(true);
-            builder.idle_timeout(MetricKindMask::GAUGE, Some(FORGOTTEN))
+            builder.idle_timeout(MetricKindMask::GAUGE, Some(GAUGE_IDLE_TIMEOUT))
         };
         let builder = histograms().into_iter().try_fold(begin(), |builder, (name, bounds)| {
             builder.set_buckets_for_metric(Matcher::Full(name.to_owned()), &bounds)
         });
-        // No histogram is without bounds, which is the only error.
+        // The only possible error is an empty list of buckets, and every histogram has buckets.
         let recorder = builder.unwrap_or_else(|_| begin()).build_recorder();
         metrics::with_local_recorder(&recorder, Metrics::describe);
         Self { recorder, reporter: Reporter::new(&[]) }
     }
 
-    /// The present values.
+    /// Renders the current values.
     pub(crate) fn render(&self, node: &Cluster) -> String {
         self.render_metrics(node.metrics())
     }
@@ -44,11 +44,10 @@ impl Exporter {
         metrics::with_local_recorder(&self.recorder, || self.reporter.record(&values));
         let handle = self.recorder.handle();
         handle.run_upkeep();
-        // The tools of Prometheus reject the names of these two metrics, which are there a second
-        // time under better ones.
-        let disliked = ["memberlist_probeNode", "memberlist_pushPullNode"];
-        let is_liked = |line: &&str| !disliked.iter().any(|name| line.contains(name));
-        handle.render().split_inclusive('\n').filter(is_liked).chain([&*maps]).collect()
+        // Prometheus tools reject these two names. Both metrics are also exported under valid names.
+        let invalid_names = ["memberlist_probeNode", "memberlist_pushPullNode"];
+        let is_valid = |line: &&str| !invalid_names.iter().any(|name| line.contains(name));
+        handle.render().split_inclusive('\n').filter(is_valid).chain([&*maps]).collect()
     }
 }
 

@@ -1,4 +1,4 @@
-//! The members that joined, left or died in the last hour, for operators who look later.
+//! A record of the members that joined, left or died in the last hour.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant, SystemTime};
@@ -8,16 +8,14 @@ use actix_memberlist::{Cluster, MemberEvent, Replay, Stopped};
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-/// How long an event is kept.
-const KEPT: Duration = Duration::from_secs(3600);
+const RETENTION: Duration = Duration::from_secs(3600);
 
-/// How many events are kept: more than 1,000 members cause when their site is cut off and comes
-/// back.
-const MOST: usize = 2500;
+/// Maximum number of events kept. This is enough for 1,000 members to be partitioned away and rejoin.
+const MAX_EVENTS: usize = 2500;
 
 /// A join, leave or death.
 #[derive(Debug)]
-struct Past {
+struct PastEvent {
     at: Instant,
     rev: u64,
     event: &'static str,
@@ -28,11 +26,11 @@ struct Past {
 /// The joins, leaves and deaths of the last hour.
 #[derive(Debug)]
 pub(crate) struct History {
-    /// Since when no event is missing.
+    /// The time since which the history is complete.
     from: Instant,
-    /// The number of the last event of any kind.
+    /// The revision of the last event of any kind.
     rev: u64,
-    events: VecDeque<Past>,
+    events: VecDeque<PastEvent>,
 }
 
 impl History {
@@ -43,11 +41,11 @@ impl History {
     fn note(&mut self, event: &MemberEvent, now: Instant) {
         self.rev = event.rev();
         match event {
-            // A snapshot replaces events that were missed.
+            // A snapshot means that events may have been missed.
             MemberEvent::Snapshot(_) => self.from = now,
             MemberEvent::Joined { member, .. }
             | MemberEvent::Left { member, .. }
-            | MemberEvent::Dead { member, .. } => self.events.push_back(Past {
+            | MemberEvent::Dead { member, .. } => self.events.push_back(PastEvent {
                 at: now,
                 rev: event.rev(),
                 event: event.kind(),
@@ -56,20 +54,20 @@ impl History {
             }),
             _ => {}
         }
-        let is_old = |past: &Past| now.saturating_duration_since(past.at) > KEPT;
-        while self.events.len() > MOST || self.events.front().is_some_and(is_old) {
+        let is_old = |past: &PastEvent| now.saturating_duration_since(past.at) > RETENTION;
+        while self.events.len() > MAX_EVENTS || self.events.front().is_some_and(is_old) {
             self.from = self.events.pop_front().map_or(now, |past| past.at.max(self.from));
         }
     }
 
-    /// The events of the last `span` up to revision `rev`, the oldest first.
-    fn told(&self, span: Duration, rev: u64, now: Instant) -> Value {
+    /// Returns the events of the last `span` up to revision `rev`, oldest first.
+    fn to_json(&self, span: Duration, rev: u64, now: Instant) -> Value {
         let time = |at| {
             let ago = now.saturating_duration_since(at);
             humantime::format_rfc3339_millis(SystemTime::now() - ago).to_string()
         };
-        let is_wanted = |past: &&Past| past.rev <= rev && now.saturating_duration_since(past.at) <= span;
-        let events = self.events.iter().filter(is_wanted).map(|Past { at, event, name, text, .. }| {
+        let is_wanted = |past: &&PastEvent| past.rev <= rev && now.saturating_duration_since(past.at) <= span;
+        let events = self.events.iter().filter(is_wanted).map(|PastEvent { at, event, name, text, .. }| {
             json!({ "time": time(*at), "event": event, "name": name, "text": text })
         });
         json!({ "from": time(self.from), "events": events.collect::<Vec<_>>() })
@@ -90,18 +88,18 @@ impl Handler<MemberEvent> for Recorder {
     }
 }
 
-/// Begins to record the history of a node.
+/// Starts recording the history of a node.
 pub(crate) fn record(node: &Cluster) -> Result<watch::Receiver<History>, Stopped> {
     let (sender, history) = watch::channel(History::new(Instant::now()));
     node.subscribe(Recorder(sender).start().recipient(), Replay::Snapshot)?.detach();
     Ok(history)
 }
 
-/// The events before a snapshot of revision `rev`.
+/// Returns the events that precede the snapshot with revision `rev`.
 pub(crate) async fn before(mut history: watch::Receiver<History>, rev: u64, span: Duration) -> Value {
-    // This fails if the node has ended, and then there is nothing to wait for.
+    // This fails only if the node has stopped, in which case no more events will arrive.
     let _ = history.wait_for(|history| history.rev >= rev).await;
-    history.borrow().told(span, rev, Instant::now())
+    history.borrow().to_json(span, rev, Instant::now())
 }
 
 #[cfg(test)]
@@ -113,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_has_the_last_hour_and_says_since_when_it_is_complete() {
+    fn history_keeps_one_hour_and_reports_its_start() {
         let start = Instant::now();
         let mut history = History::new(start);
         let mut join = |rev: u64, seconds| {
@@ -127,18 +125,18 @@ mod tests {
         assert_eq!(join(2, 3000), (vec![1, 2], 0));
         assert_eq!(join(3, 3700), (vec![2, 3], 0));
         assert_eq!(join(4, 7000), (vec![3, 4], 3000));
-        // More than fit within the hour.
-        for rev in 5..2 * MOST as u64 {
+        // Record more events within the hour than the history can hold.
+        for rev in 5..2 * MAX_EVENTS as u64 {
             join(rev, 7001);
         }
         let (kept, from) = join(9999, 7002);
-        assert_eq!((kept.len(), from), (MOST, 7001));
-        // Neither older events, nor those after the snapshot.
-        let told = history.told(Duration::from_secs(1), 9998, start + Duration::from_secs(7003));
-        assert_eq!(told["events"], json!([]));
-        let told = history.told(Duration::from_secs(1), 9999, start + Duration::from_secs(7003));
+        assert_eq!((kept.len(), from), (MAX_EVENTS, 7001));
+        // Events before the window or after the snapshot are excluded.
+        let recent = history.to_json(Duration::from_secs(1), 9998, start + Duration::from_secs(7003));
+        assert_eq!(recent["events"], json!([]));
+        let recent = history.to_json(Duration::from_secs(1), 9999, start + Duration::from_secs(7003));
         assert_eq!(
-            (&told["events"][0]["name"], &told["events"][0]["event"]),
+            (&recent["events"][0]["name"], &recent["events"][0]["event"]),
             (&json!("n9999"), &json!("joined"))
         );
     }

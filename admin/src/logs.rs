@@ -1,4 +1,4 @@
-//! The last lines of a program's log, and each new one, for operators who are not on its host.
+//! Captures the application's log, so that operators can read it remotely.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -15,17 +15,19 @@ use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
 
-/// How many lines are kept.
-const KEPT: usize = 1000;
+/// Maximum number of lines kept.
+const MAX_LINES: usize = 1000;
 
-/// The longest line, in bytes. What is longer is cut.
-const LONGEST: usize = 4096;
+/// Maximum length of a line, in bytes. Longer lines are truncated.
+const MAX_LINE_LEN: usize = 4096;
 
-/// How many lines may wait for one reader.
-const WAITING: usize = 1024;
+/// Maximum number of lines buffered for a slow reader.
+const READER_CAPACITY: usize = 1024;
 
-/// The last 1,000 lines of the log at `info` and above, and a way to follow it at any level. The
-/// program's own log stays as it is.
+/// A log buffer that lets operators read and follow the application's log remotely.
+///
+/// The buffer keeps the last 1,000 lines at `info` level and above. Readers can also follow this library's
+/// `debug` and `trace` lines. The application's own log output is not affected.
 ///
 /// ```
 /// use actix_memberlist_admin::LogLines;
@@ -41,7 +43,7 @@ pub struct LogLines(Arc<Lines>);
 struct Lines {
     kept: Mutex<VecDeque<LogLine>>,
     live: broadcast::Sender<LogLine>,
-    /// The levels that readers have asked for.
+    /// The levels requested by the current readers.
     wanted: Mutex<Vec<LevelFilter>>,
     set_level: OnceLock<Box<dyn Fn(LevelFilter) + Send + Sync>>,
 }
@@ -49,7 +51,7 @@ struct Lines {
 impl Default for Lines {
     fn default() -> Self {
         let (kept, wanted, set_level) = Default::default();
-        Self { kept, live: broadcast::Sender::new(WAITING), wanted, set_level }
+        Self { kept, live: broadcast::Sender::new(READER_CAPACITY), wanted, set_level }
     }
 }
 
@@ -59,7 +61,6 @@ impl fmt::Debug for Lines {
     }
 }
 
-/// A line with its level.
 #[derive(Clone, Debug)]
 pub(crate) struct LogLine {
     pub(crate) level: Level,
@@ -71,8 +72,8 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The filter while a reader wants that level. Below `info` only lines of this library are
-/// recorded: the web server would log the sending of each line.
+/// Returns the filter for a requested level. Below `info`, only this library's lines are recorded, because
+/// the web server would log each line that it sends to a reader.
 fn targets(level: LevelFilter) -> Targets {
     let own = level.max(LevelFilter::INFO);
     Targets::new()
@@ -82,20 +83,19 @@ fn targets(level: LevelFilter) -> Targets {
 }
 
 impl LogLines {
-    /// The layer that records the lines, for the program's `tracing` subscriber. Add it to one
-    /// subscriber only.
+    /// Returns the layer that captures log lines. Add the layer to exactly one `tracing` subscriber.
     pub fn layer<S>(&self) -> impl Layer<S> + use<S>
     where
         S: Subscriber + for<'a> LookupSpan<'a>,
     {
         let (filter, handle) = reload::Layer::new(targets(LevelFilter::INFO));
-        // This fails only if the subscriber is gone.
+        // This fails only if the subscriber was dropped.
         let set = move |level| drop(handle.reload(targets(level)));
         let _ = self.0.set_level.set(Box::new(set));
         tracing_subscriber::fmt::layer().with_ansi(false).with_writer(self.clone()).with_filter(filter)
     }
 
-    /// The lines that are kept, and a reader for new ones, both down to that level.
+    /// Returns the buffered lines and a reader for new lines, both filtered by `level`.
     pub(crate) fn follow(&self, level: LevelFilter) -> (Vec<LogLine>, LogReader) {
         lock(&self.0.wanted).push(level);
         self.set_level();
@@ -104,7 +104,7 @@ impl LogLines {
         (kept.iter().filter(|line| line.level <= level).cloned().collect(), reader)
     }
 
-    /// The last warnings and errors, the newest last.
+    /// Returns the buffered warnings and errors, oldest first.
     pub(crate) fn warnings(&self) -> Vec<LogLine> {
         lock(&self.0.kept).iter().filter(|line| line.level <= Level::WARN).cloned().collect()
     }
@@ -117,12 +117,13 @@ impl LogLines {
     }
 
     fn add(&self, level: Level, cause: Option<LogCause>, line: &[u8]) {
-        let line = String::from_utf8_lossy(&line[..line.len().min(LONGEST)]);
+        let line = String::from_utf8_lossy(&line[..line.len().min(MAX_LINE_LEN)]);
         let line = LogLine { level, cause, text: line.trim_end().into() };
-        // Sent under the lock, so that no reader misses a line between the kept and the new ones.
+        // Send while holding the lock, so that a new reader misses no line between the buffer and the live
+        // stream.
         let mut kept = lock(&self.0.kept);
         if level <= Level::INFO {
-            if kept.len() == KEPT {
+            if kept.len() == MAX_LINES {
                 kept.pop_front();
             }
             kept.push_back(line.clone());
@@ -131,7 +132,7 @@ impl LogLines {
     }
 }
 
-/// A reader of new lines.
+/// A subscription to new log lines.
 pub(crate) struct LogReader {
     lines: LogLines,
     level: LevelFilter,
@@ -139,14 +140,14 @@ pub(crate) struct LogReader {
 }
 
 impl LogReader {
-    /// The next line, or how many were missed because they came too fast.
+    /// Returns the next line, or the number of lines skipped if the reader fell behind.
     pub(crate) async fn next(&mut self) -> Result<LogLine, u64> {
         loop {
             match self.live.recv().await {
                 Ok(line) if line.level <= self.level => return Ok(line),
                 Ok(_) => {}
                 Err(broadcast::error::RecvError::Lagged(missed)) => return Err(missed),
-                // The sender is in `lines`.
+                // `self.lines` owns the sender, so the channel never closes.
                 Err(broadcast::error::RecvError::Closed) => std::future::pending().await,
             }
         }
@@ -164,7 +165,7 @@ impl Drop for LogReader {
     }
 }
 
-/// The writer of one line.
+/// Writes one formatted line to [`LogLines`].
 pub struct LineWriter(LogLines, Level, Option<LogCause>);
 
 impl fmt::Debug for LineWriter {
@@ -203,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_keeps_info_and_records_more_while_somebody_reads_it() {
+    fn debug_lines_are_recorded_only_while_followed() {
         let lines = LogLines::default();
         let subscriber = tracing_subscriber::registry().with(lines.layer());
         actix::System::new().block_on(async {
@@ -219,11 +220,11 @@ mod tests {
             assert!(reader.next().await.unwrap().text.contains("last"));
             drop(reader);
             assert!(lock(&lines.0.wanted).is_empty());
-            for n in 0..2 * KEPT {
+            for n in 0..2 * MAX_LINES {
                 tracing::info!(n, "{}", "x".repeat(10_000));
             }
             let (kept, _reader) = lines.follow(LevelFilter::INFO);
-            assert!(kept.len() == KEPT && kept.iter().all(|line| line.text.len() <= LONGEST));
+            assert!(kept.len() == MAX_LINES && kept.iter().all(|line| line.text.len() <= MAX_LINE_LEN));
         });
     }
 }

@@ -1,29 +1,29 @@
-// The live page. It follows the node's events, requests the findings of all nodes now and then, and shows when it has lost contact.
+// The live page. It streams the node's events, polls the findings of the cluster, and shows when it has lost contact.
 
 const byId = id => document.getElementById(id);
 const base = location.pathname.replace(/\/$/, "");
 
-// Milliseconds. The node sends a sign of life at least every 3 s.
-const second = 1000, minute = 60 * second, hour = 60 * minute, silence = 8 * second;
-// At least `cut` members that died, each within `atOnce` after the one before, count as lost at once.
-const atOnce = 10 * second, cut = 3;
-// The most lines of a list, names in a row, and events that are kept.
+// Durations in milliseconds. The node sends an event or a keep-alive at least every 3 s.
+const second = 1000, minute = 60 * second, hour = 60 * minute, contactTimeout = 8 * second;
+// At least `partitionSize` deaths, each within `groupWindow` of the previous death, are shown as a possible partition.
+const groupWindow = 10 * second, partitionSize = 3;
+// The maximum number of lines in a list, of names in a line, and of stored events.
 const lines = 20, names = 5, kept = 2500;
 
-// The last data of the node: the members by name, and the joins, leaves and deaths of the last hour.
+// The latest data from the node: the members by name, and the joins, leaves and deaths of the last hour.
 let node = "this node", label = "", members = new Map(), past = { from: 0, events: [] };
-// The findings of the nodes, once they were requested.
+// The findings of `doctor`, or null if they are not available yet.
 let findings = null;
-// When the last data came, by this browser's clock, and how far the node's clock is ahead of it.
-let heard = Date.now(), ahead = 0;
-// The node's reason if it refuses the events. Empty if it cannot be reached.
+// When data last arrived, by the browser's clock, and how far the node's clock is ahead of the browser's.
+let lastContact = Date.now(), ahead = 0;
+// The node's error message if it refused the event stream, an empty string if it is unreachable, and otherwise null.
 let refusal = null;
 
-const isSilent = () => refusal !== null || Date.now() - heard > silence;
-// The node's time. It stands still while there is no contact.
-const now = () => (isSilent() ? heard : Date.now()) + ahead;
+const hasLostContact = () => refusal !== null || Date.now() - lastContact > contactTimeout;
+// The node's current time. The value is frozen while there is no contact.
+const now = () => (hasLostContact() ? lastContact : Date.now()) + ahead;
 
-// ---- Elements. Data of a node is only ever inserted as text, never as HTML.
+// ---- Elements. Data from the node is always inserted as text, never as HTML.
 
 const element = (tag, text, kind = "") => Object.assign(document.createElement(tag), { textContent: text, className: kind });
 
@@ -31,7 +31,7 @@ const write = (element, text) => {
   if (element.textContent !== text) element.textContent = text;
 };
 
-// Gives a list one element for each item, and only replaces those whose `told` has changed.
+// Renders one child element per item, and replaces only the elements whose `content` has changed.
 const show = (list, items, make) => {
   const wanted = new Set(items.map(({ key }) => key)), there = new Map();
   for (const child of [...list.children]) {
@@ -40,15 +40,15 @@ const show = (list, items, make) => {
   }
   items.forEach((item, place) => {
     let child = there.get(item.key);
-    if (!child || child.told !== item.told) {
+    if (!child || child.content !== item.content) {
       child?.remove();
-      child = Object.assign(make(item), { key: item.key, told: item.told });
+      child = Object.assign(make(item), { key: item.key, content: item.content });
     }
     if (list.children[place] !== child) list.insertBefore(child, list.children[place] ?? null);
   });
 };
 
-// ---- Words.
+// ---- Formatting.
 
 const clock = new Intl.DateTimeFormat([], { hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23" }).format;
 const count = (number, what) => number + " " + what + (number === 1 ? "" : "s");
@@ -61,7 +61,7 @@ const named = members => {
   return members.slice(0, names).map(({ name }) => name).join(", ") + (more > 0 ? " and " + more + " more" : "");
 };
 
-// `3 min 20 s`
+// Formats a duration, such as `3 min 20 s`.
 const span = milliseconds => {
   const seconds = Math.max(0, Math.round(milliseconds / second));
   const units = [[seconds / 86400, "d"], [(seconds / 3600) % 24, "h"], [(seconds / 60) % 60, "min"], [seconds % 60, "s"]];
@@ -69,37 +69,37 @@ const span = milliseconds => {
   return first < 0 ? "0 s" : parts.slice(first, first + 2).filter(([number]) => number).map(part => part.join(" ")).join(" ");
 };
 
-// Joins events of the same kind that followed each other at once. The events are in the order of time.
+// Groups events of the same kind that occurred in quick succession. The events must be sorted by time.
 const groups = (all, time, kind) => {
   const groups = [];
   for (const one of all) {
     const last = groups.at(-1)?.at(-1);
-    if (last && kind(last) === kind(one) && time(one) - time(last) <= atOnce) groups.at(-1).push(one);
+    if (last && kind(last) === kind(one) && time(one) - time(last) <= groupWindow) groups.at(-1).push(one);
     else groups.push([one]);
   }
   return groups;
 };
 
-// ---- Findings, the worst first. The worst one is the verdict.
+// ---- Findings, most severe first. The first finding determines the headline.
 
 // A short title for each kind of finding.
 const verdicts = {
-  alone: at => at + " is cut off from the others",
-  join: at => at + " has not found the others",
-  reach: () => "Members do not reach each other",
-  loss: () => "Messages are lost on the way",
-  probation: () => "A member comes and goes",
-  paused: at => at + " stood still",
+  alone: at => at + " is isolated from its peers",
+  join: at => at + " has not joined the cluster",
+  reach: () => "Some members cannot reach each other",
+  loss: () => "Packets are being lost",
+  probation: () => "A member is flapping",
+  paused: at => at + " was paused",
   keys: () => "Members have different keys",
   label: () => "Members have different labels",
-  views: () => "Members do not see the same cluster",
-  refused: () => "A node is kept out",
-  silent: () => "Some members do not say how they are",
-  udp: () => "UDP is blocked, or loses much",
+  views: () => "Members have different views of the cluster",
+  refused: () => "A node is being refused",
+  silent: () => "Some members did not report their status",
+  udp: () => "UDP is blocked or lossy",
   health: at => at + " is overloaded",
-  panics: at => at + " has had an error",
+  panics: at => "An actor panicked on " + at,
   job_overdue: () => "A scheduled job is overdue",
-  job_record_ahead: () => "The record of a scheduled job is dated in the future",
+  job_record_ahead: () => "The record of a scheduled job is toMember in the future",
   map_file: at => at + " cannot save a shared map",
   map_full: () => "A shared map is nearly full",
   map_differs: () => "Copies of a shared map differ",
@@ -108,25 +108,25 @@ const verdicts = {
   clock: () => "Clocks differ",
   log: () => "There are warnings in the log",
 };
-// The kinds that are about other nodes than the one that reports them.
-const ofOthers = ["probation", "silent"];
+// The kinds that describe peers of the reporting node.
+const aboutPeers = ["probation", "silent"];
 const bad = ["join", "reach"];
-// These are left out, since the events show them sooner.
+// These kinds are omitted, because the event stream reports the same problems sooner.
 const known = ["dead", "cut", "unreachable"];
 
 const found = (level, isWanted) => (findings ?? []).flatMap(({ at, about, text }, place) => !isWanted(about) ? [] : [{
-  key: "finding " + place, level, who: ofOthers.includes(about) ? "" : at, what: about, text,
-  verdict: verdicts[about]?.(at) ?? "Something needs a look",
+  key: "finding " + place, level, who: aboutPeers.includes(about) ? "" : at, what: about, text,
+  verdict: verdicts[about]?.(at) ?? "A problem needs attention",
 }]);
 
-// The members in a state, the last ones first. Many that were lost at once have one cause, and one line.
-const fallen = (all, state, level, verdict) => {
+// Returns rows for the members in a state, most recent first. Members that were lost together share one row.
+const failedRows = (all, state, level, verdict) => {
   const members = all.filter(member => member.state === state).sort((one, other) => one.since - other.since);
   return groups(members, ({ since }) => since, () => state).reverse().flatMap(group => {
     const row = { level, what: state, since: group[0].since };
     row.verdict = members.length + " of " + count(all.length, "member") + " " + verdict(members.length, group.length);
-    if (group.length >= cut) {
-      const [who, text] = [count(group.length, "member"), "at once, as when the network is cut: " + named(inOrder(group))];
+    if (group.length >= partitionSize) {
+      const [who, text] = [count(group.length, "member"), "lost together, possibly in a partition: " + named(inOrder(group))];
       return [{ ...row, key: state + " " + group[0].name, who, text }];
     }
     return group.map(({ name, since, why }) => (
@@ -134,50 +134,50 @@ const fallen = (all, state, level, verdict) => {
   });
 };
 
-// The node is cut off, so the states that it reports for the others mean nothing.
+// If the node is isolated, the states that it reports for its peers are unreliable.
 const isAlone = () => (findings ?? []).some(({ about }) => about === "alone");
 
-const wrong = all => {
+const problems = all => {
   if (isAlone()) return found("bad", about => about === "alone");
-  // For members on probation the findings say more than that they are dead.
+  // For a member on probation, the finding is more informative than the state "dead".
   const back = found("warn", about => about === "probation").map(({ text }) => text);
   const others = all.filter(({ name }) => !back.some(text => text.startsWith(name + " is ")));
-  const died = (all, last) => (all === 1 ? "is dead" : all === last && all >= cut ? "were lost at once" : "are dead");
+  const died = (all, last) => (all === 1 ? "is dead" : all === last && all >= partitionSize ? "were lost together" : "are dead");
   return [
-    ...fallen(others, "dead", "bad", died),
+    ...failedRows(others, "dead", "bad", died),
     ...found("bad", about => bad.includes(about)),
-    ...fallen(others, "unreachable", "warn", all => (all === 1 ? "is unreachable" : "are unreachable")),
-    ...fallen(others, "suspect", "warn", all => (all === 1 ? "does not answer" : "do not answer")),
+    ...failedRows(others, "unreachable", "warn", all => (all === 1 ? "is unreachable" : "are unreachable")),
+    ...failedRows(others, "suspect", "warn", all => (all === 1 ? "is not responding" : "are not responding")),
     ...found("warn", about => ![...bad, ...known].includes(about)),
   ];
 };
 
 const verdictOf = (all, [worst]) => {
-  const told = worst?.verdict ?? (findings ? "All is well: " : "") + count(all.length, "member") + " alive";
-  if (!byId("login").hidden) return ["This node asks for a token", refusal, ""];
-  if (isSilent()) {
-    const last = members.size ? "At " + clock(now()) + ": " + told + "." : "";
-    const silent = "for " + span(Date.now() - heard) + ", trying again.";
+  const content = worst?.verdict ?? (findings ? "All is well: " : "") + count(all.length, "member") + " alive";
+  if (!byId("login").hidden) return ["This node requires a token", refusal, ""];
+  if (hasLostContact()) {
+    const last = members.size ? "At " + clock(now()) + ": " + content + "." : "";
+    const silent = "for " + span(Date.now() - lastContact) + ", retrying.";
     const verdict = (refusal ? "Refused by " : "This page has lost contact with ") + node;
     return [verdict, [silent, refusal, last].filter(text => text).join(" "), ""];
   }
   if (!members.size) return ["Connecting", "", ""];
-  const place = [label, "seen from " + node, findings ? "" : "the members are asked how they are"];
-  return [told, place.filter(text => text).join(" · "), worst?.level ?? "well"];
+  const place = [label, "seen from " + node, findings ? "" : "checking the members"];
+  return [content, place.filter(text => text).join(" · "), worst?.level ?? "well"];
 };
 
-const drawWrong = () => {
-  const all = [...members.values()].filter(({ state }) => state !== "left"), rows = wrong(all);
+const drawProblems = () => {
+  const all = [...members.values()].filter(({ state }) => state !== "left"), rows = problems(all);
   const [verdict, place, level] = verdictOf(all, rows);
   write(byId("verdict"), verdict);
   write(byId("place"), place);
   document.title = verdict + " · " + node;
   byId("head").className = level;
-  byId("main").classList.toggle("old", isSilent());
+  byId("main").classList.toggle("old", hasLostContact());
 
   const more = rows.splice(lines);
   if (more.length) rows.push({ key: "more", level: more[0].level, who: "", what: "", text: "and " + more.length + " more" });
-  show(byId("wrong"), rows.map(row => ({ ...row, told: JSON.stringify(row) })), ({ level, who, what, text, opens }) => {
+  show(byId("wrong"), rows.map(row => ({ ...row, content: JSON.stringify(row) })), ({ level, who, what, text, opens }) => {
     const row = element("li", "", level);
     row.append(element("strong", who), element("span", what, "what"), element("span", text, "text"));
     if (opens) row.append(opener("why", opens, "Why " + opens + " is " + what));
@@ -188,7 +188,7 @@ const drawWrong = () => {
   });
 };
 
-// ---- Every member a box.
+// ---- The grid, with one box per member.
 
 const drawBoxes = () => {
   const words = byId("filter").value.toLowerCase().match(/\S+/g) ?? [];
@@ -198,7 +198,7 @@ const drawBoxes = () => {
   };
   const all = inOrder([...members.values()].filter(member => !words.length || fits(member))), boxes = byId("boxes");
   boxes.classList.toggle("many", members.size > 200);
-  // In characters. Longer names take several lines.
+  // The box width in characters. Longer names wrap.
   boxes.style.setProperty("--longest", Math.min(14, Math.max(6, ...all.map(({ name }) => name.length))));
   show(boxes, all.map(({ name }) => ({ key: name })), ({ key }) => Object.assign(opener(key, key), { title: key, tabIndex: -1 }));
   const alone = isAlone();
@@ -210,7 +210,7 @@ const drawBoxes = () => {
   write(byId("shown"), words.length ? all.length + " of " + members.size : "");
 };
 
-// All boxes are one stop for the tab key, and the arrows go from one to the next.
+// The grid is a single tab stop. The arrow keys move between boxes.
 byId("boxes").addEventListener("keydown", event => {
   const boxes = [...byId("boxes").children], from = boxes.indexOf(event.target);
   const row = boxes.filter(box => box.offsetTop === boxes[0].offsetTop).length;
@@ -223,9 +223,9 @@ byId("boxes").addEventListener("keydown", event => {
   to.focus();
 });
 
-// ---- One member.
+// ---- The member dialog.
 
-// A button that opens a member.
+// Returns a button that opens the dialog for a member.
 const opener = (text, name, ariaLabel = name) => Object.assign(element("button", text), { ariaLabel, onclick: () => open(name) });
 
 const facts = (member, accusations) => {
@@ -240,7 +240,7 @@ const facts = (member, accusations) => {
     Address: addr,
     "Round trip": (rtt_ms == null ? "not measured" : rtt_ms.toFixed(1) + " ms") + lost,
     Tags: tagsOf(member) || "none",
-    "Accused by": accused.reverse().slice(0, lines).join("\n") || "nobody lately",
+    "Suspected by": accused.reverse().slice(0, lines).join("\n") || "no recent suspicions",
   }).flatMap(([name, value]) => [element("dt", name), element("dd", value)]);
 };
 
@@ -251,9 +251,9 @@ const open = async name => {
   byId("one").showModal();
   try {
     const { member, accusations } = await (await ask("/v1/members/" + encodeURIComponent(name) + "/why")).json();
-    if (member && byId("name").textContent === name) byId("facts").replaceChildren(...facts(dated(member), accusations));
+    if (member && byId("name").textContent === name) byId("facts").replaceChildren(...facts(toMember(member), accusations));
   } catch (error) {
-    byId("facts").append(element("dt", "No answer"), element("dd", error.message));
+    byId("facts").append(element("dt", "Request failed"), element("dd", error.message));
   }
 };
 
@@ -268,11 +268,11 @@ const drawHour = () => {
     const counts = columns.get(place(time));
     if (counts) counts[event] = (counts[event] ?? 0) + 1;
   }
-  show(byId("hour"), [...columns].map(([key, counts]) => ({ key, counts, told: JSON.stringify(counts) })), ({ counts }) => {
+  show(byId("hour"), [...columns].map(([key, counts]) => ({ key, counts, content: JSON.stringify(counts) })), ({ counts }) => {
     const column = element("li", "", counts ? "" : "unknown");
     for (const [event, number] of Object.entries(counts ?? {})) {
       const bar = element("i", "", event);
-      // A single event has to be visible, and a thousand have to fit.
+      // The scale is logarithmic, so that one event is visible and a thousand events still fit.
       bar.style.height = 25 + 12 * Math.log10(number) + "%";
       column.append(bar);
     }
@@ -282,24 +282,24 @@ const drawHour = () => {
   const changes = groups(past.events, ({ time }) => time, ({ event }) => event).slice(-lines).reverse().map(group => {
     const [{ time, event, name, text }] = group;
     const many = count(group.length, "member") + " " + verbs[event] + ": " + named(group);
-    return { key: time + name, time: clock(time), told: group.length === 1 ? text : many };
+    return { key: time + name, time: clock(time), content: group.length === 1 ? text : many };
   });
-  if (past.from > now() - hour) changes.push({ key: "from", time: clock(past.from), told: "what came before is not known here" });
-  if (!changes.length) changes.push({ key: "none", time: "", told: "nobody came or went" });
-  show(byId("changes"), changes, ({ time, told }) => {
+  if (past.from > now() - hour) changes.push({ key: "from", time: clock(past.from), content: "earlier events are not available" });
+  if (!changes.length) changes.push({ key: "none", time: "", content: "no membership changes" });
+  show(byId("changes"), changes, ({ time, content }) => {
     const line = element("li", "");
-    line.append(element("time", time, "soft"), element("span", told));
+    line.append(element("time", time, "soft"), element("span", content));
     return line;
   });
 };
 
-// ---- Once a frame at most everything is drawn, and each second what has a span of time.
+// ---- Rendering. Changes are drawn at most once per frame, and durations are updated every second.
 
 let isDrawn = true;
 
 const draw = () => {
   isDrawn = true;
-  drawWrong();
+  drawProblems();
   drawBoxes();
   drawHour();
 };
@@ -321,38 +321,38 @@ const ask = async (path, signal) => {
   throw new Error(error ?? "status " + response.status, { cause: response });
 };
 
-// A member as the page keeps it. One that is unreachable is a suspect for the node.
-const dated = member => {
+// Converts a member to the page's format. The node reports an unreachable member as a suspect with an extra flag.
+const toMember = member => {
   const state = member.unreachable ? "unreachable" : member.state;
   return { ...member, state, since: now() - member.seconds_in_state * second };
 };
 
-const heed = event => {
+const applyEvent = event => {
   const time = Date.parse(event.time), { name, run } = event.member ?? {};
   ahead = time - Date.now();
   if (event.event === "snapshot") {
     node = event.node;
-    members = new Map(event.view.members.map(member => [member.name, dated(member)]));
+    members = new Map(event.view.members.map(member => [member.name, toMember(member)]));
     const { from, events } = event.history;
     past = { from: Date.parse(from), events: events.map(event => ({ ...event, time: Date.parse(event.time) })) };
   } else if (event.event === "reaped") {
     if (members.get(name)?.run === run) members.delete(name);
   } else {
-    members.set(name, dated({ ...members.get(name), unreachable: false, ...event.member, why: event.why }));
+    members.set(name, toMember({ ...members.get(name), unreachable: false, ...event.member, why: event.why }));
   }
   if (event.event in verbs) past.events.push({ time, event: event.event, name, text: event.text });
   while (past.events.length > kept || past.events[0]?.time < time - hour) {
     past.from = Math.max(past.from, past.events.shift().time);
   }
-  isNews = true;
+  hasChanged = true;
   change();
 };
 
-// Reads events until the node ends them, or is silent.
+// Reads events until the stream ends or times out.
 const follow = async () => {
   const waiting = new AbortController();
   let last = Date.now();
-  const watch = setInterval(() => Date.now() - last > silence && waiting.abort(), second);
+  const watch = setInterval(() => Date.now() - last > contactTimeout && waiting.abort(), second);
   try {
     const events = await ask("/v1/events?since=1h", waiting.signal);
     ask("/v1/info").then(answer => answer.json()).then(info => { label = info.label; }, () => {});
@@ -360,27 +360,27 @@ const follow = async () => {
     for (let text = ""; ;) {
       const { value, done } = await reader.read();
       if (done) return;
-      [last, heard, refusal] = [Date.now(), Date.now(), null];
+      [last, lastContact, refusal] = [Date.now(), Date.now(), null];
       const pieces = (text + value).split("\n\n");
       text = pieces.pop();
-      const told = pieces.flatMap(piece => piece.split("\n")).filter(line => line.startsWith("data: "));
-      told.forEach(line => heed(JSON.parse(line.slice(6))));
+      const content = pieces.flatMap(piece => piece.split("\n")).filter(line => line.startsWith("data: "));
+      content.forEach(line => applyEvent(JSON.parse(line.slice(6))));
     }
   } finally {
     clearInterval(watch);
   }
 };
 
-// Requests the findings: soon after news, otherwise every 15 s, and less often if the answers take long.
-let isNews = true, isAsked = false, answered = 0, took = 0;
+// The findings are polled every 15 s, every 5 s after a membership change, and less often if the responses are slow.
+let hasChanged = true, isPolling = false, answered = 0, took = 0;
 
 const diagnose = async () => {
   const begun = Date.now();
-  if (isAsked || isSilent() || begun < answered + Math.max(isNews ? 5 * second : 15 * second, 5 * took)) return;
-  [isAsked, isNews] = [true, false];
+  if (isPolling || hasLostContact() || begun < answered + Math.max(hasChanged ? 5 * second : 15 * second, 5 * took)) return;
+  [isPolling, hasChanged] = [true, false];
   const answer = ask("/v1/doctor", AbortSignal.timeout(minute)).then(answer => answer.json());
   findings = await answer.then(({ findings }) => findings, () => null);
-  [isAsked, answered, took] = [false, Date.now(), Date.now() - begun];
+  [isPolling, answered, took] = [false, Date.now(), Date.now() - begun];
   change();
 };
 
@@ -392,9 +392,9 @@ byId("login").addEventListener("submit", event => {
 });
 
 setInterval(() => {
-  // A hidden tab has no frames, but its title tells the verdict.
+  // A hidden tab gets no animation frames, but its title must still show the headline.
   if (!isDrawn) return draw();
-  drawWrong();
+  drawProblems();
   drawHour();
 }, second);
 setInterval(() => members.size && diagnose(), second);

@@ -1,4 +1,4 @@
-//! The refusal of a request, as routes answer it.
+//! The error response of the admin routes.
 
 use std::fmt;
 
@@ -8,22 +8,22 @@ use actix_web::http::header::WWW_AUTHENTICATE;
 use actix_web::{HttpResponse, ResponseError};
 use serde_json::json;
 
-/// A refusal, with its reason.
+/// An HTTP status and an error message.
 #[derive(Debug)]
 pub(crate) struct Refused(pub(crate) StatusCode, pub(crate) String);
 
 impl Refused {
-    /// The limit for `what` is reached.
+    /// Returns a 503 error for an exceeded concurrency limit.
     pub(crate) fn busy(what: &str) -> Self {
-        Self(StatusCode::SERVICE_UNAVAILABLE, format!("too many {what} at once"))
+        Self(StatusCode::SERVICE_UNAVAILABLE, format!("too many concurrent {what}"))
     }
 
-    /// There is no member of that name.
+    /// Returns a 404 error for an unknown member.
     pub(crate) fn unknown(name: &str) -> Self {
-        Self(StatusCode::NOT_FOUND, format!("no member is called {name:?}"))
+        Self(StatusCode::NOT_FOUND, format!("no member named {name:?}"))
     }
 
-    /// The state of the node, or of the cluster, does not allow it.
+    /// Returns a 409 error for a request that the state of the node or cluster does not allow.
     pub(crate) fn conflict(why: impl fmt::Display) -> Self {
         Self(StatusCode::CONFLICT, why.to_string())
     }

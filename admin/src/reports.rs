@@ -1,5 +1,5 @@
-//! The reports that nodes send each other for operators: by these, views, keys and clocks are
-//! compared.
+//! The status reports that nodes exchange, so that one node can compare the views, keys and clocks of all
+//! members.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -13,33 +13,33 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::doctor::finding::Finding;
-use crate::doctor::lately::TICK;
-use crate::doctor::own;
+use crate::doctor::local;
 use crate::doctor::reach::Reach;
+use crate::doctor::recent::TICK_INTERVAL;
 use crate::round_trips;
 use crate::state::AdminState;
 
-/// The longest wait for the reports of the others.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for a peer's report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How many members a node asks directly, since each takes a connection, and connections are
-/// limited. If there are more members, some of them ask the others.
-const DIRECT: usize = 50;
+/// Maximum number of peers queried directly, because each query needs a connection. In larger clusters, some
+/// peers act as relays.
+const MAX_DIRECT: usize = 50;
 
-/// How many members of a group are tried, one after the other, to ask the rest of it.
-const RELAYS: usize = 2;
+/// Maximum number of members of a group that are tried in turn as its relay.
+const MAX_RELAY_ATTEMPTS: usize = 2;
 
-/// How many differing members of a view are named.
-const NAMED: usize = 10;
+/// Maximum number of differences listed when two views are compared.
+const MAX_DIFFERENCES: usize = 10;
 
-/// Asks a node for its [`Report`], in JSON: nodes of several versions read what they know of it.
+/// Requests a node's [`Report`]. The reply is JSON, so that other versions can ignore unknown fields.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.report/1", lane = Urgent)]
 struct AskReport;
 
-/// Asks a node for the reports of other nodes, by their names. So a node can get all reports
-/// without a connection to each member.
+/// Asks a relay to collect the reports of the named nodes, so that the requester needs no connection to each
+/// of them.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.reports/1", lane = Urgent)]
@@ -47,7 +47,7 @@ struct AskReports {
     of: Vec<String>,
 }
 
-/// Asks a node for the states of all members that it knows, or of one, by their names.
+/// Requests the state of one member, or of all members, in a node's view.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "BTreeMap<String, String>")]
 #[peer_message(kind = "memberlist.states/1", lane = Urgent)]
@@ -55,7 +55,7 @@ struct AskStates {
     of: Option<String>,
 }
 
-/// Asks a node for the round-trip time to a member, in JSON.
+/// Asks a node to measure its round-trip time to a member. The reply is JSON.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "String")]
 #[peer_message(kind = "memberlist.rtt/1", lane = Urgent)]
@@ -63,19 +63,19 @@ struct AskRoundTrip {
     to: String,
 }
 
-/// The state of one node.
+/// The status of one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
-    /// The digest of its view, if that has settled.
+    /// The digest of the node's view, or `None` if the view changed recently.
     pub(crate) view: Option<u32>,
-    /// The ids of its keys, the one with which it encrypts first.
+    /// The IDs of the node's keys, starting with the key used for encryption.
     pub(crate) keys: Vec<String>,
-    /// The label that it sends.
+    /// The label that the node sends.
     pub(crate) label: String,
-    /// Its time of day in milliseconds.
+    /// The node's wall-clock time, in milliseconds since the Unix epoch.
     pub(crate) time: u64,
-    /// Whether its keys last over a restart, and its label.
+    /// Whether the node persists its keys across restarts.
     pub(crate) keeps_keys: bool,
     pub(crate) keeps_label: bool,
     pub(crate) findings: Vec<Finding>,
@@ -91,29 +91,29 @@ impl Report {
             label: admin.node.labels().0,
             time: time_of_day(),
             keeps_keys: admin.node.keyring().is_some_and(|ring| ring.is_kept()),
-            // A node that has a rejoin file writes it as soon as it has met somebody.
+            // A node with a rejoin file writes the file as soon as it has a peer.
             keeps_label: admin.node.metrics().rejoin_saves > 0,
-            findings: own::of_itself(admin),
-            reach: own::reach(admin).await,
+            findings: local::findings(admin),
+            reach: local::reach(admin).await,
         }
     }
 }
 
-/// The time of day in milliseconds.
+/// Returns the wall-clock time in milliseconds since the Unix epoch.
 fn time_of_day() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(now.as_millis()).unwrap_or_default()
 }
 
-/// The actor that answers for a node, as long as its routes exist.
+/// The actor that answers the admin queries of peers. It stops when the routes are dropped.
 struct Reporter(Weak<AdminState>);
 
 impl Actor for Reporter {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
-        ctx.run_interval(TICK, |reporter, ctx| match reporter.0.upgrade() {
-            Some(admin) if own::tick(&admin) => drop(ctx.spawn(wrap_future(own::look(admin)))),
+        ctx.run_interval(TICK_INTERVAL, |reporter, ctx| match reporter.0.upgrade() {
+            Some(admin) if local::tick(&admin) => drop(ctx.spawn(wrap_future(local::check(admin)))),
             Some(_) => {}
             None => ctx.stop(),
         });
@@ -124,7 +124,7 @@ impl Handler<Pinged> for Reporter {
     type Result = ();
     fn handle(&mut self, _: Pinged, _: &mut Context<Self>) {
         if let Some(admin) = self.0.upgrade() {
-            own::answered(&admin);
+            local::answered(&admin);
         }
     }
 }
@@ -137,7 +137,7 @@ impl Handler<AskReports> for Reporter {
             let Some(admin) = admin else { return String::new() };
             let view = admin.node.view();
             let ids = asked.of.iter().filter_map(|name| Some(view.get(name)?.id.clone()));
-            let mut reports = directly(&admin, ids.take(DIRECT).collect()).await;
+            let mut reports = ask_directly(&admin, ids.take(MAX_DIRECT).collect()).await;
             reports.insert(view.local().name().to_owned(), Ok(Report::of(&admin).await));
             serde_json::to_string(&reports).unwrap_or_default()
         })
@@ -150,7 +150,7 @@ impl Handler<AskReport> for Reporter {
         let admin = self.0.upgrade();
         Box::pin(async move {
             let report = if let Some(admin) = admin { Report::of(&admin).await } else { Report::default() };
-            // A report has only texts and numbers, so this cannot fail.
+            // A report contains only strings and numbers, so this cannot fail.
             serde_json::to_string(&report).unwrap_or_default()
         })
     }
@@ -180,10 +180,10 @@ impl Handler<AskRoundTrip> for Reporter {
     }
 }
 
-/// The round-trip time between two other members, as the first one measures it.
+/// Asks member `from` to measure its round-trip time to member `to`.
 pub(crate) async fn round_trip(admin: &AdminState, from: &str, to: &str) -> Option<Value> {
     let peer = admin.node.peer(&admin.node.view().get(from)?.id)?;
-    let answer = peer.ask(&AskRoundTrip { to: to.to_owned() }, 2 * PATIENCE).await.ok()?;
+    let answer = peer.ask(&AskRoundTrip { to: to.to_owned() }, 2 * REPORT_TIMEOUT).await.ok()?;
     serde_json::from_str(&answer).ok()
 }
 
@@ -191,7 +191,7 @@ fn states(view: &View) -> BTreeMap<String, String> {
     view.all().map(|member| (member.name().to_owned(), member.state.to_string())).collect()
 }
 
-/// Starts the actor that answers for a node.
+/// Starts the actor that answers the admin queries of peers.
 pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
     let reporter = Reporter(Arc::downgrade(admin)).start();
     admin.node.serve::<AskReport>(reporter.clone().recipient())?.detach();
@@ -202,12 +202,12 @@ pub(crate) fn serve(admin: &Arc<AdminState>) -> Result<(), Stopped> {
     Ok(())
 }
 
-/// The reason why there is no report of a node.
+/// The reason why a node's report is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NoReport {
-    /// Its program has no such routes, or another version of them.
+    /// The node has no admin routes, or an incompatible version of them.
     NotServed,
-    /// It has not answered.
+    /// The node did not respond.
     Silent,
 }
 
@@ -223,33 +223,32 @@ impl From<AskError> for NoReport {
     }
 }
 
-/// The reports of nodes by their names.
+/// Reports by node name.
 pub(crate) type Reports = BTreeMap<String, Result<Report, NoReport>>;
 
-/// The reports of all members, this node's among them.
+/// Collects the reports of all live members, including this node.
 pub(crate) async fn all(admin: &AdminState) -> Reports {
     let view = admin.node.view();
     let mut others: Vec<_> = view.alive().map(|member| member.id.clone()).collect();
     others.retain(|id| *id != view.local().id);
     let own = Report::of(admin);
     let others = async {
-        if others.len() <= DIRECT {
-            return directly(admin, others).await;
+        if others.len() <= MAX_DIRECT {
+            return ask_directly(admin, others).await;
         }
-        // There are as many groups as each has members, which takes the fewest connections for each
-        // node.
-        let groups = others.chunks(others.len().isqrt().min(DIRECT));
-        let answers = groups.map(|group| through_one(admin, group));
-        stream::iter(answers).buffer_unordered(DIRECT).flat_map(stream::iter).collect().await
+        // A group size of the square root of the member count minimizes the connections per node.
+        let groups = others.chunks(others.len().isqrt().min(MAX_DIRECT));
+        let answers = groups.map(|group| ask_through_relay(admin, group));
+        stream::iter(answers).buffer_unordered(MAX_DIRECT).flat_map(stream::iter).collect().await
     };
     let (own, mut reports): (_, Reports) = futures_util::future::join(own, others).await;
     reports.insert(view.local().name().to_owned(), Ok(own));
     reports
 }
 
-/// Asks some members, each directly.
-async fn directly(admin: &AdminState, ids: Vec<NodeId>) -> Reports {
-    let answers = admin.node.ask_all(Select::Only(ids), &AskReport, PATIENCE);
+/// Requests a report directly from each of the given members.
+async fn ask_directly(admin: &AdminState, ids: Vec<NodeId>) -> Reports {
+    let answers = admin.node.ask_all(Select::Only(ids), &AskReport, REPORT_TIMEOUT);
     let read = |text: String| serde_json::from_str(&text).map_err(|_| NoReport::NotServed);
     answers
         .map(|(id, answer)| (id.name().to_owned(), answer.map_err(NoReport::from).and_then(read)))
@@ -257,23 +256,23 @@ async fn directly(admin: &AdminState, ids: Vec<NodeId>) -> Reports {
         .await
 }
 
-/// Has one member of a group ask the others. Nodes of earlier versions cannot do that, so their
-/// group is asked directly.
-async fn through_one(admin: &AdminState, group: &[NodeId]) -> Reports {
+/// Collects the reports of a group through one of its members. Falls back to direct requests if no relay
+/// responds, for example because the relays run an older version.
+async fn ask_through_relay(admin: &AdminState, group: &[NodeId]) -> Reports {
     let names = || group.iter().map(|id| id.name().to_owned());
     let (asked, view) = (AskReports { of: names().collect() }, admin.node.view());
-    for id in group.iter().filter(|id| !view.is_unreachable(id.name())).take(RELAYS) {
+    for id in group.iter().filter(|id| !view.is_unreachable(id.name())).take(MAX_RELAY_ATTEMPTS) {
         let Some(peer) = admin.node.peer(id) else { continue };
-        let Ok(answer) = peer.ask(&asked, 2 * PATIENCE).await else { continue };
+        let Ok(answer) = peer.ask(&asked, 2 * REPORT_TIMEOUT).await else { continue };
         let Ok(mut known) = serde_json::from_str::<Reports>(&answer) else { continue };
         return names()
             .map(|name| (name.clone(), known.remove(&name).unwrap_or(Err(NoReport::Silent))))
             .collect();
     }
-    directly(admin, group.to_vec()).await
+    ask_directly(admin, group.to_vec()).await
 }
 
-/// The states in which the nodes see a member, each with the names of these nodes.
+/// Returns the states that the nodes report for a member, each with the names of the reporting nodes.
 pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String, Vec<String>> {
     let view = admin.node.view();
     let mut seen: BTreeMap<String, Vec<String>> = BTreeMap::new();
@@ -283,7 +282,7 @@ pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String
     };
     note(&states(&view), view.local().name());
     let mut answers =
-        admin.node.ask_all(Select::Others, &AskStates { of: Some(member.to_owned()) }, PATIENCE);
+        admin.node.ask_all(Select::Others, &AskStates { of: Some(member.to_owned()) }, REPORT_TIMEOUT);
     while let Some((id, answer)) = answers.next().await {
         if let Ok(states) = answer {
             note(&states, id.name());
@@ -293,27 +292,32 @@ pub(crate) async fn seen_as(admin: &AdminState, member: &str) -> BTreeMap<String
     seen
 }
 
-/// How a member's view differs from this node's.
+/// Describes how a member's view differs from this node's view.
 pub(crate) async fn difference(admin: &AdminState, member: &str) -> Option<String> {
     let view = admin.node.view();
     let peer = admin.node.peer(&view.get(member)?.id)?;
-    let theirs = peer.ask(&AskStates { of: None }, PATIENCE).await.ok()?;
-    told(&states(&view), &theirs)
+    let theirs = peer.ask(&AskStates { of: None }, REPORT_TIMEOUT).await.ok()?;
+    describe_differences(&states(&view), &theirs)
 }
 
-fn told(ours: &BTreeMap<String, String>, theirs: &BTreeMap<String, String>) -> Option<String> {
+fn describe_differences(
+    ours: &BTreeMap<String, String>,
+    theirs: &BTreeMap<String, String>,
+) -> Option<String> {
     let names: std::collections::BTreeSet<_> = ours.keys().chain(theirs.keys()).collect();
     let mut different: Vec<_> = names
         .into_iter()
         .filter_map(|name| match (ours.get(name), theirs.get(name)) {
             (Some(ours), Some(theirs)) if ours == theirs => None,
-            (Some(ours), Some(theirs)) => Some(format!("{name} is {theirs} there, and {ours} here")),
-            (Some(_), None) => Some(format!("{name} is not known there")),
-            _ => Some(format!("{name} is not known here")),
+            (Some(ours), Some(theirs)) => {
+                Some(format!("sees {name} as {theirs}, but this node sees it as {ours}"))
+            }
+            (Some(_), None) => Some(format!("does not know {name}")),
+            _ => Some(format!("knows {name}, but this node does not")),
         })
         .collect();
-    let more = different.len().saturating_sub(NAMED);
-    different.truncate(NAMED);
+    let more = different.len().saturating_sub(MAX_DIFFERENCES);
+    different.truncate(MAX_DIFFERENCES);
     if more > 0 {
         different.push(format!("and {more} more"));
     }
@@ -325,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_of_another_version_is_read_as_far_as_it_is_known() {
+    fn report_ignores_unknown_fields_and_defaults_missing_fields() {
         let newer = r#"{"view":7,"keys":["9024ac50"],"label":"","mood":{"is":"good"}}"#;
         let expected = Report { view: Some(7), keys: vec!["9024ac50".into()], ..Report::default() };
         assert_eq!(serde_json::from_str::<Report>(newer).unwrap(), expected);
@@ -338,11 +342,12 @@ mod tests {
             members.iter().map(|(name, state)| ((*name).into(), (*state).into())).collect()
         };
         let ours = view(&[("a", "alive"), ("b", "alive"), ("c", "dead")]);
-        assert_eq!(told(&ours, &ours), None);
+        assert_eq!(describe_differences(&ours, &ours), None);
         let theirs = view(&[("a", "alive"), ("c", "alive"), ("d", "alive")]);
-        let expected = "b is not known there; c is alive there, and dead here; d is not known here";
-        assert_eq!(told(&ours, &theirs).as_deref(), Some(expected));
+        let expected = "does not know b; sees c as alive, but this node sees it as dead; knows d, but this node \
+            does not";
+        assert_eq!(describe_differences(&ours, &theirs).as_deref(), Some(expected));
         let many: BTreeMap<_, _> = (0..100).map(|n| (format!("n{n}"), "alive".to_owned())).collect();
-        assert!(told(&many, &ours).unwrap().ends_with("and 93 more"));
+        assert!(describe_differences(&many, &ours).unwrap().ends_with("and 93 more"));
     }
 }

@@ -1,14 +1,14 @@
-//! The round-trip time to a member, measured on demand.
+//! On-demand measurement of the round-trip time to a member.
 
 use std::time::Duration;
 
 use actix_memberlist::Cluster;
 use serde_json::{Value, json};
 
-/// How many pings one measurement takes.
+/// Number of pings per measurement.
 const PINGS: usize = 5;
 
-/// Pings a member a few times. `None` if there is none of that name.
+/// Pings a member several times and reports the median. Returns `None` if the member is unknown.
 pub(crate) async fn measure(node: &Cluster, name: &str) -> Option<Value> {
     let view = node.view();
     let member = view.get(name)?;

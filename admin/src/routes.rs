@@ -1,5 +1,5 @@
-//! The routes. Each answers in JSON, with the time and the node's name, and says in `error` why it
-//! refuses something.
+//! The admin routes. JSON responses include the time and the node's name. Error responses have an `error`
+//! field.
 
 use std::time::SystemTime;
 
@@ -12,17 +12,17 @@ use serde_json::{Value, json};
 use crate::refused::Refused;
 use crate::state::AdminState;
 
+mod control;
 mod events;
 mod health;
 mod keys;
 mod members;
 mod raft;
-mod steering;
 
-/// The largest body of a request.
+/// Maximum size of a request body, in bytes.
 pub(crate) const MAX_BODY: usize = 64 << 10;
 
-/// The routes without access control, which reveal nothing of the cluster.
+/// Registers the unauthenticated routes, which reveal nothing about the cluster.
 pub(crate) fn open(routes: &mut ServiceConfig) {
     routes
         .service(path("", "GET, HEAD", to(health::page)))
@@ -31,7 +31,7 @@ pub(crate) fn open(routes: &mut ServiceConfig) {
         .service(path("/readyz", "GET, HEAD", to(health::readyz)));
 }
 
-/// The routes that Kubernetes and Prometheus ask.
+/// Returns the routes for Kubernetes probes and Prometheus.
 pub(crate) fn monitoring() -> [Resource; 3] {
     [
         path("/livez", "GET, HEAD", to(health::livez)),
@@ -40,7 +40,7 @@ pub(crate) fn monitoring() -> [Resource; 3] {
     ]
 }
 
-/// The routes with access control.
+/// Registers the routes that require authorization.
 pub(crate) fn guarded(routes: &mut ServiceConfig) {
     let json = JsonConfig::default().limit(MAX_BODY);
     let json = json.error_handler(|error, _| Refused(StatusCode::BAD_REQUEST, error.to_string()).into());
@@ -55,11 +55,11 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/events", "GET", to(events::events)))
         .service(path("/v1/logs", "GET", to(events::logs)))
         .service(path("/v1/doctor", "GET", to(health::doctor)))
-        .service(path("/v1/join", "POST", to(steering::join)))
-        .service(path("/v1/leave", "POST", to(steering::leave)))
-        .service(path("/v1/force-leave", "POST", to(steering::force_leave)))
-        .service(path("/v1/drain", "POST", to(steering::drain)))
-        .service(path("/v1/tags", "POST", to(steering::tags)))
+        .service(path("/v1/join", "POST", to(control::join)))
+        .service(path("/v1/leave", "POST", to(control::leave)))
+        .service(path("/v1/force-leave", "POST", to(control::force_leave)))
+        .service(path("/v1/drain", "POST", to(control::drain)))
+        .service(path("/v1/tags", "POST", to(control::tags)))
         .service(path("/v1/raft", "GET", to(raft::status)))
         .service(path("/v1/raft/voters", "POST", to(raft::change)))
         .service(path("/v1/keys", "GET", to(keys::list)))
@@ -70,7 +70,7 @@ pub(crate) fn guarded(routes: &mut ServiceConfig) {
         .service(path("/v1/label", "POST", to(keys::label)));
 }
 
-/// The resource at a path, for these methods.
+/// Returns a resource that serves `route` for the given comma-separated methods.
 fn path(path: &str, methods: &'static str, route: Route) -> Resource {
     let is_for = move |method: &Method| methods.split(", ").any(|one| method == one);
     let route = route.guard(guard::fn_guard(move |request| is_for(&request.head().method)));
@@ -78,26 +78,25 @@ fn path(path: &str, methods: &'static str, route: Route) -> Resource {
     web::resource(path).route(route).default_service(others)
 }
 
-/// The answer to a method that a path does not take. `OPTIONS` asks which ones it takes.
+/// Responds to an unsupported method, or to `OPTIONS`, with the list of allowed methods.
 fn other_method(method: &Method, methods: &str) -> HttpResponse {
     let allow = (ALLOW, format!("{methods}, OPTIONS"));
     if method == Method::OPTIONS {
         return HttpResponse::NoContent().insert_header(allow).finish();
     }
-    let why = format!("this path takes {methods}, and not {method}");
+    let why = format!("method {method} is not allowed (allowed: {methods})");
     HttpResponse::MethodNotAllowed().insert_header(allow).json(json!({ "error": why }))
 }
 
-/// The result of a route.
 type Answer = Result<HttpResponse, Refused>;
 
 /// Adds the time and the node's name to an object.
-fn signed(admin: &AdminState, mut object: Value) -> Value {
+fn with_time_and_node(admin: &AdminState, mut object: Value) -> Value {
     object["time"] = humantime::format_rfc3339_millis(SystemTime::now()).to_string().into();
     object["node"] = admin.node.view().local().name().into();
     object
 }
 
 fn answer(admin: &Data<AdminState>, object: Value) -> Answer {
-    Ok(HttpResponse::Ok().json(signed(admin, object)))
+    Ok(HttpResponse::Ok().json(with_time_and_node(admin, object)))
 }

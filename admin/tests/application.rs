@@ -1,4 +1,4 @@
-//! The commands of the program `memberlist` for a node inside an application.
+//! Tests of CLI commands against a node embedded in an application.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -15,12 +15,12 @@ use memberlist_tests::loopback::PATIENCE;
 
 const TOKEN: &str = "0123456789abcdef0123";
 
-/// Serves the routes of a node, on a thread that ends with the test.
+/// Serves the routes of a new node on a background thread.
 fn serve() -> SocketAddr {
     serve_beside(async |_| ())
 }
 
-/// [`serve`], with something else that is started first and kept.
+/// Like [`serve`], but first runs `start` and keeps its result alive.
 fn serve_beside<T>(start: impl AsyncFnOnce(&Cluster) -> T + Send + 'static) -> SocketAddr {
     let (sender, addr) = mpsc::channel();
     std::thread::spawn(move || {
@@ -37,7 +37,7 @@ fn serve_beside<T>(start: impl AsyncFnOnce(&Cluster) -> T + Send + 'static) -> S
     addr.recv().unwrap()
 }
 
-/// Runs a command for the node that is served there, and returns its exit status and all that it prints.
+/// Runs a CLI command against `addr`, and returns the exit status and the combined output.
 fn command(addr: SocketAddr, token: &str, args: &[&str]) -> (i32, String) {
     let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
     for name in ["MEMBERLIST_NODE", "MEMBERLIST_SOCKET", "MEMBERLIST_TOKEN_FILE"] {
@@ -45,20 +45,20 @@ fn command(addr: SocketAddr, token: &str, args: &[&str]) -> (i32, String) {
     }
     let url = format!("http://{addr}/cluster");
     let output = program.env("MEMBERLIST_TOKEN", token).args(["--url", &url]).args(args).output().unwrap();
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code().unwrap(), String::from_utf8(said).unwrap())
+    let printed = [output.stdout, output.stderr].concat();
+    (output.status.code().unwrap(), String::from_utf8(printed).unwrap())
 }
 
 #[test]
 fn raft_shows_the_voters_and_replaces_one() {
     let directory = Directory::new();
-    let folder = directory.path().to_owned();
+    let dir = directory.path().to_owned();
     let addr = serve_beside(async move |inside| {
         let mut kept = Vec::new();
         for name in ["old", "new"] {
             let node = Cluster::builder(name).bind_addr("127.0.0.1:0").start().await.unwrap();
             node.join(&[&inside.view().local().addr.to_string()]).await.unwrap();
-            let voter = RaftRegister::new(&node, ["old"]).voter(folder.join(name)).start().await.unwrap();
+            let voter = RaftRegister::new(&node, ["old"]).voter(dir.join(name)).start().await.unwrap();
             kept.push((node, voter));
         }
         for node in kept.iter().map(|(node, _)| node).chain([inside]) {
@@ -68,16 +68,17 @@ fn raft_shows_the_voters_and_replaces_one() {
         kept
     });
     let ask = |line: &str| command(addr, TOKEN, &line.split(' ').collect::<Vec<_>>());
-    let (code, said) = ask("raft");
-    let without_ids = said.split_whitespace().filter(|word| word.len() != 16).collect::<Vec<_>>().join(" ");
+    let (code, printed) = ask("raft");
+    let without_ids =
+        printed.split_whitespace().filter(|word| word.len() != 16).collect::<Vec<_>>().join(" ");
     let voters = "new spare 0 - - - old leader 1 0..1@1 1 0";
     assert_eq!(
         (code, without_ids),
-        (0, format!("NAME ID ROLE TERM LOG APPLIED LAG {voters} old leads in term 1"))
+        (0, format!("NAME ID ROLE TERM LOG APPLIED LAG {voters} old is the leader in term 1"))
     );
     assert_eq!(ask("raft replace typo new"), (1, "refused: typo is no voter\n".into()));
-    assert_eq!(ask("raft --group a&b"), (1, "no member answers as a voter of the group \"a&b\"\n".into()));
-    assert_eq!(ask("raft replace old new"), (0, "new is a voter, old is no voter any more\n".into()));
+    assert_eq!(ask("raft --group a&b"), (1, "no voter of group \"a&b\" responded\n".into()));
+    assert_eq!(ask("raft replace old new"), (0, "new is a voter, old is no longer a voter\n".into()));
     assert_eq!(ask("raft add old"), (0, "old is a voter\n".into()));
 }
 
@@ -85,13 +86,16 @@ fn raft_shows_the_voters_and_replaces_one() {
 fn commands_reach_a_node_inside_an_application_with_its_token() {
     let addr = serve();
     let ask = |token: &str, args: &[&str]| command(addr, token, args);
-    let (code, said) = ask(TOKEN, &["members"]);
-    assert!(code == 0 && said.contains("inside"), "{said}");
+    let (code, printed) = ask(TOKEN, &["members"]);
+    assert!(code == 0 && printed.contains("inside"), "{printed}");
     assert_eq!(ask(TOKEN, &["tags", "set", "role=web"]).1, "role=web\n");
     assert!(ask(TOKEN, &["metrics"]).1.contains("memberlist_node_instances"));
     assert_eq!(ask(TOKEN, &["doctor"]), (0, "nothing is wrong\n".into()));
     assert_eq!(ask("0123456789abcdef0124", &["members"]), (1, "wrong token\n".into()));
-    assert_eq!(ask(TOKEN, &["monitor"]), (1, "this program does not keep its log for others\n".into()));
+    assert_eq!(
+        ask(TOKEN, &["monitor"]),
+        (1, "the application does not expose its log; see Admin::with_logs\n".into())
+    );
     assert_eq!(ask(TOKEN, &["leave"]).0, 0);
 }
 
@@ -151,7 +155,7 @@ fn head_has_the_status_and_headers_of_get_and_no_body() {
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        // The two answers may be a second apart, and some metrics grow in that time.
+        // The two responses may be a second apart, and some metrics change in that time.
         let varies = |line: &&str| {
             line.starts_with("date:") || path == "/metrics" && line.starts_with("content-length:")
         };

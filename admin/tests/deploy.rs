@@ -1,5 +1,5 @@
-//! The files that ship with the program: the tool for which a file is made reads it, if it is
-//! installed, and the commands, options and metrics in the files exist.
+//! Tests of the deployment files. Each file is validated by its target tool, if that tool is installed. The
+//! commands, options and metrics that the files mention must exist.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -16,23 +16,23 @@ fn read(name: &str) -> String {
     std::fs::read_to_string(deploy(name)).unwrap()
 }
 
-fn said(args: &[&str]) -> String {
+fn cli_output(args: &[&str]) -> String {
     let output = Command::new(PROGRAM).args(args).output().unwrap();
     assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Whether a tool is installed.
+/// Returns whether a tool is installed.
 fn has(tool: &str) -> bool {
     let there =
         Command::new(tool).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok();
     if !there {
-        eprintln!("there is no {tool}: its files are not tested");
+        eprintln!("{tool} is not installed; skipping its checks");
     }
     there
 }
 
-/// Runs a tool, and returns its output.
+/// Runs a tool and returns its output.
 fn run(tool: &str, args: &[&str]) -> String {
     let output = Command::new(tool).args(args).output().unwrap();
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -40,22 +40,22 @@ fn run(tool: &str, args: &[&str]) -> String {
     format!("{out}{err}")
 }
 
-/// A file for one test, with this text.
+/// Writes a temporary file and returns its path.
 fn scratch(name: &str, text: &str) -> PathBuf {
-    let folder = std::env::temp_dir().join(format!("memberlist-deploy-{}", std::process::id()));
-    std::fs::create_dir_all(&folder).unwrap();
-    std::fs::write(folder.join(name), text).unwrap();
-    folder.join(name)
+    let dir = std::env::temp_dir().join(format!("memberlist-deploy-{}", std::process::id()));
+    std::fs::create_dir_all(&dir).unwrap();
+    std::fs::write(dir.join(name), text).unwrap();
+    dir.join(name)
 }
 
-/// The strings of a list in brackets, as JSON and YAML have it.
+/// Parses the bracketed list of strings that follows `key`.
 fn list(text: &str, key: &str) -> Vec<String> {
     let line = text.lines().find_map(|line| line.trim().strip_prefix(key)).unwrap();
     serde_json::from_str(line.trim()).unwrap()
 }
 
 #[test]
-fn program_takes_each_command_line_of_the_deployment_files() {
+fn cli_accepts_the_command_lines_in_the_deployment_files() {
     let unit = read("memberlist.service");
     let unit: Vec<String> = unit
         .lines()
@@ -69,13 +69,13 @@ fn program_takes_each_command_line_of_the_deployment_files() {
     let behind_image = |args: Vec<String>| image[2..].iter().cloned().chain(args).collect::<Vec<_>>();
     let pods = behind_image(list(&read("kubernetes.yaml"), "args:"));
     for args in [unit, pods, behind_image(list(&read("compose.yaml"), "command:"))] {
-        // The help is only printed if all arguments before it are valid.
+        // The help is printed only if all preceding arguments are valid.
         let args: Vec<_> =
             ["agent"].into_iter().chain(args.iter().map(String::as_str)).chain(["--help"]).collect();
-        assert!(said(&args).contains("Usage: memberlist agent"), "{args:?}");
+        assert!(cli_output(&args).contains("Usage: memberlist agent"), "{args:?}");
     }
     // Unknown variables would be ignored silently.
-    let known = said(&["agent", "--help"]) + "env: MEMBERLIST_KEY, env: MEMBERLIST_TOKEN";
+    let known = cli_output(&["agent", "--help"]) + "env: MEMBERLIST_KEY, env: MEMBERLIST_TOKEN";
     let files = ["memberlist.service", "kubernetes.yaml", "compose.yaml"].map(read).concat();
     let named = files
         .split(|c: char| !c.is_ascii_uppercase() && c != '_')
@@ -86,7 +86,7 @@ fn program_takes_each_command_line_of_the_deployment_files() {
         count += 1;
     }
     assert!(count >= 5, "{count}");
-    // On hosts with IPv6 only, nobody can reach this address.
+    // This address is unreachable on IPv6-only hosts.
     for file in ["Containerfile", "kubernetes.yaml", "compose.yaml"] {
         assert!(!read(file).contains("0.0.0.0"), "{file}");
     }
@@ -94,12 +94,12 @@ fn program_takes_each_command_line_of_the_deployment_files() {
 
 #[test]
 fn options_in_the_manual_exist() {
-    let known = said(&["completions", "bash"]);
+    let known = cli_output(&["completions", "bash"]);
     let known: Vec<_> = known.split(|c: char| !c.is_ascii_alphanumeric() && c != '-').collect();
     let mut count = 0;
     for page in ["README.md", "../docs/operations.md", "../docs/troubleshooting.md"] {
         let text = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
-        // Lines with commands of other programs are left out.
+        // Skip lines that show commands of other programs.
         let others = ["cargo ", "kubectl ", "`agent`"];
         let lines = text.lines().filter(|line| !others.iter().any(|other| line.contains(other)));
         let words = lines.flat_map(|line| line.split(|c: char| !c.is_ascii_alphanumeric() && c != '-'));
@@ -114,10 +114,10 @@ fn options_in_the_manual_exist() {
 }
 
 #[test]
-fn template_of_the_settings_is_read_without_complaint() {
-    let file = scratch("memberlist.toml", &said(&["init"]));
-    assert!(said(&["check", file.to_str().unwrap()]).contains("is fine"));
-    // Each line that is commented out has to be valid, too.
+fn settings_template_is_valid() {
+    let file = scratch("memberlist.toml", &cli_output(&["init"]));
+    assert!(cli_output(&["check", file.to_str().unwrap()]).contains("is valid"));
+    // The commented-out settings must be valid too.
     let template = read("memberlist.toml");
     let all = template.lines().map(|line| {
         let setting = line
@@ -133,23 +133,23 @@ fn template_of_the_settings_is_read_without_complaint() {
     scratch("node.key", &made.signing_key.serialize_pem());
     let all = all.replace("/etc/memberlist", certificate.parent().unwrap().to_str().unwrap());
     let file = scratch("all.toml", &all);
-    assert!(said(&["check", file.to_str().unwrap()]).contains("is fine"), "{all}");
+    assert!(cli_output(&["check", file.to_str().unwrap()]).contains("is valid"), "{all}");
 }
 
 #[test]
-fn prometheus_takes_the_rules_and_they_fire_when_they_should() {
+fn alert_rules_are_valid_and_fire_as_expected() {
     if !has("promtool") {
         return;
     }
-    let rules = scratch("rules.yaml", &said(&["rules"]));
+    let rules = scratch("rules.yaml", &cli_output(&["rules"]));
     run("promtool", &["check", "rules", rules.to_str().unwrap()]);
     let test = scratch("rules_test.yaml", include_str!("rules_test.yaml"));
     run("promtool", &["test", "rules", test.to_str().unwrap()]);
 }
 
 #[test]
-fn dashboard_panels_ask_for_metrics_that_exist() {
-    let dashboard: Value = serde_json::from_str(&said(&["dashboard"])).unwrap();
+fn dashboard_queries_existing_metrics() {
+    let dashboard: Value = serde_json::from_str(&cli_output(&["dashboard"])).unwrap();
     let targets =
         dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap());
     let asked: Vec<_> = targets.map(|target| target["expr"].as_str().unwrap().replace("$job", "x")).collect();
@@ -168,8 +168,8 @@ fn dashboard_panels_ask_for_metrics_that_exist() {
         let rules: String = asked.iter().enumerate().map(rule).collect();
         let file = scratch("dashboard.yaml", &format!("groups:\n  - name: x\n    rules:\n{rules}"));
         run("promtool", &["check", "rules", file.to_str().unwrap()]);
-        // Counters may have either name, and a counter that appears with its first event was 0
-        // before.
+        // A counter may be exported with or without `_total`. A counter that first appears with an event must
+        // be treated as previously 0.
         let suspicions =
             asked.iter().find(|expression| expression.contains("memberlist_accusations")).unwrap();
         let test = include_str!("dashboard_test.yaml")
@@ -181,7 +181,7 @@ fn dashboard_panels_ask_for_metrics_that_exist() {
 
 #[test]
 fn kubernetes_knows_each_field_of_the_manifest() {
-    /// The first key of one object that is missing in another one.
+    /// Returns the path of the first key in `given` that is missing from `read`.
     fn lost(given: &Value, read: &Value, at: &str) -> Option<String> {
         match given {
             Value::Object(fields) => fields.iter().find_map(|(name, value)| {
@@ -205,12 +205,12 @@ fn kubernetes_knows_each_field_of_the_manifest() {
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     };
-    // kubectl changes labels in any object, but images only in objects whose fields it has parsed.
+    // `kubectl label` keeps unknown fields, but `kubectl set image` parses the object and drops them.
     let mut given = object(&["label", "x=y"]);
     let read = object(&["set", "image", "memberlist=other"]);
     given["metadata"].as_object_mut().unwrap().remove("labels");
     assert_eq!(lost(&given, &read, ""), None);
-    // The Pod Security Standard `restricted` demands these.
+    // The Pod Security Standard `restricted` requires these settings.
     let pod = &read["spec"]["template"]["spec"];
     for (at, wanted) in [
         ("/securityContext/runAsNonRoot", true.into()),
@@ -225,21 +225,24 @@ fn kubernetes_knows_each_field_of_the_manifest() {
 }
 
 #[test]
-fn systemd_takes_the_unit() {
+fn systemd_accepts_the_unit() {
     let unit = read("memberlist.service");
-    assert!(!unit.contains('%'), "systemd 247 does not know each specifier, and goes on without the setting");
-    // A simple valid unit shows whether the tool can work here at all.
+    assert!(
+        !unit.contains('%'),
+        "systemd 247 silently ignores settings with specifiers that it does not know"
+    );
+    // Verify a trivial unit first, to find out whether the tool works in this environment.
     let simple = scratch("simple.service", "[Service]\nExecStart=/bin/true\n");
     let verify = ["verify", "--man=no", simple.to_str().unwrap()];
     if has("systemd-analyze") && !Command::new("systemd-analyze").args(verify).status().unwrap().success() {
-        eprintln!("systemd-analyze cannot verify anything here: the unit is not tested");
+        eprintln!("systemd-analyze does not work in this environment; skipping the unit");
     } else if has("systemd-analyze") {
-        // The unit as it is, and with all its optional lines.
+        // Verify the unit as shipped, and with all optional lines enabled.
         for unit in [unit.clone(), unit.replace("#Load", "Load")] {
             let file = scratch("memberlist.service", &unit.replace("/usr/local/bin/memberlist", PROGRAM));
-            let said = run("systemd-analyze", &["verify", "--man=no", file.to_str().unwrap()]);
-            // The tool only warns of settings that it does not know.
-            assert!(!said.contains("memberlist.service"), "{said}");
+            let output = run("systemd-analyze", &["verify", "--man=no", file.to_str().unwrap()]);
+            // Unknown settings only produce warnings.
+            assert!(!output.contains("memberlist.service"), "{output}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The routes, the live page, the CLI and the files that ship with it.
+//! Integration tests of the routes, the live page, the CLI and the deployment files.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

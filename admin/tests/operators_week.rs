@@ -1,4 +1,4 @@
-//! The tasks of an operator's week with five agents on loopback, each done by a command.
+//! End-to-end tests of typical operator tasks, using the CLI and agents on loopback.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -9,28 +9,28 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-/// The time limit for each expected change.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for each expected change.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A folder for the sockets and files of one test.
-struct Folder(PathBuf);
+/// A temporary directory for the sockets and files of one test.
+struct TestDir(PathBuf);
 
-impl Folder {
+impl TestDir {
     fn new(name: &str) -> Self {
         let path = std::env::temp_dir().join(format!("memberlist-{name}-{}", std::process::id()));
         std::fs::create_dir_all(&path).unwrap();
-        let folder = Self(path);
-        folder.make_key();
-        folder
+        let dir = Self(path);
+        dir.make_key();
+        dir
     }
 
-    /// Makes a new key for the agents.
+    /// Generates a new key for the agents.
     fn make_key(&self) {
         let _ = std::fs::remove_file(self.file("key"));
         assert!(self.ask(&["keygen", &self.file("key")]).status.success());
     }
 
-    /// The log of an agent.
+    /// Returns the log of an agent.
     fn log(&self, name: &str) -> String {
         std::fs::read_to_string(self.file(&format!("{name}.log"))).unwrap()
     }
@@ -39,7 +39,7 @@ impl Folder {
         self.0.join(name).to_str().unwrap().to_owned()
     }
 
-    /// The program, without the variables of this test's environment.
+    /// Returns a CLI command that inherits no `MEMBERLIST_*` variables.
     fn program(&self) -> Command {
         let mut program = Command::new(env!("CARGO_BIN_EXE_memberlist"));
         for (name, _) in
@@ -55,14 +55,14 @@ impl Folder {
         self.program().args(args).output().unwrap()
     }
 
-    /// The JSON output of a command that succeeds.
+    /// Runs a command that must succeed, and returns its JSON output.
     fn json(&self, node: &str, args: &[&str]) -> Value {
         let output = self.ask(&[&["--json", "--node", node], args].concat());
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         serde_json::from_slice(&output.stdout).unwrap()
     }
 
-    /// Makes a self-signed certificate.
+    /// Generates a self-signed certificate.
     fn certificate(&self, name: &str) -> String {
         let made = rcgen::generate_simple_self_signed(["shop.internal".to_owned()]).unwrap();
         std::fs::write(self.file(&format!("{name}.pem")), made.cert.pem()).unwrap();
@@ -70,7 +70,7 @@ impl Folder {
         made.cert.pem()
     }
 
-    /// Writes the settings of an agent with that certificate.
+    /// Writes a settings file that uses the given certificate.
     fn settings(&self, name: &str, first: &str, certificate: &str, last: &str) -> String {
         let text = format!(
             "{first}\n[tls]\nname = \"shop.internal\"\ncertificates = {:?}\nkey = {:?}\nauthorities = {:?}\n{last}\n",
@@ -83,23 +83,23 @@ impl Folder {
         path
     }
 
-    /// Waits until the members that a node sees are as wanted.
+    /// Waits until the node's member list satisfies `wanted`.
     fn until(&self, node: &str, wanted: impl Fn(&Value) -> bool) {
         wait_until(|| Some(self.json(node, &["members"])).filter(|answer| !wanted(answer)));
     }
 }
 
-impl Drop for Folder {
+impl Drop for TestDir {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// Waits until `missing` returns nothing any more.
+/// Waits until `missing` returns `None`.
 fn wait_until<T: Debug>(missing: impl Fn() -> Option<T>) {
     let begin = Instant::now();
     while let Some(missing) = missing() {
-        assert!(begin.elapsed() < PATIENCE, "{missing:?}");
+        assert!(begin.elapsed() < TIMEOUT, "{missing:?}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
@@ -108,7 +108,7 @@ fn count(answer: &Value, state: &str) -> usize {
     answer["members"].as_array().unwrap().iter().filter(|member| member["state"] == state).count()
 }
 
-/// The first line that a program prints, as JSON. The other lines are not read.
+/// Parses the first line of a process's output as JSON.
 fn first_line(process: &mut Child) -> Value {
     let mut line = String::new();
     BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -122,18 +122,13 @@ struct Agent {
 }
 
 impl Agent {
-    /// Starts an agent that finds the others by its rejoin file, or by a member.
-    fn start(folder: &Folder, name: &str, bind: &str, more: &[&str]) -> Self {
-        let mut program = folder.program();
+    /// Starts an agent with a key, a keyring file and a rejoin file.
+    fn start(dir: &TestDir, name: &str, bind: &str, more: &[&str]) -> Self {
+        let mut program = dir.program();
         program.args(["--json", "agent", "--name", name, "--bind", bind, "--preset", "local"]);
-        program.args([
-            "--key-file",
-            &folder.file("key"),
-            "--keyring-file",
-            &folder.file(&format!("{name}.keys")),
-        ]);
-        program.args(["--rejoin-file", &folder.file(&format!("{name}.members"))]).args(more);
-        let log = File::create(folder.file(&format!("{name}.log"))).unwrap();
+        program.args(["--key-file", &dir.file("key"), "--keyring-file", &dir.file(&format!("{name}.keys"))]);
+        program.args(["--rejoin-file", &dir.file(&format!("{name}.members"))]).args(more);
+        let log = File::create(dir.file(&format!("{name}.log"))).unwrap();
         let mut process = program.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
         let started = first_line(&mut process);
         Self { process, addr: started["addr"].as_str().unwrap().to_owned() }
@@ -145,22 +140,22 @@ impl Agent {
         );
     }
 
-    /// Sends a signal that ends the agent. Returns whether it ended well.
-    fn end(&mut self, signal: &str) -> bool {
+    /// Sends a signal that stops the agent. Returns whether the agent exited successfully.
+    fn stop(&mut self, signal: &str) -> bool {
         self.signal(signal);
-        self.ended()
+        self.wait_for_exit()
     }
 
-    /// Has the agent read its settings again, and waits until it has.
-    fn reload(&self, folder: &Folder, name: &str) {
-        let reloads = || folder.log(name).matches("the settings are reloaded").count();
+    /// Sends SIGHUP and waits until the agent has reloaded its settings.
+    fn reload(&self, dir: &TestDir, name: &str) {
+        let reloads = || dir.log(name).matches("settings reloaded").count();
         let before = reloads();
         self.signal("-HUP");
-        wait_until(|| (reloads() == before).then(|| folder.log(name)));
+        wait_until(|| (reloads() == before).then(|| dir.log(name)));
     }
 
-    /// Waits for its end. Returns whether it ended well.
-    fn ended(&mut self) -> bool {
+    /// Waits for the agent to exit. Returns whether it exited successfully.
+    fn wait_for_exit(&mut self) -> bool {
         self.process.wait().unwrap().success()
     }
 }
@@ -174,35 +169,35 @@ impl Drop for Agent {
 
 #[test]
 fn commands_do_each_task_of_an_operators_week() {
-    let folder = Folder::new("week");
-    let nobody = folder.ask(&["members"]);
-    assert_eq!(nobody.status.code(), Some(3), "no node runs yet");
+    let dir = TestDir::new("week");
+    let nobody = dir.ask(&["members"]);
+    assert_eq!(nobody.status.code(), Some(3), "no node is running yet");
 
-    let start = |name: &str, join: &str| Agent::start(&folder, name, "127.0.0.1:0", &["--join", join]);
+    let start = |name: &str, join: &str| Agent::start(&dir, name, "127.0.0.1:0", &["--join", join]);
 
-    // Monday: a cluster.
-    let mut n1 = Agent::start(&folder, "n1", "127.0.0.1:0", &[]);
+    // Monday: form a cluster.
+    let mut n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     let join = n1.addr.clone();
     let [mut n2, mut n3, mut n4, mut n5] = ["n2", "n3", "n4", "n5"].map(|name| start(name, &join));
-    folder.until("n3", |answer| count(answer, "alive") == 5);
-    let unclear = folder.ask(&["members"]);
-    let said = String::from_utf8_lossy(&unclear.stderr).into_owned();
-    assert!(unclear.status.code() == Some(2) && said.contains("--node (n1, n2, n3, n4, n5)"), "{said}");
-    assert_eq!(folder.json("n1", &["tags", "set", "role=web"])["tags"]["role"], "web");
-    folder.until("n5", |answer| answer["members"][0]["tags"]["role"] == "web");
+    dir.until("n3", |answer| count(answer, "alive") == 5);
+    let unclear = dir.ask(&["members"]);
+    let printed = String::from_utf8_lossy(&unclear.stderr).into_owned();
+    assert!(unclear.status.code() == Some(2) && printed.contains("--node (n1, n2, n3, n4, n5)"), "{printed}");
+    assert_eq!(dir.json("n1", &["tags", "set", "role=web"])["tags"]["role"], "web");
+    dir.until("n5", |answer| answer["members"][0]["tags"]["role"] == "web");
 
-    // Tuesday: one is restarted, one is stopped for a while, one is killed, and somebody asks why.
-    assert!(n2.end("-TERM"));
-    folder.until("n1", |answer| count(answer, "left") == 1);
+    // Tuesday: restart one node, pause another, kill a third, and ask why it died.
+    assert!(n2.stop("-TERM"));
+    dir.until("n1", |answer| count(answer, "left") == 1);
     n2 = start("n2", &join);
-    folder.until("n1", |answer| count(answer, "alive") == 5);
+    dir.until("n1", |answer| count(answer, "alive") == 5);
     n5.signal("-STOP");
-    folder.until("n1", |answer| count(answer, "dead") == 1);
+    dir.until("n1", |answer| count(answer, "dead") == 1);
     n5.signal("-CONT");
-    folder.until("n1", |answer| count(answer, "alive") == 5);
-    assert!(!n4.end("-KILL"));
-    folder.until("n1", |answer| count(answer, "dead") == 1);
-    let why = folder.json("n1", &["why", "n4"]);
+    dir.until("n1", |answer| count(answer, "alive") == 5);
+    assert!(!n4.stop("-KILL"));
+    dir.until("n1", |answer| count(answer, "dead") == 1);
+    let why = dir.json("n1", &["why", "n4"]);
     let last = why["accusations"].as_array().unwrap().last().unwrap();
     assert_eq!(
         (&why["member"]["state"], &last["outcome"]["kind"]),
@@ -211,52 +206,52 @@ fn commands_do_each_task_of_an_operators_week() {
     );
     assert_eq!(why["seen_as"]["dead"].as_array().map_or(0, Vec::len), 4, "{why}");
     assert!(
-        String::from_utf8(folder.ask(&["--node", "n1", "why", "n4"]).stdout)
-            .unwrap()
-            .contains("declared dead")
+        String::from_utf8(dir.ask(&["--node", "n1", "why", "n4"]).stdout).unwrap().contains("declared dead")
     );
 
-    // Wednesday: another key, while one is down and one is restarted. Nodes that would be locked
-    // out are named.
-    let new = folder.file("new.key");
-    assert!(n2.end("-TERM"));
-    folder.until("n3", |answer| count(answer, "left") == 1);
-    let rotated = folder.ask(&["--node", "n3", "keys", "rotate", &new]);
-    let said = String::from_utf8_lossy(&rotated.stderr).into_owned();
-    assert!(rotated.status.code() == Some(1) && said.contains("n4") && said.contains("n2"), "{said}");
+    // Wednesday: rotate the key while one node is dead and another is restarting. The error names the nodes
+    // that would be locked out.
+    let new = dir.file("new.key");
+    assert!(n2.stop("-TERM"));
+    dir.until("n3", |answer| count(answer, "left") == 1);
+    let rotated = dir.ask(&["--node", "n3", "keys", "rotate", &new]);
+    let printed = String::from_utf8_lossy(&rotated.stderr).into_owned();
+    assert!(
+        rotated.status.code() == Some(1) && printed.contains("n4") && printed.contains("n2"),
+        "{printed}"
+    );
     n2 = start("n2", &join);
-    // The files that a killed agent has left do not matter.
+    // Stale files from the killed agent do not prevent a restart.
     n4 = start("n4", &join);
-    folder.until("n3", |answer| count(answer, "alive") == 5);
-    let rotated = folder.json("n3", &["keys", "rotate", &new]);
+    dir.until("n3", |answer| count(answer, "alive") == 5);
+    let rotated = dir.json("n3", &["keys", "rotate", &new]);
     assert_eq!((&rotated["done"], &rotated["acknowledged"]), (&true.into(), &5.into()), "{rotated}");
-    let keys = folder.json("n1", &["keys", "list"]);
+    let keys = dir.json("n1", &["keys", "list"]);
     assert_eq!((keys["keys"].as_array().unwrap().len(), &keys["keys"][0]["nodes"]), (1, &5.into()), "{keys}");
-    // A restarted agent has kept the new key, whatever its command line says.
-    assert!(n5.end("-TERM"));
+    // A restarted agent keeps the new key, although its command line names the old key.
+    assert!(n5.stop("-TERM"));
     n5 = start("n5", &join);
-    folder.until("n1", |answer| count(answer, "alive") == 5);
+    dir.until("n1", |answer| count(answer, "alive") == 5);
 
-    // Thursday: another label, a node without work, the log of a running node, and one that does
-    // not see all.
-    assert_eq!(folder.json("n1", &["label", "shop"])["done"], true);
-    assert_eq!(folder.json("n5", &["info"])["label"], "shop");
-    assert_eq!(folder.json("n1", &["drain"])["drained"], true);
-    folder.until("n2", |answer| answer["members"][0]["tags"]["drain"] == "true");
-    let log = folder.log("n1");
+    // Thursday: change the label, drain a node, follow a log, and diagnose a node with an incomplete view.
+    assert_eq!(dir.json("n1", &["label", "shop"])["done"], true);
+    assert_eq!(dir.json("n5", &["info"])["label"], "shop");
+    assert_eq!(dir.json("n1", &["drain"])["drained"], true);
+    dir.until("n2", |answer| answer["members"][0]["tags"]["drain"] == "true");
+    let log = dir.log("n1");
     for order in ["tags set role=web", "label shop", "drain"] {
-        assert!(log.contains(&format!("ordered by an operator: {order}\n")), "{order}: {log}");
+        assert!(log.contains(&format!("operator command: {order}\n")), "{order}: {log}");
     }
-    let log = folder.log("n3");
-    assert!(log.contains("not done: 0 of 5 nodes follow; not n2, n4\n"), "{log}");
-    let mut monitor = folder.program();
+    let log = dir.log("n3");
+    assert!(log.contains("failed: 0 of 5 nodes acknowledged; missing: n2, n4\n"), "{log}");
+    let mut monitor = dir.program();
     let mut monitor =
         monitor.args(["--json", "--node", "n2", "monitor"]).stdout(Stdio::piped()).spawn().unwrap();
     assert!(first_line(&mut monitor)["text"].as_str().unwrap().contains("INFO"));
     let _ = (monitor.kill(), monitor.wait());
     // New nodes get the new key.
-    std::fs::copy(&new, folder.file("key")).unwrap();
-    let settings = folder.file("n6.toml");
+    std::fs::copy(&new, dir.file("key")).unwrap();
+    let settings = dir.file("n6.toml");
     let write = |zone: &str| {
         let text = format!(
             "label = \"shop\"\n[tags]\nzone = \"{zone}\"\n[cluster]\ncidrs_allowed = [\"127.0.0.1/32\"]\n"
@@ -264,210 +259,211 @@ fn commands_do_each_task_of_an_operators_week() {
         std::fs::write(&settings, text).unwrap();
     };
     write("a");
-    let n6 = Agent::start(&folder, "n6", "127.0.0.1:0", &["--join", &join, "--config", &settings]);
-    folder.until("n1", |answer| count(answer, "alive") == 6);
-    // SIGHUP reloads the settings, and leaves the tags that commands have set.
-    folder.json("n6", &["drain"]);
+    let n6 = Agent::start(&dir, "n6", "127.0.0.1:0", &["--join", &join, "--config", &settings]);
+    dir.until("n1", |answer| count(answer, "alive") == 6);
+    // SIGHUP reloads the settings and keeps the tags set by commands.
+    dir.json("n6", &["drain"]);
     write("b");
     n6.signal("-HUP");
-    folder.until("n1", |answer| {
+    dir.until("n1", |answer| {
         answer["members"][5]["tags"] == serde_json::json!({ "drain": "true", "zone": "b" })
     });
-    let n7 = Agent::start(&folder, "n7", "127.0.0.2:0", &["--join", &join, "--label", "shop"]);
-    folder.until("n1", |answer| count(answer, "alive") == 7);
+    let n7 = Agent::start(&dir, "n7", "127.0.0.2:0", &["--join", &join, "--label", "shop"]);
+    dir.until("n1", |answer| count(answer, "alive") == 7);
     wait_until(|| {
-        let doctor = folder.ask(&["--json", "--node", "n1", "doctor"]);
+        let doctor = dir.ask(&["--json", "--node", "n1", "doctor"]);
         let doctor: Value = serde_json::from_slice(&doctor.stdout).unwrap();
-        let is_it = |one: &Value| {
-            one["at"] == "n6" && one["about"] == "views" && one["text"] == "n7 is not known there"
-        };
+        let is_it =
+            |one: &Value| one["at"] == "n6" && one["about"] == "views" && one["text"] == "does not know n7";
         let is_found = doctor["findings"].as_array().unwrap().iter().any(is_it);
         (!is_found).then_some(doctor)
     });
     for (name, mut agent) in [("n6", n6), ("n7", n7)] {
-        assert_eq!(folder.json(name, &["leave"])["announced"], true);
-        assert!(agent.ended());
+        assert_eq!(dir.json(name, &["leave"])["announced"], true);
+        assert!(agent.wait_for_exit());
     }
 
-    // Friday: a power cut of all, a host that is gone for good, and all go home.
-    folder.until("n1", |answer| count(answer, "alive") == 5 && count(answer, "left") == 2);
+    // Friday: lose power on all hosts, remove one host permanently, and shut down.
+    dir.until("n1", |answer| count(answer, "alive") == 5 && count(answer, "left") == 2);
     let all = [("n1", &mut n1), ("n2", &mut n2), ("n3", &mut n3), ("n4", &mut n4), ("n5", &mut n5)];
     let mut places = Vec::new();
     for (name, agent) in all {
-        assert!(!agent.end("-KILL"));
+        assert!(!agent.stop("-KILL"));
         places.push((name, agent.addr.clone()));
     }
     // No seeds are given.
-    let again = places.iter().map(|(name, addr)| Agent::start(&folder, name, addr, &["--label", "shop"]));
+    let again = places.iter().map(|(name, addr)| Agent::start(&dir, name, addr, &["--label", "shop"]));
     let mut again: Vec<_> = again.collect();
-    folder.until("n1", |answer| count(answer, "alive") == 5);
-    assert!(!again[2].end("-KILL"));
-    folder.until("n1", |answer| count(answer, "dead") == 1);
-    assert_eq!(folder.json("n1", &["force-leave", "n3"])["left"], "n3");
-    folder.until("n2", |answer| answer["members"][2]["state"] == "left");
-    assert_eq!(folder.json("n5", &["leave"])["announced"], true);
-    assert!(again[4].ended());
+    dir.until("n1", |answer| count(answer, "alive") == 5);
+    assert!(!again[2].stop("-KILL"));
+    dir.until("n1", |answer| count(answer, "dead") == 1);
+    assert_eq!(dir.json("n1", &["force-leave", "n3"])["left"], "n3");
+    dir.until("n2", |answer| answer["members"][2]["state"] == "left");
+    assert_eq!(dir.json("n5", &["leave"])["announced"], true);
+    assert!(again[4].wait_for_exit());
     for at in [0, 1, 3] {
-        assert!(again[at].end("-INT"));
+        assert!(again[at].stop("-INT"));
     }
-    let rest: Vec<_> = std::fs::read_dir(Path::new(&folder.file("memberlist"))).unwrap().collect();
-    assert_eq!(rest.len(), 1, "the socket of the one that was killed: {rest:?}");
+    let rest: Vec<_> = std::fs::read_dir(Path::new(&dir.file("memberlist"))).unwrap().collect();
+    assert_eq!(rest.len(), 1, "only the killed agent's socket should remain: {rest:?}");
 }
 
 #[test]
-fn sighup_reloads_certificates_and_log_levels_and_names_the_rest() {
-    let folder = Folder::new("reload");
+fn sighup_reloads_certificates_and_log_levels_and_logs_what_needs_a_restart() {
+    let dir = TestDir::new("reload");
     let until_log = |name: &str, wanted: &str| {
-        wait_until(|| Some(folder.log(name)).filter(|log| !log.contains(wanted)));
+        wait_until(|| Some(dir.log(name)).filter(|log| !log.contains(wanted)));
     };
-    let old = folder.certificate("old");
-    std::fs::write(folder.file("authorities.pem"), &old).unwrap();
+    let old = dir.certificate("old");
+    std::fs::write(dir.file("authorities.pem"), &old).unwrap();
     let start = |name: &str, certificate: &str, join: &[&str]| {
-        let settings = folder.settings(name, "", certificate, "");
-        Agent::start(&folder, name, "127.0.0.1:0", &[&["--config", &settings], join].concat())
+        let settings = dir.settings(name, "", certificate, "");
+        Agent::start(&dir, name, "127.0.0.1:0", &[&["--config", &settings], join].concat())
     };
     let n1 = start("n1", "old", &[]);
     let join = ["--join", &n1.addr];
     let n2 = start("n2", "old", &join);
-    folder.until("n1", |answer| count(answer, "alive") == 2);
+    dir.until("n1", |answer| count(answer, "alive") == 2);
 
-    // Files that cannot be read change nothing.
-    std::fs::write(folder.file("authorities.pem"), "nothing").unwrap();
+    // An invalid file leaves the settings unchanged.
+    std::fs::write(dir.file("authorities.pem"), "nothing").unwrap();
     n1.signal("-HUP");
-    until_log("n1", "nothing is reloaded: ");
+    until_log("n1", "reload failed, settings unchanged: ");
     until_log("n1", "[tls] authorities: ");
-    // The others trust the new certificate before the first node uses it.
-    let new = folder.certificate("new");
-    std::fs::write(folder.file("authorities.pem"), format!("{old}{new}")).unwrap();
-    folder.settings("n1", "log = \"trace\"\nplaintext = true", "old", "");
+    // The existing nodes must trust the new certificate before any node uses it.
+    let new = dir.certificate("new");
+    std::fs::write(dir.file("authorities.pem"), format!("{old}{new}")).unwrap();
+    dir.settings("n1", "log = \"trace\"\nplaintext = true", "old", "");
     for (agent, name) in [(&n1, "n1"), (&n2, "n2")] {
-        agent.reload(&folder, name);
+        agent.reload(&dir, name);
     }
-    until_log("n1", "take a restart: plaintext");
+    until_log("n1", "require a restart: plaintext");
     until_log("n1", "TRACE");
-    assert!(!folder.log("n2").contains("TRACE") && !folder.log("n2").contains("restart"));
+    assert!(!dir.log("n2").contains("TRACE") && !dir.log("n2").contains("restart"));
     let _n3 = start("n3", "new", &join);
-    folder.until("n2", |answer| count(answer, "alive") == 3);
+    dir.until("n2", |answer| count(answer, "alive") == 3);
 
-    // A changed key file does not rotate the key: the log says what to do.
-    assert!(!folder.log("n2").contains("the key file has changed"));
-    folder.make_key();
+    // Changing the key file does not rotate the key. The log explains what to do.
+    assert!(!dir.log("n2").contains("the key file has changed"));
+    dir.make_key();
     n2.signal("-HUP");
     until_log("n2", "the key file has changed");
     n2.signal("-USR1");
     until_log("n2", "memberlist_node_instances{node_state=\"alive\"} 3");
-    folder.until("n2", |answer| count(answer, "alive") == 3);
+    dir.until("n2", |answer| count(answer, "alive") == 3);
 }
 
 #[test]
-fn certificates_that_are_renewed_on_the_disk_are_used_without_a_signal() {
-    let folder = Folder::new("renewed");
-    let renew = || std::fs::write(folder.file("authorities.pem"), folder.certificate("own")).unwrap();
-    // With findings the command fails.
+fn renewed_certificates_are_loaded_without_a_signal() {
+    let dir = TestDir::new("renewed");
+    let renew = || std::fs::write(dir.file("authorities.pem"), dir.certificate("own")).unwrap();
+    // `doctor` exits with an error if it has findings, so `json` cannot be used.
     let findings = || {
         let answer: Value =
-            serde_json::from_slice(&folder.ask(&["--json", "--node", "n1", "doctor"]).stdout).unwrap();
+            serde_json::from_slice(&dir.ask(&["--json", "--node", "n1", "doctor"]).stdout).unwrap();
         answer["findings"].clone()
     };
     let start = |name: &str, join: &[&str]| {
-        let settings = folder.settings(name, "", "own", "");
-        Agent::start(&folder, name, "127.0.0.1:0", &[&["--config", &settings], join].concat())
+        let settings = dir.settings(name, "", "own", "");
+        Agent::start(&dir, name, "127.0.0.1:0", &[&["--config", &settings], join].concat())
     };
     let mut params = rcgen::CertificateParams::new(["shop.internal".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2001, 1, 1);
     let key = rcgen::KeyPair::generate().unwrap();
     let old = params.self_signed(&key).unwrap().pem();
-    std::fs::write(folder.file("authorities.pem"), &old).unwrap();
-    std::fs::write(folder.file("own.pem"), &old).unwrap();
-    std::fs::write(folder.file("own.private"), key.serialize_pem()).unwrap();
+    std::fs::write(dir.file("authorities.pem"), &old).unwrap();
+    std::fs::write(dir.file("own.pem"), &old).unwrap();
+    std::fs::write(dir.file("own.private"), key.serialize_pem()).unwrap();
     let n1 = start("n1", &[]);
     let found = findings();
     assert_eq!((&found[0]["about"], &found[1]), (&"certificate".into(), &Value::Null), "{found}");
     renew();
-    // Nodes with one of the two certificates do not accept the other one.
+    // The old and new certificates do not trust each other, so joining proves that n1 has reloaded.
     let _n2 = start("n2", &["--join", &n1.addr]);
-    folder.until("n2", |answer| count(answer, "alive") == 2);
+    dir.until("n2", |answer| count(answer, "alive") == 2);
     let found = findings();
     assert!(found.as_array().unwrap().iter().all(|found| found["about"] != "certificate"), "{found}");
 }
 
 #[test]
 fn running_cluster_changes_to_tls_in_three_steps() {
-    let folder = Folder::new("steps");
-    std::fs::write(folder.file("authorities.pem"), folder.certificate("own")).unwrap();
-    let settings = |name: &str, step: &str| folder.settings(name, "", "own", &format!("use = {step:?}"));
+    let dir = TestDir::new("steps");
+    std::fs::write(dir.file("authorities.pem"), dir.certificate("own")).unwrap();
+    let settings = |name: &str, step: &str| dir.settings(name, "", "own", &format!("use = {step:?}"));
     let both = || {
         for name in ["n1", "n2"] {
-            folder.until(name, |answer| count(answer, "alive") == 2);
+            dir.until(name, |answer| count(answer, "alive") == 2);
         }
     };
-    let n1 = Agent::start(&folder, "n1", "127.0.0.1:0", &[]);
+    let n1 = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     let join = n1.addr.clone();
-    let n2 = Agent::start(&folder, "n2", "127.0.0.1:0", &["--join", &join]);
+    let n2 = Agent::start(&dir, "n2", "127.0.0.1:0", &["--join", &join]);
     both();
     let others = [n2.addr.clone(), n1.addr.clone()];
     let agents: Vec<_> = [("n1", n1), ("n2", n2)]
         .into_iter()
         .zip(&others)
         .map(|((name, mut agent), other)| {
-            assert!(agent.end("-TERM"));
+            assert!(agent.stop("-TERM"));
             let config = settings(name, "heard");
-            let agent = Agent::start(&folder, name, &agent.addr, &["--config", &config, "--join", other]);
+            let agent = Agent::start(&dir, name, &agent.addr, &["--config", &config, "--join", other]);
             both();
             agent
         })
         .collect();
-    let _plain = Agent::start(&folder, "plain", "127.0.0.1:0", &[]);
-    let joins = || folder.ask(&["--node", "plain", "join", &join]).status.success();
+    let _plain = Agent::start(&dir, "plain", "127.0.0.1:0", &[]);
+    let joins = || dir.ask(&["--node", "plain", "join", &join]).status.success();
     assert!(joins());
     for step in ["spoken", "required"] {
         for (name, agent) in ["n1", "n2"].iter().zip(&agents) {
             settings(name, step);
-            agent.reload(&folder, name);
+            agent.reload(&dir, name);
         }
-        assert_eq!(joins(), step == "spoken", "certificates keep others out at the last step");
+        assert_eq!(joins(), step == "spoken", "only the last step rejects nodes without certificates");
     }
 }
 
 #[test]
-fn agent_is_found_again_after_its_socket_folder_was_removed() {
-    let folder = Folder::new("cleaned");
-    let mut agent = Agent::start(&folder, "n1", "127.0.0.1:0", &[]);
+fn agent_recreates_its_deleted_socket_directory() {
+    let dir = TestDir::new("cleaned");
+    let mut agent = Agent::start(&dir, "n1", "127.0.0.1:0", &[]);
     for _ in 0..2 {
-        std::fs::remove_dir_all(folder.file("memberlist")).unwrap();
-        assert_eq!(folder.ask(&["members"]).status.code(), Some(3));
-        wait_until(|| {
-            Some(folder.ask(&["--node", "n1", "members"])).filter(|answer| !answer.status.success())
-        });
+        std::fs::remove_dir_all(dir.file("memberlist")).unwrap();
+        assert_eq!(dir.ask(&["members"]).status.code(), Some(3));
+        wait_until(|| Some(dir.ask(&["--node", "n1", "members"])).filter(|answer| !answer.status.success()));
     }
-    assert!(agent.end("-TERM"));
-    assert!(!Path::new(&folder.file("memberlist/n1.sock")).exists());
+    assert!(agent.stop("-TERM"));
+    assert!(!Path::new(&dir.file("memberlist/n1.sock")).exists());
 }
 
 #[test]
-fn agent_ends_in_time_while_commands_follow_it_and_may_have_any_name() {
-    let folder = Folder::new("end");
-    let mut agents = ["Jürgen Müller", "b"].map(|name| Agent::start(&folder, name, "127.0.0.1:0", &[]));
-    let said = String::from_utf8(folder.ask(&["info"]).stderr).unwrap();
-    assert!(said.contains("--node (\"Jürgen Müller\", b)"), "{said}");
-    // An option goes before any variable.
-    let mut asked = folder.program();
+fn agent_with_any_name_exits_in_time_despite_open_streams() {
+    let dir = TestDir::new("end");
+    let mut agents = ["Jürgen Müller", "b"].map(|name| Agent::start(&dir, name, "127.0.0.1:0", &[]));
+    let printed = String::from_utf8(dir.ask(&["info"]).stderr).unwrap();
+    assert!(printed.contains("--node (\"Jürgen Müller\", b)"), "{printed}");
+    // A flag takes precedence over any environment variable.
+    let mut asked = dir.program();
     asked.env("MEMBERLIST_URL", "http://127.0.0.1:1").args(["--node", "Jürgen Müller", "info"]);
     assert!(asked.output().unwrap().status.success());
-    assert_eq!(folder.ask(&["--node", "b", "agent"]).status.code(), Some(2), "an agent has --name");
+    assert_eq!(
+        dir.ask(&["--node", "b", "agent"]).status.code(),
+        Some(2),
+        "`agent` accepts --name, not --node"
+    );
 
     let followers = [&["monitor"][..], &["events"], &["members", "--watch"]].map(|command| {
-        let mut follower = folder.program();
+        let mut follower = dir.program();
         follower.args(["--json", "--node", "b"]).args(command).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut follower = follower.spawn().unwrap();
         let mut lines = BufReader::new(follower.stdout.take().unwrap()).lines();
         assert!(lines.next().unwrap().is_ok());
-        // Without a reader the command would end by itself.
+        // Keep the pipe open, because the command exits when its output is closed.
         (follower, lines)
     });
     let begin = Instant::now();
-    assert!(agents[1].end("-TERM"));
-    // The unit and the manifests allow this much time.
+    assert!(agents[1].stop("-TERM"));
+    // The systemd unit and the manifests allow 15 seconds.
     assert!(begin.elapsed() < Duration::from_secs(15), "{:?}", begin.elapsed());
     for (mut follower, _lines) in followers {
         assert!(!follower.wait().unwrap().success());
@@ -475,51 +471,51 @@ fn agent_ends_in_time_while_commands_follow_it_and_may_have_any_name() {
 }
 
 #[test]
-fn tags_set_by_commands_outlast_a_reload_and_a_restart() {
-    let folder = Folder::new("tags");
-    let settings = folder.file("a.toml");
+fn tags_set_by_commands_survive_a_reload_and_a_restart() {
+    let dir = TestDir::new("tags");
+    let settings = dir.file("a.toml");
     let write = |tags: &str| std::fs::write(&settings, format!("[tags]\n{tags}\n")).unwrap();
-    let start = || Agent::start(&folder, "a", "127.0.0.1:0", &["--config", &settings]);
-    let tags = || folder.json("a", &["info"])["tags"].clone();
+    let start = || Agent::start(&dir, "a", "127.0.0.1:0", &["--config", &settings]);
+    let tags = || dir.json("a", &["info"])["tags"].clone();
 
     write("role = \"web\"\nzone = \"x\"");
     let mut agent = start();
-    folder.json("a", &["tags", "set", "role=db", "extra=1"]);
-    folder.json("a", &["tags", "delete", "zone"]);
-    folder.json("a", &["drain"]);
+    dir.json("a", &["tags", "set", "role=db", "extra=1"]);
+    dir.json("a", &["tags", "delete", "zone"]);
+    dir.json("a", &["drain"]);
     let set = json!({ "role": "db", "extra": "1", "drain": "true" });
-    agent.reload(&folder, "a");
+    agent.reload(&dir, "a");
     assert_eq!(tags(), set);
-    assert!(agent.end("-TERM"));
+    assert!(agent.stop("-TERM"));
     agent = start();
     assert_eq!(tags(), set);
-    // A power cut does not undo it either.
-    folder.json("a", &["tags", "delete", "extra"]);
-    let kept = || std::fs::read_to_string(folder.file("a.members.tags")).unwrap();
+    // The change also survives a crash.
+    dir.json("a", &["tags", "delete", "extra"]);
+    let kept = || std::fs::read_to_string(dir.file("a.members.tags")).unwrap();
     wait_until(|| Some(kept()).filter(|tags| tags.contains("extra")));
-    assert!(!agent.end("-KILL"));
+    assert!(!agent.stop("-KILL"));
     agent = start();
     assert_eq!(tags(), json!({ "role": "db", "drain": "true" }));
 
-    // A change in the settings counts, whether the agent runs or not.
+    // A change in the settings applies both on reload and on restart.
     write("role = \"api\"\nzone = \"x\"");
-    agent.reload(&folder, "a");
+    agent.reload(&dir, "a");
     assert_eq!(tags(), json!({ "role": "api", "drain": "true" }));
-    assert!(agent.end("-TERM"));
+    assert!(agent.stop("-TERM"));
     write("role = \"api\"\nzone = \"y\"");
     agent = start();
     assert_eq!(tags(), json!({ "role": "api", "zone": "y", "drain": "true" }));
-    folder.json("a", &["drain", "--off"]);
-    assert!(agent.end("-TERM"));
+    dir.json("a", &["drain", "--off"]);
+    assert!(agent.stop("-TERM"));
     agent = start();
     assert_eq!(tags(), json!({ "role": "api", "zone": "y" }));
 
-    // An agent starts with a damaged file, too.
-    folder.json("a", &["drain"]);
-    assert!(agent.end("-TERM"));
-    std::fs::write(folder.file("a.members.tags"), "node = ").unwrap();
+    // The agent starts even if the tags file is corrupt.
+    dir.json("a", &["drain"]);
+    assert!(agent.stop("-TERM"));
+    std::fs::write(dir.file("a.members.tags"), "node = ").unwrap();
     agent = start();
     assert_eq!(tags(), json!({ "role": "api", "zone": "y" }));
-    assert!(folder.log("a").contains("the tags that commands have set are lost"));
+    assert!(dir.log("a").contains("cannot restore the tags set by commands"));
     drop(agent);
 }

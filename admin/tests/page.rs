@@ -1,5 +1,5 @@
-//! The live page in a real browser, while the cluster changes. If chromium is missing, or cannot
-//! run at all, the test says so and does nothing.
+//! Tests the live page in a real browser while the cluster changes. The test is skipped with a message if
+//! Chromium is missing or cannot run.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
@@ -16,23 +16,23 @@ use actix_web::dev::ServerHandle;
 use actix_web::{App, HttpServer};
 use serde_json::{Value, json};
 
-/// The time limit for something to appear on the page.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for content to appear on the page.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A chromium without a window, which is controlled over two pipes by its DevTools protocol.
+/// A headless Chromium, controlled through the DevTools protocol over two pipes.
 struct Browser {
     process: Child,
-    orders: File,
+    requests: File,
     answers: BufReader<File>,
-    folder: PathBuf,
+    dir: PathBuf,
     session: Value,
     number: u64,
 }
 
-/// The command line of a chromium without a window, which only connects to this host.
+/// Returns the command line for a headless Chromium that connects only to this host.
 fn chromium(profile: &Path) -> Vec<String> {
     let mut command = vec!["chromium".to_owned(), format!("--user-data-dir={}", profile.display())];
-    // Root cannot start it with its sandbox.
+    // The sandbox does not work for root.
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
     command.extend(is_root.then(|| "--no-sandbox".to_owned()));
     let others = [
@@ -51,38 +51,38 @@ fn chromium(profile: &Path) -> Vec<String> {
 }
 
 impl Browser {
-    /// Opens a page in the size of a phone.
+    /// Opens a page in a phone-sized window.
     fn open(url: &str) -> Self {
-        let folder = std::env::temp_dir().join(format!("memberlist-page-{}", std::process::id()));
-        std::fs::create_dir_all(&folder).unwrap();
-        let [orders, answers] = ["orders", "answers"].map(|name| folder.join(name));
-        assert!(Command::new("mkfifo").args([&orders, &answers]).status().unwrap().success());
+        let dir = std::env::temp_dir().join(format!("memberlist-page-{}", std::process::id()));
+        std::fs::create_dir_all(&dir).unwrap();
+        let [requests, answers] = ["orders", "answers"].map(|name| dir.join(name));
+        assert!(Command::new("mkfifo").args([&requests, &answers]).status().unwrap().success());
         let mut browser = Command::new("sh");
         browser
             .args(["-c", "in=$1 out=$2; shift 2; exec \"$@\" 3<\"$in\" 4>\"$out\"", "sh"])
-            .args([&orders, &answers]);
+            .args([&requests, &answers]);
         browser
-            .args(chromium(&folder.join("profile")))
+            .args(chromium(&dir.join("profile")))
             .args(["--remote-debugging-pipe", "--window-size=390,844"]);
         let process = browser.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         // The shell opens the pipes in this order, and each open waits for the other end.
-        let orders = OpenOptions::new().write(true).open(orders).unwrap();
+        let requests = OpenOptions::new().write(true).open(requests).unwrap();
         let answers = BufReader::new(File::open(answers).unwrap());
-        let mut browser = Self { process, orders, answers, folder, session: Value::Null, number: 0 };
+        let mut browser = Self { process, requests, answers, dir, session: Value::Null, number: 0 };
         let page = browser.call("Target.createTarget", json!({ "url": url }))["targetId"].take();
         let attached = json!({ "targetId": page, "flatten": true });
         browser.session = browser.call("Target.attachToTarget", attached)["sessionId"].take();
         browser
     }
 
-    /// Calls a method of the protocol, and waits for its result.
+    /// Calls a DevTools method and waits for the result.
     fn call(&mut self, method: &str, params: Value) -> Value {
         self.number += 1;
-        let mut order = json!({ "id": self.number, "method": method, "params": params });
+        let mut request = json!({ "id": self.number, "method": method, "params": params });
         if !self.session.is_null() {
-            order["sessionId"] = self.session.clone();
+            request["sessionId"] = self.session.clone();
         }
-        self.orders.write_all(format!("{order}\0").as_bytes()).unwrap();
+        self.requests.write_all(format!("{request}\0").as_bytes()).unwrap();
         loop {
             let mut answer = self.read();
             if answer["id"] == self.number {
@@ -92,26 +92,30 @@ impl Browser {
         }
     }
 
-    /// Reloads the page, and waits until it is loaded.
+    /// Reloads the page and waits until it has loaded.
     fn reload(&mut self) {
         self.call("Page.enable", json!({}));
-        let order = json!({ "id": 0, "method": "Page.reload", "params": {}, "sessionId": self.session });
-        self.orders.write_all(format!("{order}\0").as_bytes()).unwrap();
+        let request = json!({ "id": 0, "method": "Page.reload", "params": {}, "sessionId": self.session });
+        self.requests.write_all(format!("{request}\0").as_bytes()).unwrap();
         while self.read()["method"] != "Page.loadEventFired" {}
     }
 
     fn read(&mut self) -> Value {
         let mut answer = Vec::new();
-        assert!(self.answers.read_until(0, &mut answer).unwrap() > 0, "the browser has ended");
+        assert!(self.answers.read_until(0, &mut answer).unwrap() > 0, "the browser exited");
         serde_json::from_slice(&answer[..answer.len() - 1]).unwrap()
     }
 
-    /// Waits until an expression of the page is true.
+    /// Waits until a JavaScript expression evaluates to true.
     fn until(&mut self, expression: &str) {
         let start = Instant::now();
         while self.evaluate(expression) != true {
             let page = self.evaluate("document.body.innerText");
-            assert!(start.elapsed() < PATIENCE, "not {expression}:\n{}", page.as_str().unwrap_or_default());
+            assert!(
+                start.elapsed() < TIMEOUT,
+                "timed out waiting for {expression}:\n{}",
+                page.as_str().unwrap_or_default()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -125,7 +129,7 @@ impl Drop for Browser {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
@@ -139,8 +143,7 @@ async fn node(name: &str, seed: Option<&Cluster>) -> Cluster {
     node
 }
 
-/// Serves the routes of a node at an address until they are stopped, on a thread that ends with the
-/// test.
+/// Serves the routes of a node on a background thread until the server is stopped.
 fn serve(node: &Cluster, addr: &str) -> (SocketAddr, ServerHandle) {
     let (node, addr, (sender, served)) = (node.clone(), addr.to_owned(), mpsc::channel());
     std::thread::spawn(move || {
@@ -160,14 +163,14 @@ fn serve(node: &Cluster, addr: &str) -> (SocketAddr, ServerHandle) {
 
 #[test]
 fn page_shows_findings_history_and_lost_contact_in_a_browser() {
-    // The browser shows an empty page first. If that fails, the live page is not the reason.
+    // Load an empty page first, to distinguish a broken browser from a broken live page.
     let profile = std::env::temp_dir().join(format!("memberlist-empty-{}", std::process::id()));
     let empty = chromium(&profile);
     let empty = Command::new(&empty[0]).args(&empty[1..]).args(["--dump-dom", "about:blank"]).output();
     let runs = empty.is_ok_and(|shown| String::from_utf8_lossy(&shown.stdout).contains("<html>"));
     let _ = std::fs::remove_dir_all(profile);
     if !runs {
-        return eprintln!("there is no chromium that runs: the page is not tested");
+        return eprintln!("no working chromium found; skipping the page test");
     }
     const FORGED: &str = "b<img src=x onerror=\"document.title='forged'\">";
     let system = actix::System::new();
@@ -195,7 +198,7 @@ fn page_shows_findings_history_and_lost_contact_in_a_browser() {
     browser.until(&shows("facts", &c.view().local().addr.to_string()));
     browser.evaluate("document.getElementById('one').close()");
 
-    // The node remembers the events before the page was opened.
+    // The node remembers events from before the page was opened.
     browser.reload();
     browser.until(&shows("changes", "c joined"));
     browser.until(&shows("changes", "b<img src=x"));
@@ -205,7 +208,7 @@ fn page_shows_findings_history_and_lost_contact_in_a_browser() {
         .until("document.querySelectorAll('main b, main img').length === 0 && document.title.endsWith('a')");
     browser.until("document.documentElement.scrollWidth <= innerWidth");
 
-    // The page says that it has lost contact, and recovers when the node answers again.
+    // The page reports lost contact, and recovers when the node responds again.
     system.block_on(server.stop(false));
     browser.until(&shows("verdict", "This page has lost contact with a"));
     browser.until("document.querySelector('main.old') !== null");

@@ -1,4 +1,4 @@
-//! The routes within an application: access control, limits, and the answers to wrong requests.
+//! Tests of the routes mounted in an application: access control, limits and error responses.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -52,7 +52,7 @@ fn token() -> Access {
     Access::Token(TOKEN.parse().unwrap())
 }
 
-/// An application with the routes of a node below `/cluster`.
+/// Returns an application with the routes mounted under `/cluster`.
 async fn served(
     admin: &Admin,
     access: Access,
@@ -65,7 +65,7 @@ fn with_token(method: &str, path: &str) -> TestRequest {
     request.insert_header((AUTHORIZATION, format!("Bearer {TOKEN}")))
 }
 
-/// The status and the JSON of an answer.
+/// Sends a request and returns the status and the JSON body.
 async fn ask<S, B>(app: &S, request: TestRequest) -> (u16, Value)
 where
     S: Service<actix_http::Request, Response = ServiceResponse<B>, Error = Error>,
@@ -95,14 +95,13 @@ fn routes_refuse_requests_without_the_token() {
                 with_token(method, path).insert_header((AUTHORIZATION, "Bearer 0123456789abcdef0124"));
             let (status, answer) = ask(&app, request).await;
             assert_eq!((status, answer), (401, json!({ "error": "wrong token" })), "{path}");
-            // With the token, the same requests get another answer, which shows that the routes
-            // exist.
+            // With the correct token the same request is accepted, which shows that the route exists.
             if path != "/v1/events" && path != "/v1/leave" {
                 assert!(!matches!(ask(&app, with_token(method, path)).await.0, 401 | 405), "{path}");
             }
         }
-        // No member name turns a guarded route into an open one, and unknown paths do not reveal
-        // which ones exist.
+        // A member name cannot turn a guarded route into an open route. Unknown paths do not reveal which
+        // routes exist.
         for path in ["/v1/members/livez", "/v1/members/x/readyz", "/nothing", "/v1", "/livez/", "//livez"] {
             let request = TestRequest::with_uri(&format!("/cluster{path}"));
             assert_eq!(ask(&app, request).await.0, 401, "{path}");
@@ -143,13 +142,13 @@ fn routes_query_and_change_a_node_and_explain_refusals() {
         );
         let asked = ["agree", "differ", "unknown"].map(|key| members["views"][key].as_array().unwrap().len());
         assert_eq!(asked.iter().sum::<usize>(), 2, "{members}");
-        // A name is one part of a path, whatever is in it.
+        // A name is a single path segment, regardless of its characters.
         let (status, member) = get("/v1/members/b%20%C3%BC%2F%2E%2E%2F%3F").await;
         assert_eq!((status, &member["tags"]["role"]), (200, &json!("web")));
         assert_eq!(get("/v1/members/b%20%C3%BC%2F%2E%2E%2F%3F/rtt").await.1["answered"], 5);
         assert_eq!(
             get("/v1/members/nobody/why").await,
-            (404, json!({ "error": "no member is called \"nobody\"" }))
+            (404, json!({ "error": "no member named \"nobody\"" }))
         );
 
         assert_eq!(
@@ -176,7 +175,7 @@ fn routes_query_and_change_a_node_and_explain_refusals() {
         assert_eq!(post("/v1/keys/remove", json!({ "id": in_use })).await.0, 409);
         assert_eq!(post("/v1/force-leave", json!({ "name": "b ü/../?" })).await.0, 409);
 
-        // A form of another site can send text, but no JSON.
+        // A cross-site form can send plain text, but not JSON.
         let form = with_token("POST", "/v1/drain")
             .insert_header((CONTENT_TYPE, "text/plain"))
             .set_payload("{\"on\":true}");
@@ -239,7 +238,7 @@ fn routes_show_that_a_member_is_unreachable() {
 }
 
 #[test]
-fn paths_say_which_methods_they_take() {
+fn paths_report_their_allowed_methods() {
     run(async {
         let node = node("a").await;
         let admin = Admin::new(&node).unwrap();
@@ -263,14 +262,14 @@ fn paths_say_which_methods_they_take() {
             call_service(&app, request.to_request()).await.status().as_u16()
         };
         assert_eq!([status("/livez").await, status("/metrics").await], [204, 401]);
-        let why = json!({ "error": "this path takes POST, and not GET" });
+        let why = json!({ "error": "method GET is not allowed (allowed: POST)" });
         assert_eq!(ask(&app, with_token("GET", "/v1/leave")).await, (405, why));
         node.shutdown().await;
     });
 }
 
 #[test]
-fn probes_and_metrics_alone_answer_anybody_and_leave_other_paths_to_the_application() {
+fn probes_and_metrics_need_no_token_and_leave_other_paths_to_the_application() {
     run(async {
         let node = node("a").await;
         let own = actix_web::web::to(async || "own");
@@ -290,7 +289,7 @@ fn probes_and_metrics_alone_answer_anybody_and_leave_other_paths_to_the_applicat
 }
 
 #[test]
-fn refusal_for_want_of_a_token_names_the_scheme() {
+fn unauthorized_response_names_the_scheme() {
     run(async {
         let node = node("a").await;
         let admin = Admin::new(&node).unwrap();
@@ -330,10 +329,10 @@ fn browser_with_the_name_of_another_site_is_refused_without_a_token() {
                 "{path}: {answer}"
             );
         }
-        let steering = || browser("POST", "/v1/drain", "evil.example").set_json(json!({ "on": true }));
-        assert_eq!(ask(&open, steering().insert_header((ORIGIN, "http://evil.example"))).await.0, 421);
+        let drain = || browser("POST", "/v1/drain", "evil.example").set_json(json!({ "on": true }));
+        assert_eq!(ask(&open, drain().insert_header((ORIGIN, "http://evil.example"))).await.0, 421);
         assert!(!node.view().local().tags().contains_key("drain"));
-        // Probes are answered, without details.
+        // Probes are answered without details.
         assert_eq!(ask(&open, browser("GET", "/livez", "evil.example")).await.0, 200);
         assert_eq!(ask(&open, browser("GET", "/readyz", "evil.example")).await, (200, "ready\n".into()));
         // Requests with a configured name, with the token, or without a browser are accepted.
@@ -350,7 +349,7 @@ fn browser_with_the_name_of_another_site_is_refused_without_a_token() {
 }
 
 #[test]
-fn proxies_are_told_to_pass_events_on_at_once() {
+fn event_streams_disable_proxy_buffering() {
     run(async {
         let node = node("a").await;
         let admin = Admin::new(&node).unwrap().with_logs(&LogLines::default());
@@ -365,7 +364,7 @@ fn proxies_are_told_to_pass_events_on_at_once() {
 }
 
 #[test]
-fn events_begin_with_members_and_history_and_are_never_silent_for_long() {
+fn events_start_with_a_snapshot_and_history_and_send_keep_alives() {
     run(async {
         let (a, b) = (node("a").await, node("b").await);
         let admin = Admin::new(&a).unwrap();
@@ -385,8 +384,8 @@ fn events_begin_with_members_and_history_and_are_never_silent_for_long() {
         let snapshot = piece().await;
         let snapshot: Value = serde_json::from_str(snapshot.split_once("data: ").unwrap().1).unwrap();
         let history = snapshot["history"]["events"].as_array().unwrap();
-        let told: Vec<_> = history.iter().map(|past| [&past["event"], &past["name"]]).collect();
-        assert_eq!(told, [[&json!("joined"), &json!("b")], [&json!("left"), &json!("b")]]);
+        let events: Vec<_> = history.iter().map(|past| [&past["event"], &past["name"]]).collect();
+        assert_eq!(events, [[&json!("joined"), &json!("b")], [&json!("left"), &json!("b")]]);
         let members = snapshot["view"]["members"].as_array().unwrap();
         assert!(members.len() == 2 && members[1]["why"].is_object(), "{members:?}");
         let next = tokio::time::timeout(Duration::from_secs(5), piece()).await;
@@ -400,7 +399,7 @@ fn events_begin_with_members_and_history_and_are_never_silent_for_long() {
 }
 
 #[test]
-fn event_streams_are_limited_and_free_their_place() {
+fn event_streams_are_limited_and_release_their_permits() {
     run(async {
         let node = node("a").await;
         let admin = Admin::new(&node).unwrap();

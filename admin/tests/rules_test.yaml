@@ -1,7 +1,7 @@
-# The faults last from minute 5 to minute 15. What fires is compared as a whole: the alert of that fault, and no other one.
+# The faults last from minute 5 to minute 15. Each test checks that the expected alert fires and that no other alert does.
 rule_files: [rules.yaml]
 tests:
-  - name: a rolling restart, a node that leaves in order, newcomers and a moment of poor health are no faults
+  - name: a rolling restart, a graceful leave, new nodes and briefly poor health raise no alert
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x4 stale 0 1x30" }
@@ -40,13 +40,13 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: m, member: n3, state: dead }
             exp_annotations:
-              summary: "n3 of m is dead; nodes that say so: 2"
+              summary: "n3 of m is dead; reporting nodes: 2"
               runbook: memberlist why n3; memberlist force-leave n3 if it will not come back
     promql_expr_test:
       - &one_alert { eval_time: 10m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: [{ value: 1 }] }
       - &is_over { eval_time: 18m, expr: 'ALERTS{alertstate="firing"}', exp_samples: [] }
 
-  - name: a host that is cut off, and still scraped
+  - name: an isolated host that is still scraped
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x30" }
@@ -67,11 +67,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: m, instance: h3, member: n3, state: cut_off }
             exp_annotations:
-              summary: "n3 is cut off: it reaches no other member, or none reaches it"
+              summary: "n3 is isolated: it cannot reach its peers, or they cannot reach it"
               runbook: memberlist info, then memberlist doctor on that host
     promql_expr_test: [*one_alert, *is_over]
 
-  - name: a network that is down between all
+  - name: a complete network outage
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x4 0x9 1x30" }
@@ -88,11 +88,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: m }
             exp_annotations:
-              summary: "m is cut: its nodes run, and do not all see each other."
-              runbook: memberlist doctor on both sides, then look at the network between them
+              summary: "m is partitioned: its nodes are running but do not all see each other."
+              runbook: memberlist doctor on both sides, then check the network between them
     promql_expr_test: [*one_alert, *is_over]
 
-  - name: a cut into two equal halves
+  - name: a partition into two equal halves
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x30" }
@@ -117,11 +117,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: m }
             exp_annotations:
-              summary: "m is cut: its nodes run, and do not all see each other. n1 sees 2, and misses n3 n4"
-              runbook: memberlist doctor on both sides, then look at the network between them
+              summary: "m is partitioned: its nodes are running but do not all see each other. n1 sees 2 members and is missing n3 n4"
+              runbook: memberlist doctor on both sides, then check the network between them
     promql_expr_test: [*one_alert, *is_over]
 
-  - name: a site that is cut off, with Prometheus on this side
+  - name: a partitioned site that Prometheus cannot reach
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x30" }
@@ -129,7 +129,7 @@ tests:
       - { series: 'memberlist_member_state{job="m", instance="h3", state="joined", member="n3"}', values: "1x4 stale _x8 1x30" }
       - { series: 'memberlist_member_state{job="m", instance="h4", state="joined", member="n4"}', values: "1x4 stale _x8 1x30" }
       - { series: 'memberlist_member_state{job="m", instance="h5", state="joined", member="n5"}', values: "1x4 stale _x8 1x30" }
-      # The first one that was missed was taken for the only one.
+      # The first death was initially reported as a single failure.
       - { series: 'memberlist_member_state{job="m", instance="h1", state="dead", member="n3"}', values: "_x5 1 0x30" }
       - { series: 'memberlist_member_state{job="m", instance="h1", state="dead_together", member="n3"}', values: "_x6 1x8 0x30" }
       - { series: 'memberlist_member_state{job="m", instance="h1", state="dead_together", member="n4"}', values: "_x6 1x8 0x30" }
@@ -143,11 +143,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: m }
             exp_annotations:
-              summary: "3 members of m have died at once: their site is cut off, or down. They are n3 n4 n5"
-              runbook: "look at what they have in common: a network, a switch, a supply of power"
+              summary: "3 members of m died together, so their site may be partitioned or down: n3 n4 n5"
+              runbook: "check what the members share, such as a network, a switch or a power supply"
     promql_expr_test: [*one_alert, *is_over]
 
-  - name: a node with another key
+  - name: a node with a different key
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x30" }
@@ -162,11 +162,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: m, member: n3, state: refused }
             exp_annotations:
-              summary: "m refuses n3: its key, label, version or network is another one"
-              runbook: memberlist doctor names its address, and the difference
+              summary: "m refuses n3: its key, label, version or network does not match"
+              runbook: memberlist doctor shows the node's address and the mismatch
     promql_expr_test: [*one_alert, *is_over]
 
-  - name: a member that comes and goes, and is on probation in between
+  - name: a flapping member that is on probation between its deaths
     interval: 1m
     input_series:
       - { series: 'memberlist_member_state{job="m", instance="h1", state="joined", member="n1"}', values: "1x30" }
@@ -184,11 +184,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: m, member: n3, state: flapping }
             exp_annotations:
-              summary: "n3 of m comes and goes; nodes that say so: 2"
+              summary: "n3 of m is flapping; reporting nodes: 2"
               runbook: memberlist why n3
     promql_expr_test: [*one_alert, *is_over]
 
-  - name: blocked UDP, under both names of counters
+  - name: blocked UDP, with both spellings of the counter name
     interval: 1m
     input_series:
       - { series: 'memberlist_udp_lost_total{job="m", instance="h1"}', values: "0x4 0+33x9 330x30" }
@@ -207,12 +207,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: m, instance: h3 }
             exp_annotations:
-              summary: h3 reaches 100% of the members over TCP alone
-              runbook: memberlist doctor, then open UDP between the hosts, both ways
+              summary: h3 reaches 100% of the members only over TCP
+              runbook: memberlist doctor, then open UDP between the hosts in both directions
           - exp_labels: { severity: warning, job: x, instance: h4 }
             exp_annotations:
-              summary: h4 reaches 100% of the members over TCP alone
-              runbook: memberlist doctor, then open UDP between the hosts, both ways
+              summary: h4 reaches 100% of the members only over TCP
+              runbook: memberlist doctor, then open UDP between the hosts in both directions
     promql_expr_test: [*is_over]
 
   - name: a host that is overloaded
@@ -225,7 +225,7 @@ tests:
         alertname: MemberlistUnhealthy
         exp_alerts:
           - exp_labels: { severity: warning, job: m, instance: h1 }
-            exp_annotations: { summary: "h1 is overloaded, or hardly reaches others", runbook: memberlist doctor }
+            exp_annotations: { summary: "h1 is overloaded or has poor connectivity", runbook: memberlist doctor }
     promql_expr_test: [*one_alert, *is_over]
 
   - name: a disk that is full
@@ -239,8 +239,8 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: m, instance: h1 }
             exp_annotations:
-              summary: h1 cannot keep what it needs after a restart
-              runbook: memberlist monitor, then look at the disk
+              summary: h1 cannot write its rejoin file
+              runbook: memberlist monitor, then check the disk
     promql_expr_test: [*one_alert, *is_over]
 
   - name: an overdue job has one alert for all of its replicas
@@ -248,7 +248,7 @@ tests:
     input_series:
       - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h1", name="billing"}', values: "0x4 30+60x9 0x30" }
       - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h2", name="billing"}', values: "0x4 29+60x9 0x30" }
-      # This replica no longer schedules the job.
+      # This replica has stopped scheduling the job.
       - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h3", name="billing"}', values: "0x40" }
       - { series: 'memberlist_schedule_overdue_seconds{job="m", instance="h1", name="sweep"}', values: "0x5 5 0x30" }
       - { series: 'memberlist_schedule_overdue_seconds{job="x", instance="h4", name="billing"}', values: "0x40" }

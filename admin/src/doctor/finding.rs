@@ -1,44 +1,226 @@
-//! A finding of `doctor`.
+//! The findings that `doctor` reports, and their kinds.
 
 use std::collections::BTreeMap;
 
 use actix_memberlist::Name;
 use serde::{Deserialize, Serialize};
 
-/// How many names are listed in one finding.
-pub(super) const NAMED: usize = 5;
+/// Maximum number of names listed in one finding.
+pub(super) const MAX_NAMES: usize = 5;
 
-/// One thing that somebody should look at.
+/// A problem that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Finding {
-    /// A word for its kind.
-    pub(crate) about: String,
+    pub(crate) about: Kind,
     pub(crate) text: String,
+    /// The details of a [`Kind::JobOverdue`] finding. Version 0.1.2 ignores this field, and drops it when it
+    /// relays a report.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) job: Option<OverdueJob>,
 }
 
-pub(super) fn finding(about: &str, text: impl Into<String>) -> Finding {
-    Finding { about: about.to_owned(), text: text.into() }
+/// The details that `doctor` needs to choose between the findings of a job's replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OverdueJob {
+    pub(crate) name: String,
+    /// Whether a run of the job has failed on the reporting node.
+    pub(crate) has_failures: bool,
 }
 
-/// Returns a finding for each of the first maps or jobs in which `check` finds a problem, and one finding that
-/// counts the rest. The number is limited because one cause often affects many of them.
+/// The kind of a finding. The serialized names appear in reports and in the JSON output, and must not change.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Kind {
+    /// No peer responds to the reporting node.
+    Alone,
+    /// Several members died together, which suggests a partition.
+    Cut,
+    /// A member is dead.
+    Dead,
+    /// A member is unreachable but has not been declared dead yet.
+    Unreachable,
+    /// The reporting node has not joined, or has no peers left.
+    Join,
+    /// Network paths between live members are blocked.
+    Reach,
+    /// A member loses pings.
+    Loss,
+    /// A flapping member is held back by flap damping.
+    Probation,
+    /// The process of the reporting node was paused.
+    Paused,
+    /// Members did not respond to the report request.
+    Silent,
+    /// A member's view differs from the queried node's view.
+    Views,
+    /// A member's keys differ from the queried node's keys.
+    Keys,
+    /// A member's label differs from the queried node's label.
+    Label,
+    /// Peers answer probes only over TCP.
+    Udp,
+    /// The rejoin file cannot be read or written.
+    Files,
+    /// Actors of the reporting node panicked.
+    Panics,
+    /// The reporting node refuses a peer.
+    Refused,
+    /// The reporting node has a warning about its TLS certificate.
+    Certificate,
+    JobOverdue,
+    /// A job's record is dated in the future.
+    JobRecordAhead,
+    /// A shared map cannot be saved.
+    MapFile,
+    MapFull,
+    MapDiffers,
+    MapUnsynced,
+    /// Some holders of a shared map have no TTL.
+    MapTtl,
+    /// The reporting node has a poor health score.
+    Health,
+    /// A member's clock differs from the queried node's clock.
+    Clock,
+    /// A logged warning that no other kind covers.
+    Log,
+    /// A kind that only another version knows. It is passed on unchanged.
+    #[serde(untagged)]
+    Unknown(String),
+}
+
+impl Kind {
+    /// Returns the sort key. Lower ranks are more severe.
+    pub(super) fn rank(&self) -> u8 {
+        match self {
+            Self::Alone => 0,
+            Self::Cut => 1,
+            Self::Dead => 2,
+            Self::Unreachable => 3,
+            Self::Join => 4,
+            Self::Reach => 5,
+            Self::Loss => 6,
+            Self::Probation => 7,
+            Self::Health => 9,
+            Self::Clock => 10,
+            Self::Log => 11,
+            _ => 8,
+        }
+    }
+
+    /// Returns whether the finding identifies a member that can cause findings on other nodes.
+    pub(super) fn identifies_culprit(&self) -> bool {
+        self.blames_peers() || matches!(self, Self::Alone | Self::Reach | Self::Loss | Self::Paused)
+    }
+
+    /// Returns whether the culprits are the members named in the text, but not the reporting node.
+    pub(super) fn blames_peers(&self) -> bool {
+        matches!(self, Self::Cut | Self::Dead | Self::Unreachable | Self::Probation)
+    }
+
+    /// Returns whether the finding can be a side effect of a culprit.
+    pub(super) fn can_be_side_effect(&self) -> bool {
+        matches!(self, Self::Health | Self::Log | Self::Silent | Self::Views)
+    }
+}
+
+pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
+    Finding { about, text: text.into(), job: None }
+}
+
+/// Returns a finding for each of the first few maps or jobs in which `check` finds a problem, and one finding
+/// that counts the rest. The number is limited because one cause often affects many maps or jobs.
 pub(super) fn for_each_name<T>(
-    about: &str,
+    about: Kind,
     all: &BTreeMap<Name, T>,
     check: impl Fn(&T) -> Option<String>,
 ) -> Vec<Finding> {
-    let mut problems = all.iter().filter_map(|(name, item)| Some(format!("{name:?} {}", check(item)?)));
-    let mut found: Vec<_> = problems.by_ref().take(NAMED).map(|text| finding(about, text)).collect();
-    let more = problems.count();
-    if more > 0 {
-        found.push(finding(about, format!("the same applies to {more} more; see `memberlist metrics`")));
+    let problems = all.iter().filter_map(|(name, item)| Some(format!("{name:?} {}", check(item)?)));
+    first_few(problems.map(|text| finding(about.clone(), text)))
+}
+
+/// Keeps the first few findings of one kind, and replaces the rest with a finding that counts them.
+pub(super) fn first_few(findings: impl Iterator<Item = Finding>) -> Vec<Finding> {
+    let mut findings = findings.fuse();
+    let mut found: Vec<_> = findings.by_ref().take(MAX_NAMES).collect();
+    if let Some(next) = findings.next() {
+        let more = 1 + findings.count();
+        found.push(finding(next.about, format!("the same applies to {more} more; see `memberlist metrics`")));
     }
     found
 }
 
-/// The first names of a list, and the number of the others.
-pub(super) fn named(names: &[&str]) -> String {
-    let more = names.len().saturating_sub(NAMED);
+/// Lists the first few names and counts the rest.
+pub(super) fn list_names(names: &[&str]) -> String {
+    let more = names.len().saturating_sub(MAX_NAMES);
     let first = names[..names.len() - more].join(", ");
     if more == 0 { first } else { format!("{first} and {more} more") }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn every_kind_round_trips_through_its_stable_name() {
+        for (kind, name) in [
+            (Kind::Alone, "alone"),
+            (Kind::Cut, "cut"),
+            (Kind::Dead, "dead"),
+            (Kind::Unreachable, "unreachable"),
+            (Kind::Join, "join"),
+            (Kind::Reach, "reach"),
+            (Kind::Loss, "loss"),
+            (Kind::Probation, "probation"),
+            (Kind::Paused, "paused"),
+            (Kind::Silent, "silent"),
+            (Kind::Views, "views"),
+            (Kind::Keys, "keys"),
+            (Kind::Label, "label"),
+            (Kind::Udp, "udp"),
+            (Kind::Files, "files"),
+            (Kind::Panics, "panics"),
+            (Kind::Refused, "refused"),
+            (Kind::Certificate, "certificate"),
+            (Kind::JobOverdue, "job_overdue"),
+            (Kind::JobRecordAhead, "job_record_ahead"),
+            (Kind::MapFile, "map_file"),
+            (Kind::MapFull, "map_full"),
+            (Kind::MapDiffers, "map_differs"),
+            (Kind::MapUnsynced, "map_unsynced"),
+            (Kind::MapTtl, "map_ttl"),
+            (Kind::Health, "health"),
+            (Kind::Clock, "clock"),
+            (Kind::Log, "log"),
+        ] {
+            let (typed, serialized) = (finding(kind, "x"), json!({ "about": name, "text": "x" }));
+            assert_eq!(json!(typed), serialized);
+            assert_eq!(serde_json::from_str::<Finding>(&serialized.to_string()).unwrap(), typed);
+        }
+    }
+
+    #[test]
+    fn unknown_kind_is_preserved() {
+        let newer = json!({ "about": "disk_slow", "text": "x" });
+        let read: Finding = serde_json::from_str(&newer.to_string()).unwrap();
+        assert_eq!(read.about, Kind::Unknown("disk_slow".to_owned()));
+        assert_eq!(json!(read), newer);
+    }
+
+    #[test]
+    fn released_versions_can_read_a_finding_with_job_details() {
+        /// The definition in 0.1.1 and 0.1.2.
+        #[derive(Deserialize)]
+        struct Released {
+            about: String,
+            text: String,
+        }
+        let job = Some(OverdueJob { name: "billing".to_owned(), has_failures: true });
+        let sent = Finding { job, ..finding(Kind::JobOverdue, "x") };
+        let serialized = serde_json::to_string(&sent).unwrap();
+        let Released { about, text } = serde_json::from_str(&serialized).unwrap();
+        assert_eq!((&*about, &*text), ("job_overdue", "x"));
+        assert_eq!(serde_json::from_str::<Finding>(&serialized).unwrap(), sent);
+    }
 }

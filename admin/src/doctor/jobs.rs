@@ -1,4 +1,4 @@
-//! The findings of a node about its scheduled jobs.
+//! Findings about a node's scheduled jobs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -6,36 +6,26 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::Name;
 use actix_memberlist::metrics::ScheduleMetrics;
 
-use super::finding::{Finding, for_each_name};
-
-const OVERDUE: &str = "job_overdue";
-
-// `prefer_failures` looks for these phrases in the findings of other nodes.
-const IS_OVERDUE: &str = "is overdue by";
-const NO_FAILURES: &str = "no run has failed on this node";
+use super::finding::{Finding, Kind, OverdueJob, finding, first_few, for_each_name};
 
 pub(super) fn findings(jobs: &BTreeMap<Name, ScheduleMetrics>, now: SystemTime) -> Vec<Finding> {
-    let mut found = for_each_name(OVERDUE, jobs, |job| overdue(job, now));
-    found.extend(for_each_name("job_record_ahead", jobs, record_ahead));
+    let mut found = first_few(jobs.iter().filter_map(|(name, job)| overdue(name, job, now)));
+    found.extend(for_each_name(Kind::JobRecordAhead, jobs, record_ahead));
     found
 }
 
 /// Every replica reports an overdue job, but only a replica that ran the job has failures. If there is such a
 /// replica, this removes the findings of the replicas without failures, so that the operator reads the right log.
 pub(super) fn prefer_failures(mut found: Vec<(String, Finding)>) -> Vec<(String, Finding)> {
-    let overdue_job = |finding: &Finding| {
-        let (name, details) = finding.text.rsplit_once(IS_OVERDUE).filter(|_| finding.about == OVERDUE)?;
-        Some((name.to_owned(), !details.contains(NO_FAILURES)))
-    };
-    let jobs = found.iter().filter_map(|(_, finding)| overdue_job(finding));
-    let failing: BTreeSet<_> = jobs.filter_map(|(name, has_failures)| has_failures.then_some(name)).collect();
+    let jobs = found.iter().filter_map(|(_, finding)| finding.job.as_ref());
+    let failing: BTreeSet<_> = jobs.filter(|job| job.has_failures).map(|job| job.name.clone()).collect();
     found.retain(|(_, finding)| {
-        overdue_job(finding).is_none_or(|(name, has_failures)| has_failures || !failing.contains(&name))
+        finding.job.as_ref().is_none_or(|job| job.has_failures || !failing.contains(&job.name))
     });
     found
 }
 
-fn overdue(job: &ScheduleMetrics, now: SystemTime) -> Option<String> {
+fn overdue(name: &Name, job: &ScheduleMetrics, now: SystemTime) -> Option<Finding> {
     if job.overdue.is_zero() {
         return None;
     }
@@ -46,16 +36,18 @@ fn overdue(job: &ScheduleMetrics, now: SystemTime) -> Option<String> {
     };
     let failures = job.failures.iter().filter(|(_, count)| **count > 0);
     let failures: Vec<_> = failures.map(|(reason, count)| format!("{count} {reason}")).collect();
+    let details = OverdueJob { name: name.to_string(), has_failures: !failures.is_empty() };
     let (failures, remedy) = if failures.is_empty() {
-        (NO_FAILURES.to_owned(), "look for")
+        ("no run has failed on this node".to_owned(), "look for")
     } else {
         (format!("failed runs on this node: {}", failures.join(", ")), "read this node's log, then look for")
     };
-    Some(format!(
-        "{IS_OVERDUE} {} and {last_success}; {failures}; {remedy} a run that hangs, a blocked thread or an \
+    let text = format!(
+        "{name:?} is overdue by {} and {last_success}; {failures}; {remedy} a run that hangs, a blocked thread or an \
          unreachable register",
         in_seconds(job.overdue)
-    ))
+    );
+    Some(Finding { job: Some(details), ..finding(Kind::JobOverdue, text) })
 }
 
 fn record_ahead(job: &ScheduleMetrics) -> Option<String> {
@@ -70,7 +62,7 @@ fn in_seconds(duration: Duration) -> humantime::FormattedDuration {
 
 #[cfg(test)]
 mod tests {
-    use super::super::causes::joined;
+    use super::super::causes::merge;
     use super::*;
 
     fn time(seconds: u64) -> SystemTime {
@@ -98,7 +90,7 @@ mod tests {
         let expected = "\"billing\" is overdue by 1m 30s and last succeeded 2h ago; failed runs on this node: \
                         3 error, 1 panic; read this node's log";
         assert!(
-            matches!(&found[..], [one] if one.about == "job_overdue" && one.text.starts_with(expected)),
+            matches!(&found[..], [one] if one.about == Kind::JobOverdue && one.text.starts_with(expected)),
             "{found:?}"
         );
         assert!(late("billing", 1, 0).text.contains("has no recorded success; no run has failed"));
@@ -117,7 +109,7 @@ mod tests {
         });
         let [overdue, ahead] = &found[..] else { panic!("{found:?}") };
         assert!(overdue.text.contains("by 1s and its last success is dated in the future"), "{overdue:?}");
-        assert!(ahead.about == "job_record_ahead" && ahead.text.contains("check the clocks"), "{ahead:?}");
+        assert!(ahead.about == Kind::JobRecordAhead && ahead.text.contains("check the clocks"), "{ahead:?}");
     }
 
     #[test]
@@ -128,7 +120,7 @@ mod tests {
             ("n2", late("billing", 61, 2)),
             ("n2", late("sweep", 61, 0)),
         ];
-        let found = prefer_failures(joined(all.iter().map(|(node, finding)| (*node, finding))));
+        let found = prefer_failures(merge(all.iter().map(|(node, finding)| (*node, finding))));
         let [(_, sweep), (node, billing)] = &found[..] else { panic!("{found:?}") };
         assert!(sweep.text.starts_with("\"sweep\"") && sweep.text.ends_with("(also at n2)"), "{sweep:?}");
         assert_eq!((node.as_str(), billing), ("n2", &all[2].1));

@@ -1,24 +1,24 @@
-//! The findings of a node about its shared maps, sets, cells and counters.
+//! Findings about a node's shared maps, sets, cells and counters.
 
 use std::collections::BTreeMap;
 
 use actix_memberlist::Name;
 use actix_memberlist::metrics::MapMetrics;
 
-use super::finding::{Finding, for_each_name, named};
+use super::finding::{Finding, Kind, for_each_name, list_names};
 
-/// The share of its budget from which a map is reported, in percent.
+/// Percentage of its budget at which a map is reported as nearly full.
 const NEARLY_FULL: u64 = 80;
 
 /// Returns the problem of a map and the remedy, or `None` if the map does not have this problem.
 type Check = fn(&MapMetrics) -> Option<String>;
 
-const CHECKS: [(&str, Check); 5] = [
-    ("map_file", save_failure),
-    ("map_full", nearly_full),
-    ("map_differs", differing_copies),
-    ("map_unsynced", not_synced),
-    ("map_ttl", missing_ttl),
+const CHECKS: [(Kind, Check); 5] = [
+    (Kind::MapFile, save_failure),
+    (Kind::MapFull, nearly_full),
+    (Kind::MapDiffers, differing_copies),
+    (Kind::MapUnsynced, not_synced),
+    (Kind::MapTtl, missing_ttl),
 ];
 
 pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
@@ -26,18 +26,19 @@ pub(super) fn findings(maps: &BTreeMap<Name, MapMetrics>) -> Vec<Finding> {
 }
 
 fn save_failure(map: &MapMetrics) -> Option<String> {
-    let text = "cannot be saved, so a stop of all holders loses recent writes: check free space and permissions; \
-                the log has the error";
+    let text = "cannot be saved, so recent writes are lost if all holders stop: check free space and \
+        permissions; the log has the error";
     map.is_save_failing.then(|| text.to_owned())
 }
 
 fn nearly_full(&MapMetrics { bytes, budget, budget_used, .. }: &MapMetrics) -> Option<String> {
     let percent = budget_used.saturating_mul(100).checked_div(budget).filter(|used| *used >= NEARLY_FULL)?;
-    // Each amount is a word of its own, so that the findings of several nodes are joined although the amounts differ.
+    // Each amount is a separate word, so that findings from several nodes are merged even if the amounts
+    // differ.
     Some(if budget_used > bytes {
         format!(
-            "takes {bytes} bytes of a shared budget that is {percent} % full, with {budget_used} of {budget} bytes: \
-             raise max_shared_state, or give large maps their own max_bytes or a TTL"
+            "uses {bytes} bytes of a shared budget that is {percent} % full, with {budget_used} of \
+                {budget} bytes: raise max_shared_state, or give large maps their own max_bytes or a TTL"
         )
     } else {
         format!(
@@ -73,12 +74,12 @@ fn missing_ttl(map: &MapMetrics) -> Option<String> {
 fn listed(members: &[Name]) -> Option<String> {
     let mut names: Vec<&str> = members.iter().map(|name| &**name).collect();
     names.sort_unstable();
-    (!names.is_empty()).then(|| named(&names))
+    (!names.is_empty()).then(|| list_names(&names))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::causes::joined;
+    use super::super::causes::merge;
     use super::*;
 
     /// Returns the findings about healthy maps with these names after `change`.
@@ -94,7 +95,7 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_one(change: impl Fn(&mut MapMetrics), about: &str, words: [&str; 2]) {
+    fn assert_one(change: impl Fn(&mut MapMetrics), about: Kind, words: [&str; 2]) {
         let found = found(&["flags"], change);
         let [finding] = &found[..] else { panic!("{found:?}") };
         assert!(
@@ -106,11 +107,15 @@ mod tests {
     #[test]
     fn map_is_reported_from_80_percent_of_its_budget() {
         assert_eq!(found(&["flags"], filled(799)), []);
-        assert_one(filled(800), "map_full", ["\"flags\" is 80 % full, with 800 of 1000", "raise max_bytes"]);
+        assert_one(
+            filled(800),
+            Kind::MapFull,
+            ["\"flags\" is 80 % full, with 800 of 1000", "raise max_bytes"],
+        );
         let shared = |map: &mut MapMetrics| (map.bytes, map.budget_used) = (10, 950);
         assert_one(
             shared,
-            "map_full",
+            Kind::MapFull,
             ["10 bytes of a shared budget that is 95 %", "raise max_shared_state"],
         );
         assert_eq!(found(&["flags"], |map| map.budget = 0), []);
@@ -119,19 +124,19 @@ mod tests {
     #[test]
     fn each_problem_names_its_members_and_a_remedy() {
         let members = || vec!["n2".into(), "n1".into()];
-        assert_one(|map| map.differing_holders = members(), "map_differs", ["on n1, n2 for", "compare"]);
-        assert_one(|map| map.holders_without_ttl = members(), "map_ttl", ["on n1, n2, where", "same TTL"]);
-        assert_one(|map| map.is_synced = false, "map_unsynced", ["not synced", "has joined"]);
-        assert_one(|map| map.is_save_failing = true, "map_file", ["cannot be saved", "permissions"]);
-        assert_eq!(found(&["flags"], |map| map.save_failures = 3), [], "the failures are over");
+        assert_one(|map| map.differing_holders = members(), Kind::MapDiffers, ["on n1, n2 for", "compare"]);
+        assert_one(|map| map.holders_without_ttl = members(), Kind::MapTtl, ["on n1, n2, where", "same TTL"]);
+        assert_one(|map| map.is_synced = false, Kind::MapUnsynced, ["not synced", "has joined"]);
+        assert_one(|map| map.is_save_failing = true, Kind::MapFile, ["cannot be saved", "permissions"]);
+        assert_eq!(found(&["flags"], |map| map.save_failures = 3), [], "past failures are not reported");
     }
 
     #[test]
-    fn findings_are_joined_across_nodes_but_not_across_maps() {
+    fn findings_are_merged_across_nodes_but_not_across_maps() {
         let (one, two) = (found(&["1", "2"], filled(800)), found(&["1"], filled(900)));
-        let all = joined([("n1", &one[0]), ("n1", &one[1]), ("n2", &two[0])].into_iter());
-        let is_joined: Vec<_> = all.iter().map(|(_, found)| found.text.ends_with("(also at n2)")).collect();
-        assert_eq!(is_joined, [true, false]);
+        let all = merge([("n1", &one[0]), ("n1", &one[1]), ("n2", &two[0])].into_iter());
+        let is_merged: Vec<_> = all.iter().map(|(_, found)| found.text.ends_with("(also at n2)")).collect();
+        assert_eq!(is_merged, [true, false]);
     }
 
     #[test]

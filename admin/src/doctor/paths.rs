@@ -1,5 +1,4 @@
-//! The blocked paths from this node: nothing gets through, although the member at the other end is
-//! alive.
+//! Tracks blocked paths, on which no traffic gets from this node to a live peer.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,22 +7,20 @@ use std::time::{Duration, Instant};
 use actix_memberlist::{MemberState, NodeId, ProbeStats, View};
 use serde::{Deserialize, Serialize};
 
-/// The time between two checks of the counters and the paths.
-pub(crate) const PAUSE: Duration = Duration::from_secs(10);
+/// Interval between checks of the counters and the paths.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many members are dialled with each check. So a node in a cluster of a thousand dials no more
-/// often than one in a cluster of ten.
-const DIALLED: usize = 6;
+/// Number of peers dialled per check. The number is fixed so that the cost does not grow with the cluster.
+const DIALS_PER_CHECK: usize = 6;
 
-/// How many blocked paths are dialled again with each check in addition, and how many a node
-/// reports at the most.
-const BLOCKED: usize = 16;
+/// Maximum number of blocked paths that are redialled per check, and that a node reports.
+const MAX_BLOCKED: usize = 16;
 
-/// After how many lost pings in a row a path counts as blocked. On a path that loses a third of
-/// them, that happens once in 250 times.
-const MISSED: u32 = 5;
+/// Number of consecutive lost pings after which a path counts as blocked. On a path that loses a third of its
+/// pings, the chance of this is 1 in 250.
+const MIN_MISSED_PINGS: u32 = 5;
 
-/// The protocol of a path: firewalls have separate rules for datagrams.
+/// The protocol of a path. Firewalls have separate rules for TCP and UDP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub(crate) enum Over {
@@ -31,7 +28,7 @@ pub(crate) enum Over {
     Udp,
 }
 
-/// A blocked path, as the node at its beginning reports it.
+/// A blocked path, as reported by the sending node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Blocked {
     pub(crate) to: String,
@@ -39,8 +36,7 @@ pub(crate) struct Blocked {
     pub(crate) seconds: u64,
 }
 
-/// The blocked paths of a node, with the time at which each was found, and the member that was
-/// dialled last.
+/// The blocked paths with the time each was detected, and the peer that was dialled last.
 #[derive(Debug, Default)]
 pub(crate) struct Paths {
     blocked: BTreeMap<(String, Over), Instant>,
@@ -48,32 +44,30 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
-    /// The blocked paths to report: those to members that are alive, and that were not reached at
-    /// two checks. The oldest come first.
+    /// Returns the paths to live members that were blocked in at least two checks, oldest first.
     pub(crate) fn blocked(&self, view: &View, now: Instant) -> Vec<Blocked> {
-        let is_told = |((to, _), since): &(&(String, Over), &Instant)| {
+        let is_reported = |((to, _), since): &(&(String, Over), &Instant)| {
             let is_alive = view.get(to).is_some_and(|member| member.state == MemberState::Alive);
-            is_alive && now.saturating_duration_since(**since) > PAUSE
+            is_alive && now.saturating_duration_since(**since) > CHECK_INTERVAL
         };
-        let mut paths: Vec<_> = self.blocked.iter().filter(is_told).collect();
+        let mut paths: Vec<_> = self.blocked.iter().filter(is_reported).collect();
         paths.sort_by_key(|(_, since)| **since);
-        let told = paths.into_iter().take(BLOCKED).map(|((to, over), since)| {
+        let reported = paths.into_iter().take(MAX_BLOCKED).map(|((to, over), since)| {
             let seconds = now.saturating_duration_since(*since).as_secs();
             Blocked { to: to.clone(), over: *over, seconds }
         });
-        told.collect()
+        reported.collect()
     }
 
-    /// Chooses the members to dial now: the next ones in the order of names, and those that were
-    /// not reached before.
+    /// Chooses the peers to dial: the next few in name order, plus the peers whose last dial failed.
     pub(super) fn next(&mut self, view: &View) -> Vec<(String, SocketAddr)> {
         let others = view.all().filter(|m| m.state == MemberState::Alive && m.id != view.local().id);
         let mut others: Vec<_> = others.collect();
         others.sort_unstable_by_key(|member| member.name());
         self.blocked.retain(|(to, _), _| others.binary_search_by_key(&&**to, |member| member.name()).is_ok());
         let at = others.partition_point(|member| member.name() <= &*self.last);
-        let row = others[at..].iter().chain(&others[..at]).take(DIALLED);
-        let again = self.blocked.keys().filter(|(_, over)| *over == Over::Tcp).take(BLOCKED);
+        let row = others[at..].iter().chain(&others[..at]).take(DIALS_PER_CHECK);
+        let again = self.blocked.keys().filter(|(_, over)| *over == Over::Tcp).take(MAX_BLOCKED);
         let again = again.filter_map(|(to, _)| view.get(to));
         let mut chosen: BTreeMap<_, _> = BTreeMap::new();
         for member in row {
@@ -95,7 +89,7 @@ impl Paths {
 
     pub(super) fn note_pings(&mut self, probes: &BTreeMap<NodeId, ProbeStats>, now: Instant) {
         for (id, probes) in probes {
-            self.note(id.name(), Over::Udp, probes.missed < MISSED, now);
+            self.note(id.name(), Over::Udp, probes.missed < MIN_MISSED_PINGS, now);
         }
     }
 }

@@ -1,27 +1,25 @@
-//! Which members cannot reach each other or lose packets, derived from what all nodes report of
-//! their paths. No I/O.
+//! Derives packet loss and blocked paths from the reports of all nodes. This module performs no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::finding::named;
+use super::finding::{Kind, list_names};
 use super::paths::{Blocked, Over};
 
-/// The mean share of lost pings from which on it is a finding. Now and then one ping of eight is
-/// lost.
-const WORTH: f32 = 0.08;
+/// Minimum mean fraction of lost pings that is reported. Healthy paths occasionally lose one ping in eight.
+const MIN_LOSS: f32 = 0.08;
 
-/// How many of the last pings to a member were lost.
+/// The recent ping loss to one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Loss {
-    /// The share of the last eight or so.
+    /// The lost fraction of roughly the last eight pings.
     pub(crate) share: f32,
-    /// The number since its last answer.
+    /// The number of pings lost since the peer last answered.
     pub(crate) missed: u32,
 }
 
-/// What one node reports of its paths to others. Paths that are not listed are in order.
+/// One node's report on the paths to its peers. Healthy paths are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Reach {
@@ -29,21 +27,21 @@ pub(crate) struct Reach {
     pub(crate) blocked: Vec<Blocked>,
 }
 
-/// A finding about a member that loses packets, or about blocked paths: the member's name, the
-/// kind, and the text after the name.
-pub(super) type Unreached = (String, &'static str, String);
+/// A finding about packet loss or blocked paths: the member's name, the kind, and the text that follows the
+/// name.
+pub(super) type Unreached = (String, Kind, String);
 
-/// Two nodes between which nothing gets through.
+/// Two nodes with a blocked path between them.
 #[derive(Default)]
 struct Pair {
     over: BTreeSet<Over>,
-    /// Whether the first node cannot reach the second one, and the other way round.
-    ways: [bool; 2],
+    /// Whether the path is blocked from the first node to the second, and from the second to the first.
+    directions: [bool; 2],
     seconds: u64,
 }
 
-/// Finds the members that lose packets, and the blocked paths, each once: a member that has trouble
-/// with several others is named, and the others are not. `nodes` are the reports by node.
+/// Finds lossy members and blocked paths in the reports, which are keyed by node name. A member that has
+/// problems with several peers gets one finding, and those peers get none.
 pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     let mut found = lossy(nodes);
     let lossy: BTreeSet<_> = found.iter().map(|(name, _, _)| name.clone()).collect();
@@ -53,10 +51,11 @@ pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
         if lossy.contains(from) || lossy.contains(&path.to) {
             continue;
         }
-        let (ends, way) = if from < &*path.to { ((from, &*path.to), 0) } else { ((&*path.to, from), 1) };
+        let (ends, direction) =
+            if from < &*path.to { ((from, &*path.to), 0) } else { ((&*path.to, from), 1) };
         let pair = pairs.entry(ends).or_default();
         pair.over.insert(path.over);
-        pair.ways[way] = true;
+        pair.directions[direction] = true;
         pair.seconds = pair.seconds.max(path.seconds);
     }
     while let Some(culprit) = most_blocked(&pairs) {
@@ -68,12 +67,11 @@ pub(super) fn unreached(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     found
 }
 
-/// The node with the most blocked paths. If two nodes have only the path between them, it is the
-/// one that cannot reach the other.
+/// Returns the node with the most blocked paths. A tie goes to the node that cannot reach its peer.
 fn most_blocked<'a>(pairs: &BTreeMap<(&'a str, &'a str), Pair>) -> Option<&'a str> {
     let mut counts: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
     for ((one, other), pair) in pairs {
-        for (name, cannot_reach) in [(*one, pair.ways[0]), (*other, pair.ways[1])] {
+        for (name, cannot_reach) in [(*one, pair.directions[0]), (*other, pair.directions[1])] {
             let (paths, blocked) = counts.entry(name).or_default();
             *paths += 1;
             *blocked |= cannot_reach;
@@ -83,21 +81,21 @@ fn most_blocked<'a>(pairs: &BTreeMap<(&'a str, &'a str), Pair>) -> Option<&'a st
 }
 
 fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) -> Unreached {
-    let (mut others, mut over, mut ways, mut seconds) = (Vec::new(), BTreeSet::new(), [false; 2], 0);
+    let (mut others, mut over, mut directions, mut seconds) = (Vec::new(), BTreeSet::new(), [false; 2], 0);
     for ((one, other), pair) in pairs {
         let is_first = culprit == *one;
         others.push(if is_first { *other } else { *one });
         over.extend(pair.over.iter().copied());
-        let [there, back] = if is_first { pair.ways } else { [pair.ways[1], pair.ways[0]] };
-        ways = [ways[0] || there, ways[1] || back];
+        let [there, back] = if is_first { pair.directions } else { [pair.directions[1], pair.directions[0]] };
+        directions = [directions[0] || there, directions[1] || back];
         seconds = seconds.max(pair.seconds);
     }
-    let names = named(&others);
-    let what = match (ways, others.len()) {
+    let names = list_names(&others);
+    let what = match (directions, others.len()) {
         ([_, false], _) => format!("cannot reach {names}"),
         ([false, true], _) => format!("cannot be reached by {names}"),
         ([true, true], 1) => format!("and {names} cannot reach each other"),
-        ([true, true], _) => format!("cannot reach {names}, nor they it,"),
+        ([true, true], _) => format!("cannot reach or be reached by {names}"),
     };
     let over = match (over.contains(&Over::Tcp), over.contains(&Over::Udp)) {
         (true, true) => "TCP and UDP",
@@ -106,12 +104,12 @@ fn blocked(culprit: &str, pairs: &BTreeMap<(&str, &str), Pair>, nodes: usize) ->
     };
     let rest = match nodes.saturating_sub(others.len() + 1) {
         0 => String::new(),
-        rest => format!("; the other {rest} report no such trouble"),
+        rest => format!("; the other {rest} report no such problem"),
     };
-    (culprit.to_owned(), "reach", format!("{what} over {over} for {seconds} s{rest}"))
+    (culprit.to_owned(), Kind::Reach, format!("{what} over {over} for {seconds} s{rest}"))
 }
 
-/// Finds the members to which most others lose pings.
+/// Finds the members for which most peers report lost pings.
 fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
     let loss = |by: &str, of: &str| {
         nodes.get(by).and_then(|reach| reach.losses.get(of)).copied().unwrap_or_default()
@@ -121,8 +119,8 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
         let share = loss(one, other).share.max(loss(other, one).share);
         let is_blocked = nodes.values().any(|reach| !reach.blocked.is_empty());
         let text = format!("and {other} lose {:.0} % of their pings", share * 100.0);
-        return (share >= 2.0 * WORTH && !is_blocked)
-            .then(|| (one.to_owned(), "loss", text))
+        return (share >= 2.0 * MIN_LOSS && !is_blocked)
+            .then(|| (one.to_owned(), Kind::Loss, text))
             .into_iter()
             .collect();
     }
@@ -131,11 +129,15 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
         let by: Vec<_> = by.filter(|loss| loss.share > 0.0).collect();
         let share = by.iter().map(|loss| loss.share).sum::<f32>() / others as f32;
         let text = if by.len() == others && by.iter().all(|loss| loss.missed > 0) && others > 2 {
-            ("reach", format!("answers no ping over UDP, of {others} members"))
-        } else if by.len() * 2 > others && share >= WORTH {
+            (Kind::Reach, format!("answers no UDP pings from any of its {others} peers"))
+        } else if by.len() * 2 > others && share >= MIN_LOSS {
             (
-                "loss",
-                format!("loses {:.0} % of pings, as {} of {others} members notice", share * 100.0, by.len()),
+                Kind::Loss,
+                format!(
+                    "loses {:.0} % of pings, as reported by {} of {others} peers",
+                    share * 100.0,
+                    by.len()
+                ),
             )
         } else {
             return None;
@@ -149,8 +151,7 @@ fn lossy(nodes: &BTreeMap<&str, &Reach>) -> Vec<Unreached> {
 mod tests {
     use super::*;
 
-    /// The findings among `nodes` nodes, with the given share of lost pings for each path, and
-    /// blocked paths.
+    /// Returns the findings for `nodes` nodes with the given ping loss per path and the given blocked paths.
     fn found(
         nodes: usize,
         loss: impl Fn(usize, usize) -> f32,
@@ -169,21 +170,24 @@ mod tests {
         };
         let all: Vec<Reach> = (1..=nodes).map(reach).collect();
         let nodes = names.iter().map(String::as_str).zip(&all).collect();
-        unreached(&nodes).into_iter().map(|(at, about, text)| format!("{about} {at} {text}")).collect()
+        unreached(&nodes)
+            .into_iter()
+            .map(|(at, about, text)| format!("{} {at} {text}", serde_json::json!(about).as_str().unwrap()))
+            .collect()
     }
 
     #[test]
-    fn lossy_member_is_named_once_and_those_who_notice_it_are_not() {
+    fn lossy_member_is_reported_once_and_its_peers_are_not() {
         let lossy = |by: usize, of: usize| if by == 5 || of == 5 { 0.19 } else { 0.0 };
-        assert_eq!(found(7, lossy, &[]), ["loss n5 loses 19 % of pings, as 6 of 6 members notice"]);
+        assert_eq!(found(7, lossy, &[]), ["loss n5 loses 19 % of pings, as reported by 6 of 6 peers"]);
         assert_eq!(
             found(3, |by, of| lossy(by + 2, of + 2), &[]),
-            ["loss n3 loses 19 % of pings, as 2 of 2 members notice"]
+            ["loss n3 loses 19 % of pings, as reported by 2 of 2 peers"]
         );
         assert_eq!(found(2, |_, _| 0.25, &[]), ["loss n1 and n2 lose 25 % of their pings"]);
         let mute = |by: usize, of: usize| if by == 5 || of == 5 { 1.0 } else { 0.0 };
         let blocked: Vec<_> = [1, 2, 3, 4, 6, 7].map(|other| (other, 5, Over::Udp)).into();
-        assert_eq!(found(7, mute, &blocked), ["reach n5 answers no ping over UDP, of 6 members"]);
+        assert_eq!(found(7, mute, &blocked), ["reach n5 answers no UDP pings from any of its 6 peers"]);
     }
 
     #[test]
@@ -191,17 +195,16 @@ mod tests {
         let blocked = |blocked: &[_]| found(7, |_, _| 0.0, blocked);
         assert_eq!(
             blocked(&[(1, 2, Over::Tcp)]),
-            ["reach n1 cannot reach n2 over TCP for 40 s; the other 5 report no such trouble"]
+            ["reach n1 cannot reach n2 over TCP for 40 s; the other 5 report no such problem"]
         );
         assert_eq!(
             blocked(&[(2, 1, Over::Tcp)]),
-            ["reach n2 cannot reach n1 over TCP for 40 s; the other 5 report no such trouble"]
+            ["reach n2 cannot reach n1 over TCP for 40 s; the other 5 report no such problem"]
         );
         assert_eq!(
             blocked(&[(1, 2, Over::Udp), (2, 1, Over::Tcp)]),
-            [
-                "reach n1 and n2 cannot reach each other over TCP and UDP for 40 s; the other 5 report no such trouble"
-            ]
+            ["reach n1 and n2 cannot reach each other over TCP and UDP for 40 s; the other 5 \
+                    report no such problem"]
         );
         assert_eq!(
             found(2, |_, _| 1.0, &[(2, 1, Over::Udp)]),
@@ -220,14 +223,15 @@ mod tests {
         assert_eq!(
             blocked(&[(1, 4, Over::Tcp), (2, 4, Over::Tcp), (6, 7, Over::Tcp)]),
             [
-                "reach n4 cannot be reached by n1, n2 over TCP for 40 s; the other 4 report no such trouble",
-                "reach n6 cannot reach n7 over TCP for 40 s; the other 5 report no such trouble"
+                "reach n4 cannot be reached by n1, n2 over TCP for 40 s; the other 4 report no such \
+                    problem",
+                "reach n6 cannot reach n7 over TCP for 40 s; the other 5 report no such problem"
             ]
         );
     }
 
     #[test]
-    fn ping_that_is_lost_now_and_then_is_no_finding() {
+    fn occasional_ping_loss_is_not_reported() {
         assert!(found(7, |_, _| 0.0, &[]).is_empty());
         assert!(found(7, |by, of| if (by + of) % 7 == 0 { 0.125 } else { 0.0 }, &[]).is_empty());
         assert!(found(1, |_, _| 1.0, &[]).is_empty() && found(0, |_, _| 1.0, &[]).is_empty());

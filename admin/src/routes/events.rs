@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 
-use super::{Answer, members, signed};
+use super::{Answer, members, with_time_and_node};
 use crate::access::is_trusted;
 use crate::doctor;
 use crate::history;
@@ -24,67 +24,67 @@ use crate::logs::LogLine;
 use crate::refused::Refused;
 use crate::state::AdminState;
 
-/// After this time without an event a comment is sent, so that the reader, and proxies in between,
-/// see that the stream still works. The live page takes a node for lost if it misses a few of them.
-const SILENCE: Duration = Duration::from_secs(3);
+/// Idle time after which a keep-alive comment is sent, so that clients and proxies see that the stream is
+/// still open. The live page reports lost contact after missing a few keep-alives.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Deserialize)]
 pub(super) struct Past {
-    /// A span such as `1h`: the snapshot then includes the joins, leaves and deaths in that time.
+    /// A duration such as `1h`. The snapshot then includes the joins, leaves and deaths in that period.
     since: Option<String>,
 }
 
-/// First a snapshot, then each change.
+/// Streams a snapshot followed by each membership change.
 pub(super) async fn events(admin: Data<AdminState>, past: Query<Past>, request: HttpRequest) -> Answer {
     let since = past.since.as_deref().map(humantime::parse_duration).transpose();
     let since = since.map_err(|error| Refused(StatusCode::BAD_REQUEST, format!("since: {error}")))?;
-    let place = place(&admin, &request)?;
-    let (events, told) = (Box::pin(admin.node.events(Replay::Snapshot)), None);
-    // The permit is released when the stream ends, or its reader disconnects.
+    let permit = acquire_permit(&admin, &request)?;
+    let (events, reported) = (Box::pin(admin.node.events(Replay::Snapshot)), None);
+    // The permit is released when the stream ends or the client disconnects.
     let all = stream::unfold(
-        (admin, events, told, place),
-        move |(admin, mut events, mut told, place)| async move {
-            let piece = match back(&admin, &mut told) {
-                Some(back) => back,
-                None => match timeout(SILENCE, events.next()).await {
-                    Ok(event) => written(&admin, &event?, since).await,
+        (admin, events, reported, permit),
+        move |(admin, mut events, mut reported, permit)| async move {
+            let piece = match probation_event(&admin, &mut reported) {
+                Some(event) => event,
+                None => match timeout(KEEP_ALIVE_INTERVAL, events.next()).await {
+                    Ok(event) => format_event(&admin, &event?, since).await,
                     Err(_) => Bytes::from_static(b": still there\n\n"),
                 },
             };
             // The snapshot already shows which members are on probation.
-            told.get_or_insert_with(|| admin.node.view().on_probation().cloned().collect());
-            Some((Ok::<_, Infallible>(piece), (admin, events, told, place)))
+            reported.get_or_insert_with(|| admin.node.view().on_probation().cloned().collect());
+            Some((Ok::<_, Infallible>(piece), (admin, events, reported, permit)))
         },
     );
-    Ok(streamed(all))
+    Ok(event_stream(all))
 }
 
-/// An event for a member that is back on probation. There is no membership event for that, since it
-/// stays dead. Each such member is reported once.
-fn back(admin: &AdminState, told: &mut Option<BTreeSet<Name>>) -> Option<Bytes> {
-    let (told, view) = (told.as_mut()?, admin.node.view());
-    told.retain(|name| view.is_on_probation(name));
-    let name = view.on_probation().find(|name| !told.contains(*name))?.clone();
-    told.insert(name.clone());
+/// Returns an event for the next member on probation that has not been reported yet. The library emits no
+/// membership event for such a member, because its state remains dead.
+fn probation_event(admin: &AdminState, reported: &mut Option<BTreeSet<Name>>) -> Option<Bytes> {
+    let (reported, view) = (reported.as_mut()?, admin.node.view());
+    reported.retain(|name| view.is_on_probation(name));
+    let name = view.on_probation().find(|name| !reported.contains(*name))?.clone();
+    reported.insert(name.clone());
     let why =
         admin.node.why(&name).and_then(|mut why| why.accusations.pop()).map(|(accusation, _)| accusation);
     let text = format!("{name} is {}", doctor::probation(&admin.node, &view, &name)?);
     let object = json!({ "event": "probation", "member": view.get(&name), "why": why, "text": text });
-    Some(format!("event: probation\ndata: {}\n\n", signed(admin, object)).into())
+    Some(format!("event: probation\ndata: {}\n\n", with_time_and_node(admin, object)).into())
 }
 
-/// A permit for one more stream, which is released when the stream ends.
-fn place(admin: &AdminState, request: &HttpRequest) -> Result<OwnedSemaphorePermit, Refused> {
+/// Acquires a permit for a new stream.
+fn acquire_permit(admin: &AdminState, request: &HttpRequest) -> Result<OwnedSemaphorePermit, Refused> {
     admin.streams[usize::from(is_trusted(request))]
         .clone()
         .try_acquire_owned()
         .map_err(|_| Refused::busy("event streams"))
 }
 
-fn streamed(all: impl Stream<Item = Result<Bytes, Infallible>> + 'static) -> HttpResponse {
+fn event_stream(all: impl Stream<Item = Result<Bytes, Infallible>> + 'static) -> HttpResponse {
     let mut response = HttpResponse::Ok();
     response.content_type("text/event-stream").insert_header(("cache-control", "no-store"));
-    // Without this, nginx and similar proxies hold events back until a buffer is full.
+    // Without this header, nginx and similar proxies buffer the events.
     response.insert_header(("x-accel-buffering", "no")).streaming(all)
 }
 
@@ -92,7 +92,7 @@ fn streamed(all: impl Stream<Item = Result<Bytes, Infallible>> + 'static) -> Htt
 pub(super) struct Wanted {
     #[serde(default)]
     level: Option<String>,
-    /// Whether the stream goes on with new lines.
+    /// Whether to keep streaming new lines.
     #[serde(default = "yes")]
     follow: bool,
 }
@@ -101,39 +101,44 @@ fn yes() -> bool {
     true
 }
 
-/// First the last lines, then each new one.
+/// Streams the buffered log lines followed by each new line.
 pub(super) async fn logs(admin: Data<AdminState>, wanted: Query<Wanted>, request: HttpRequest) -> Answer {
     let level = wanted.level.as_deref().unwrap_or("info").trim().to_lowercase();
     let level: LevelFilter = level.parse().map_err(|_| {
-        Refused(StatusCode::BAD_REQUEST, format!("{level:?} is no level: error, warn, info, debug or trace"))
+        Refused(
+            StatusCode::BAD_REQUEST,
+            format!("{level:?} is not a log level; expected error, warn, info, debug or trace"),
+        )
     })?;
-    let lines =
-        admin.logs.get().ok_or_else(|| Refused::conflict("this program does not keep its log for others"))?;
-    let (place, (kept, reader)) = (place(&admin, &request)?, lines.follow(level));
-    let kept: Vec<_> = kept.iter().map(|line| Ok(written_line(&admin, line))).collect();
+    let lines = admin
+        .logs
+        .get()
+        .ok_or_else(|| Refused::conflict("the application does not expose its log; see Admin::with_logs"))?;
+    let (permit, (kept, reader)) = (acquire_permit(&admin, &request)?, lines.follow(level));
+    let kept: Vec<_> = kept.iter().map(|line| Ok(format_line(&admin, line))).collect();
     if !wanted.follow {
-        return Ok(streamed(stream::iter(kept)));
+        return Ok(event_stream(stream::iter(kept)));
     }
-    let new = stream::unfold((admin, reader, place), async |(admin, mut reader, place)| {
-        // The stream ends with the node.
+    let new = stream::unfold((admin, reader, permit), async |(admin, mut reader, permit)| {
+        // End the stream when the node stops.
         if !admin.node.is_running() {
             return None;
         }
-        let piece = match timeout(SILENCE, reader.next()).await {
-            Ok(Ok(line)) => written_line(&admin, &line),
+        let piece = match timeout(KEEP_ALIVE_INTERVAL, reader.next()).await {
+            Ok(Ok(line)) => format_line(&admin, &line),
             Ok(Err(missed)) => {
-                let text = format!("{missed} lines came too fast to be shown").into();
-                written_line(&admin, &LogLine { cause: None, level: Level::WARN, text })
+                let text = format!("skipped {missed} lines because the client is too slow").into();
+                format_line(&admin, &LogLine { cause: None, level: Level::WARN, text })
             }
             Err(_) => Bytes::from_static(b": still there\n\n"),
         };
-        Some((Ok::<_, Infallible>(piece), (admin, reader, place)))
+        Some((Ok::<_, Infallible>(piece), (admin, reader, permit)))
     });
-    Ok(streamed(stream::iter(kept).chain(new)))
+    Ok(event_stream(stream::iter(kept).chain(new)))
 }
 
-async fn written(admin: &AdminState, event: &MemberEvent, since: Option<Duration>) -> Bytes {
-    let mut object = signed(admin, json!(event));
+async fn format_event(admin: &AdminState, event: &MemberEvent, since: Option<Duration>) -> Bytes {
+    let mut object = with_time_and_node(admin, json!(event));
     object["text"] = event.to_string().into();
     if let MemberEvent::Unreachable { .. } = event {
         object["member"]["unreachable"] = true.into();
@@ -147,7 +152,7 @@ async fn written(admin: &AdminState, event: &MemberEvent, since: Option<Duration
     format!("event: {}\ndata: {object}\n\n", event.kind()).into()
 }
 
-fn written_line(admin: &AdminState, line: &LogLine) -> Bytes {
+fn format_line(admin: &AdminState, line: &LogLine) -> Bytes {
     let object = json!({ "level": line.level.to_string().to_lowercase(), "text": &*line.text });
-    format!("event: log\ndata: {}\n\n", signed(admin, object)).into()
+    format!("event: log\ndata: {}\n\n", with_time_and_node(admin, object)).into()
 }

@@ -1,4 +1,4 @@
-//! Whether the node runs and is ready, what it is, and its metrics.
+//! The live page, health probes, metrics, node information and diagnosis.
 
 use std::time::Instant;
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{Answer, answer};
 use crate::access::Access;
-use crate::routes::steering::DRAIN;
+use crate::routes::control::DRAIN;
 use crate::state::AdminState;
 
 const PAGE: &str = concat!(
@@ -21,7 +21,7 @@ const PAGE: &str = concat!(
     "</script>\n"
 );
 
-/// The live page. It has no data of the cluster in it, and asks for the token if one is needed.
+/// Serves the live page. The page itself contains no cluster data, and prompts for the token if required.
 pub(super) async fn page() -> HttpResponse {
     let policy = "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; \
                   frame-ancestors 'none'; form-action 'none'; base-uri 'none'";
@@ -30,7 +30,7 @@ pub(super) async fn page() -> HttpResponse {
     response.insert_header(("referrer-policy", "no-referrer")).body(PAGE)
 }
 
-/// The liveness probe: succeeds as long as the node's actors run.
+/// The liveness probe, which succeeds while the node's actors are running.
 pub(super) async fn livez(admin: Data<AdminState>) -> HttpResponse {
     if admin.node.is_running() {
         HttpResponse::Ok().body("it runs\n")
@@ -39,7 +39,7 @@ pub(super) async fn livez(admin: Data<AdminState>) -> HttpResponse {
     }
 }
 
-/// The readiness probe: succeeds if the node is ready and not drained.
+/// The readiness probe, which succeeds if the node is ready and not drained.
 pub(super) async fn readyz(
     admin: Data<AdminState>,
     access: Data<Access>,
@@ -49,7 +49,7 @@ pub(super) async fn readyz(
     let is_drained = view.local().tags().contains_key(DRAIN);
     let is_ready = readiness.is_ready() && !is_drained;
     let mut response = if is_ready { HttpResponse::Ok() } else { HttpResponse::ServiceUnavailable() };
-    // The reasons name seeds and keys, so only those with access get them.
+    // The details name seeds and keys, so only authorized clients receive them.
     response.body(match (access.check(&request, &admin).is_ok(), is_drained) {
         (false, _) if is_ready => "ready\n".to_owned(),
         (false, _) => "not ready\n".to_owned(),
@@ -63,7 +63,7 @@ pub(super) async fn metrics(admin: Data<AdminState>) -> HttpResponse {
     HttpResponse::Ok().content_type("text/plain; version=0.0.4").body(admin.exporter.render(&admin.node))
 }
 
-/// The findings about this node and the others.
+/// Returns the findings for the whole cluster.
 pub(super) async fn doctor(admin: Data<AdminState>) -> Answer {
     let findings = crate::doctor::all(&admin).await;
     answer(&admin, json!({ "findings": findings }))

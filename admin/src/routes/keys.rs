@@ -1,4 +1,4 @@
-//! The keys and the label of the whole cluster.
+//! The routes that manage encryption keys and the cluster label.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,14 +9,14 @@ use actix_web::web::{Data, Json};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::steering::logged;
+use super::control::logged;
 use super::{Answer, answer};
 use crate::refused::Refused;
 use crate::reports;
 use crate::state::AdminState;
 
-/// How long a change of the whole cluster may take, if the request does not say so.
-const ROLLOUT: u64 = 30;
+/// Default timeout for a cluster-wide change, in seconds.
+const DEFAULT_ROLLOUT_SECS: u64 = 30;
 
 impl From<KeyError> for Refused {
     fn from(error: KeyError) -> Self {
@@ -28,8 +28,8 @@ fn keyring(admin: &AdminState) -> Result<Keyring, Refused> {
     admin.node.keyring().ok_or_else(|| Refused::conflict("this node was started without a key"))
 }
 
-/// Each key with the number of nodes that have it, and the names of the nodes that encrypt with it
-/// or lack it.
+/// Lists each key with the number of nodes that have it, the nodes that encrypt with it, and the nodes that
+/// lack it.
 pub(super) async fn list(admin: Data<AdminState>) -> Answer {
     keyring(&admin)?;
     let reports = reports::all(&admin).await;
@@ -58,7 +58,7 @@ pub(super) struct NewKey {
     key: String,
 }
 
-/// Reads a key. The text is never repeated.
+/// Parses a key. The error never includes the input.
 fn read(text: &str) -> Result<Key, Refused> {
     text.parse().map_err(|error: KeyError| Refused(StatusCode::BAD_REQUEST, error.to_string()))
 }
@@ -77,15 +77,15 @@ pub(super) struct KnownKey {
     id: String,
 }
 
-/// Changes a key of this node, and returns its id.
+/// Applies `change` to one of this node's keys, and returns the key's ID.
 fn change(
     admin: &AdminState,
     command: &str,
     asked: &str,
     change: impl FnOnce(&Keyring, &Key) -> Result<(), KeyError>,
 ) -> Result<String, Refused> {
-    // The request may contain the key itself in place of its id. Neither errors nor the log may
-    // repeat it.
+    // The request may contain the key itself instead of its ID. The key must not appear in errors or in the
+    // log.
     let id = asked.parse::<Key>().map_or_else(|_| asked.trim().to_lowercase(), |key| key.id().to_string());
     let changed = keyring(admin).and_then(|ring| {
         let key = ring.list().into_iter().find(|key| key.id().to_string() == id);
@@ -106,12 +106,13 @@ pub(super) async fn remove(admin: Data<AdminState>, asked: Json<KnownKey>) -> An
     answer(&admin, json!({ "removed": id }))
 }
 
-/// Logs a change of the whole cluster, and how far it has come.
-fn log_rolled(command: &str, object: &Value) {
+/// Logs a cluster-wide change and its outcome.
+fn log_rollout(command: &str, object: &Value) {
     let failed: Vec<_> =
         object["failed"].as_object().into_iter().flat_map(|nodes| nodes.keys().cloned()).collect();
     let (nodes, acknowledged, failed) = (&object["nodes"], &object["acknowledged"], failed.join(", "));
-    let why = || Refused::conflict(format!("{acknowledged} of {nodes} nodes follow; not {failed}"));
+    let why =
+        || Refused::conflict(format!("{acknowledged} of {nodes} nodes acknowledged; missing: {failed}"));
     let _ = logged(command, if object["done"] == true { Ok(()) } else { Err(why()) });
 }
 
@@ -124,12 +125,11 @@ pub(super) struct Rotation {
 }
 
 fn rollout() -> u64 {
-    ROLLOUT
+    DEFAULT_ROLLOUT_SECS
 }
 
-/// The answer if members are dead or have just left, and would be locked out by a change of the
-/// whole cluster. The change does not begin then, since it would wait for each of them until the
-/// time is over.
+/// Returns a failure response if a cluster-wide change would lock out members that are dead or left recently.
+/// The change is not started in that case, because it would wait for those members until the timeout.
 fn locked_out(admin: &AdminState) -> Option<Value> {
     let absent = admin.node.expected_back();
     let failed: BTreeMap<_, _> =
@@ -139,18 +139,18 @@ fn locked_out(admin: &AdminState) -> Option<Value> {
     (!failed.is_empty()).then_some(refused)
 }
 
-/// Rotates the key of all nodes, in steps. If it is repeated with the same key, it goes on where it
-/// has stopped.
+/// Rotates the key on all nodes in several steps. Repeating the request with the same key resumes an
+/// interrupted rotation.
 pub(super) async fn rotate(admin: Data<AdminState>, asked: Json<Rotation>) -> Answer {
     let given = read(&asked.key).and_then(|key| Ok((key, keyring(&admin)?)));
     let (key, ring) = given.or_else(|refused| logged("keys rotate", Err(refused)))?;
     let (id, within) = (key.id().to_string(), Duration::from_secs(asked.within_seconds));
     let mut object = match locked_out(&admin) {
         Some(refused) => refused,
-        None => told(ring.rotate_cluster(&admin.node, key, within).await),
+        None => rollout_json(ring.rotate_cluster(&admin.node, key, within).await),
     };
-    log_rolled(&format!("keys rotate {id}"), &object);
-    tell_forgetful(&admin, &mut object, |report| report.keeps_keys).await;
+    log_rollout(&format!("keys rotate {id}"), &object);
+    add_unpersisted(&admin, &mut object, |report| report.keeps_keys).await;
     object["key"] = id.into();
     answer(&admin, object)
 }
@@ -163,26 +163,26 @@ pub(super) struct NewLabel {
     within_seconds: u64,
 }
 
-/// Changes the label of all nodes, in steps like those of a key rotation.
+/// Changes the label on all nodes in several steps, like a key rotation.
 pub(super) async fn label(admin: Data<AdminState>, asked: Json<NewLabel>) -> Answer {
     if admin.node.keyring().is_none() {
-        let why =
-            "without a key nobody follows orders of others: change the label in the settings of each node";
+        let why = "a cluster-wide label change requires encryption; change the label in the settings of \
+                each node instead";
         return logged(format_args!("label {}", asked.label), Err(Refused::conflict(why)));
     }
     let within = Duration::from_secs(asked.within_seconds);
     let mut object = match locked_out(&admin) {
         Some(refused) => refused,
-        None => told(admin.node.relabel_cluster(&asked.label, within).await),
+        None => rollout_json(admin.node.relabel_cluster(&asked.label, within).await),
     };
-    log_rolled(&format!("label {}", asked.label), &object);
-    tell_forgetful(&admin, &mut object, |report| report.keeps_label).await;
+    log_rollout(&format!("label {}", asked.label), &object);
+    add_unpersisted(&admin, &mut object, |report| report.keeps_label).await;
     object["label"] = asked.label.as_str().into();
     answer(&admin, object)
 }
 
-/// Adds the names of the nodes that will not remember the change after a restart.
-async fn tell_forgetful(admin: &AdminState, object: &mut Value, keeps: impl Fn(&reports::Report) -> bool) {
+/// Adds the names of the nodes that will lose the change when they restart.
+async fn add_unpersisted(admin: &AdminState, object: &mut Value, keeps: impl Fn(&reports::Report) -> bool) {
     if object["done"] == true {
         let reports = reports::all(admin).await;
         let forgetful =
@@ -191,9 +191,9 @@ async fn tell_forgetful(admin: &AdminState, object: &mut Value, keeps: impl Fn(&
     }
 }
 
-fn told(rolled: Result<Rollout, Rollout>) -> Value {
-    let is_done = rolled.is_ok();
-    let (Ok(rollout) | Err(rollout)) = rolled;
+fn rollout_json(result: Result<Rollout, Rollout>) -> Value {
+    let is_done = result.is_ok();
+    let (Ok(rollout) | Err(rollout)) = result;
     let failed: BTreeMap<_, _> = rollout.failed.iter().map(|(id, why)| (id.name().to_owned(), why)).collect();
     json!({
         "done": is_done, "step": rollout.step, "nodes": rollout.members, "acknowledged": rollout.acknowledged,

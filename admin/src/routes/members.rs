@@ -1,4 +1,4 @@
-//! The members as this node sees them, and whether the others see the same.
+//! The routes that list members and compare views between nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,20 +16,19 @@ use crate::round_trips;
 use crate::round_trips::millis;
 use crate::state::AdminState;
 
-/// How long an accusation counts as recent.
-const LATELY: Duration = Duration::from_secs(3600);
+/// How long a suspicion counts as recent.
+const RECENT_WINDOW: Duration = Duration::from_secs(3600);
 
-/// Up to this size of a cluster the views of all members are compared with `compare=few`. Each
-/// takes a connection.
-const FEW: usize = 50;
+/// Maximum cluster size for which `compare=few` compares views. Each comparison needs a connection.
+const MAX_FEW_MEMBERS: usize = 50;
 
-/// Whether the views of the other members are compared.
+/// When to compare this node's view with the views of its peers.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Compare {
     #[default]
     Never,
-    /// If there are at most [`FEW`] members.
+    /// Only if there are at most [`MAX_FEW_MEMBERS`] members.
     Few,
     Always,
 }
@@ -38,7 +37,7 @@ impl Compare {
     fn applies(&self, view: &View) -> bool {
         match self {
             Self::Never => false,
-            Self::Few => view.alive_count() <= FEW,
+            Self::Few => view.alive_count() <= MAX_FEW_MEMBERS,
             Self::Always => true,
         }
     }
@@ -59,27 +58,27 @@ pub(super) async fn all(admin: Data<AdminState>, query: Query<Compared>) -> Answ
     answer(&admin, object)
 }
 
-/// The members of a view in the order of their names.
+/// Returns the members of a view, sorted by name.
 pub(super) async fn list(admin: &AdminState, view: &View) -> Vec<Value> {
     let mut members: Vec<_> = view.all().collect();
     members.sort_unstable_by_key(|member| member.name());
     let probes = probes(admin).await;
-    members.into_iter().map(|member| described(admin, view, member, &probes)).collect()
+    members.into_iter().map(|member| member_json(admin, view, member, &probes)).collect()
 }
 
 pub(super) async fn one(admin: Data<AdminState>, name: Path<String>) -> Answer {
     let view = admin.node.view();
     let member = view.get(&name).ok_or_else(|| Refused::unknown(&name))?;
-    answer(&admin, described(&admin, &view, member, &probes(&admin).await))
+    answer(&admin, member_json(&admin, &view, member, &probes(&admin).await))
 }
 
-/// Who has accused the member of being gone, on what evidence, and with which outcome; and in which
-/// state the others see it.
+/// Returns the suspicions against a member with their evidence and outcome, and optionally the member's state
+/// according to each node.
 pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Query<Compared>) -> Answer {
     let view = admin.node.view();
     let why = admin.node.why(&name);
     let probes = probes(&admin).await;
-    let member = view.get(&name).map(|member| described(&admin, &view, member, &probes));
+    let member = view.get(&name).map(|member| member_json(&admin, &view, member, &probes));
     if why.is_none() && member.is_none() {
         return Err(Refused::unknown(&name));
     }
@@ -93,7 +92,7 @@ pub(super) async fn why(admin: Data<AdminState>, name: Path<String>, query: Quer
 
 #[derive(Deserialize)]
 pub(super) struct Measured {
-    /// The member that measures, if that is not this node.
+    /// The member to measure from. Defaults to this node.
     from: Option<String>,
 }
 
@@ -102,24 +101,25 @@ pub(super) async fn rtt(admin: Data<AdminState>, name: Path<String>, query: Quer
     let (own, name) = (admin.node.view().local().name().to_owned(), name.into_inner());
     let from = query.into_inner().from.unwrap_or(own.clone());
     if from == name {
-        return Err(Refused::conflict(format!("{name:?} does not ping itself")));
+        return Err(Refused::conflict(format!("{name:?} cannot ping itself")));
     }
     let measured = match Some(from).filter(|from| *from != own) {
         None => round_trips::measure(&admin.node, &name).await.ok_or_else(|| Refused::unknown(&name))?,
         Some(from) => {
-            let silent = || Refused::conflict(format!("{from:?} does not say how far {name:?} is"));
+            let silent =
+                || Refused::conflict(format!("{from:?} did not report a round-trip time to {name:?}"));
             reports::round_trip(&admin, &from, &name).await.ok_or_else(silent)?
         }
     };
     answer(&admin, measured)
 }
 
-/// The node's probe statistics of the others. They are empty if the node stops.
+/// Returns the probe statistics for each peer, or an empty map if the node has stopped.
 async fn probes(admin: &AdminState) -> BTreeMap<NodeId, ProbeStats> {
     admin.node.probe_stats().await.unwrap_or_default()
 }
 
-fn described(
+fn member_json(
     admin: &AdminState,
     view: &View,
     member: &Member,
@@ -130,8 +130,9 @@ fn described(
     object["rtt_ms"] = json!(probes.and_then(|probes| probes.rtt).map(millis));
     object["loss"] = json!(probes.map(|probes| (probes.loss * 100.0).round() / 100.0));
     let why = admin.node.why(member.name());
-    let lately = why.iter().flat_map(|why| &why.accusations).filter(|(why, _)| why.at.elapsed() < LATELY);
-    object["accusations_lately"] = lately.count().into();
+    let recent =
+        why.iter().flat_map(|why| &why.accusations).filter(|(why, _)| why.at.elapsed() < RECENT_WINDOW);
+    object["accusations_lately"] = recent.count().into();
     object["probation"] = json!(doctor::probation(&admin.node, view, member.name()));
     if view.is_unreachable(member.name()) {
         object["unreachable"] = true.into();
@@ -143,13 +144,13 @@ fn described(
     object
 }
 
-/// The names of the nodes with the same view, with another one, and of those whose view is unknown
-/// or still changes.
+/// Groups the nodes by whether their view matches this node's view, differs from it, or is unknown or still
+/// changing.
 async fn compared(admin: &AdminState, view: &View) -> Value {
     let reports = reports::all(admin).await;
     let own = reports.get(view.local().name()).and_then(|report| report.as_ref().ok()?.view);
     let (mut agree, mut differ, mut unknown) = (Vec::new(), Vec::new(), Vec::new());
-    // A view has a digest once news has had the time to reach all members.
+    // A view has a digest only after its latest update has had time to reach all members.
     let is_comparing =
         reports.values().any(|report| report.as_ref().is_ok_and(|report| report.view.is_none()));
     for (name, report) in &reports {

@@ -1,4 +1,4 @@
-//! The routes of Raft groups. The node asks their voters, and need not be one.
+//! The routes for Raft groups. The node queries the voters and does not need to be a voter itself.
 
 use std::time::Duration;
 
@@ -8,22 +8,22 @@ use actix_web::web::{Data, Json, Query};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::steering::logged;
+use super::control::logged;
 use super::{Answer, answer};
 use crate::refused::Refused;
 use crate::state::AdminState;
 
-/// The time limit for a voter's state.
-const STATUS: Duration = Duration::from_secs(2);
+/// Timeout for a voter's status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The time limit for a change, in which the new voter has to get the log. The command waits a minute.
-const CHANGE: Duration = Duration::from_secs(50);
+/// Timeout for a voter change, including the transfer of the log to the new voter. The CLI waits for 60
+/// seconds.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(50);
 
 async fn find(admin: &AdminState, group: Option<&str>) -> Result<Voters, Refused> {
     let group = group.unwrap_or(REGISTER);
-    let none =
-        || Refused(StatusCode::NOT_FOUND, format!("no member answers as a voter of the group {group:?}"));
-    Voters::find(&admin.node, group, STATUS).await.ok_or_else(none)
+    let none = || Refused(StatusCode::NOT_FOUND, format!("no voter of group {group:?} responded"));
+    Voters::find(&admin.node, group, STATUS_TIMEOUT).await.ok_or_else(none)
 }
 
 #[derive(Deserialize)]
@@ -33,7 +33,7 @@ pub(super) struct Which {
 
 pub(super) async fn status(admin: Data<AdminState>, which: Query<Which>) -> Answer {
     let voters = find(&admin, which.group.as_deref()).await?;
-    answer(&admin, json!(voters.status(STATUS).await))
+    answer(&admin, json!(voters.status(STATUS_TIMEOUT).await))
 }
 
 #[derive(Deserialize)]
@@ -48,12 +48,12 @@ pub(super) async fn change(admin: Data<AdminState>, asked: Json<Change>) -> Answ
     let voters = find(&admin, asked.group.as_deref()).await?;
     let (command, changed) = match (&asked.remove, &asked.add) {
         (Some(old), Some(new)) => {
-            (format!("raft replace {old} {new}"), voters.replace(old, new, CHANGE).await)
+            (format!("raft replace {old} {new}"), voters.replace(old, new, CHANGE_TIMEOUT).await)
         }
-        (Some(old), None) => (format!("raft remove {old}"), voters.remove(old, CHANGE).await),
-        (None, Some(new)) => (format!("raft add {new}"), voters.add(new, CHANGE).await),
+        (Some(old), None) => (format!("raft remove {old}"), voters.remove(old, CHANGE_TIMEOUT).await),
+        (None, Some(new)) => (format!("raft add {new}"), voters.add(new, CHANGE_TIMEOUT).await),
         (None, None) => {
-            return Err(Refused(StatusCode::BAD_REQUEST, "name a voter to add or remove".to_owned()));
+            return Err(Refused(StatusCode::BAD_REQUEST, "specify a voter to add or remove".to_owned()));
         }
     };
     logged(command, changed.map_err(Refused::conflict))?;

@@ -1,5 +1,5 @@
-//! The certificates of an agent. They are read again once their files have changed, since tools
-//! that renew them do not notify the agent.
+//! The TLS certificates of an agent. The agent polls the files for changes, because renewal tools do not
+//! notify it.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -9,10 +9,10 @@ use actix_memberlist::tls::TlsError;
 
 use crate::file::TlsFiles;
 
-/// The time of a file's last change and its inode, by which a new version is recognised.
+/// A file's change time and inode, which together identify a version of the file.
 type Stamp = Option<(i64, i64, u64)>;
 
-/// The certificates in use, and their files.
+/// The certificates in use and the files that they were read from.
 #[derive(Clone)]
 pub(crate) struct Certificates {
     pub(crate) tls: Tls,
@@ -27,15 +27,15 @@ impl Certificates {
         Ok(Self { tls: files.read()?, files, read: seen, seen })
     }
 
-    /// Replaces the certificates and their files.
+    /// Switches to the certificates and file paths of `new`.
     pub(crate) fn replace(&mut self, new: Self) {
         self.tls.replace(&new.tls);
         self.tls.set_use(new.tls.uses());
         *self = Self { tls: self.tls.clone(), ..new };
     }
 
-    /// Reads the files again if they have changed since they were read. Two checks in a row have to
-    /// agree, because the files change one after the other.
+    /// Reloads the files if they have changed. Two consecutive checks must see the same versions, because the
+    /// files are not replaced atomically.
     pub(crate) fn renew(&mut self) {
         let now = stamps(&self.files);
         let before = std::mem::replace(&mut self.seen, now);
@@ -46,10 +46,10 @@ impl Certificates {
         match self.files.read() {
             Ok(new) => {
                 self.tls.replace(&new);
-                tracing::info!("the files of the certificates have changed: new streams use the new ones");
+                tracing::info!("certificate files changed; new connections use the new certificates");
             }
             Err(error) => tracing::warn!(
-                "the files of the certificates have changed, and the old ones stay in use: {error}"
+                "cannot load the changed certificate files; keeping the old certificates: {error}"
             ),
         }
     }

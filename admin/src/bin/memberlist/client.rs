@@ -1,4 +1,4 @@
-//! Requests to a running node: over the socket of an agent, or over HTTP.
+//! The client that sends requests to a running node, over a Unix socket or over TCP.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,39 +18,37 @@ use tokio::time::timeout;
 use crate::output::Failure;
 use crate::sockets;
 
-/// The time limit for a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time limit for an answer. For some the node asks all other members.
-const ANSWER: Duration = Duration::from_secs(10);
+/// Timeout for a query. Some queries make the node contact all of its peers.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same for requests that change something. A change of the whole cluster takes up to half a
-/// minute.
-const CHANGE: Duration = Duration::from_secs(60);
+/// Timeout for a request that changes state. A cluster-wide change can take 30 seconds.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest answer in bytes: a member takes some hundred.
-const MAX_ANSWER: usize = 64 << 20;
+/// Maximum size of a response, in bytes. Each member adds a few hundred bytes.
+const MAX_RESPONSE: usize = 64 << 20;
 
-/// Which node is asked.
+/// The options that select a running node.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Target {
-    /// The agent of that name on this host, if there are several [env: MEMBERLIST_NODE]
+    /// Name of the local agent to use, if several are running [env: MEMBERLIST_NODE]
     #[arg(long, global = true, value_name = "NAME", conflicts_with_all = ["socket", "url"])]
     pub(crate) node: Option<String>,
-    /// The socket of the agent [env: MEMBERLIST_SOCKET]
+    /// Path of the agent's Unix socket [env: MEMBERLIST_SOCKET]
     #[arg(long, global = true, value_name = "PATH", conflicts_with = "url")]
     pub(crate) socket: Option<PathBuf>,
-    /// Where an application or an agent serves the routes, such as http://10.0.0.1:8080/cluster
-    /// [env: MEMBERLIST_URL]
+    /// URL of the admin routes of an application or agent, such as http://10.0.0.1:8080/cluster [env:
+    /// MEMBERLIST_URL]
     #[arg(long, global = true)]
     pub(crate) url: Option<String>,
-    /// The file with the token for that. It may also be in MEMBERLIST_TOKEN
+    /// File that contains the token for --url. Alternatively, put the token in MEMBERLIST_TOKEN
     #[arg(long, global = true, env = "MEMBERLIST_TOKEN_FILE", value_name = "FILE")]
     pub(crate) token_file: Option<PathBuf>,
 }
 
 impl Target {
-    /// Adds the variables that name a node, unless any flag names one.
+    /// Selects the node from environment variables, unless a flag has already selected a node.
     pub(crate) fn with_environment(mut self) -> Self {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         if !self.is_named() {
@@ -65,42 +63,47 @@ impl Target {
         self.node.is_some() || self.socket.is_some() || self.url.is_some()
     }
 
-    /// Refuses options that only commands to a running node take.
-    pub(crate) fn check_unused(&self, but_for_socket: bool) -> Result<(), Failure> {
-        let socket = self.socket.as_ref().filter(|_| !but_for_socket).map(|_| "--socket");
+    /// Rejects options that apply only to commands sent to a running node.
+    pub(crate) fn check_unused(&self, allows_socket: bool) -> Result<(), Failure> {
+        let socket = self.socket.as_ref().filter(|_| !allows_socket).map(|_| "--socket");
         match self.node.as_ref().map(|_| "--node").or(self.url.as_ref().map(|_| "--url")).or(socket) {
-            Some(flag) => Err(Failure::usage(format!("{flag} is for commands that ask a running node"))),
+            Some(flag) => {
+                Err(Failure::usage(format!("{flag} applies only to commands that contact a running node")))
+            }
             None => Ok(()),
         }
     }
 }
 
-enum Way {
+enum Transport {
     Socket(PathBuf),
-    /// Host and port, and the path in front of the routes.
+    /// The `host:port` and the path prefix of the routes.
     Http(String, String),
 }
 
-/// The client of one node's routes.
+/// A client for the admin routes of one node.
 pub(crate) struct Client {
-    way: Way,
+    transport: Transport,
     token: Option<String>,
 }
 
 impl Client {
     pub(crate) fn to(target: &Target) -> Result<Self, Failure> {
         if let Some(url) = &target.url {
-            return Ok(Self { way: http(url)?, token: token(target)? });
+            return Ok(Self { transport: http(url)?, token: token(target)? });
         }
         let socket = match (&target.socket, &target.node) {
             (Some(socket), _) => socket.clone(),
             (None, Some(name)) => sockets::find(name).ok_or_else(|| {
                 let place = sockets::of(name);
-                Failure::NoNode(format!("no agent called {name} runs here: there is no {}", place.display()))
+                Failure::NoNode(format!(
+                    "no agent named {name} is running on this host: {} does not exist",
+                    place.display()
+                ))
             })?,
-            (None, None) => only_one()?,
+            (None, None) => sole_agent()?,
         };
-        Ok(Self { way: Way::Socket(socket), token: None })
+        Ok(Self { transport: Transport::Socket(socket), token: None })
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Value, Failure> {
@@ -114,26 +117,27 @@ impl Client {
     async fn ask(&self, method: Method, path: &str, body: Bytes) -> Result<Value, Failure> {
         let text = self.text(method, path, body).await?;
         serde_json::from_str(&text)
-            .map_err(|_| Failure::NoNode(format!("{}: that is no memberlist", self.place())))
+            .map_err(|_| Failure::NoNode(format!("{}: not a memberlist admin endpoint", self.address())))
     }
 
-    /// The whole answer.
+    /// Sends a request and returns the complete response body.
     pub(crate) async fn text(&self, method: Method, path: &str, body: Bytes) -> Result<String, Failure> {
-        let longest = if method == Method::GET { ANSWER } else { CHANGE };
+        let time_limit = if method == Method::GET { QUERY_TIMEOUT } else { CHANGE_TIMEOUT };
         let answer = async {
             let response = self.send(method, path, body).await?;
             let status = response.status();
-            let body = Limited::new(response.into_body(), MAX_ANSWER).collect().await;
+            let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
             let body =
-                body.map_err(|error| Failure::NoNode(format!("{}: {error}", self.place())))?.to_bytes();
+                body.map_err(|error| Failure::NoNode(format!("{}: {error}", self.address())))?.to_bytes();
             let text = String::from_utf8_lossy(&body).into_owned();
             if status.is_success() { Ok(text) } else { Err(Failure::Refused(reason(&text, status.as_u16()))) }
         };
-        let late = |_| Failure::NoNode(format!("{}: no answer within {longest:?}", self.place()));
-        timeout(longest, answer).await.map_err(late)?
+        let timed_out =
+            |_| Failure::NoNode(format!("{}: request timed out after {time_limit:?}", self.address()));
+        timeout(time_limit, answer).await.map_err(timed_out)?
     }
 
-    /// Calls `each` for each event, until the stream ends.
+    /// Calls `each` for every event until the stream ends.
     pub(crate) async fn events(
         &self,
         path: &str,
@@ -144,7 +148,7 @@ impl Client {
         let mut body = response.into_body();
         let mut read = Vec::new();
         while let Some(frame) = body.frame().await {
-            let frame = frame.map_err(|error| Failure::NoNode(format!("{}: {error}", self.place())))?;
+            let frame = frame.map_err(|error| Failure::NoNode(format!("{}: {error}", self.address())))?;
             read.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
             while status.is_success()
                 && let Some(end) = read.windows(2).position(|two| two == b"\n\n")
@@ -156,20 +160,20 @@ impl Client {
                     each(event)?;
                 }
             }
-            if read.len() > MAX_ANSWER {
-                return Err(Failure::NoNode(format!("{}: that is no memberlist", self.place())));
+            if read.len() > MAX_RESPONSE {
+                return Err(Failure::NoNode(format!("{}: not a memberlist admin endpoint", self.address())));
             }
         }
         if status.is_success() {
-            return Err(Failure::NoNode(format!("{} has ended", self.place())));
+            return Err(Failure::NoNode(format!("{} closed the stream", self.address())));
         }
         Err(Failure::Refused(reason(&String::from_utf8_lossy(&read), status.as_u16())))
     }
 
     async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Response<Incoming>, Failure> {
-        let (host, prefix) = match &self.way {
-            Way::Socket(_) => ("localhost", ""),
-            Way::Http(host, prefix) => (host.as_str(), prefix.as_str()),
+        let (host, prefix) = match &self.transport {
+            Transport::Socket(_) => ("localhost", ""),
+            Transport::Http(host, prefix) => (host.as_str(), prefix.as_str()),
         };
         let mut request = Request::builder().method(method).uri(format!("{prefix}{path}")).header(HOST, host);
         if let Some(token) = &self.token {
@@ -179,55 +183,70 @@ impl Client {
             request = request.header(CONTENT_TYPE, "application/json");
         }
         let request = request.body(Full::new(body)).map_err(Failure::usage)?;
-        let told = |error: std::io::Error| Failure::NoNode(format!("{}: {error}", self.place()));
-        let late = |_| Failure::NoNode(format!("{}: no connection within {CONNECT:?}", self.place()));
-        let sent = match &self.way {
-            Way::Socket(path) => speak(UnixStream::connect(path).await.map_err(told)?, request).await,
-            Way::Http(host, _) => {
-                speak(timeout(CONNECT, TcpStream::connect(host)).await.map_err(late)?.map_err(told)?, request)
-                    .await
+        let to_failure = |error: std::io::Error| Failure::NoNode(format!("{}: {error}", self.address()));
+        let timed_out = |_| {
+            Failure::NoNode(format!("{}: connection timed out after {CONNECT_TIMEOUT:?}", self.address()))
+        };
+        let sent = match &self.transport {
+            Transport::Socket(path) => {
+                send_over(UnixStream::connect(path).await.map_err(to_failure)?, request).await
+            }
+            Transport::Http(host, _) => {
+                send_over(
+                    timeout(CONNECT_TIMEOUT, TcpStream::connect(host))
+                        .await
+                        .map_err(timed_out)?
+                        .map_err(to_failure)?,
+                    request,
+                )
+                .await
             }
         };
-        sent.map_err(|error| Failure::NoNode(format!("{}: {error}", self.place())))
+        sent.map_err(|error| Failure::NoNode(format!("{}: {error}", self.address())))
     }
 
-    /// The address of the node, for errors.
-    fn place(&self) -> String {
-        match &self.way {
-            Way::Socket(path) => path.display().to_string(),
-            Way::Http(host, prefix) => format!("http://{host}{prefix}"),
+    /// Returns the address of the node, for use in error messages.
+    fn address(&self) -> String {
+        match &self.transport {
+            Transport::Socket(path) => path.display().to_string(),
+            Transport::Http(host, prefix) => format!("http://{host}{prefix}"),
         }
     }
 }
 
-async fn speak<S>(stream: S, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>>
+async fn send_over<S>(stream: S, request: Request<Full<Bytes>>) -> hyper::Result<Response<Incoming>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    #[allow(clippy::disallowed_methods, reason = "what goes wrong there is the error of the request")]
+    #[allow(clippy::disallowed_methods, reason = "a connection error also fails the request")]
     tokio::spawn(async move { drop(connection.await) });
     sender.send_request(request).await
 }
 
-/// The reason in a refusal.
+/// Extracts the error message from an error response.
 fn reason(text: &str, status: u16) -> String {
     let object: Option<Value> = serde_json::from_str(text).ok();
     let why = object.as_ref().and_then(|object| object["error"].as_str());
     why.map_or_else(|| format!("status {status}"), str::to_owned)
 }
 
-fn http(url: &str) -> Result<Way, Failure> {
-    let wrong = |why: &str| Failure::usage(format!("{url}: {why}"));
+fn http(url: &str) -> Result<Transport, Failure> {
+    let invalid = |why: &str| Failure::usage(format!("{url}: {why}"));
     let url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-    let uri: Uri = url.parse().map_err(|error| wrong(&format!("{error}")))?;
+    let uri: Uri = url.parse().map_err(|error| invalid(&format!("{error}")))?;
     match (uri.scheme_str(), uri.authority()) {
         (Some("http"), Some(authority)) => {
             let port = authority.port_u16().unwrap_or(80);
-            Ok(Way::Http(format!("{}:{port}", authority.host()), uri.path().trim_end_matches('/').to_owned()))
+            Ok(Transport::Http(
+                format!("{}:{port}", authority.host()),
+                uri.path().trim_end_matches('/').to_owned(),
+            ))
         }
-        (Some("https"), _) => Err(wrong("only http is spoken: ask on the host itself, or through a tunnel")),
-        _ => Err(wrong("write it as http://10.0.0.1:8080/cluster")),
+        (Some("https"), _) => {
+            Err(invalid("only http is supported; run the command on the node's host or use a tunnel"))
+        }
+        _ => Err(invalid("expected a URL such as http://10.0.0.1:8080/cluster")),
     }
 }
 
@@ -242,21 +261,21 @@ fn token(target: &Target) -> Result<Option<String>, Failure> {
     Ok(token.map(|token| token.trim_start_matches('\u{feff}').trim().to_owned()))
 }
 
-/// The socket of the only agent that runs here.
-fn only_one() -> Result<PathBuf, Failure> {
+/// Returns the socket of the local agent. Fails unless exactly one agent is running.
+fn sole_agent() -> Result<PathBuf, Failure> {
     let mut alive = sockets::alive();
     match alive.len() {
         0 => Err(Failure::NoNode(format!(
-            "no agent of this user runs here (there is none in {}): start one with `memberlist agent`, ask as root for \
-             that of a service, or name one with --socket or --url",
-            sockets::folder().display()
+            "no running agent found in {}; start an agent with `memberlist agent`, run as root to \
+                reach a system service, or pass --socket or --url",
+            sockets::directory().display()
         ))),
         1 => Ok(alive.remove(0)),
         _ => {
             let names = alive.iter().filter_map(|path| sockets::name(path));
             let quoted = |name: String| if name.contains(' ') { format!("{name:?}") } else { name };
             let names = names.map(quoted).collect::<Vec<_>>().join(", ");
-            Err(Failure::usage(format!("several agents run here: choose one with --node ({names})")))
+            Err(Failure::usage(format!("several agents are running; choose one with --node ({names})")))
         }
     }
 }
@@ -266,10 +285,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_are_read_as_people_write_them() {
+    fn urls_are_parsed_leniently() {
         let read = |url: &str| match http(url) {
-            Ok(Way::Http(host, prefix)) => format!("{host} {prefix}"),
-            Ok(Way::Socket(_)) => unreachable!(),
+            Ok(Transport::Http(host, prefix)) => format!("{host} {prefix}"),
+            Ok(Transport::Socket(_)) => unreachable!(),
             Err(Failure::Usage(why)) => why,
             Err(other) => panic!("{other:?}"),
         };
@@ -281,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn refusal_has_its_reason_or_its_status() {
+    fn error_response_yields_its_message_or_status() {
         assert_eq!(reason(r#"{"error":"wrong token"}"#, 401), "wrong token");
         assert_eq!(reason("<html>", 502), "status 502");
     }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use crate::client::{Client, Target};
-use crate::output::{Failure, names, print, say, shown, span, table, text};
+use crate::output::{Failure, names, print, print_object, sanitize, short_duration, table, text};
 use crate::settings::tag;
 
 mod raft;
@@ -22,120 +22,120 @@ mod status;
 mod top;
 
 #[derive(Subcommand)]
-pub(crate) enum Ask {
-    /// List the members as the node sees them, and say whether the others agree
+pub(crate) enum NodeCommand {
+    /// List the members and show whether all nodes have the same view
     Members {
-        /// Only those in this state
+        /// Show only members in this state
         #[arg(long, ignore_case = true, value_parser = ["alive", "suspect", "unreachable", "dead", "left"])]
         state: Option<String>,
-        /// Only those with this tag
+        /// Show only members with this tag
         #[arg(long, value_name = "NAME=VALUE", value_parser = tag)]
         tag: Vec<(String, String)>,
-        /// Ask all others whether they agree, however many they are
+        /// Compare views with all peers, even in a large cluster
         #[arg(long)]
         compare: bool,
-        /// Go on with each change
+        /// Keep running and print each change
         #[arg(long)]
         watch: bool,
     },
-    /// Say in one line whether all is well; the exit status is 1 if not
+    /// Print a one-line health summary; exits with status 1 if there is a problem
     Status,
-    /// Wait until the cluster is as it should be, for instance between two steps of an upgrade
+    /// Wait until the cluster reaches a given state, for example during a rolling upgrade
     Wait {
-        /// Until so many members are alive
+        /// Wait until exactly this many members are alive
         #[arg(long, value_name = "NUMBER", required_unless_present = "agree")]
         members: Option<usize>,
-        /// Until all see the same members
+        /// Wait until all nodes have the same view
         #[arg(long)]
         agree: bool,
-        /// Give up after this time
+        /// Fail after this duration
         #[arg(long, value_name = "TIME", default_value = "60s", value_parser = humantime::parse_duration)]
         timeout: Duration,
     },
-    /// Say why a member was suspected or declared dead
+    /// Explain why a member was suspected or declared dead
     Why {
-        /// The member's name
+        /// Name of the member
         name: String,
     },
-    /// Say what the node is, and whether it has joined
+    /// Show the node's address, state, keys and tags
     Info,
-    /// Print each change of the members as it comes
+    /// Stream membership events
     Events {
-        /// Go on after the node's restarts
+        /// Reconnect when the node restarts
         #[arg(long)]
         follow: bool,
     },
-    /// Print the last lines of the node's log, and then each new one
+    /// Print the node's recent log lines, then stream new lines
     Monitor {
-        /// Down to this level. The node's own log stays as it is
+        /// Most verbose level to show. Does not affect the node's own log output
         #[arg(long, value_name = "LEVEL", default_value = "info", ignore_case = true,
             value_parser = ["error", "warn", "info", "debug", "trace"])]
         log_level: String,
-        /// Go on after the node's restarts
+        /// Reconnect when the node restarts
         #[arg(long)]
         follow: bool,
     },
-    /// Say what is wrong, on this node and on the others
+    /// Diagnose problems on all nodes of the cluster
     Doctor,
     /// Print the node's metrics
     Metrics,
     /// Measure the round-trip time to a member
     Rtt {
-        /// The member's name
+        /// Name of the member
         name: String,
-        /// The member that measures, if that is not the node
+        /// Measure from this member instead of from the contacted node
         #[arg(long, value_name = "NAME")]
         from: Option<String>,
     },
-    /// Show the members again and again, with round trips and what flaps
+    /// Show a live table of members with round-trip times, packet loss and flapping
     Top,
-    /// Print all that a report of a fault needs, without keys, as JSON
+    /// Print diagnostics for a bug report as JSON. Secret keys are not included
     Debug,
-    /// Join the cluster of other nodes
+    /// Join a cluster through the given seeds
     Join {
-        /// Their addresses or names
+        /// Addresses or host names of the seeds
         #[arg(required = true)]
         seeds: Vec<String>,
     },
-    /// Leave the cluster; an agent ends then
+    /// Leave the cluster gracefully; an agent then exits
     Leave,
-    /// Declare that a dead member will not come back
+    /// Mark a dead member as permanently gone
     ForceLeave {
-        /// The member's name
+        /// Name of the member
         name: String,
     },
     /// Change the node's tags
     #[command(subcommand)]
     Tags(Tags),
-    /// Mark the node as one that gets no more work: it stays a member, and is not ready
+    /// Mark the node as drained: it remains a member, but reports that it is not ready
     Drain {
-        /// Take the mark away
+        /// Remove the drain mark
         #[arg(long)]
         off: bool,
     },
-    /// See and change the cluster's keys
+    /// List and change the cluster's encryption keys
     #[command(subcommand)]
     Keys(Keys),
-    /// Change the label of the whole cluster
+    /// Change the cluster label on all nodes
     Label {
         /// The new label
         label: String,
     },
-    /// Show the voters of a Raft group, or change them; the exit status is 1 without a leader
+    /// Show or change the voters of a Raft group; exits with status 1 if there is no leader
     Raft(raft::Raft),
 }
 
 #[derive(Subcommand)]
 pub(crate) enum Tags {
-    /// Set tags; the others stay
+    /// Set tags, leaving other tags unchanged
     Set {
-        /// The tags
+        /// Tags to set
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = tag)]
         tags: Vec<(String, String)>,
     },
     /// Delete tags
     Delete {
-        /// Their names
+        /// Names of the tags to delete
         #[arg(required = true)]
         names: Vec<String>,
     },
@@ -143,41 +143,42 @@ pub(crate) enum Tags {
 
 #[derive(Subcommand)]
 pub(crate) enum Keys {
-    /// List the keys, and the nodes that have them
+    /// List the keys and the nodes that have each key
     List,
-    /// Let this node alone accept a key
+    /// Install a key on this node only
     Install {
-        /// The file with the key
+        /// File that contains the key
         file: PathBuf,
     },
-    /// Let this node alone encrypt with a key that it accepts
+    /// Encrypt with an installed key, on this node only
     Use {
-        /// The key's id, or its file
+        /// ID of the key, or a file that contains the key
         id: String,
     },
-    /// Let this node alone accept a key no more
+    /// Remove a key from this node only
     Remove {
-        /// The key's id, or its file
+        /// ID of the key, or a file that contains the key
         id: String,
     },
-    /// Give all nodes another key, and take the old ones away
+    /// Switch all nodes to a new key and remove the old keys
     Rotate {
-        /// The file with the new key, which is made if there is none. Nodes that are added later
-        /// need it
+        /// File that contains the new key; generated if it does not exist. Nodes added later need this key
         file: PathBuf,
-        /// A dead member that will not come back, or will be given the key by hand: it is declared
-        /// to have left
+        /// Force-leave this dead member first. Use this if the member will not return, or if you will give it
+        /// the key manually
         #[arg(long, value_name = "NAME")]
         without: Vec<String>,
     },
 }
 
-pub(crate) async fn run(ask: Ask, target: &Target, json: bool) -> Result<(), Failure> {
+pub(crate) async fn run(ask: NodeCommand, target: &Target, json: bool) -> Result<(), Failure> {
     let node = Client::to(target)?;
     match ask {
-        Ask::Wait { members, agree, timeout } => status::wait(&node, json, members, agree, timeout).await,
-        Ask::Status => status::status(&node, json).await,
-        Ask::Members { state, tag, compare, watch } => {
+        NodeCommand::Wait { members, agree, timeout } => {
+            status::wait(&node, json, members, agree, timeout).await
+        }
+        NodeCommand::Status => status::status(&node, json).await,
+        NodeCommand::Members { state, tag, compare, watch } => {
             let compare = if compare { "always" } else { "few" };
             let mut answer = node.get(&format!("/v1/members?compare={compare}")).await?;
             let wanted = |member: &Value| {
@@ -191,19 +192,19 @@ pub(crate) async fn run(ask: Ask, target: &Target, json: bool) -> Result<(), Fai
             if let Some(members) = answer["members"].as_array_mut() {
                 members.retain(&wanted);
             }
-            say(&answer, json, members)?;
+            print_object(&answer, json, members)?;
             if watch { events(&node, json, true, false, wanted).await } else { Ok(()) }
         }
-        Ask::Why { name } => {
+        NodeCommand::Why { name } => {
             let answer = node.get(&format!("/v1/members/{}/why?compare=few", escaped(&name))).await?;
-            say(&answer, json, |answer| why(&name, answer))
+            print_object(&answer, json, |answer| why(&name, answer))
         }
-        Ask::Info => say(&node.get("/v1/info").await?, json, info),
-        Ask::Events { follow } => events(&node, json, false, follow, |_| true).await,
-        Ask::Monitor { log_level, follow } => {
+        NodeCommand::Info => print_object(&node.get("/v1/info").await?, json, info),
+        NodeCommand::Events { follow } => events(&node, json, false, follow, |_| true).await,
+        NodeCommand::Monitor { log_level, follow } => {
             let path = format!("/v1/logs?level={}", escaped(&log_level));
-            // After a new connection the last lines come again. They are recognised by the time at
-            // their beginning.
+            // The node resends its recent lines after a reconnect. The timestamp at the start of each line
+            // identifies duplicates.
             let mut last = String::new();
             let new = |line: Value| {
                 let time = text(&line["text"]).split(' ').next().unwrap_or_default().to_owned();
@@ -211,73 +212,75 @@ pub(crate) async fn run(ask: Ask, target: &Target, json: bool) -> Result<(), Fai
                     return Ok(());
                 }
                 last = time;
-                say(&line, json, |line| text(&line["text"]))
+                print_object(&line, json, |line| text(&line["text"]))
             };
-            followed(&node, &path, follow, new).await
+            read_stream(&node, &path, follow, new).await
         }
-        Ask::Doctor => {
+        NodeCommand::Doctor => {
             let answer = node.get("/v1/doctor").await?;
-            say(&answer, json, findings)?;
+            print_object(&answer, json, findings)?;
             match answer["findings"].as_array().map_or(0, Vec::len) {
                 0 => Ok(()),
                 1 => Err(Failure::refused("1 finding".to_owned())),
                 found => Err(Failure::refused(format!("{found} findings"))),
             }
         }
-        Ask::Metrics => print(&node.text(Method::GET, "/metrics", Bytes::new()).await?),
-        Ask::Top => top::run(&node, json).await,
-        Ask::Debug => debug(&node, json).await,
-        Ask::Rtt { name, from } => {
+        NodeCommand::Metrics => print(&node.text(Method::GET, "/metrics", Bytes::new()).await?),
+        NodeCommand::Top => top::run(&node, json).await,
+        NodeCommand::Debug => debug(&node, json).await,
+        NodeCommand::Rtt { name, from } => {
             let from = from.map(|from| format!("?from={}", escaped(&from))).unwrap_or_default();
             let answer = node.get(&format!("/v1/members/{}/rtt{from}", escaped(&name))).await?;
-            say(&answer, json, rtt)?;
+            print_object(&answer, json, rtt)?;
             if answer["answered"] == 0 {
-                Err(Failure::refused(format!("{name} does not answer")))
+                Err(Failure::refused(format!("{name} did not respond")))
             } else {
                 Ok(())
             }
         }
-        Ask::Join { seeds } => {
+        NodeCommand::Join { seeds } => {
             let answer = node.post("/v1/join", &json!({ "seeds": seeds })).await?;
-            say(&answer, json, |answer| format!("joined {}", names(&answer["reached"])))
+            print_object(&answer, json, |answer| format!("joined {}", names(&answer["reached"])))
         }
-        Ask::Leave => {
+        NodeCommand::Leave => {
             let answer = node.post("/v1/leave", &json!({})).await?;
-            let told = |answer: &Value| match answer["announced"] == true {
+            let to_text = |answer: &Value| match answer["announced"] == true {
                 true => "left",
-                false => "left, but nobody was told: the others will hold the node for dead",
+                false => "left, but no peer received the leave message; peers will declare the node dead",
             };
-            say(&answer, json, |answer| told(answer).to_owned())
+            print_object(&answer, json, |answer| to_text(answer).to_owned())
         }
-        Ask::ForceLeave { name } => {
+        NodeCommand::ForceLeave { name } => {
             let answer = node.post("/v1/force-leave", &json!({ "name": name })).await?;
-            say(&answer, json, |_| format!("{} has left, for all members", shown(&name)))
+            print_object(&answer, json, |_| {
+                format!("{} is marked as left for the whole cluster", sanitize(&name))
+            })
         }
-        Ask::Tags(change) => {
+        NodeCommand::Tags(change) => {
             let change = match change {
                 Tags::Set { tags } => {
                     json!({ "set": tags.into_iter().collect::<std::collections::BTreeMap<_, _>>() })
                 }
                 Tags::Delete { names } => json!({ "delete": names }),
             };
-            say(&node.post("/v1/tags", &change).await?, json, |answer| tags(&answer["tags"]))
+            print_object(&node.post("/v1/tags", &change).await?, json, |answer| tags(&answer["tags"]))
         }
-        Ask::Drain { off } => {
+        NodeCommand::Drain { off } => {
             let answer = node.post("/v1/drain", &json!({ "on": !off })).await?;
-            say(&answer, json, |_| {
-                if off { "it takes work again" } else { "it gets no more work" }.to_owned()
+            print_object(&answer, json, |_| {
+                if off { "the node is no longer drained" } else { "the node is drained" }.to_owned()
             })
         }
-        Ask::Keys(command) => keys(&node, command, json).await,
-        Ask::Raft(command) => raft::run(&node, command, json).await,
-        Ask::Label { label } => {
+        NodeCommand::Keys(command) => keys(&node, command, json).await,
+        NodeCommand::Raft(command) => raft::run(&node, command, json).await,
+        NodeCommand::Label { label } => {
             let answer = node.post("/v1/label", &json!({ "label": label })).await?;
-            rolled(&answer, json, &format!("the label {label:?}"))
+            print_rollout(&answer, json, &format!("the label {label:?}"))
         }
     }
 }
 
-/// Prints everything that a report of a fault needs.
+/// Prints the diagnostics for a bug report.
 async fn debug(node: &Client, json: bool) -> Result<(), Failure> {
     let mut all = json!({});
     for (name, path) in [
@@ -286,14 +289,14 @@ async fn debug(node: &Client, json: bool) -> Result<(), Failure> {
         ("doctor", "/v1/doctor"),
         ("keys", "/v1/keys"),
     ] {
-        // What cannot be read, such as the keys of a cluster without any, is reported with its
-        // error.
+        // If a section is unavailable, such as the keys of an unencrypted cluster, its error is printed
+        // instead.
         all[name] = node.get(path).await.unwrap_or_else(|failure| json!({ "error": format!("{failure:?}") }));
     }
     for (name, path) in [("metrics", "/metrics"), ("log", "/v1/logs?follow=false")] {
         let text = node.text(Method::GET, path, Bytes::new()).await;
         let text = text.unwrap_or_else(|failure| format!("{failure:?}"));
-        // Lines of the log come as events.
+        // Log lines arrive as server-sent events.
         let lines = text.lines().filter(|line| !line.is_empty() && !line.starts_with("event: "));
         all[name] = lines.map(|line| line.strip_prefix("data: ").unwrap_or(line)).collect();
     }
@@ -302,19 +305,23 @@ async fn debug(node: &Client, json: bool) -> Result<(), Failure> {
 
 async fn keys(node: &Client, command: Keys, json: bool) -> Result<(), Failure> {
     match command {
-        Keys::List => say(&node.get("/v1/keys").await?, json, key_list),
+        Keys::List => print_object(&node.get("/v1/keys").await?, json, key_list),
         Keys::Install { file } => {
             let answer = node.post("/v1/keys/install", &json!({ "key": read_key(&file)? })).await?;
-            say(&answer, json, |answer| format!("{} is accepted by this node", text(&answer["installed"])))
+            print_object(&answer, json, |answer| {
+                format!("installed key {} on this node", text(&answer["installed"]))
+            })
         }
         Keys::Use { id } => {
             let answer = node.post("/v1/keys/use", &json!({ "id": key_id(&id)? })).await?;
-            say(&answer, json, |answer| format!("this node encrypts with {}", text(&answer["in_use"])))
+            print_object(&answer, json, |answer| {
+                format!("this node encrypts with key {}", text(&answer["in_use"]))
+            })
         }
         Keys::Remove { id } => {
             let answer = node.post("/v1/keys/remove", &json!({ "id": key_id(&id)? })).await?;
-            say(&answer, json, |answer| {
-                format!("{} is not accepted by this node any more", text(&answer["removed"]))
+            print_object(&answer, json, |answer| {
+                format!("removed key {} from this node", text(&answer["removed"]))
             })
         }
         Keys::Rotate { file, without } => {
@@ -327,21 +334,21 @@ async fn keys(node: &Client, command: Keys, json: bool) -> Result<(), Failure> {
                 node.post("/v1/force-leave", &json!({ "name": name })).await?;
             }
             let answer = node.post("/v1/keys/rotate", &json!({ "key": key })).await?;
-            rolled(&answer, json, &format!("the key {}", text(&answer["key"])))
+            print_rollout(&answer, json, &format!("the key {}", text(&answer["key"])))
         }
     }
 }
 
-/// Prints how far a change of the whole cluster has come.
-fn rolled(answer: &Value, json: bool, what: &str) -> Result<(), Failure> {
+/// Prints the outcome of a cluster-wide change.
+fn print_rollout(answer: &Value, json: bool, what: &str) -> Result<(), Failure> {
     let (nodes, acknowledged) = (&answer["nodes"], &answer["acknowledged"]);
     if answer["done"] == true {
         let forgotten = names(&answer["forgotten_at"]);
-        return say(answer, json, |_| match forgotten.is_empty() {
+        return print_object(answer, json, |_| match forgotten.is_empty() {
             true => format!("all {nodes} nodes have {what}"),
             false => format!(
-                "all {nodes} nodes have {what}\nAfter a restart {forgotten} would have the old one again: nothing is kept there. \
-                 Change the settings, too"
+                "all {nodes} nodes have {what}\nThese nodes do not persist the change and would \
+                    revert after a restart: {forgotten}. Update their settings too"
             ),
         });
     }
@@ -349,36 +356,37 @@ fn rolled(answer: &Value, json: bool, what: &str) -> Result<(), Failure> {
         print(&answer.to_string())?;
     }
     let failed = answer["failed"].as_object().into_iter().flatten();
-    let failed: String = failed.map(|(name, why)| format!("\n  {}: {}", shown(name), text(why))).collect();
-    let begun = match answer["step"].as_str() {
+    let failed: String = failed.map(|(name, why)| format!("\n  {}: {}", sanitize(name), text(why))).collect();
+    let outcome = match answer["step"].as_str() {
         Some(step) => format!(
-            "has stopped at the step {step:?}, which holds at {acknowledged} of {nodes} nodes. Not at"
+            "was not rolled out: step {step:?} succeeded on {acknowledged} of {nodes} nodes and \
+                failed on:"
         ),
-        None => "is not given to anybody yet, since these nodes would be locked out:".to_owned(),
+        None => "was not rolled out, because these nodes would be locked out:".to_owned(),
     };
     Err(Failure::refused(format!(
-        "{what} {begun}{failed}\nRun the same command again once they are back. Of one that will not come back say so first, with \
-         `force-leave`"
+        "{what} {outcome}{failed}\nRepeat the command when these nodes are back. If a node will not \
+            return, run `force-leave` for it first"
     )))
 }
 
-/// Reads a stream of a node until it ends, or if it `outlasts` the node, for ever.
-async fn followed(
+/// Reads a stream from the node until it ends. If `reconnects` is set, reconnects indefinitely.
+async fn read_stream(
     node: &Client,
     path: &str,
-    outlasts: bool,
+    reconnects: bool,
     mut each: impl FnMut(Value) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut is_told = false;
+    let mut is_reported = false;
     loop {
         let read = node.events(path, |event| {
-            is_told = false;
+            is_reported = false;
             each(event)
         });
         match read.await {
-            Err(Failure::NoNode(why)) if outlasts => {
-                if !std::mem::replace(&mut is_told, true) {
-                    eprintln!("{}: waiting for it", shown(&why));
+            Err(Failure::NoNode(why)) if reconnects => {
+                if !std::mem::replace(&mut is_reported, true) {
+                    eprintln!("{}; waiting to reconnect", sanitize(&why));
                 }
                 sleep(Duration::from_secs(1)).await;
             }
@@ -387,26 +395,29 @@ async fn followed(
     }
 }
 
-/// Prints the events about wanted members, without the first snapshot if that `is_known`.
+/// Prints the events about members that match `wanted`. Skips the initial snapshot if `skips_snapshot` is set.
 async fn events(
     node: &Client,
     json: bool,
-    is_known: bool,
+    skips_snapshot: bool,
     follow: bool,
     wanted: impl Fn(&Value) -> bool,
 ) -> Result<(), Failure> {
-    let mut skip = is_known;
-    followed(node, "/v1/events", follow, |event| {
+    let mut skip = skips_snapshot;
+    read_stream(node, "/v1/events", follow, |event| {
         if std::mem::take(&mut skip) || event["member"].is_object() && !wanted(&event["member"]) {
             return Ok(());
         }
         let time = text(&event["time"]);
-        say(&event, json, |event| format!("{}  {}", time.get(11..19).unwrap_or(&time), text(&event["text"])))
+        print_object(&event, json, |event| {
+            format!("{}  {}", time.get(11..19).unwrap_or(&time), text(&event["text"]))
+        })
     })
     .await
 }
 
-/// A member's state. The node holds one that is unreachable for a suspect, too.
+/// Returns the state to display for a member. The node reports an unreachable member as a suspect with an
+/// extra flag.
 fn state_of(member: &Value) -> String {
     if member["unreachable"] == true { "unreachable".to_owned() } else { text(&member["state"]) }
 }
@@ -421,7 +432,8 @@ fn members(answer: &Value) -> String {
             let others = names(&why["confirmed_by"]);
             let by =
                 if others.is_empty() { text(&why["by"]) } else { format!("{}, {others}", text(&why["by"])) };
-            notes = format!("{notes}  {}; found by {by}", text(&why["evidence"]["text"])).trim().to_owned();
+            notes =
+                format!("{notes}  {}; detected by {by}", text(&why["evidence"]["text"])).trim().to_owned();
         }
         if member["probation"].is_string() {
             notes = text(&member["probation"]);
@@ -430,7 +442,7 @@ fn members(answer: &Value) -> String {
             text(&member["name"]),
             text(&member["addr"]),
             state_of(member),
-            span(&member["seconds_in_state"]),
+            short_duration(&member["seconds_in_state"]),
             rtt,
             notes,
         ]
@@ -442,75 +454,78 @@ fn members(answer: &Value) -> String {
     format!("{}\n{}; {}", table(&rows), counts.join(", "), agreement(&answer["views"]))
 }
 
-/// The text about whether all nodes see the same members.
+/// Describes whether all nodes have the same view.
 fn agreement(views: &Value) -> String {
     if views.is_null() {
-        return "--compare asks the others whether they agree".to_owned();
+        return "use --compare to compare views with the peers".to_owned();
     }
     let number = |key: &str| views[key].as_array().map_or(0, Vec::len);
     let mut parts = Vec::new();
     match (number("agree"), number("differ")) {
         (0 | 1, 0) => {}
         (agree, 0) => parts.push(format!("{agree} nodes agree")),
-        (_, _) => parts.push(format!("others see something else: {}", names(&views["differ"]))),
+        (_, _) => parts.push(format!("views differ on: {}", names(&views["differ"]))),
     }
     if views["comparing"] == true {
-        parts.push("comparing, since there is news".to_owned());
+        parts.push("views are still converging".to_owned());
     } else if number("unknown") > 0 {
-        parts.push(format!("not known what others see: {}", names(&views["unknown"])));
+        parts.push(format!("views unknown for: {}", names(&views["unknown"])));
     }
-    if parts.is_empty() { "nobody else to compare with".to_owned() } else { parts.join("; ") }
+    if parts.is_empty() { "no peers to compare with".to_owned() } else { parts.join("; ") }
 }
 
 fn tags(tags: &Value) -> String {
     let tags = tags.as_object().into_iter().flatten();
-    tags.map(|(name, value)| format!("{}={}", shown(name), text(value))).collect::<Vec<_>>().join(" ")
+    tags.map(|(name, value)| format!("{}={}", sanitize(name), text(value))).collect::<Vec<_>>().join(" ")
 }
 
 fn why(name: &str, answer: &Value) -> String {
     let member = &answer["member"];
     let mut lines = vec![match member.is_null() {
-        true => format!("{} is no member any more", shown(name)),
+        true => format!("{} is no longer a member", sanitize(name)),
         false => format!(
             "{} at {}: {} for {}",
             text(&member["name"]),
             text(&member["addr"]),
             state_of(member),
-            span(&member["seconds_in_state"])
+            short_duration(&member["seconds_in_state"])
         ),
     }];
     if member["probation"].is_string() {
-        lines.push(format!("it is {}", text(&member["probation"])));
+        lines.push(format!("the member is {}", text(&member["probation"])));
     }
     let seen: Vec<_> = answer["seen_as"].as_object().into_iter().flatten().collect();
     if seen.len() > 1 {
-        let seen: Vec<_> = seen.iter().map(|(state, by)| format!("{state} for {}", names(by))).collect();
-        lines.push(format!("the nodes differ: {}", seen.join("; ")));
+        let seen: Vec<_> =
+            seen.iter().map(|(state, by)| format!("{state} according to {}", names(by))).collect();
+        lines.push(format!("the nodes disagree: {}", seen.join("; ")));
     }
     for accusation in answer["accusations"].as_array().into_iter().flatten() {
         let confirmed = names(&accusation["confirmed_by"]);
         let confirmed =
             if confirmed.is_empty() { String::new() } else { format!("; confirmed by {confirmed}") };
         lines.push(format!(
-            "{} ago  {} accuses it: {}{confirmed}",
-            span(&accusation["seconds_ago"]),
+            "{} ago  suspected by {}: {}{confirmed}",
+            short_duration(&accusation["seconds_ago"]),
             text(&accusation["by"]),
             text(&accusation["evidence"]["text"])
         ));
         let outcome = &accusation["outcome"];
         lines.push(match outcome["kind"].as_str() {
-            Some("dead") => format!("{} ago  declared dead", span(&outcome["seconds_ago"])),
-            Some("refuted") => format!("{} ago  it answered that it runs", span(&outcome["seconds_ago"])),
-            Some("left") => format!("{} ago  it has left", span(&outcome["seconds_ago"])),
-            _ => "not decided yet".to_owned(),
+            Some("dead") => format!("{} ago  declared dead", short_duration(&outcome["seconds_ago"])),
+            Some("refuted") => {
+                format!("{} ago  the member refuted the suspicion", short_duration(&outcome["seconds_ago"]))
+            }
+            Some("left") => format!("{} ago  the member has left", short_duration(&outcome["seconds_ago"])),
+            _ => "the suspicion is still open".to_owned(),
         });
     }
     if lines.len() == 1 {
-        lines.push("nobody has accused it".to_owned());
+        lines.push("no suspicions recorded".to_owned());
     } else if member["state"] == "alive"
         && lines.last().is_some_and(|last| last.contains("declared dead") || last.contains("has left"))
     {
-        lines.push(format!("{} ago  it is back", span(&member["seconds_in_state"])));
+        lines.push(format!("{} ago  the member is alive again", short_duration(&member["seconds_in_state"])));
     }
     lines.join("\n")
 }
@@ -528,12 +543,12 @@ fn info(answer: &Value) -> String {
     let rows = [
         ("name", text(&answer["node"])),
         ("address", text(&answer["addr"])),
-        ("state", format!("{} for {}", text(&answer["state"]), span(&answer["seconds"]))),
+        ("state", format!("{} for {}", text(&answer["state"]), short_duration(&answer["seconds"]))),
         ("joined", text(&answer["join"])),
         ("members", answer["members"].to_string()),
-        ("health", format!("{} (0 is good)", answer["health"])),
+        ("health", format!("{} (0 is best)", answer["health"])),
         ("label", text(&answer["label"])),
-        ("keys", if keys.is_empty() { "none: nothing is encrypted".to_owned() } else { keys }),
+        ("keys", if keys.is_empty() { "none (encryption is off)".to_owned() } else { keys }),
         ("tags", tags(&answer["tags"])),
         ("version", text(&answer["version"])),
     ];
@@ -541,7 +556,7 @@ fn info(answer: &Value) -> String {
 }
 
 fn rtt(answer: &Value) -> String {
-    let time = answer["rtt_ms"].as_f64().map_or_else(|| "no answer".to_owned(), |ms| format!("{ms:.3} ms"));
+    let time = answer["rtt_ms"].as_f64().map_or_else(|| "no response".to_owned(), |ms| format!("{ms:.3} ms"));
     format!(
         "{}: {time}, {} of {} pings answered",
         text(&answer["member"]),
@@ -551,7 +566,7 @@ fn rtt(answer: &Value) -> String {
 }
 
 fn key_list(answer: &Value) -> String {
-    let mut rows = vec![["KEY", "NODES", "IN USE AT", "MISSING AT"].map(str::to_owned).to_vec()];
+    let mut rows = vec![["KEY", "NODES", "USED BY", "MISSING ON"].map(str::to_owned).to_vec()];
     rows.extend(answer["keys"].as_array().into_iter().flatten().map(|key| {
         let nodes = format!("{} of {}", key["nodes"], answer["nodes"]);
         vec![text(&key["id"]), nodes, names(&key["used_by"]), names(&key["missing_at"])]
@@ -561,7 +576,7 @@ fn key_list(answer: &Value) -> String {
     table(&rows) + &unknown
 }
 
-/// Escapes a name for use in a path.
+/// Percent-encodes a name for use in a URL.
 fn escaped(name: &str) -> String {
     let escape = |byte: u8| match byte {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'~' => char::from(byte).to_string(),
@@ -570,7 +585,7 @@ fn escaped(name: &str) -> String {
     name.bytes().map(escape).collect()
 }
 
-/// The id of a key: as `keys list` shows it, or of the key in a file.
+/// Resolves an argument to a key ID. The argument is either an ID from `keys list` or the path of a key file.
 fn key_id(text: &str) -> Result<String, Failure> {
     let path = Path::new(text);
     if !path.is_file() {
@@ -584,22 +599,22 @@ fn read_key(path: &Path) -> Result<String, Failure> {
     std::fs::read_to_string(path).map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
 }
 
-/// 32 random bytes in hexadecimal digits.
+/// Returns 32 random bytes in hexadecimal.
 fn random() -> Result<String, Failure> {
     let mut bytes = [0; 32];
     rand::rngs::SysRng
         .try_fill_bytes(&mut bytes)
-        .map_err(|error| Failure::refused(format!("no random bytes: {error}")))?;
+        .map_err(|error| Failure::refused(format!("cannot generate random bytes: {error}")))?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Makes a key in a new file, which only this user can read.
+/// Generates a key and writes it to a new file that only the current user can read.
 fn make_key(path: &Path) -> Result<String, Failure> {
     let key = random()?;
     let made = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     let written = made.and_then(|mut file| writeln!(file, "{key}").and_then(|()| file.sync_all()));
     written.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => Failure::usage(format!("{}: its folder does not exist", path.display())),
+        ErrorKind::NotFound => Failure::usage(format!("{}: the directory does not exist", path.display())),
         _ => Failure::usage(format!("{}: {error}", path.display())),
     })?;
     Ok(key)
@@ -609,9 +624,9 @@ pub(crate) fn keygen(file: Option<&Path>, json: bool) -> Result<(), Failure> {
     match file {
         Some(path) => {
             make_key(path)?;
-            say(&json!({ "file": path }), json, |_| format!("{} has a new key", path.display()))
+            print_object(&json!({ "file": path }), json, |_| format!("wrote a new key to {}", path.display()))
         }
-        None => say(&json!({ "key": random()? }), json, |object| text(&object["key"])),
+        None => print_object(&json!({ "key": random()? }), json, |object| text(&object["key"])),
     }
 }
 
@@ -620,13 +635,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_stays_one_part_of_a_path_whatever_is_in_it() {
+    fn escaped_name_is_one_path_segment() {
         assert_eq!(escaped("n1"), "n1");
         assert_eq!(escaped("../a b?ä"), "%2E%2E%2Fa%20b%3F%C3%A4");
     }
 
     #[test]
-    fn members_are_listed_with_what_is_known_of_the_dead() {
+    fn member_table_shows_evidence_for_dead_members() {
         let why = json!({ "by": "n3", "confirmed_by": ["n5"], "evidence": { "text": "no answer" } });
         let answer = json!({
             "members": [
@@ -643,22 +658,21 @@ mod tests {
             members(&answer),
             "NAME  ADDRESS        STATE        FOR     RTT     TAGS\n\
              n1    10.0.0.1:7946  alive        1d 1h   0.3 ms  role=web\n\
-             n4    10.0.0.4:7946  dead         2m 10s  -       no answer; found by n3, n5\n\
+             n4    10.0.0.4:7946  dead         2m 10s  -       no answer; detected by n3, n5\n\
              n5    10.0.0.5:7946  unreachable  1s      0.2 ms\n\
              1 alive, 1 unreachable, 1 dead; 2 nodes agree"
         );
     }
 
     #[test]
-    fn why_of_an_unreachable_member_reads_as_a_story() {
-        let evidence = json!({ "text": "its host is silent: no answer, and no connection, nor for 3 others that tried" });
+    fn why_lists_the_suspicions_of_an_unreachable_member() {
+        let evidence = json!({ "text": "host unresponsive" });
         let open = json!({ "by": "n2", "confirmed_by": [], "evidence": evidence, "seconds_ago": 1, "outcome": { "kind": "open" } });
         let member = json!({ "name": "n4", "addr": "10.0.0.4:7946", "state": "suspect", "unreachable": true, "seconds_in_state": 1 });
         assert_eq!(
             why("n4", &json!({ "member": member, "accusations": [open] })),
-            "n4 at 10.0.0.4:7946: unreachable for 1s\n\
-             1s ago  n2 accuses it: its host is silent: no answer, and no connection, nor for 3 others that tried\n\
-             not decided yet"
+            "n4 at 10.0.0.4:7946: unreachable for 1s\n1s ago  suspected by n2: host \
+                unresponsive\nthe suspicion is still open"
         );
     }
 }

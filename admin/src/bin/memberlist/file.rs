@@ -8,7 +8,6 @@ use actix_memberlist::tls::{TlsError, TlsUse};
 use actix_memberlist::{BindAddr, Config, Seed, Tls};
 use serde::Deserialize;
 
-/// A settings file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct File {
@@ -38,11 +37,11 @@ pub(crate) struct Http {
     pub(crate) token_file: Option<PathBuf>,
 }
 
-/// The files of the certificates for TLS.
+/// The `[tls]` table of the settings file.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TlsFiles {
-    /// The name in the certificates of all nodes.
+    /// The name that the certificates of all nodes contain.
     pub(crate) name: String,
     pub(crate) certificates: PathBuf,
     pub(crate) key: PathBuf,
@@ -51,7 +50,7 @@ pub(crate) struct TlsFiles {
     how: Step,
 }
 
-/// The steps by which a running cluster changes to TLS: see [`TlsUse`].
+/// The steps for migrating a running cluster to TLS. See [`TlsUse`].
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Step {
@@ -72,8 +71,8 @@ impl TlsFiles {
         Ok(tls)
     }
 
-    /// The name of the setting that an error is about.
-    pub(crate) fn meant(&self, error: &TlsError) -> &'static str {
+    /// Returns the name of the setting that caused the error.
+    pub(crate) fn setting_for(&self, error: &TlsError) -> &'static str {
         let is_about = |path: &Path| match error {
             TlsError::Read(file, _) | TlsError::Pem(file, _) | TlsError::Unusable(file, _) => file == path,
             _ => false,

@@ -1,4 +1,4 @@
-//! The program `memberlist`: runs a node of a cluster, and queries and changes running ones.
+//! The `memberlist` CLI, which runs a node and queries and changes running nodes.
 
 use std::process::ExitCode;
 
@@ -8,9 +8,9 @@ mod agent;
 mod certificates;
 mod client;
 mod commands;
-mod faults;
 mod file;
 mod output;
+mod problems;
 mod reload;
 mod seeds;
 mod settings;
@@ -19,17 +19,17 @@ mod tags;
 
 use client::Target;
 
-/// Run a node of a cluster, and ask and steer those that run
+/// Run a cluster node, or inspect and manage running nodes
 #[derive(Parser)]
 #[command(
     name = "memberlist",
     version,
-    after_help = "Exit status: 0 done, 1 refused or not found, 2 wrong use, 3 no node reached"
+    after_help = "Exit status: 0 success, 1 refused or not found, 2 usage error, 3 node unreachable"
 )]
 struct Cli {
     #[command(flatten)]
     target: Target,
-    /// Print JSON, one object a line
+    /// Print JSON, one object per line
     #[arg(long, global = true)]
     json: bool,
     #[command(subcommand)]
@@ -38,49 +38,52 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a node, until it is told to leave
+    /// Run a node until it is stopped or asked to leave
     Agent(Box<settings::Options>),
-    /// Read a settings file, and say what is wrong with it
+    /// Validate a settings file
     Check {
-        /// The file
+        /// Path of the settings file
         file: std::path::PathBuf,
     },
-    /// Print a new key, or token
+    /// Generate an encryption key or a token
     Keygen {
-        /// A new file for it, which only this user can read
+        /// Write the key to this new file, readable only by the current user
         file: Option<std::path::PathBuf>,
     },
-    /// Print a settings file to begin with
+    /// Print a template for the settings file
     Init,
     /// Print the alerting rules for Prometheus
     Rules,
     /// Print the dashboard for Grafana
     Dashboard,
-    /// Print the completions of a shell
+    /// Print a shell completion script
     Completions {
-        /// The shell
+        /// Shell to generate the script for
         shell: clap_complete::Shell,
     },
     #[command(flatten)]
-    Ask(commands::Ask),
+    Node(commands::NodeCommand),
 }
 
-/// The options that name a running node. Only commands that ask one list them in their help.
-const OF_A_TARGET: [&str; 4] = ["node", "socket", "url", "token_file"];
+/// The options that select a running node. Only commands that contact a node list them in their help.
+const TARGET_OPTIONS: [&str; 4] = ["node", "socket", "url", "token_file"];
 
-/// The command line. The help of each command lists only the options that it takes.
+/// Builds the command-line parser. The help of each command lists only the options that apply to it.
 fn command_line() -> clap::Command {
     let line = Cli::command();
     let shared: Vec<_> =
-        line.get_arguments().filter(|arg| OF_A_TARGET.contains(&arg.get_id().as_str())).cloned().collect();
+        line.get_arguments().filter(|arg| TARGET_OPTIONS.contains(&arg.get_id().as_str())).cloned().collect();
     let own = |command: &str, arg: Arg| match (command, arg.get_id().as_str()) {
-        ("agent", "socket") => arg.help("Where it listens for commands [env: MEMBERLIST_SOCKET]"),
+        ("agent", "socket") => {
+            arg.help("Path of the Unix socket on which the agent accepts commands [env: MEMBERLIST_SOCKET]")
+        }
         ("agent", "token_file") => arg.help(
-            "The file with the token that requests over HTTP carry. It may also be in MEMBERLIST_TOKEN",
+            "File that contains the token required for HTTP requests. Alternatively, put the token \
+                in MEMBERLIST_TOKEN",
         ),
         _ => arg.hide(true),
     };
-    let asking = commands::Ask::augment_subcommands(clap::Command::new("ask"));
+    let asking = commands::NodeCommand::augment_subcommands(clap::Command::new("ask"));
     line.mut_subcommands(|command| {
         let name = command.get_name().to_owned();
         if asking.find_subcommand(&name).is_some() {
@@ -94,7 +97,7 @@ fn main() -> ExitCode {
     let read = Cli::from_arg_matches(&command_line().get_matches());
     let Cli { target, json, command } = read.unwrap_or_else(|error| error.exit());
     let misplaced = match &command {
-        Command::Ask(_) => Ok(()),
+        Command::Node(_) => Ok(()),
         command => target.check_unused(matches!(command, Command::Agent(_))),
     };
     if let Err(failure) = misplaced {
@@ -113,7 +116,7 @@ fn main() -> ExitCode {
             clap_complete::generate(shell, &mut command_line(), "memberlist", &mut script);
             output::print(&String::from_utf8_lossy(&script))
         }
-        Command::Ask(ask) => actix::System::new().block_on(commands::run(ask, &target, json)),
+        Command::Node(ask) => actix::System::new().block_on(commands::run(ask, &target, json)),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -125,7 +128,7 @@ fn main() -> ExitCode {
 mod tests {
     use super::*;
 
-    /// The long options in a command's help.
+    /// Returns the long options in a command's help.
     fn listed(command: &str) -> Vec<String> {
         let mut line = command_line();
         line.build();
@@ -137,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn command_lists_the_options_that_it_takes_and_no_others() {
+    fn help_lists_only_applicable_options() {
         let agent = listed("agent");
         for (option, is_listed) in
             [("node", false), ("url", false), ("socket", true), ("token-file", true), ("json", true)]

@@ -1,4 +1,4 @@
-//! The reload of an agent's settings on SIGHUP: its tags, log levels, seeds and certificates.
+//! Reloads an agent's tags, log levels, seeds and certificates on SIGHUP.
 
 use actix_memberlist::{Cluster, Key};
 use toml::Table;
@@ -10,17 +10,17 @@ use crate::client::Target;
 use crate::output::Failure;
 use crate::seeds::CurrentSeeds;
 use crate::settings::{Options, Settings};
-use crate::tags::{KeptTags, Tags};
+use crate::tags::{PersistedTags, Tags};
 
-/// The settings that are reloaded. All others need a restart.
-const RELOADED: [&str; 5] = ["tags", "log", "join", "tls", "leave_on_terminate"];
+/// The settings that can be reloaded. All other settings require a restart.
+const RELOADABLE: [&str; 5] = ["tags", "log", "join", "tls", "leave_on_terminate"];
 
-/// The sources of the settings, and their last values.
+/// The sources of the settings and their most recent values.
 pub(crate) struct Reload {
     options: Options,
     target: Target,
     file: Table,
-    tags: KeptTags,
+    tags: PersistedTags,
     key: Option<Key>,
     seeds: CurrentSeeds,
     tls: Option<Certificates>,
@@ -36,7 +36,7 @@ impl Reload {
         log: reload::Handle<Targets, Registry>,
     ) -> Self {
         let Settings { file, key, seeds, tls, leaves, .. } = settings;
-        let (file, tags, key) = (file.clone(), settings.kept_tags(), key.clone());
+        let (file, tags, key) = (file.clone(), settings.persisted_tags(), key.clone());
         Self {
             options,
             target,
@@ -50,22 +50,22 @@ impl Reload {
         }
     }
 
-    /// Whether the node leaves when the agent is terminated.
+    /// Returns whether the node leaves the cluster when the agent is terminated.
     pub(crate) fn leaves(&self) -> bool {
         self.leaves
     }
 
-    /// Reads the settings again, applies them, and logs which ones need a restart. If they have
-    /// faults, nothing changes.
+    /// Reloads and applies the settings, and logs the changes that require a restart. Invalid settings change
+    /// nothing.
     pub(crate) async fn run(&mut self, node: &Cluster) {
         if let Err(failure) = self.apply(node).await {
-            tracing::error!("nothing is reloaded: {}", failure.why().replace('\n', "; "));
+            tracing::error!("reload failed, settings unchanged: {}", failure.why().replace('\n', "; "));
         }
     }
 
     async fn apply(&mut self, node: &Cluster) -> Result<(), Failure> {
         let new = Settings::of(self.options.clone(), &self.target)?;
-        // The tags come first, since only they can be refused.
+        // Apply the tags first, because they are the only change that the node can reject.
         self.set_tags(node, new.tags).await?;
         self.log.reload(new.log).map_err(Failure::refused)?;
         self.leaves = new.leaves;
@@ -73,48 +73,45 @@ impl Reload {
         let before = std::mem::replace(&mut *self.seeds.lock(), seeds.clone());
         if seeds != before && !seeds.is_empty() {
             let node = node.clone();
-            #[allow(
-                clippy::disallowed_methods,
-                reason = "a task of the program, which is no part of the node"
-            )]
+            #[allow(clippy::disallowed_methods, reason = "this task belongs to the CLI, not to the node")]
             actix::spawn(async move {
                 match node.join_seeds(seeds).await {
-                    Ok(joined) => tracing::info!("the new seeds: {joined}"),
-                    Err(error) => tracing::warn!("the new seeds: {error}"),
+                    Ok(joined) => tracing::info!("contacted the new seeds: {joined}"),
+                    Err(error) => tracing::warn!("cannot join the new seeds: {error}"),
                 }
             });
         }
         let mut restart = changed(&self.file, &new.file, "");
-        restart.retain(|name| !RELOADED.contains(&name.split('.').next().unwrap_or_default()));
+        restart.retain(|name| !RELOADABLE.contains(&name.split('.').next().unwrap_or_default()));
         match (&mut self.tls, new.tls) {
             (Some(tls), Some(new)) => tls.replace(new),
             (None, None) => {}
             _ => restart.push("tls".to_owned()),
         }
-        self.tell_key(node, new.key);
-        tracing::info!("the settings are reloaded: {}", RELOADED.join(", "));
+        self.warn_if_key_changed(node, new.key);
+        tracing::info!("settings reloaded: {}", RELOADABLE.join(", "));
         if !restart.is_empty() {
-            tracing::warn!("these settings have changed, and take a restart: {}", restart.join(", "));
+            tracing::warn!("changed settings require a restart: {}", restart.join(", "));
         }
         Ok(())
     }
 
-    /// Reads the certificates again if their files have changed.
+    /// Reloads the certificates if their files have changed.
     pub(crate) fn renew_certificates(&mut self) {
         if let Some(certificates) = &mut self.tls {
             certificates.renew();
         }
     }
 
-    /// Logs a warning if the key of the settings has changed to one that the node does not use.
-    fn tell_key(&mut self, node: &Cluster, new: Option<Key>) {
+    /// Logs a warning if the configured key has changed and differs from the key in use.
+    fn warn_if_key_changed(&mut self, node: &Cluster, new: Option<Key>) {
         let used = node.keyring().and_then(|ring| ring.list().into_iter().next());
         if let (Some(used), Some(new)) = (used, new.as_ref().filter(|new| self.key.as_ref() != Some(*new)))
             && used != *new
         {
             tracing::warn!(
-                "the key file has changed, to the key {}: this node goes on with {}. `memberlist keys rotate FILE` \
-                 gives all nodes the new one",
+                "the key file has changed to key {}, but this node still uses key {}; run \
+                    `memberlist keys rotate FILE` to switch all nodes",
                 new.id(),
                 used.id()
             );
@@ -126,14 +123,14 @@ impl Reload {
         self.tags.tags()
     }
 
-    /// Saves the tags that commands have changed.
-    pub(crate) fn keep_tags(&mut self, node: &Cluster) {
+    /// Persists tag changes made by commands.
+    pub(crate) fn save_tags(&mut self, node: &Cluster) {
         self.tags.update(node.view().local().tags());
     }
 
-    /// Applies changes of the tags in the settings.
+    /// Applies the tag changes in the settings.
     async fn set_tags(&mut self, node: &Cluster, settings: Tags) -> Result<(), Failure> {
-        self.keep_tags(node);
+        self.save_tags(node);
         let tags = self.tags.with(&settings);
         if tags != *self.tags() {
             node.set_tags(tags.clone()).await.map_err(Failure::refused)?;
@@ -143,7 +140,7 @@ impl Reload {
     }
 }
 
-/// The names of the settings that differ.
+/// Returns the names of the settings that differ.
 fn changed(before: &Table, after: &Table, within: &str) -> Vec<String> {
     let names: std::collections::BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let differ = names.into_iter().filter(|name| before.get(*name) != after.get(*name));

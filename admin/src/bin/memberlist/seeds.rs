@@ -1,4 +1,4 @@
-//! The seeds of a running agent, which a reload of its settings replaces.
+//! The seeds of a running agent. Reloading the settings replaces them.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -30,6 +30,6 @@ impl Discover for CurrentSeeds {
     }
 
     fn called(&self) -> String {
-        "the seeds of the settings".to_owned()
+        "the configured seeds".to_owned()
     }
 }

@@ -1,5 +1,5 @@
-//! The settings of an agent, from options, the environment and a file. For each setting an option
-//! goes before a variable, and that before the file.
+//! The settings of an agent. Flags take precedence over environment variables, which take precedence over the
+//! settings file.
 
 use std::fmt::Display;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,63 +16,62 @@ use tracing_subscriber::filter::Targets;
 
 use crate::certificates::Certificates;
 use crate::client::Target;
-use crate::faults::{self, Faults};
 use crate::file::{File, Http};
-use crate::output::{Failure, say};
+use crate::output::{Failure, print_object};
+use crate::problems::{self, Problems};
 use crate::seeds::CurrentSeeds;
 use crate::sockets;
-use crate::tags::{KeptTags, Tags};
+use crate::tags::{PersistedTags, Tags};
 
-/// The default log levels: members that join, leave and die, and warnings. Only warnings of the web
+/// The default log filter. It shows joins, leaves, deaths and warnings, but only warnings from the web
 /// server.
-const LOG: &str = "info,actix_server=warn";
+const DEFAULT_LOG_FILTER: &str = "info,actix_server=warn";
 
 /// The options of `memberlist agent`.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Options {
-    /// The settings file, in TOML
+    /// Settings file in TOML format
     #[arg(long, env = "MEMBERLIST_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// The node's name, which no other member has; by default the host's
+    /// Unique name of the node [default: the host name]
     #[arg(long, env = "MEMBERLIST_NAME")]
     name: Option<String>,
-    /// Where it listens, over UDP and TCP [default: 127.0.0.1:7946]
+    /// Address to listen on, for both UDP and TCP [default: 127.0.0.1:7946]
     #[arg(long, env = "MEMBERLIST_BIND", value_name = "ADDR")]
     bind: Option<BindAddr>,
-    /// Where the others find it, if that is another address
+    /// Address that peers use to reach this node, if it differs from --bind
     #[arg(long, env = "MEMBERLIST_ADVERTISE", value_name = "ADDR")]
     advertise: Option<BindAddr>,
-    /// Members or names to join, as long as the node runs
+    /// Addresses or host names of the seeds; retried for as long as the node runs
     #[arg(long, env = "MEMBERLIST_JOIN", value_name = "SEEDS", value_parser = seeds)]
     join: Vec<Seeds>,
-    /// What only the members of this cluster have in common
+    /// Cluster label. Nodes with different labels ignore each other
     #[arg(long, env = "MEMBERLIST_LABEL")]
     label: Option<String>,
-    /// The file with the cluster's key. It may also be in MEMBERLIST_KEY, but not in a flag, which
-    /// other users see
+    /// File that contains the cluster's encryption key. Alternatively, put the key in MEMBERLIST_KEY. No flag
+    /// accepts the key itself, because other users could see it
     #[arg(long, env = "MEMBERLIST_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// The file in which the node keeps its keys over a restart
+    /// File in which the node persists its keys across restarts
     #[arg(long, env = "MEMBERLIST_KEYRING_FILE", value_name = "FILE")]
     keyring_file: Option<PathBuf>,
-    /// The file by which it finds the others again after a restart. Beside it are the tags that
-    /// commands have set
+    /// File in which the node saves its peers, to rejoin after a restart. Tags set by commands are saved next
+    /// to it
     #[arg(long, env = "MEMBERLIST_REJOIN_FILE", value_name = "FILE")]
     rejoin_file: Option<PathBuf>,
-    /// A tag that the others see
+    /// Tag to advertise to peers
     #[arg(long, value_name = "NAME=VALUE", value_parser = tag)]
     tag: Vec<(String, String)>,
-    /// The network for which timings are made: lan, wan or local
+    /// Timing preset for the network: lan, wan or local
     #[arg(long, env = "MEMBERLIST_PRESET")]
     preset: Option<Preset>,
-    /// Listen outside of this host without a key
+    /// Allow listening on a non-loopback address without encryption
     #[arg(long)]
     plaintext: bool,
-    /// Where the routes are served over HTTP, besides the socket. Outside of this host that takes a
-    /// token
+    /// Also serve the admin routes over HTTP on this address. A non-loopback address requires a token
     #[arg(long, env = "MEMBERLIST_HTTP", value_name = "ADDR")]
     http: Option<SocketAddr>,
-    /// What is logged: a level, or levels by module [default: info]
+    /// Log filter: a level, or levels per module [default: info]
     #[arg(long, env = "MEMBERLIST_LOG", value_name = "LEVEL")]
     log: Option<String>,
 }
@@ -85,13 +84,12 @@ fn seeds(text: &str) -> Result<Seeds, String> {
 }
 
 pub(crate) fn tag(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').ok_or("write it as NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.trim().to_owned(), value.to_owned()))
 }
 
-/// All settings of an agent.
 pub(crate) struct Settings {
-    /// The file as it stands.
+    /// The unprocessed contents of the settings file.
     pub(crate) file: toml::Table,
     pub(crate) seeds: CurrentSeeds,
     pub(crate) tls: Option<Certificates>,
@@ -109,20 +107,20 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Reads the settings, or fails with all their faults.
+    /// Reads the settings, or returns an error that lists all problems.
     pub(crate) fn of(options: Options, target: &Target) -> Result<Self, Failure> {
-        let (settings, faults) = Self::read(options, target)?;
-        faults.end()?;
+        let (settings, problems) = Self::read(options, target)?;
+        problems.end()?;
         Ok(settings)
     }
 
-    /// Reads the valid settings, and finds all faults.
-    fn read(options: Options, target: &Target) -> Result<(Self, Faults), Failure> {
-        let (file, table, mut faults) = match &options.config {
-            Some(path) => faults::read(path, options.preset)?,
+    /// Reads the valid settings and collects the problems with the rest.
+    fn read(options: Options, target: &Target) -> Result<(Self, Problems), Failure> {
+        let (file, table, mut problems) = match &options.config {
+            Some(path) => problems::read(path, options.preset)?,
             None => {
                 let cluster = options.preset.unwrap_or_default().into();
-                (File { cluster, ..File::default() }, toml::Table::new(), Faults::default())
+                (File { cluster, ..File::default() }, toml::Table::new(), Problems::default())
             }
         };
         let name = options
@@ -136,10 +134,10 @@ impl Settings {
             join = file.join;
         }
         let file_of_key = ("key_file", file.key_file.as_deref());
-        let key =
-            secret::<Key>(options.key_file.as_deref(), "MEMBERLIST_KEY", file_of_key, &mut faults).flatten();
+        let key = secret::<Key>(options.key_file.as_deref(), "MEMBERLIST_KEY", file_of_key, &mut problems)
+            .flatten();
         let key_file = options.key_file.or(file.key_file);
-        let (http, access) = http(options.http, file.http, target, &mut faults);
+        let (http, access) = http(options.http, file.http, target, &mut problems);
 
         let bind = options.bind.or(file.bind).unwrap_or((Ipv4Addr::LOCALHOST, DEFAULT_PORT).into());
         let mut builder = Cluster::builder(&name).config(file.cluster).bind_addr(bind);
@@ -163,7 +161,9 @@ impl Settings {
         }
         let seeds = CurrentSeeds::new(join);
         let tls = file.tls.and_then(|files| {
-            Certificates::read(files.clone()).map_err(|error| faults.add(files.meant(&error), error)).ok()
+            Certificates::read(files.clone())
+                .map_err(|error| problems.add(files.setting_for(&error), error))
+                .ok()
         });
         if !seeds.is_empty() {
             builder = builder.seeds(seeds.clone());
@@ -171,14 +171,14 @@ impl Settings {
         if let Some(certificates) = &tls {
             builder = builder.tls(certificates.tls.clone());
         }
-        // An empty variable counts as none.
-        let says = |log: &String| log.split(',').any(|part| !part.trim().is_empty());
-        let (setting, log) = match (options.log.filter(says), file.log.filter(says)) {
+        // An empty value is treated as unset.
+        let is_set = |log: &String| log.split(',').any(|part| !part.trim().is_empty());
+        let (setting, log) = match (options.log.filter(is_set), file.log.filter(is_set)) {
             (Some(log), _) => ("", log),
             (None, Some(log)) => ("log", log),
-            (None, None) => ("", LOG.to_owned()),
+            (None, None) => ("", DEFAULT_LOG_FILTER.to_owned()),
         };
-        let log = faults.good(setting, levels(&log));
+        let log = problems.check(setting, levels(&log));
         let settings = Self {
             file: table,
             seeds,
@@ -195,18 +195,18 @@ impl Settings {
             rejoin_file,
             builder,
         };
-        Ok((settings, faults))
+        Ok((settings, problems))
     }
 
-    /// The key file, if other users can read it.
+    /// Returns the path of the key file if it is world-readable.
     pub(crate) fn readable_key_file(&self) -> Option<&Path> {
         let path = self.key_file.as_deref()?;
         std::fs::metadata(path).is_ok_and(|file| file.mode() & 0o004 != 0).then_some(path)
     }
 
-    /// The tags that the node starts with, and the file that keeps them.
-    pub(crate) fn kept_tags(&self) -> KeptTags {
-        KeptTags::open(&self.name, &self.tags, self.rejoin_file.as_deref())
+    /// Returns the node's initial tags together with the file that persists them.
+    pub(crate) fn persisted_tags(&self) -> PersistedTags {
+        PersistedTags::open(&self.name, &self.tags, self.rejoin_file.as_deref())
     }
 
     pub(crate) fn into_builder(self) -> ClusterBuilder {
@@ -214,13 +214,14 @@ impl Settings {
     }
 }
 
-/// Reads a secret: from the file of an option, a variable, or the file that the settings name.
-/// Returns `None` if none of them is given, and `Some(None)` if the secret has a fault.
+/// Reads a secret from the first available source: the file given by a flag, an environment variable, or the
+/// file named in the settings. Returns `None` if there is no source, and `Some(None)` if the secret is
+/// unreadable or invalid.
 fn secret<T>(
     flag: Option<&Path>,
     variable: &str,
     (setting, file): (&str, Option<&Path>),
-    faults: &mut Faults,
+    problems: &mut Problems,
 ) -> Option<Option<T>>
 where
     T: FromStr<Err: Display>,
@@ -232,31 +233,34 @@ where
         (None, Err(_), None) => return None,
     };
     let read = text.map_err(|error| format!("{from}: {error}"));
-    Some(faults.good(setting, read.and_then(|text| text.parse().map_err(|error| format!("{from}: {error}")))))
+    Some(
+        problems
+            .check(setting, read.and_then(|text| text.parse().map_err(|error| format!("{from}: {error}")))),
+    )
 }
 
-/// The address at which the routes are served over HTTP, and who has access to them.
+/// Returns the HTTP address of the admin routes and their access policy.
 fn http(
     flag: Option<SocketAddr>,
     file: Option<Http>,
     target: &Target,
-    faults: &mut Faults,
+    problems: &mut Problems,
 ) -> (Option<SocketAddr>, Access) {
     let (bind, token_file) = file.map_or((None, None), |http| (Some(http.bind), http.token_file));
     let file = ("http.token_file", token_file.as_deref());
-    let token = secret::<Token>(target.token_file.as_deref(), "MEMBERLIST_TOKEN", file, faults);
+    let token = secret::<Token>(target.token_file.as_deref(), "MEMBERLIST_TOKEN", file, problems);
     let (setting, addr) = if flag.is_some() { ("", flag) } else { ("http.bind", bind) };
     if let Some(addr) = addr.filter(|addr| !addr.ip().is_loopback() && token.is_none()) {
-        let why =
-            "others can reach that address: give it a token, by token_file, --token-file or MEMBERLIST_TOKEN";
+        let why = "a non-loopback address requires a token; set token_file, --token-file or \
+                MEMBERLIST_TOKEN";
         let from = if flag.is_some() { "--http " } else { "" };
-        faults.add(setting, format!("{from}{addr}: {why}"));
+        problems.add(setting, format!("{from}{addr}: {why}"));
     }
     (addr, token.flatten().map_or(Access::Nobody, Access::Token))
 }
 
-/// Reads log levels. A part that is neither a level nor a module with a level is an error, since it
-/// would switch off all logging.
+/// Parses a log filter. Each part must be a level or `module=level`, because a misspelt level would be read
+/// as a module name and disable all logging.
 fn levels(text: &str) -> Result<Targets, String> {
     let part = |part: &str| {
         let (module, level) = part.rsplit_once('=').map_or(("", part), |(module, level)| (module, level));
@@ -265,7 +269,7 @@ fn levels(text: &str) -> Result<Targets, String> {
             level @ ("off" | "error" | "warn" | "info" | "debug" | "trace") => level.to_owned(),
             _ => {
                 return Err(format!(
-                    "{part:?} is no level of logging: write off, error, warn, info, debug or trace"
+                    "{part:?} is not a log level; expected off, error, warn, info, debug or trace"
                 ));
             }
         };
@@ -273,23 +277,23 @@ fn levels(text: &str) -> Result<Targets, String> {
     };
     let parts: Result<Vec<_>, _> =
         text.split(',').map(str::trim).filter(|text| !text.is_empty()).map(part).collect();
-    parts?.join(",").parse().map_err(|error| format!("levels of logging: {error}"))
+    parts?.join(",").parse().map_err(|error| format!("invalid log filter: {error}"))
 }
 
-/// The command `check`: reads a settings file, and the files that it names, as an agent without
-/// other options does.
+/// Runs the `check` command, which reads a settings file and the files it refers to as an agent without other
+/// flags would.
 pub(crate) fn check(path: &Path, json: bool) -> Result<(), Failure> {
     let options = Options { config: Some(path.to_owned()), ..Options::default() };
-    let (settings, mut faults) = Settings::read(options, &Target::default())?;
+    let (settings, mut problems) = Settings::read(options, &Target::default())?;
     for setting in ["keyring_file", "rejoin_file"] {
         let kept = settings.file.get(setting).and_then(toml::Value::as_str).map(Path::new);
-        let folder = kept.and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty());
-        if let Some(folder) = folder.filter(|folder| !folder.is_dir()) {
-            faults.add(setting, format!("there is no folder {}", folder.display()));
+        let directory = kept.and_then(Path::parent).filter(|directory| !directory.as_os_str().is_empty());
+        if let Some(directory) = directory.filter(|directory| !directory.is_dir()) {
+            problems.add(setting, format!("directory {} does not exist", directory.display()));
         }
     }
-    faults.end()?;
-    say(&json!({ "file": path, "fine": true }), json, |_| format!("{} is fine", path.display()))
+    problems.end()?;
+    print_object(&json!({ "file": path, "fine": true }), json, |_| format!("{} is valid", path.display()))
 }
 
 #[cfg(test)]
@@ -297,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn log_levels_are_read_as_people_write_them_and_mistakes_are_refused() {
+    fn log_levels_are_parsed_leniently_and_typos_are_rejected() {
         assert_eq!(levels("warning").unwrap(), "warn".parse().unwrap());
         assert_eq!(
             levels(" Info, actix_memberlist=DEBUG ").unwrap(),
@@ -307,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn check_reports_missing_files_with_the_other_faults() {
+    fn check_reports_missing_files_with_the_other_problems() {
         let path = std::env::temp_dir().join(format!("memberlist-check-{}.toml", std::process::id()));
         let text = r#"key_file = "/nowhere/key"
 keyring_file = "/nowhere/keys"
@@ -322,20 +326,20 @@ key = "/nowhere/node.key"
 authorities = "/nowhere/ca.pem"
 "#;
         std::fs::write(&path, text).unwrap();
-        let told = check(&path, false).unwrap_err();
+        let error = check(&path, false).unwrap_err();
         std::fs::remove_file(&path).unwrap();
-        let told = told.why().replace(&format!("{}: ", path.display()), "");
+        let error = error.why().replace(&format!("{}: ", path.display()), "");
         let expected = [
             "line 1: key_file: /nowhere/key: No such file",
-            "line 2: keyring_file: there is no folder /nowhere",
-            "line 3: log: \"verbose\" is no level of logging",
+            "line 2: keyring_file: directory /nowhere does not exist",
+            "line 3: log: \"verbose\" is not a log level",
             "line 6: [http] token_file: (not shown: it could be a key): No such file",
             "line 9: [tls] certificates: cannot read /nowhere/node.pem",
         ];
-        for (line, expected) in told.lines().zip(expected) {
-            assert!(line.starts_with(expected), "{line}\n{expected}\n\n{told}");
+        for (line, expected) in error.lines().zip(expected) {
+            assert!(line.starts_with(expected), "{line}\n{expected}\n\n{error}");
         }
-        assert_eq!(told.lines().count(), expected.len(), "{told}");
+        assert_eq!(error.lines().count(), expected.len(), "{error}");
     }
 
     #[test]
@@ -344,7 +348,7 @@ authorities = "/nowhere/ca.pem"
             let options = Options { log: empty.map(str::to_owned), ..Options::default() };
             assert_eq!(
                 Settings::of(options, &Target::default()).unwrap().log,
-                levels(LOG).unwrap(),
+                levels(DEFAULT_LOG_FILTER).unwrap(),
                 "{empty:?}"
             );
         }

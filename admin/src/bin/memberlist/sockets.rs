@@ -1,5 +1,5 @@
-//! The Unix sockets by which commands reach the agents of this user. Each agent has a file, in a
-//! folder that no other user can enter.
+//! The Unix sockets that commands use to reach local agents. Each agent has one socket file, in a directory
+//! that is private to its user.
 
 use std::ffi::OsString;
 use std::fs::DirBuilder;
@@ -15,45 +15,47 @@ use tokio::time::sleep;
 
 use crate::output::Failure;
 
-/// How many connections may wait to be accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 64;
 
-/// The time between two checks whether the file of a socket still exists.
-const CHECK: Duration = Duration::from_secs(5);
+/// Interval between checks that the socket file still exists.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The folder for agents of root, and for services.
-const SERVICES: &str = if cfg!(target_os = "linux") { "/run/memberlist" } else { "/var/run/memberlist" };
+/// The socket directory of root and of system services.
+const SYSTEM_DIRECTORY: &str =
+    if cfg!(target_os = "linux") { "/run/memberlist" } else { "/var/run/memberlist" };
 
-/// The folder of this user's sockets.
-pub(crate) fn folder() -> PathBuf {
-    folders().remove(0)
+/// Returns the socket directory of the current user.
+pub(crate) fn directory() -> PathBuf {
+    directories().remove(0)
 }
 
-/// The folders in which commands look for agents: the user's own one, and for root also that of the
-/// user who has called sudo.
-fn folders() -> Vec<PathBuf> {
+/// Returns the directories to search for agents: the current user's and, under sudo, the invoking user's.
+fn directories() -> Vec<PathBuf> {
     let caller = std::env::var("SUDO_UID").ok().and_then(|id| id.parse().ok());
-    folders_of(nix::unistd::geteuid(), caller.map(Uid::from_raw), std::env::var_os("XDG_RUNTIME_DIR"))
+    directories_of(nix::unistd::geteuid(), caller.map(Uid::from_raw), std::env::var_os("XDG_RUNTIME_DIR"))
 }
 
-/// The folders for a user. They are the same for all of the user's shells and jobs, and outlast
-/// logins: the folder that systemd makes for a login ends with the last session. Their paths are
-/// short, since the length of a socket's path is limited: on macOS `$TMPDIR` would take half of it.
-fn folders_of(user: Uid, caller: Option<Uid>, runtime_dir: Option<OsString>) -> Vec<PathBuf> {
+/// Returns the socket directories for a user.
+///
+/// The directories must be the same in all of the user's shells and jobs. That rules out `/run/user`, which
+/// systemd removes when the last session ends. The paths must also be short, because socket paths have a
+/// length limit and `$TMPDIR` would use half of it on macOS.
+fn directories_of(user: Uid, caller: Option<Uid>, runtime_dir: Option<OsString>) -> Vec<PathBuf> {
     let given = runtime_dir.map(PathBuf::from);
     if let Some(dir) = given.filter(|dir| !dir.as_os_str().is_empty() && !dir.starts_with("/run/user")) {
         return vec![dir.join("memberlist")];
     }
     let of = |user: Uid| {
-        if user.is_root() { SERVICES.into() } else { format!("/tmp/memberlist-{user}").into() }
+        if user.is_root() { SYSTEM_DIRECTORY.into() } else { format!("/tmp/memberlist-{user}").into() }
     };
     let caller = caller.filter(|caller| user.is_root() && !caller.is_root());
     [Some(user), caller].into_iter().flatten().map(of).collect()
 }
 
-/// The socket of this user's agent with that name.
+/// Returns the socket path for the current user's agent with this name.
 pub(crate) fn of(name: &str) -> PathBuf {
-    folder().join(file(name))
+    directory().join(file(name))
 }
 
 fn file(name: &str) -> String {
@@ -64,7 +66,7 @@ fn file(name: &str) -> String {
     name.bytes().map(escape).collect::<String>() + ".sock"
 }
 
-/// The name of the agent with that socket.
+/// Returns the agent name encoded in a socket path.
 pub(crate) fn name(socket: &Path) -> Option<String> {
     let (mut name, text) = (Vec::new(), socket.file_stem()?.to_str()?);
     let mut bytes = text.bytes();
@@ -76,16 +78,17 @@ pub(crate) fn name(socket: &Path) -> Option<String> {
     String::from_utf8(name).ok()
 }
 
-/// The socket of the agent with that name, if there is one.
+/// Finds the socket of the agent with this name.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
-    let folders = folders().into_iter().filter(|folder| is_closed(folder));
-    folders.map(|folder| folder.join(file(name))).find(|socket| socket.exists())
+    let directories = directories().into_iter().filter(|directory| is_private(directory));
+    directories.map(|directory| directory.join(file(name))).find(|socket| socket.exists())
 }
 
-/// The sockets at which an agent listens.
+/// Returns the sockets on which an agent is listening.
 pub(crate) fn alive() -> Vec<PathBuf> {
-    let folders = folders().into_iter().filter(|folder| is_closed(folder));
-    let files = folders.flat_map(|folder| std::fs::read_dir(folder).into_iter().flatten().flatten());
+    let directories = directories().into_iter().filter(|directory| is_private(directory));
+    let files =
+        directories.flat_map(|directory| std::fs::read_dir(directory).into_iter().flatten().flatten());
     let sockets = files.map(|entry| entry.path());
     let sockets = sockets.filter(|path| path.extension().is_some_and(|extension| extension == "sock"));
     let mut alive: Vec<_> = sockets.filter(|path| UnixStream::connect(path).is_ok()).collect();
@@ -93,36 +96,37 @@ pub(crate) fn alive() -> Vec<PathBuf> {
     alive
 }
 
-/// Listens at a path, where only this user can connect. The socket file of an agent that was killed
-/// is replaced.
+/// Listens on a socket that only the current user can connect to. Replaces a stale socket file left by a
+/// killed agent.
 pub(crate) fn listen(path: &Path) -> Result<UnixListener, Failure> {
-    let told = |error: io::Error| Failure::usage(format!("cannot listen at {}: {error}", path.display()));
-    if path.starts_with(folder()) {
-        make_folder().map_err(told)?;
+    let to_failure =
+        |error: io::Error| Failure::usage(format!("cannot listen on {}: {error}", path.display()));
+    if path.starts_with(directory()) {
+        create_directory().map_err(to_failure)?;
     }
     if UnixStream::connect(path).is_ok() {
-        let why = "another agent listens there: give each its own --name, or --socket";
+        let why = "another agent is listening on this socket; give each agent its own --name or --socket";
         return Err(Failure::usage(format!("{}: {why}", path.display())));
     }
     match std::fs::symlink_metadata(path) {
         Ok(found) if std::os::unix::fs::FileTypeExt::is_socket(&found.file_type()) => {
-            std::fs::remove_file(path).map_err(told)?;
+            std::fs::remove_file(path).map_err(to_failure)?;
         }
-        Ok(_) => return Err(Failure::usage(format!("{} is there, and no socket", path.display()))),
+        Ok(_) => return Err(Failure::usage(format!("{} exists and is not a socket", path.display()))),
         Err(_) => {}
     }
     let bound = || {
         let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
         socket.bind(&SockAddr::unix(path)?)?;
-        // Nobody can connect before it listens, so the permissions are set in time.
+        // Clients cannot connect before `listen`, so setting the permissions here is not a race.
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
         socket.listen(BACKLOG)?;
         Ok(UnixListener::from(socket))
     };
-    bound().map_err(told)
+    bound().map_err(to_failure)
 }
 
-/// The file of a socket, with its identity, so that the file of another agent is not removed.
+/// A socket path with its device and inode, which prevent removing the socket of another agent.
 pub(crate) struct SocketFile(PathBuf, Option<(u64, u64)>);
 
 impl SocketFile {
@@ -131,17 +135,17 @@ impl SocketFile {
         Self(path, is)
     }
 
-    /// Waits until the file is gone.
-    pub(crate) async fn gone(&self) {
+    /// Waits until the file is deleted.
+    pub(crate) async fn deleted(&self) {
         loop {
-            sleep(CHECK).await;
+            sleep(CHECK_INTERVAL).await;
             if identity(&self.0).is_none() {
                 return;
             }
         }
     }
 
-    /// Removes the file, unless it is another agent's by now.
+    /// Removes the file, unless another agent has replaced it.
     pub(crate) fn remove(self) {
         if self.1.is_some() && identity(&self.0) == self.1 {
             let _ = std::fs::remove_file(self.0);
@@ -153,24 +157,26 @@ fn identity(path: &Path) -> Option<(u64, u64)> {
     std::fs::symlink_metadata(path).ok().map(|file| (file.dev(), file.ino()))
 }
 
-/// Makes the folder, and checks that it is closed to other users.
-fn make_folder() -> io::Result<()> {
-    let folder = folder();
-    DirBuilder::new().recursive(true).mode(0o700).create(&folder)?;
-    if is_closed(&folder) {
+/// Creates the socket directory and checks that it is private.
+fn create_directory() -> io::Result<()> {
+    let directory = directory();
+    DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+    if is_private(&directory) {
         return Ok(());
     }
-    Err(io::Error::other("others can enter its folder, or own it"))
+    Err(io::Error::other("the directory is accessible to or owned by another user"))
 }
 
-/// Whether no other user can have put sockets into a folder. In `/tmp` any user can make folders,
-/// so there the owner has to be the one in the folder's name. Elsewhere it may be the folder of a
-/// service.
-fn is_closed(folder: &Path) -> bool {
-    let Ok(found) = std::fs::symlink_metadata(folder) else { return false };
+/// Returns whether the directory is safe from sockets planted by other users.
+///
+/// Any user can create directories in `/tmp`, so there the owner must be the current user or match the UID in
+/// the directory's name. Elsewhere the directory may belong to a service.
+fn is_private(directory: &Path) -> bool {
+    let Ok(found) = std::fs::symlink_metadata(directory) else { return false };
     let owner = found.uid();
-    let known = owner == nix::unistd::geteuid().as_raw() || folder.ends_with(format!("memberlist-{owner}"));
-    let parent = folder.parent().and_then(|parent| std::fs::metadata(parent).ok());
+    let known =
+        owner == nix::unistd::geteuid().as_raw() || directory.ends_with(format!("memberlist-{owner}"));
+    let parent = directory.parent().and_then(|parent| std::fs::metadata(parent).ok());
     found.is_dir()
         && found.mode() & 0o077 == 0
         && (known || parent.is_some_and(|parent| parent.mode() & 0o002 == 0))
@@ -181,46 +187,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agent_name_is_read_back_from_its_socket_whatever_it_is() {
+    fn any_agent_name_round_trips_through_its_socket_path() {
         for text in ["n1", "a.b-c_d", "Jürgen Müller", "../x%2f"] {
             let socket = of(text);
-            assert_eq!(socket.parent(), Some(&*folder()));
+            assert_eq!(socket.parent(), Some(&*directory()));
             assert_eq!(name(&socket).as_deref(), Some(text));
         }
     }
 
     #[test]
-    fn socket_folder_outlasts_logins_and_root_finds_that_of_the_sudo_caller() {
+    fn socket_directory_is_independent_of_logins_and_found_under_sudo() {
         let (root, anna) = (Uid::from_raw(0), Uid::from_raw(501));
         let of = |user, caller, dir: &str| {
-            let folders = folders_of(user, caller, (!dir.is_empty()).then(|| dir.into()));
-            folders.iter().map(|folder| folder.display().to_string()).collect::<Vec<_>>().join(" ")
+            let directories = directories_of(user, caller, (!dir.is_empty()).then(|| dir.into()));
+            directories.iter().map(|directory| directory.display().to_string()).collect::<Vec<_>>().join(" ")
         };
         for dir in ["", "/run/user/501"] {
             assert_eq!(of(anna, None, dir), "/tmp/memberlist-501");
             assert_eq!(of(anna, Some(root), dir), "/tmp/memberlist-501");
-            assert_eq!(of(root, Some(root), dir), SERVICES);
-            assert_eq!(of(root, Some(anna), dir), format!("{SERVICES} /tmp/memberlist-501"));
+            assert_eq!(of(root, Some(root), dir), SYSTEM_DIRECTORY);
+            assert_eq!(of(root, Some(anna), dir), format!("{SYSTEM_DIRECTORY} /tmp/memberlist-501"));
         }
         assert_eq!(of(root, Some(anna), "/srv/run"), "/srv/run/memberlist");
-        // A host's name has 64 bytes at most, and the path of a socket 103 on macOS.
+        // Host names have at most 64 bytes, and macOS limits socket paths to 103 bytes.
         assert!(Path::new(&of(anna, None, "")).join(file(&"x".repeat(64))).as_os_str().len() < 104);
     }
 
     #[test]
-    fn socket_folder_that_another_user_has_made_is_not_trusted() {
+    fn socket_directory_of_another_user_is_not_trusted() {
         let process = std::process::id();
         let is_trusted = |name: String, mode, owner| {
-            let folder = Path::new("/tmp").join(name);
-            DirBuilder::new().mode(mode).create(&folder).unwrap();
-            std::os::unix::fs::chown(&folder, owner, None).unwrap();
-            let trusted = is_closed(&folder);
-            std::fs::remove_dir(&folder).unwrap();
+            let directory = Path::new("/tmp").join(name);
+            DirBuilder::new().mode(mode).create(&directory).unwrap();
+            std::os::unix::fs::chown(&directory, owner, None).unwrap();
+            let trusted = is_private(&directory);
+            std::fs::remove_dir(&directory).unwrap();
             trusted
         };
         assert!(is_trusted(format!("memberlist-closed-{process}"), 0o700, None));
         assert!(!is_trusted(format!("memberlist-open-{process}"), 0o750, None));
-        // Only root can give folders away.
+        // Only root can change the owner of a directory.
         if nix::unistd::geteuid().is_root() {
             assert!(is_trusted(format!("memberlist-{process}"), 0o700, Some(process)));
             assert!(!is_trusted(format!("memberlist-{process}"), 0o700, Some(process + 1)));
@@ -228,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn socket_file_of_a_successor_stays() {
+    fn socket_file_of_a_successor_is_not_removed() {
         let path = std::env::temp_dir().join(format!("memberlist-successor-{}", std::process::id()));
         std::fs::write(&path, "").unwrap();
         let (own, other) = (SocketFile::new(path.clone()), path.with_extension("new"));

@@ -1,5 +1,5 @@
-//! The tags of an agent's node, which its settings and commands change. The last change of each tag
-//! stays, over reloads and restarts.
+//! The tags of an agent, which both the settings and commands can change. The latest change to each tag wins,
+//! and survives reloads and restarts.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,29 +11,30 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) type Tags = BTreeMap<String, String>;
 
-/// How many bytes all tags of a node may take, with four more for each.
-const ROOM: usize = 512;
+/// Maximum total size of a node's tags in bytes, including four bytes of overhead per tag.
+const MAX_TAG_BYTES: usize = 512;
 
-/// The contents of the file that keeps the tags over a restart.
+/// The contents of the tags file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Record {
-    /// The name of the node, since the file may be on a copied disk.
+    /// The node's name, which detects a file on a disk cloned from another node.
     node: String,
-    /// The tags that the node has.
+    /// The node's effective tags.
     tags: Tags,
-    /// The tags in its settings at that time.
+    /// The tags in the settings when the file was written.
     settings: Tags,
 }
 
-/// The tags of a node, and the file that keeps them.
-pub(crate) struct KeptTags {
+/// A node's tags and the file that persists them.
+pub(crate) struct PersistedTags {
     file: Option<FileStore>,
     record: Record,
 }
 
-impl KeptTags {
-    /// Reads the tags of a node that starts. Their file is beside its rejoin file, if it has one.
+impl PersistedTags {
+    /// Loads the tags at startup. The tags file is next to the rejoin file, so tags are persisted only if a
+    /// rejoin file is configured.
     pub(crate) fn open(node: &str, settings: &Tags, rejoin_file: Option<&Path>) -> Self {
         let beside = |path: &Path| {
             let mut name = OsString::from(path);
@@ -42,31 +43,28 @@ impl KeptTags {
         };
         let record = Record { node: node.to_owned(), tags: settings.clone(), settings: settings.clone() };
         let mut kept = Self { file: rejoin_file.map(beside), record };
-        if let Err(error) = kept.resume(settings) {
-            tracing::warn!("the tags that commands have set are lost: {}: {error}", kept.place());
+        if let Err(error) = kept.restore(settings) {
+            tracing::warn!("cannot restore the tags set by commands: {}: {error}", kept.place());
         }
         kept
     }
 
-    /// Restores the tags of the file.
-    fn resume(&mut self, settings: &Tags) -> io::Result<()> {
+    /// Restores the tags from the file.
+    fn restore(&mut self, settings: &Tags) -> io::Result<()> {
         let Some(text) = self.file.as_mut().map(Store::load).transpose()?.flatten() else { return Ok(()) };
         let last: Record =
             toml::from_slice(&text).map_err(|error| io::Error::other(error.message().to_owned()))?;
         if last.node != self.record.node {
-            return Err(io::Error::other(format!("they are those of node {:?}", last.node)));
+            return Err(io::Error::other(format!("the file belongs to node {:?}", last.node)));
         }
         let tags = changed(&last.settings, settings, last.tags.clone());
-        if tags.iter().map(|(name, value)| name.len() + value.len() + 4).sum::<usize>() > ROOM {
+        if tags.iter().map(|(name, value)| name.len() + value.len() + 4).sum::<usize>() > MAX_TAG_BYTES {
             return Err(io::Error::other(format!(
-                "with those of the settings they take more than {ROOM} bytes"
+                "together with the configured tags they exceed {MAX_TAG_BYTES} bytes"
             )));
         }
         if tags != *settings {
-            tracing::info!(
-                ?tags,
-                "commands have set other tags than the settings: they stay until that is taken back"
-            );
+            tracing::info!(?tags, "tags set by commands override the settings until they are reverted");
         }
         self.record = last;
         self.keep(settings.clone(), tags);
@@ -81,19 +79,19 @@ impl KeptTags {
         &self.record.tags
     }
 
-    /// The tags of the node after a change of the settings.
+    /// Returns the tags that the node would have with these new settings.
     pub(crate) fn with(&self, settings: &Tags) -> Tags {
         changed(&self.record.settings, settings, self.record.tags.clone())
     }
 
-    /// Saves the tags after commands may have changed them.
+    /// Saves the tags if commands have changed them.
     pub(crate) fn update(&mut self, tags: &Tags) {
         if *tags != self.record.tags {
             self.keep(self.record.settings.clone(), tags.clone());
         }
     }
 
-    /// Saves the tags, and those of the settings that they are based on.
+    /// Saves the effective tags and the configured tags that they are based on.
     pub(crate) fn keep(&mut self, settings: Tags, tags: Tags) {
         let record = Record { node: self.record.node.clone(), tags, settings };
         if record == self.record {
@@ -103,12 +101,15 @@ impl KeptTags {
         let text = toml::to_string(&self.record).map_err(io::Error::other);
         let saved = self.file.as_mut().map_or(Ok(()), |file| file.save(text?.as_bytes()));
         if let Err(error) = saved {
-            tracing::warn!("a restart will undo what commands have set: {}: {error}", self.place());
+            tracing::warn!(
+                "cannot save the tags set by commands, so a restart will lose them: {}: {error}",
+                self.place()
+            );
         }
     }
 }
 
-/// The tags after a change of the settings. Tags that have not changed there stay as they are.
+/// Applies the differences between the old and new settings to `tags`. Other tags are unchanged.
 fn changed(before: &Tags, settings: &Tags, mut tags: Tags) -> Tags {
     for name in before.keys().chain(settings.keys()).filter(|name| before.get(*name) != settings.get(*name)) {
         match settings.get(name) {
@@ -131,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn tag_of_the_settings_is_set_anew_only_if_it_has_changed_there() {
+    fn configured_tag_is_reapplied_only_if_it_changed() {
         let now = tags("role=db drain=true");
         for (settings, expected) in [
             ("role=web zone=x", "role=db drain=true"),
@@ -153,18 +154,18 @@ mod tests {
         let path = rejoin.with_extension("tags");
         let text = "node = \"a\"\n\n[tags]\ndrain = \"true\"\nrole = \"db\"\n\n[settings]\nrole = \"web\"\n";
         std::fs::write(&path, text).unwrap();
-        let kept = KeptTags::open("a", &tags("role=web"), Some(&rejoin));
+        let kept = PersistedTags::open("a", &tags("role=web"), Some(&rejoin));
         assert_eq!(kept.record.tags, tags("role=db drain=true"));
         std::fs::remove_file(&path).unwrap();
     }
 
     #[test]
-    fn tags_file_that_is_unusable_costs_only_what_it_had() {
+    fn unusable_tags_file_falls_back_to_the_settings() {
         let rejoin = std::env::temp_dir().join(format!("memberlist-tags-{}", std::process::id()));
         let path = rejoin.with_extension("tags");
         let (settings, long) = (tags("role=web"), "x".repeat(500));
-        let open = |node: &str| KeptTags::open(node, &settings, Some(&rejoin)).record.tags;
-        KeptTags::open("a", &settings, Some(&rejoin)).update(&tags("role=db drain=true"));
+        let open = |node: &str| PersistedTags::open(node, &settings, Some(&rejoin)).record.tags;
+        PersistedTags::open("a", &settings, Some(&rejoin)).update(&tags("role=db drain=true"));
         assert_eq!((open("a"), open("b")), (tags("role=db drain=true"), settings.clone()));
         let too_long = format!("node = 'a'\ntags = {{ x = '{long}' }}\nsettings = {{}}");
         for text in ["", "node = 'a'", "\u{0}\u{ff}", too_long.as_str()] {

@@ -1,15 +1,15 @@
-//! The command `raft`: the voters of a group, and changes of their list.
+//! The `raft` command, which shows and changes the voters of a group.
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::escaped;
 use crate::client::Client;
-use crate::output::{Failure, say, shown, table, text};
+use crate::output::{Failure, print_object, sanitize, table, text};
 
 #[derive(Args)]
 pub(crate) struct Raft {
-    /// The name of the group, which is that of its state machine
+    /// Name of the group, which is the name of its state machine
     #[arg(long, global = true, value_name = "NAME", default_value = actix_memberlist_raft::REGISTER)]
     group: String,
     #[command(subcommand)]
@@ -18,21 +18,21 @@ pub(crate) struct Raft {
 
 #[derive(Subcommand)]
 enum Change {
-    /// Make a node a voter in place of another
+    /// Replace a voter with another node
     Replace {
-        /// The name of the voter that goes. It need not run
+        /// Name of the voter to remove. The voter may be down
         old: String,
-        /// The name of a node that runs a spare voter
+        /// Name of a node that runs a spare voter
         new: String,
     },
-    /// Make one more node a voter
+    /// Add a voter
     Add {
-        /// The name of a node that runs a spare voter
+        /// Name of a node that runs a spare voter
         name: String,
     },
-    /// Take its vote from a node
+    /// Remove a voter
     Remove {
-        /// The voter's name
+        /// Name of the voter
         name: String,
     },
 }
@@ -41,9 +41,9 @@ pub(super) async fn run(node: &Client, Raft { group, change }: Raft, json: bool)
     let (remove, add) = match change {
         None => {
             let answer = node.get(&format!("/v1/raft?group={}", escaped(&group))).await?;
-            say(&answer, json, status)?;
+            print_object(&answer, json, status)?;
             return match answer["leader"].is_null() {
-                true => Err(Failure::refused("there is no leader: nothing is read or written")),
+                true => Err(Failure::refused("the group has no leader, so reads and writes are unavailable")),
                 false => Ok(()),
             };
         }
@@ -53,10 +53,12 @@ pub(super) async fn run(node: &Client, Raft { group, change }: Raft, json: bool)
     };
     let answer =
         node.post("/v1/raft/voters", &json!({ "group": group, "remove": remove, "add": add })).await?;
-    let added = add.iter().map(|name| format!("{} is a voter", shown(name)));
-    let removed =
-        remove.iter().filter(|_| remove != add).map(|name| format!("{} is no voter any more", shown(name)));
-    say(&answer, json, |_| added.chain(removed).collect::<Vec<_>>().join(", "))
+    let added = add.iter().map(|name| format!("{} is a voter", sanitize(name)));
+    let removed = remove
+        .iter()
+        .filter(|_| remove != add)
+        .map(|name| format!("{} is no longer a voter", sanitize(name)));
+    print_object(&answer, json, |_| added.chain(removed).collect::<Vec<_>>().join(", "))
 }
 
 fn status(answer: &Value) -> String {
@@ -78,7 +80,9 @@ fn status(answer: &Value) -> String {
     }));
     match answer["leader"].is_null() {
         true => table(&rows),
-        false => format!("{}\n{} leads in term {}", table(&rows), text(&answer["leader"]), answer["term"]),
+        false => {
+            format!("{}\n{} is the leader in term {}", table(&rows), text(&answer["leader"]), answer["term"])
+        }
     }
 }
 

@@ -1,5 +1,4 @@
-//! The commands `status`, which says in one line whether all is well, and `wait`, which waits until
-//! the cluster is as wanted.
+//! The `status` command, which prints a one-line health summary, and the `wait` command.
 
 use std::time::{Duration, Instant};
 
@@ -8,20 +7,19 @@ use tokio::time::sleep;
 
 use super::agreement;
 use crate::client::Client;
-use crate::output::{Failure, print, say, text};
+use crate::output::{Failure, print, print_object, text};
 
-/// The time between two requests.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Prints the worst finding of `doctor`, and fails if there is one.
+/// Prints a one-line summary. Fails with the most severe finding if `doctor` has any.
 pub(super) async fn status(node: &Client, json: bool) -> Result<(), Failure> {
     let (info, doctor) = (node.get("/v1/info").await?, node.get("/v1/doctor").await?);
-    let wrong = wrong(&doctor);
+    let worst = worst_finding(&doctor);
     if json {
-        print(&json!({ "ok": wrong.is_none(), "members": info["members"], "wrong": wrong }).to_string())?;
+        print(&json!({ "ok": worst.is_none(), "members": info["members"], "wrong": worst }).to_string())?;
     }
-    match wrong {
-        Some(wrong) => Err(Failure::refused(wrong)),
+    match worst {
+        Some(worst) => Err(Failure::refused(worst)),
         None if json => Ok(()),
         None => print(&format!("all is well: {}", alive(&info["members"]))),
     }
@@ -31,21 +29,21 @@ fn alive(members: &Value) -> String {
     if *members == 1 { "1 member is alive".to_owned() } else { format!("{members} members are alive") }
 }
 
-fn wrong(doctor: &Value) -> Option<String> {
+fn worst_finding(doctor: &Value) -> Option<String> {
     let found = doctor["findings"].as_array()?;
     let worst = found.first()?;
     let more = match found.len() - 1 {
         0 => String::new(),
-        more => format!(" (and {more} more: memberlist doctor)"),
+        more => format!(" (and {more} more; run `memberlist doctor`)"),
     };
-    // These findings are about other members than the node that reports them.
+    // These findings describe peers of the reporting node, and their text already names those peers.
     let is_named =
         ["cut", "dead", "unreachable", "probation", "silent"].iter().any(|about| worst["about"] == *about);
     let who = if is_named { String::new() } else { format!("{}: ", text(&worst["at"])) };
     Some(format!("{who}{}{more}", text(&worst["text"])))
 }
 
-/// Waits until `wanted` members are alive, and with `agree` until all see the same.
+/// Waits until exactly `wanted` members are alive and, if `agree` is set, all nodes have the same view.
 pub(super) async fn wait(
     node: &Client,
     json: bool,
@@ -56,7 +54,7 @@ pub(super) async fn wait(
     let (begin, path) =
         (Instant::now(), format!("/v1/members?compare={}", if agree { "always" } else { "never" }));
     loop {
-        // The node itself may be restarted meanwhile.
+        // Retry after errors, because the contacted node may be restarting.
         let answer = node.get(&path).await;
         let missing = match &answer {
             Ok(members) => missing(members, wanted, agree),
@@ -64,21 +62,23 @@ pub(super) async fn wait(
             Err(failure) => Some(failure.why().to_owned()),
         };
         match (missing, answer) {
-            (None, Ok(members)) => return say(&members, json, |members| alive(&count(members).into())),
+            (None, Ok(members)) => {
+                return print_object(&members, json, |members| alive(&count(members).into()));
+            }
             (Some(missing), _) if begin.elapsed() >= timeout => {
                 let waited = humantime::format_duration(timeout);
-                return Err(Failure::refused(format!("after {waited}: {missing}")));
+                return Err(Failure::refused(format!("timed out after {waited}: {missing}")));
             }
-            _ => sleep(PAUSE.min(timeout.saturating_sub(begin.elapsed()))).await,
+            _ => sleep(POLL_INTERVAL.min(timeout.saturating_sub(begin.elapsed()))).await,
         }
     }
 }
 
-/// The reason why the cluster is not yet as wanted.
+/// Describes the condition that is not met yet, if any.
 fn missing(members: &Value, wanted: Option<usize>, agree: bool) -> Option<String> {
     let count = count(members);
     if wanted.is_some_and(|wanted| wanted != count) {
-        return Some(format!("{}, not {}", alive(&count.into()), wanted.unwrap_or_default()));
+        return Some(format!("{}, expected {}", alive(&count.into()), wanted.unwrap_or_default()));
     }
     let views = &members["views"];
     let all_agree = ["differ", "unknown"].iter().all(|key| views[key].as_array().is_none_or(Vec::is_empty));
@@ -95,14 +95,16 @@ mod tests {
 
     #[test]
     fn status_is_the_worst_finding_or_that_all_is_well() {
-        assert_eq!(wrong(&json!({ "findings": [] })), None);
+        assert_eq!(worst_finding(&json!({ "findings": [] })), None);
         let dead = json!({ "about": "dead", "at": "n1", "text": "n3 at 10.0.0.3:7946, dead for 12s" });
         let one = json!({ "findings": [dead] });
-        assert_eq!(wrong(&one).as_deref(), Some("n3 at 10.0.0.3:7946, dead for 12s"));
+        assert_eq!(worst_finding(&one).as_deref(), Some("n3 at 10.0.0.3:7946, dead for 12s"));
         let lossy = json!({ "findings": [{ "about": "loss", "at": "n5", "text": "loses 19 % of pings" }] });
-        assert_eq!(wrong(&lossy).as_deref(), Some("n5: loses 19 % of pings"));
+        assert_eq!(worst_finding(&lossy).as_deref(), Some("n5: loses 19 % of pings"));
         let several = json!({ "findings": [dead, dead, dead] });
-        assert!(wrong(&several).unwrap().ends_with("dead for 12s (and 2 more: memberlist doctor)"));
+        assert!(
+            worst_finding(&several).unwrap().ends_with("dead for 12s (and 2 more; run `memberlist doctor`)")
+        );
     }
 
     #[test]
@@ -114,8 +116,8 @@ mod tests {
         };
         let all = members(&[("n1", "alive"), ("n2", "alive"), ("n3", "dead")], &["n2"]);
         assert_eq!(missing(&all, Some(2), false), None);
-        assert_eq!(missing(&all, Some(3), false).as_deref(), Some("2 members are alive, not 3"));
-        assert_eq!(missing(&all, None, true).as_deref(), Some("others see something else: n2"));
+        assert_eq!(missing(&all, Some(3), false).as_deref(), Some("2 members are alive, expected 3"));
+        assert_eq!(missing(&all, None, true).as_deref(), Some("views differ on: n2"));
         assert_eq!(missing(&members(&[("n1", "alive")], &[]), Some(1), true), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The routes that change the node or its place in the cluster.
+//! The routes that change the node's membership and tags.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,30 +13,30 @@ use super::{Answer, answer};
 use crate::refused::Refused;
 use crate::state::AdminState;
 
-/// The tag of a drained node, which is to get no more work.
+/// The tag that marks a node as drained, meaning that it should receive no new work.
 pub(super) const DRAIN: &str = "drain";
 
-/// The time limit for the leave message.
-const LEAVE: Duration = Duration::from_secs(5);
+/// Timeout for announcing the leave.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest text of a command in the log, in characters.
-const LONGEST: usize = 300;
+/// Maximum length of a logged command, in characters.
+const MAX_LOGGED_LEN: usize = 300;
 
-/// Logs a command of an operator in one line, and the reason if it was refused.
+/// Logs an operator's command on one line, including the reason if it failed.
 pub(super) fn logged<T>(command: impl Display, outcome: Result<T, Refused>) -> Result<T, Refused> {
     let line = |text: &str| {
-        text.chars().take(LONGEST).map(|c| if c.is_control() { ' ' } else { c }).collect::<String>()
+        text.chars().take(MAX_LOGGED_LEN).map(|c| if c.is_control() { ' ' } else { c }).collect::<String>()
     };
     let command = line(&command.to_string());
     match &outcome {
-        Ok(_) => tracing::info!("ordered by an operator: {command}"),
-        Err(Refused(_, why)) => tracing::warn!("ordered by an operator: {command}: not done: {}", line(why)),
+        Ok(_) => tracing::info!("operator command: {command}"),
+        Err(Refused(_, why)) => tracing::warn!("operator command: {command}; failed: {}", line(why)),
     }
     outcome
 }
 
-/// Tags as people write them.
-fn written(tags: &BTreeMap<String, String>) -> String {
+/// Formats tags as `name=value` pairs.
+fn format_tags(tags: &BTreeMap<String, String>) -> String {
     tags.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }
 
@@ -56,10 +56,9 @@ pub(super) async fn join(admin: Data<AdminState>, asked: Json<Seeds>) -> Answer 
     answer(&admin, json!({ "reached": reached, "failed": failed }))
 }
 
-/// Makes the node leave. The program that runs it learns of that by
-/// [`Admin::left`](crate::Admin::left).
+/// Leaves the cluster and notifies the application through [`Admin::left`](crate::Admin::left).
 pub(super) async fn leave(admin: Data<AdminState>) -> Answer {
-    let report = logged("leave", admin.node.leave(LEAVE).await.map_err(Refused::conflict))?;
+    let report = logged("leave", admin.node.leave(LEAVE_TIMEOUT).await.map_err(Refused::conflict))?;
     admin.left.notify_one();
     answer(&admin, json!({ "announced": report.announced }))
 }
@@ -108,15 +107,18 @@ pub(super) struct TagChanges {
     delete: Vec<String>,
 }
 
-/// Sets and deletes tags; the others stay.
+/// Sets and deletes tags, leaving other tags unchanged.
 pub(super) async fn tags(admin: Data<AdminState>, asked: Json<TagChanges>) -> Answer {
     let TagChanges { set, delete } = asked.into_inner();
-    let commands = [("tags set ", written(&set)), ("tags delete ", delete.join(" "))];
+    let commands = [("tags set ", format_tags(&set)), ("tags delete ", delete.join(" "))];
     let commands = commands.iter().filter(|(_, tags)| !tags.is_empty());
     let command = commands.map(|(what, tags)| format!("{what}{tags}")).collect::<Vec<_>>().join(", ");
     let mut tags = own_tags(&admin);
     if let Some(name) = delete.iter().find(|name| !tags.contains_key(*name)) {
-        return logged(command, Err(Refused(StatusCode::NOT_FOUND, format!("there is no tag {name:?}"))));
+        return logged(
+            command,
+            Err(Refused(StatusCode::NOT_FOUND, format!("this node has no tag {name:?}"))),
+        );
     }
     tags.retain(|name, _| !delete.contains(name));
     tags.extend(set);

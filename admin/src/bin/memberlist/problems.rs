@@ -1,5 +1,5 @@
-//! Reads an agent's settings file, and reports all its faults at once, each with its line and the
-//! setting that was probably meant. No fault shows a value that could be a secret.
+//! Parses an agent's settings file and reports all problems together, each with its line number and a
+//! suggested correction. Messages never include a value that could be a secret.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -15,41 +15,41 @@ use toml::de::{DeArray, DeTable, DeValue, Deserializer, Error};
 use crate::file::{File, Http, TlsFiles};
 use crate::output::Failure;
 
-/// How many faults are reported at the most.
-const MOST: usize = 50;
+/// Maximum number of problems reported.
+const MAX_PROBLEMS: usize = 50;
 
-/// Reads the valid settings of a file, and finds all faults.
-pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<(File, toml::Table, Faults), Failure> {
+/// Reads the valid settings from a file and collects the problems with the rest.
+pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<(File, toml::Table, Problems), Failure> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
     let text = text.trim_start_matches('\u{feff}');
     let (mut table, errors) = DeTable::parse_recoverable(text);
-    let mut faults = Faults::of(path, text, table.get_ref());
-    errors.iter().take(MOST).for_each(|error| faults.add_syntax(text, error));
+    let mut problems = Problems::of(path, text, table.get_ref());
+    errors.iter().take(MAX_PROBLEMS).for_each(|error| problems.add_syntax(text, error));
     let all = toml::Table::deserialize(Deserializer::from(table.clone())).unwrap_or_default();
     let (mut file, mut preset) = (File::default(), preset);
-    // Invalid settings are removed until the rest can be read.
+    // Remove invalid settings one at a time until the rest deserializes.
     loop {
-        let goes_on = match File::deserialize(Deserializer::from(table.clone())) {
-            Err(error) => faults.add_unread(table.get_mut(), &error),
+        let should_continue = match File::deserialize(Deserializer::from(table.clone())) {
+            Err(error) => problems.add_invalid(table.get_mut(), &error),
             Ok(read) => {
                 file = read;
                 match (preset.take(), file.cluster.validate()) {
-                    // The preset replaces the one of the file. Its other settings stay.
+                    // The given preset overrides the file's preset. The file's other settings still apply.
                     (Some(preset), _) => {
                         set_preset(table.get_mut(), preset);
                         true
                     }
-                    (None, Err(error)) => faults.add_out_of_range(table.get_mut(), &error),
+                    (None, Err(error)) => problems.add_out_of_range(table.get_mut(), &error),
                     (None, Ok(())) => false,
                 }
             }
         };
-        if !goes_on {
+        if !should_continue {
             break;
         }
     }
-    Ok((file, all, faults))
+    Ok((file, all, problems))
 }
 
 fn set_preset(table: &mut DeTable<'_>, preset: Preset) {
@@ -62,44 +62,43 @@ fn set_preset(table: &mut DeTable<'_>, preset: Preset) {
     }
 }
 
-/// The faults that were found so far.
+/// The problems found in the settings so far.
 #[derive(Debug, Default)]
-pub(crate) struct Faults {
+pub(crate) struct Problems {
     file: PathBuf,
-    /// The offset at which each line of the file begins.
+    /// The byte offset of each line of the file.
     lines: Vec<usize>,
-    /// The offset of each setting in the file, by its full name, such as `cluster.probe_interval`.
-    places: BTreeMap<String, usize>,
-    /// Each fault with its line, or 0 if it is not in the file.
+    /// The byte offset of each setting, by full name, such as `cluster.probe_interval`.
+    offsets: BTreeMap<String, usize>,
+    /// The line number and message of each problem. The line is 0 if the problem is not in the file.
     found: Vec<(usize, String)>,
 }
 
-impl Faults {
+impl Problems {
     fn of(file: &Path, text: &str, table: &DeTable<'_>) -> Self {
         let lines = std::iter::once(0).chain(text.match_indices('\n').map(|(at, _)| at + 1)).collect();
-        let mut places = BTreeMap::new();
-        add_places(table, "", &mut places);
-        Self { file: file.to_owned(), lines, places, found: Vec::new() }
+        let mut offsets = BTreeMap::new();
+        add_offsets(table, "", &mut offsets);
+        Self { file: file.to_owned(), lines, offsets, found: Vec::new() }
     }
 
     fn line(&self, at: usize) -> usize {
         self.lines.partition_point(|begin| *begin <= at)
     }
 
-    /// Adds a fault of a setting in the file, or if the name is empty, of an option or a variable.
+    /// Records a problem with a setting. An empty name denotes a flag or an environment variable.
     pub(crate) fn add(&mut self, setting: &str, why: impl Display) {
-        match self.places.get(setting) {
-            Some(at) => self.found.push((self.line(*at), format!("{}: {why}", placed(setting)))),
+        match self.offsets.get(setting) {
+            Some(at) => self.found.push((self.line(*at), format!("{}: {why}", display_name(setting)))),
             None => self.found.push((0, why.to_string())),
         }
     }
 
-    /// Returns the value, or adds the error as a fault.
-    pub(crate) fn good<T, E: Display>(&mut self, setting: &str, read: Result<T, E>) -> Option<T> {
+    /// Returns the value, or records the error as a problem.
+    pub(crate) fn check<T, E: Display>(&mut self, setting: &str, read: Result<T, E>) -> Option<T> {
         read.map_err(|why| self.add(setting, why)).ok()
     }
 
-    /// Adds a syntax error.
     fn add_syntax(&mut self, text: &str, error: &Error) {
         let line = self.line(error.span().map_or(0, |span| span.start));
         if self.found.iter().any(|(known, _)| *known == line) {
@@ -111,75 +110,77 @@ impl Faults {
         let is_known = tables().iter().any(|(_, names)| names.iter().any(|known| known == name));
         let is_text = !value.is_empty() && !value.starts_with(['"', '\'', '[', '{', '#']);
         let is_bare = is_text && written.parse::<toml::Table>().is_err();
-        let why = if is_bare { "write its value in quotes" } else { error.message() };
+        let why = if is_bare { "the value must be quoted" } else { error.message() };
         let why = if is_known { format!("{name}: {why}") } else { why.to_owned() };
         self.found.push((line, why));
     }
 
-    /// Adds the error of a setting that cannot be read, and removes the setting from the table.
-    /// Returns whether to look for more.
-    fn add_unread(&mut self, table: &mut DeTable<'_>, error: &Error) -> bool {
+    /// Records a deserialization error and removes the setting from the table. Returns whether to keep
+    /// checking.
+    fn add_invalid(&mut self, table: &mut DeTable<'_>, error: &Error) -> bool {
         let at = error.span().unwrap_or_default().start;
-        let (line, setting) = (self.line(at), take_out(table, at));
-        // The rest of a line with a syntax error means nothing.
+        let (line, setting) = (self.line(at), remove_at(table, at));
+        // Further errors on a line with a syntax error would be misleading.
         if !self.found.iter().any(|(known, _)| *known == line) || setting.is_none() {
-            let why = told(setting.as_deref().unwrap_or_default(), error.message());
+            let why = explain(setting.as_deref().unwrap_or_default(), error.message());
             self.found.push((line, why));
         }
-        setting.is_some() && self.found.len() < MOST
+        setting.is_some() && self.found.len() < MAX_PROBLEMS
     }
 
-    /// Adds the error of a cluster setting that is out of its range, and removes the setting from
-    /// the table. Returns whether to look for more.
+    /// Records that a cluster setting is out of range and removes it from the table. Returns whether to keep
+    /// checking.
     fn add_out_of_range(&mut self, table: &mut DeTable<'_>, error: &ConfigError) -> bool {
-        // If two settings contradict each other, the file may have only the other one.
+        // If two settings conflict, the file may contain only one of them, so try every name in the message.
         let text = error.to_string();
         let named = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_' && c != '.');
-        let written = named.map(|name| format!("cluster.{name}")).find(|name| self.places.contains_key(name));
-        let at = written.and_then(|setting| self.places.get(&setting).copied());
+        let written =
+            named.map(|name| format!("cluster.{name}")).find(|name| self.offsets.contains_key(name));
+        let at = written.and_then(|setting| self.offsets.get(&setting).copied());
         self.found.push((at.map_or(0, |at| self.line(at)), format!("[cluster] {text}")));
-        at.and_then(|at| take_out(table, at)).is_some() && self.found.len() < MOST
+        at.and_then(|at| remove_at(table, at)).is_some() && self.found.len() < MAX_PROBLEMS
     }
 
-    /// Fails with all faults, if there are any.
+    /// Returns an error that lists all problems, if there are any.
     pub(crate) fn end(mut self) -> Result<(), Failure> {
         self.found.sort_by_key(|(line, _)| *line);
         let file = self.file.display();
-        let told = self.found.iter().take(MOST).map(|(line, why)| match (line, without_secrets(why)) {
-            (0, why) => why,
-            (line, why) => format!("{file}: line {line}: {why}"),
-        });
-        let told: Vec<_> = told.collect();
-        if told.is_empty() { Ok(()) } else { Err(Failure::usage(told.join("\n"))) }
+        let messages =
+            self.found.iter().take(MAX_PROBLEMS).map(|(line, why)| match (line, without_secrets(why)) {
+                (0, why) => why,
+                (line, why) => format!("{file}: line {line}: {why}"),
+            });
+        let messages: Vec<_> = messages.collect();
+        if messages.is_empty() { Ok(()) } else { Err(Failure::usage(messages.join("\n"))) }
     }
 }
 
-fn add_places(table: &DeTable<'_>, within: &str, places: &mut BTreeMap<String, usize>) {
+fn add_offsets(table: &DeTable<'_>, within: &str, offsets: &mut BTreeMap<String, usize>) {
     for (name, value) in table.iter() {
         let full = format!("{within}{}", name.get_ref());
         if let DeValue::Table(inner) = value.get_ref() {
-            add_places(inner, &format!("{full}."), places);
+            add_offsets(inner, &format!("{full}."), offsets);
         }
-        places.insert(full, name.span().start);
+        offsets.insert(full, name.span().start);
     }
 }
 
-/// A setting as it stands in the file: `[cluster] probe_interval`.
-fn placed(setting: &str) -> String {
+/// Formats a setting's name as it appears in the file, such as `[cluster] probe_interval`.
+fn display_name(setting: &str) -> String {
     match setting.rsplit_once('.') {
         Some((table, name)) => format!("[{table}] {name}"),
         None => setting.to_owned(),
     }
 }
 
-/// Removes the innermost value at an offset of the text from a table. Returns its full name.
-fn take_out(table: &mut DeTable<'_>, at: usize) -> Option<String> {
+/// Removes the innermost value at byte offset `at` from the table, and returns its full name.
+fn remove_at(table: &mut DeTable<'_>, at: usize) -> Option<String> {
     let mut found = None;
     for (name, value) in table.iter_mut() {
         let is_here = name.span().contains(&at) || value.span().contains(&at);
         match value.get_mut() {
             DeValue::Table(inner) => {
-                if let Some(inner) = take_out(inner, at) {
+                if let Some(inner) = remove_at(inner, at) {
                     return Some(format!("{}.{inner}", name.get_ref()));
                 }
             }
@@ -200,40 +201,40 @@ fn take_out(table: &mut DeTable<'_>, at: usize) -> Option<String> {
     Some(name)
 }
 
-/// Explains why a setting cannot be read, in the terms of the file and not of serde.
-fn told(setting: &str, message: &str) -> String {
+/// Rewrites a serde error in terms of the settings file.
+fn explain(setting: &str, message: &str) -> String {
     let (table, name) = setting.rsplit_once('.').unwrap_or(("", setting));
     if message.starts_with("unknown field") {
-        return meant(table, name);
+        return suggest(table, name);
     }
     if let Some(missing) = message.strip_prefix("missing field ") {
         let names = tables().into_iter().find(|(table, _)| *table == setting).unwrap_or_default().1;
-        return format!("[{setting}] has no {missing}: it takes {}", names.join(", "));
+        return format!("[{setting}] is missing {missing} (fields: {})", names.join(", "));
     }
-    let place = if setting.is_empty() { String::new() } else { format!("{}: ", placed(setting)) };
+    let place = if setting.is_empty() { String::new() } else { format!("{}: ", display_name(setting)) };
     let wanted = message.rsplit_once(", expected ").filter(|_| message.starts_with("invalid "));
     match wanted {
-        // serde's own message would show the value.
-        Some((_, "a sequence")) => format!("{place}it takes a list, such as [\"a\", \"b\"]"),
-        Some((_, "a string" | "path string")) => format!("{place}it takes a text in quotes"),
-        Some((_, "a boolean")) => format!("{place}it takes true or false"),
-        Some((_, "u8" | "u16" | "u32" | "u64" | "usize")) => format!("{place}it takes a whole number"),
-        Some((_, "a map")) => format!("{place}it is a table, such as [{setting}]"),
+        // serde's message would reveal the value.
+        Some((_, "a sequence")) => format!("{place}expected a list, such as [\"a\", \"b\"]"),
+        Some((_, "a string" | "path string")) => format!("{place}expected a quoted string"),
+        Some((_, "a boolean")) => format!("{place}expected true or false"),
+        Some((_, "u8" | "u16" | "u32" | "u64" | "usize")) => format!("{place}expected an integer"),
+        Some((_, "a map")) => format!("{place}expected a table, such as [{setting}]"),
         Some((_, table)) if table.starts_with("struct ") => {
-            format!("{place}it is a table, such as [{setting}]")
+            format!("{place}expected a table, such as [{setting}]")
         }
-        Some((_, wanted)) => format!("{place}it takes {wanted}"),
+        Some((_, wanted)) => format!("{place}expected {wanted}"),
         None => format!("{place}{message}"),
     }
 }
 
-/// Suggests which setting was probably meant by an unknown name.
-fn meant(within: &str, name: &str) -> String {
-    // Other tools write `ProbeInterval` or `probe-interval`.
+/// Returns the error for an unknown setting, with the closest known name as a suggestion.
+fn suggest(within: &str, name: &str) -> String {
+    // Other tools spell settings as `ProbeInterval` or `probe-interval`.
     let plain = |name: &str| name.replace(['_', '-'], "").to_lowercase();
     let wanted = plain(name);
     let distance = |known: &str| match known.strip_suffix("_file") {
-        // The file has the path of the key in place of the key.
+        // Secrets are configured by path, so `key` should be `key_file`.
         Some(what) if plain(what) == wanted => 0,
         _ => strsim::osa_distance(&plain(known), &wanted),
     };
@@ -246,9 +247,9 @@ fn meant(within: &str, name: &str) -> String {
         table => format!("[{table}] unknown field `{name}`"),
     };
     let Some((table, known)) = near.filter(|(_, known)| distance(known) <= wanted.chars().count() / 3) else {
-        return format!("{unknown}: `memberlist init` prints a file with those that there are");
+        return format!("{unknown}: run `memberlist init` to see the available settings");
     };
-    // The name is that of a table within another one.
+    // The name refers to a nested table.
     if let Some((nested, _)) = tables.iter().find(|(nested, _)| *nested == format!("{table}.{known}")) {
         return format!("{unknown}: write [{nested}]");
     }
@@ -263,9 +264,9 @@ fn meant(within: &str, name: &str) -> String {
     }
 }
 
-/// The names of the settings in each table of the file. The first ones are those above all tables.
+/// Returns the setting names of each table. The first entry lists the top-level settings.
 fn tables() -> [(&'static str, Vec<String>); 6] {
-    // An optional list is only listed if it has a value.
+    // An optional list is serialized only if it has a value.
     let cluster = toml::Table::try_from(Config { cidrs_allowed: Some(Vec::new()), ..Config::lan() });
     let cluster = cluster.into_iter().flat_map(|settings| settings.into_iter().map(|(name, _)| name));
     [
@@ -278,7 +279,7 @@ fn tables() -> [(&'static str, Vec<String>); 6] {
     ]
 }
 
-/// The names of a type's fields, which serde lists in its error about an unknown one.
+/// Returns the field names of a type, taken from serde's error for an unknown field.
 fn names<T: DeserializeOwned>() -> Vec<String> {
     let error = toml::from_str::<T>("'' = 0").err();
     let message = error.as_ref().map_or("", Error::message);

@@ -1,17 +1,17 @@
 use super::*;
 
-/// Reads a file, and gives what is wrong with it without its name.
+/// Parses `text` as a settings file. The file name is removed from the error.
 fn read(text: &str, preset: Option<Preset>) -> Result<File, String> {
     let path = std::env::temp_dir().join(format!("memberlist-{}-{:p}.toml", std::process::id(), text));
     std::fs::write(&path, text).unwrap();
-    let (file, _, faults) = super::read(&path, preset).unwrap();
+    let (file, _, problems) = super::read(&path, preset).unwrap();
     std::fs::remove_file(&path).unwrap();
-    let told = |failure: Failure| failure.why().replace(&format!("{}: ", path.display()), "");
-    faults.end().map_err(told).map(|()| file)
+    let error = |failure: Failure| failure.why().replace(&format!("{}: ", path.display()), "");
+    problems.end().map_err(error).map(|()| file)
 }
 
 #[test]
-fn settings_file_is_read_as_editors_save_it() {
+fn settings_file_may_have_a_bom_and_crlf() {
     let file = read(
         "\u{feff}name = \"n1\"\r\njoin = [\"n2\"]\r\n[tags]\r\nrole = \"web\"\r\n[cluster]\r\ngossip_nodes = 5\r\n",
         None,
@@ -27,13 +27,13 @@ fn preset_leaves_the_other_settings_as_they_are() {
         (file.name.as_deref(), file.cluster),
         (Some("n1"), Config { gossip_nodes: 5, ..Config::wan() })
     );
-    // What is out of range with the one may be right with the other.
+    // A value that is out of range for one preset can be valid for another.
     let slow = "[cluster]\nprobe_timeout = \"2s\"";
     assert!(read(slow, None).is_err() && read(slow, Some(Preset::Wan)).is_ok());
 }
 
 #[test]
-fn faults_are_all_reported_with_their_lines_and_the_setting_meant() {
+fn all_problems_are_reported_with_lines_and_suggestions() {
     let text = r#"join = "n2, n3"
 bind = 10.0.0.1:7946
 probe_interval = "2s"
@@ -63,17 +63,17 @@ window = "1s"
 [cluster.delegate_version]
 min = 1
 "#;
-    let told = read(text, None).unwrap_err();
+    let error = read(text, None).unwrap_err();
     let expected = [
-        r#"line 1: join: it takes a list, such as ["a", "b"]"#,
-        "line 2: bind: write its value in quotes",
+        r#"line 1: join: expected a list, such as ["a", "b"]"#,
+        "line 2: bind: the value must be quoted",
         "line 3: unknown field `probe_interval`: it belongs in [cluster]",
         "line 4: unknown field `lable`: did you mean `label`?",
         "line 5: unknown field `key`: did you mean `key_file`?",
-        "line 6: plaintext: it takes true or false",
-        "line 7: accept_labels: it takes a text in quotes",
-        "line 10: [tags] role: it takes a text in quotes",
-        "line 12: [http] has no `bind`: it takes bind, token_file",
+        "line 6: plaintext: expected true or false",
+        "line 7: accept_labels: expected a quoted string",
+        "line 10: [tags] role: expected a quoted string",
+        "line 12: [http] is missing `bind` (fields: bind, token_file)",
         "line 13: [http] unknown field `token`: did you mean `token_file`?",
         "line 16: [cluster] probe_timeout: \"5 parsecs\" is no span of time",
         "line 17: [cluster] gossip_nodes is 65; allowed: 0 to 64",
@@ -83,23 +83,23 @@ min = 1
         "line 21: [cluster] unknown field `label`: it belongs above the first table",
         "line 22: [cluster.restarts] unknown field `imediate`: did you mean `immediate`?",
         "line 24: unknown field `restarts`: write [cluster.restarts]",
-        "line 27: [cluster.delegate_version] has no `max`: it takes min, max, current",
+        "line 27: [cluster.delegate_version] is missing `max` (fields: min, max, current)",
     ];
-    let lines: Vec<_> = told.lines().collect();
+    let lines: Vec<_> = error.lines().collect();
     for (line, expected) in lines.iter().zip(expected) {
-        assert!(line.starts_with(expected), "{line}\n{expected}\n\n{told}");
+        assert!(line.starts_with(expected), "{line}\n{expected}\n\n{error}");
     }
-    assert!(lines.len() == expected.len() && !told.contains("hidden"), "{told}");
+    assert!(lines.len() == expected.len() && !error.contains("hidden"), "{error}");
 }
 
 #[test]
-fn settings_in_conflict_are_reported_at_the_one_that_the_file_has() {
-    let told = read("[cluster]\n\nprobe_interval = \"100ms\"\n", None).unwrap_err();
-    assert!(told.starts_with("line 3: [cluster] probe_timeout is 500ms; allowed"), "{told}");
+fn conflict_is_reported_at_the_setting_in_the_file() {
+    let error = read("[cluster]\n\nprobe_interval = \"100ms\"\n", None).unwrap_err();
+    assert!(error.starts_with("line 3: [cluster] probe_timeout is 500ms; allowed"), "{error}");
 }
 
 #[test]
-fn faults_never_show_what_could_be_a_key() {
+fn problems_never_reveal_possible_keys() {
     let key = "00112233445566778899aabbccddeeff";
     for text in [
         format!("{key} = 1"),
@@ -112,20 +112,20 @@ fn faults_never_show_what_could_be_a_key() {
         format!("[cluster]\nprobe_interval = \"{key}\""),
         format!("[cluster]\npreset = \"{key}\""),
         format!("[cluster]\n{key} = 1"),
-        // One character is missing.
+        // A key with one character missing.
         format!("probe = \"{}\"\n{} = 1", &key[1..], &key[1..]),
     ] {
-        let told = read(&text, None).unwrap_err();
-        assert!(!told.contains("0011223344") && !told.contains("ABEiM0RV"), "{text}: {told}");
+        let error = read(&text, None).unwrap_err();
+        assert!(!error.contains("0011223344") && !error.contains("ABEiM0RV"), "{text}: {error}");
     }
 }
 
 #[test]
-fn faults_of_a_file_that_is_wrong_all_through_are_limited() {
+fn number_of_problems_is_limited() {
     let text: String = (0..500).map(|n| format!("x{n} = 1\n")).collect();
-    assert_eq!(read(&text, None).unwrap_err().lines().count(), MOST);
-    // Somebody has given it a log.
+    assert_eq!(read(&text, None).unwrap_err().lines().count(), MAX_PROBLEMS);
+    // A log file passed by mistake.
     let text: String =
         (0..50_000).map(|n| format!("Dec 23 09:00 host app[{n}]: it is = {n} now\n")).collect();
-    assert!(read(&text, None).unwrap_err().lines().count() <= MOST);
+    assert!(read(&text, None).unwrap_err().lines().count() <= MAX_PROBLEMS);
 }

@@ -1,0 +1,79 @@
+//! Findings about members that are dead, unreachable, or held back by flap damping (probation).
+
+use std::time::{Duration, Instant};
+
+use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
+
+use super::finding::{Finding, Kind, finding, list_names};
+
+/// Maximum gap between two deaths attributed to the same partition. A node with a poor health score can take
+/// this much longer to declare a member dead.
+const PARTITION_WINDOW: Duration = Duration::from_secs(30);
+
+/// Minimum number of simultaneous deaths that is reported as a partition.
+const MIN_PARTITION_DEATHS: usize = 3;
+
+/// Returns the findings about dead members. Members that died together share one finding, because the likely
+/// cause is a partition.
+pub(super) fn of(node: &Cluster) -> Vec<Finding> {
+    let view = node.view();
+    let (back, mut dead): (Vec<_>, Vec<_>) = view
+        .all()
+        .filter(|member| member.state == MemberState::Dead)
+        .partition(|member| view.is_on_probation(member.name()));
+    let back = back.iter().filter_map(|member| Some((member, probation(node, &view, member.name())?)));
+    let mut found: Vec<_> =
+        back.map(|(member, text)| finding(Kind::Probation, format!("{} is {text}", member.name()))).collect();
+    dead.sort_by_key(|member| member.since);
+    for members in
+        dead.chunk_by(|one, next| next.since.saturating_duration_since(one.since) <= PARTITION_WINDOW)
+    {
+        if members.len() < MIN_PARTITION_DEATHS {
+            found.extend(members.iter().map(|member| finding(Kind::Dead, describe(node, member))));
+            continue;
+        }
+        let mut names: Vec<_> = members.iter().map(|member| member.name()).collect();
+        names.sort_unstable();
+        let (here, gone, ago) = (view.alive_count(), members.len(), members[0].since.elapsed().as_secs());
+        let text = format!(
+            "possible partition: {here} members remain, {gone} were lost together {ago} s ago: {}",
+            list_names(&names)
+        );
+        found.push(finding(Kind::Cut, text));
+    }
+    found
+}
+
+/// Returns a finding about unreachable members, which will soon be declared dead unless they respond.
+pub(super) fn unreachable(node: &Cluster, view: &View) -> Option<Finding> {
+    let names: Vec<_> = view.unreachable().map(|name| &**name).collect();
+    let text = match names[..] {
+        [] => return None,
+        [name] => describe(node, view.get(name)?),
+        _ => format!("{} members are unreachable: {}", names.len(), list_names(&names)),
+    };
+    Some(finding(Kind::Unreachable, text))
+}
+
+/// Describes a dead or unreachable member, including the evidence.
+fn describe(node: &Cluster, member: &Member) -> String {
+    let why = node.why(member.name()).and_then(|why| Some(why.accusations.last()?.0.evidence));
+    why.map_or_else(|| member.to_string(), |why| format!("{member}: {why}"))
+}
+
+/// Describes a member on probation: when it will count as alive again, and why it is held back.
+pub(crate) fn probation(node: &Cluster, view: &View, name: &str) -> Option<String> {
+    let left = view.probation_end(name)?.saturating_duration_since(Instant::now()).as_secs();
+    let accusations = node.why(name).map(|why| why.accusations).unwrap_or_default();
+    let deaths = accusations.iter().filter_map(|(_, outcome)| match outcome {
+        AccusationOutcome::Dead(at) => Some(at.elapsed()),
+        _ => None,
+    });
+    let deaths: Vec<_> = deaths.collect();
+    let since = deaths.iter().max().map_or(0, |first| first.as_secs().div_ceil(60));
+    let times = deaths.len();
+    Some(format!(
+        "back but flapping, and will count as alive in {left} s (declared dead {times} times in {since} \
+        min)"
+    ))
+}

@@ -1,0 +1,174 @@
+//! Tracks a node's recent problems. Counters never decrease, but a finding must disappear when its problem
+//! ends.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use actix_memberlist::Metrics;
+
+use super::paths::{CHECK_INTERVAL, Paths};
+
+/// How long a finding persists after its problem last occurred.
+pub(crate) const RECENT_WINDOW: Duration = Duration::from_secs(60);
+
+/// Interval of the ticks that detect a paused process.
+pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A longer gap between two ticks means that the process was paused, not just busy.
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
+
+/// The counters that findings are derived from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counters {
+    /// Number of probes that were answered only over TCP.
+    pub(crate) udp_lost: u64,
+    /// Number of panics in the node's actors.
+    pub(crate) panics: u64,
+    /// Number of failed reads and writes of the rejoin file.
+    pub(crate) file_failures: u64,
+    pub(crate) file_saves: u64,
+}
+
+impl Counters {
+    pub(crate) fn of(metrics: &Metrics) -> Self {
+        Self {
+            udp_lost: metrics.udp_lost,
+            panics: metrics.restarts.values().sum(),
+            file_failures: metrics.rejoin_failures,
+            file_saves: metrics.rejoin_saves,
+        }
+    }
+}
+
+/// The recent history of a node's counters, network paths and pauses.
+#[derive(Debug, Default)]
+pub(crate) struct Recent {
+    /// The counters at previous checks, oldest first. The first entry is the latest check that is older than
+    /// [`RECENT_WINDOW`].
+    samples: VecDeque<(Instant, Counters)>,
+    /// The value of `file_saves` at the last failure of the rejoin file.
+    failed_at: Option<u64>,
+    /// The time of the last tick.
+    ticked: Option<Instant>,
+    checked: Option<Instant>,
+    last_pause: Option<(Duration, Instant)>,
+    /// When a peer last answered a ping.
+    answered: Option<Instant>,
+    pub(crate) paths: Paths,
+}
+
+impl Recent {
+    /// Records that the process is running. Returns whether the next check is due.
+    pub(crate) fn tick(&mut self, now: Instant) -> bool {
+        let gap = self.ticked.replace(now).map(|last| now.saturating_duration_since(last));
+        if let Some(gap) = gap.filter(|gap| *gap > PAUSE_THRESHOLD) {
+            self.last_pause = Some((gap, now));
+        }
+        let is_time = self.checked.is_none_or(|last| now.saturating_duration_since(last) >= CHECK_INTERVAL);
+        if is_time {
+            self.checked = Some(now);
+        }
+        is_time
+    }
+
+    /// Returns the duration of the last pause and the time since it ended, if the pause is recent.
+    pub(crate) fn last_pause(&self, now: Instant) -> Option<(Duration, Duration)> {
+        let (span, end) = self.last_pause?;
+        let ago = now.saturating_duration_since(end);
+        (ago < RECENT_WINDOW).then_some((span, ago))
+    }
+
+    /// Records that a peer answered a ping.
+    pub(crate) fn answered(&mut self, now: Instant) {
+        self.answered = Some(now);
+    }
+
+    /// Returns the time since a peer last answered, or `None` if no peer ever has.
+    pub(crate) fn silence(&self, now: Instant) -> Option<Duration> {
+        self.answered.map(|last| now.saturating_duration_since(last))
+    }
+
+    /// Records the current counters.
+    pub(crate) fn note(&mut self, at: Instant, counters: Counters) {
+        let before = self.samples.back().map(|(_, before)| *before).unwrap_or_default();
+        if counters.file_failures > before.file_failures {
+            self.failed_at = Some(counters.file_saves);
+        }
+        self.samples.push_back((at, counters));
+        while self
+            .samples
+            .get(1)
+            .is_some_and(|(next, _)| at.saturating_duration_since(*next) >= RECENT_WINDOW)
+        {
+            self.samples.pop_front();
+        }
+    }
+
+    /// Returns the recent increase of the counters. Failures of the rejoin file count until the next
+    /// successful write.
+    pub(crate) fn increase(&self) -> Counters {
+        let Some((_, last)) = self.samples.back() else { return Counters::default() };
+        // Until a check is old enough to serve as the baseline, all events count as recent.
+        let is_old = |(at, _): &&(Instant, Counters)| {
+            self.samples.back().is_some_and(|(last, _)| last.saturating_duration_since(*at) >= RECENT_WINDOW)
+        };
+        let first = self.samples.front().filter(is_old).map(|(_, first)| *first).unwrap_or_default();
+        let has_failed = self.failed_at == Some(last.file_saves);
+        Counters {
+            udp_lost: last.udp_lost - first.udp_lost,
+            panics: last.panics - first.panics,
+            file_failures: if has_failed { last.file_failures } else { 0 },
+            file_saves: last.file_saves,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_stop_being_findings_a_minute_after_the_last_event() {
+        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut increase = |seconds: u64, udp_lost| {
+            recent.note(
+                start + Duration::from_secs(seconds),
+                Counters { udp_lost, panics: 1, ..Counters::default() },
+            );
+            (recent.increase().udp_lost, recent.increase().panics)
+        };
+        assert_eq!(increase(0, 0), (0, 1));
+        assert_eq!(increase(30, 3), (3, 1));
+        assert_eq!(increase(59, 3), (3, 1));
+        assert_eq!(increase(70, 5), (5, 0));
+        assert_eq!(increase(100, 5), (2, 0));
+        assert_eq!(increase(131, 5), (0, 0));
+    }
+
+    #[test]
+    fn rejoin_file_failure_lasts_until_the_file_is_written_again() {
+        let (mut recent, start) = (Recent::default(), Instant::now());
+        let mut failures = |hours: u64, file_failures, file_saves| {
+            let counters = Counters { file_failures, file_saves, ..Counters::default() };
+            recent.note(start + Duration::from_secs(3600 * hours), counters);
+            recent.increase().file_failures
+        };
+        assert_eq!(
+            [failures(0, 0, 1), failures(1, 2, 1), failures(9, 2, 1), failures(10, 2, 2)],
+            [0, 2, 2, 0]
+        );
+    }
+
+    #[test]
+    fn checks_are_paced_and_a_pause_of_the_process_is_reported_for_a_minute() {
+        let (mut recent, start, second) = (Recent::default(), Instant::now(), Duration::from_secs(1));
+        assert_eq!(
+            [0, 1, 9, 10, 11].map(|n| recent.tick(start + n * second)),
+            [true, false, false, true, false]
+        );
+        recent.tick(start + 20 * second);
+        recent.tick(start + 21 * second);
+        assert_eq!(recent.last_pause(start + 70 * second), Some((9 * second, 50 * second)));
+        assert_eq!(recent.last_pause(start + 80 * second), None);
+    }
+}

@@ -1,0 +1,29 @@
+# Updates the messages that the released CLI tests expect. `run program` applies this file to those tests.
+#
+# The wording of human-readable messages is not covered by the compatibility guarantee, but the released tests assert
+# on some of it. Each rule replaces one expected message with its current wording, so the assertion stays as strict.
+# Never add a rule for anything that programs rely on, such as JSON keys and enumerated values, exit statuses, flags,
+# settings, metric names, or the bodies of /livez and /readyz.
+
+# 0.1.1 only: since 0.1.2, the line number and the setting follow the prefix, in place of "tls: ".
+s/"nothing is reloaded: tls: "/"nothing is reloaded: "/
+
+# Command output.
+s/"is fine"/"is valid"/
+s/ old leads in term 1"/ old is the leader in term 1"/
+s/, old is no voter any more\\n"/, old is no longer a voter\\n"/
+s/"n7 is not known there"/"does not know n7"/
+
+# Errors of the routes.
+s/"no member answers as a voter of the group \\"a&b\\"\\n"/"no voter of group \\"a\&b\\" responded\\n"/
+s/"no member is called /"no member named /
+s/"this path takes POST, and not GET"/"method GET is not allowed (allowed: POST)"/
+s/"this program does not keep its log for others\\n"/"the application does not expose its log; see Admin::with_logs\\n"/
+
+# Log lines.
+s/"nothing is reloaded: "/"reload failed, settings unchanged: "/
+s/"the settings are reloaded"/"settings reloaded"/
+s/"take a restart: plaintext"/"require a restart: plaintext"/
+s/"the tags that commands have set are lost"/"cannot restore the tags set by commands"/
+s/"ordered by an operator: /"operator command: /
+s/"not done: 0 of 5 nodes follow; not n2, n4\\n"/"failed: 0 of 5 nodes acknowledged; missing: n2, n4\\n"/
