@@ -1,5 +1,5 @@
-//! A connection whose encryption begins after the handshake: from then on, written bytes go out in encrypted records, and
-//! incoming records are decrypted before they are read.
+//! A connection that switches to encryption after the handshake. From then on, writes are sent as encrypted
+//! records, and incoming records are decrypted before they are read.
 
 use std::io;
 use std::io::IoSlice;
@@ -16,53 +16,53 @@ use zeroize::Zeroize;
 use super::Connection;
 
 /// The size of a record's length field, in bytes.
-const LENGTH: usize = 2;
+const LENGTH_FIELD_SIZE: usize = 2;
 
-/// The peer's refusal of a stream for its label or its key.
+/// The error for a stream that the peer refused because the label or key did not match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the other side refuses the stream: its label or its key is not the one there")]
+#[error("the peer refused the stream: label or key mismatch")]
 pub(crate) struct Refused(pub(crate) StreamRejection);
 
-/// A connection, and its encryption once both sides have agreed on the keys.
+/// A connection, plus its encryption state once both sides have agreed on keys.
 pub(crate) struct Channel {
     inner: Box<dyn Connection>,
-    seals: Option<StreamEncryption>,
-    /// Bytes that were written and are not encrypted yet.
+    encryption: Option<StreamEncryption>,
+    /// Written bytes that are not yet encrypted.
     plain: Vec<u8>,
-    /// Encrypted bytes that are not sent yet, from this place on.
+    /// Encrypted output, and the offset of the first unsent byte.
     out: (Vec<u8>, usize),
-    /// The record that is being received, with its length.
+    /// The partially received record, including its length field.
     record: Vec<u8>,
-    /// Decrypted bytes that are not read yet, from this place on.
-    opened: (Vec<u8>, usize),
+    /// Decrypted input, and the offset of the first unread byte.
+    decrypted: (Vec<u8>, usize),
 }
 
 impl Channel {
     pub(crate) fn new(inner: Box<dyn Connection>) -> Self {
         Self {
             inner,
-            seals: None,
+            encryption: None,
             plain: Vec::new(),
             out: Default::default(),
             record: Vec::new(),
-            opened: Default::default(),
+            decrypted: Default::default(),
         }
     }
 
-    /// Encrypts and decrypts from now on. Nothing may wait to be written.
-    pub(crate) fn encrypt(&mut self, seals: StreamEncryption) {
-        self.seals = Some(seals);
+    /// Enables encryption in both directions. There must be no pending writes.
+    pub(crate) fn encrypt(&mut self, encryption: StreamEncryption) {
+        self.encryption = Some(encryption);
     }
 
-    /// Reads and writes plain bytes again, to tell the peer that the keys do not match.
+    /// Switches back to plaintext, so that the node can report a key mismatch to the peer.
     pub(crate) fn stop_encryption(&mut self) {
-        self.seals = None;
+        self.encryption = None;
     }
 
-    /// Makes a record of the bytes that were written.
+    /// Encrypts the buffered plaintext as one record.
     fn encrypt_record(&mut self) -> io::Result<()> {
-        if let Some(seals) = &mut self.seals {
-            seals.seal(&self.plain, &mut self.out.0).map_err(invalid)?;
+        if let Some(encryption) = &mut self.encryption {
+            encryption.seal(&self.plain, &mut self.out.0).map_err(invalid)?;
         }
         self.plain.clear();
         Ok(())
@@ -82,7 +82,8 @@ impl Channel {
         Poll::Ready(Ok(()))
     }
 
-    /// Reads until there are `len` bytes of the record. Returns false if the stream has ended before the first.
+    /// Reads until `len` bytes of the record are buffered. Returns false if the stream ends before the
+    /// record's first byte.
     fn poll_record(&mut self, cx: &mut Context<'_>, len: usize) -> Poll<io::Result<bool>> {
         while self.record.len() < len {
             let at = self.record.len();
@@ -102,11 +103,11 @@ impl Channel {
     }
 
     /// Decrypts the next record. Returns false at the end of the stream.
-    fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        if !ready!(self.poll_record(cx, LENGTH))? {
+    fn poll_decrypt(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        if !ready!(self.poll_record(cx, LENGTH_FIELD_SIZE))? {
             return Poll::Ready(Ok(false));
         }
-        if self.record[..LENGTH] == REFUSED[..LENGTH] {
+        if self.record[..LENGTH_FIELD_SIZE] == REFUSED[..LENGTH_FIELD_SIZE] {
             ready!(self.poll_record(cx, REFUSED.len() + 1))?;
             let why = StreamRejection::read(self.record[REFUSED.len()]).map_err(invalid)?;
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, Refused(why))));
@@ -115,16 +116,16 @@ impl Channel {
         if len > MAX_RECORD + TAG {
             return Poll::Ready(Err(invalid(WireError::TooLong)));
         }
-        ready!(self.poll_record(cx, LENGTH + len))?;
-        self.record.drain(..LENGTH);
-        if let Some(seals) = &mut self.seals {
-            seals.open(&mut self.record).map_err(invalid)?;
+        ready!(self.poll_record(cx, LENGTH_FIELD_SIZE + len))?;
+        self.record.drain(..LENGTH_FIELD_SIZE);
+        if let Some(encryption) = &mut self.encryption {
+            encryption.open(&mut self.record).map_err(invalid)?;
         }
         if self.record.is_empty() {
-            // A peer sends no empty record, and many of them in a row would keep this thread busy.
+            // Peers never send empty records, and a long run of empty records would keep this thread busy.
             return Poll::Ready(Err(invalid(WireError::Empty)));
         }
-        self.opened = (std::mem::take(&mut self.record), 0);
+        self.decrypted = (std::mem::take(&mut self.record), 0);
         Poll::Ready(Ok(true))
     }
 }
@@ -133,13 +134,13 @@ fn invalid(error: WireError) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
-/// Wipes the buffers of an encrypted stream, which may carry keys.
+/// Zeroizes the buffers of an encrypted stream, because they may contain keys.
 impl Drop for Channel {
     fn drop(&mut self) {
-        if self.seals.is_some() {
+        if self.encryption.is_some() {
             self.plain.zeroize();
             self.record.zeroize();
-            self.opened.0.zeroize();
+            self.decrypted.0.zeroize();
         }
     }
 }
@@ -150,18 +151,18 @@ impl AsyncRead for Channel {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.seals.is_none() {
+        if self.encryption.is_none() {
             return Pin::new(&mut self.inner).poll_read(cx, buf);
         }
         loop {
-            let (opened, at) = &mut self.opened;
-            if *at < opened.len() {
-                let len = buf.remaining().min(opened.len() - *at);
-                buf.put_slice(&opened[*at..*at + len]);
+            let (decrypted, at) = &mut self.decrypted;
+            if *at < decrypted.len() {
+                let len = buf.remaining().min(decrypted.len() - *at);
+                buf.put_slice(&decrypted[*at..*at + len]);
                 *at += len;
                 return Poll::Ready(Ok(()));
             }
-            if buf.remaining() == 0 || !ready!(self.poll_open(cx))? {
+            if buf.remaining() == 0 || !ready!(self.poll_decrypt(cx))? {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -170,11 +171,11 @@ impl AsyncRead for Channel {
 
 impl AsyncWrite for Channel {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if self.seals.is_none() {
+        if self.encryption.is_none() {
             return Pin::new(&mut self.inner).poll_write(cx, buf);
         }
         if self.plain.len() == MAX_RECORD {
-            // The last record has to leave first.
+            // Send the previous record first.
             ready!(self.poll_out(cx))?;
             self.encrypt_record()?;
         }
@@ -188,10 +189,10 @@ impl AsyncWrite for Channel {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.seals.is_none() {
+        if self.encryption.is_none() {
             return Pin::new(&mut self.inner).poll_write_vectored(cx, bufs);
         }
-        // One record takes the bytes of many buffers.
+        // Pack as many buffers as possible into one record.
         let mut taken = 0;
         for buf in bufs.iter().filter(|buf| !buf.is_empty()) {
             if taken > 0 && self.plain.len() == MAX_RECORD {
@@ -199,7 +200,7 @@ impl AsyncWrite for Channel {
             }
             match self.as_mut().poll_write(cx, buf) {
                 Poll::Ready(Ok(len)) => taken += len,
-                // The caller writes the rest again.
+                // The caller retries the remaining bytes.
                 _ if taken > 0 => break,
                 other => return other,
             }
@@ -212,8 +213,8 @@ impl AsyncWrite for Channel {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The last record has to leave first: a writer that flushes after each write would gather records without end here
-        // when the peer does not read.
+        // Send the previous record first. Otherwise, a writer that flushes after each write would buffer
+        // records without limit while the peer is not reading.
         ready!(self.poll_out(cx))?;
         if !self.plain.is_empty() {
             self.encrypt_record()?;
@@ -236,13 +237,13 @@ mod tests {
 
     use super::*;
 
-    fn ends(room: usize) -> (Channel, Channel) {
-        let mut seals = Encryption::new(&[Key::from_bytes(&[1; 32]).unwrap()]);
-        let opening = Opening { key: seals.primary().unwrap(), half: seals.half(1) };
-        let accepted = seals.half(2);
+    fn encrypted_pair(capacity: usize) -> (Channel, Channel) {
+        let mut encryption = Encryption::new(&[Key::from_bytes(&[1; 32]).unwrap()]);
+        let opening = Opening { key: encryption.primary().unwrap(), half: encryption.half(1) };
+        let accepted = encryption.half(2);
         let [a, b] = [StreamEnd::Dialled, StreamEnd::Accepted]
-            .map(|end| seals.stream(b"", opening, accepted, end).unwrap());
-        let (x, y) = duplex(room);
+            .map(|end| encryption.stream(b"", opening, accepted, end).unwrap());
+        let (x, y) = duplex(capacity);
         let (mut x, mut y) = (Channel::new(Box::new(x)), Channel::new(Box::new(y)));
         x.encrypt(a);
         y.encrypt(b);
@@ -250,9 +251,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn encrypted_stream_carries_bytes_unchanged_whatever_the_piece_sizes() {
-        for room in [1, 7, 1000, 100_000] {
-            let (mut a, mut b) = ends(room);
+    async fn encrypted_stream_carries_bytes_unchanged_for_any_chunk_size() {
+        for capacity in [1, 7, 1000, 100_000] {
+            let (mut a, mut b) = encrypted_pair(capacity);
             let body: Vec<u8> = (0..100_000_u32).map(|i| (i % 251) as u8).collect();
             let expected = body.clone();
             let write = async {
@@ -267,13 +268,13 @@ mod tests {
             let mut got = Vec::new();
             let (_, read) = tokio::join!(write, b.read_to_end(&mut got));
             read.unwrap();
-            assert!(got == expected, "{} bytes with room for {room}", got.len());
+            assert!(got == expected, "{} bytes with capacity {capacity}", got.len());
         }
     }
 
     #[tokio::test]
     async fn encrypted_stream_buffers_two_records_at_most_if_peer_does_not_read() {
-        let (mut a, mut b) = ends(1000);
+        let (mut a, mut b) = encrypted_pair(1000);
         let (mut taken, piece) = (0, [7; 100]);
         let mut cx = Context::from_waker(std::task::Waker::noop());
         for _ in 0..10_000 {
@@ -289,35 +290,35 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn encrypted_stream_fails_on_bad_records_refusals_and_cuts() {
-        let (mut raw, mut b) = ends(1000);
+    async fn encrypted_stream_fails_on_bad_records_refusals_and_truncation() {
+        let (mut raw, mut b) = encrypted_pair(1000);
         raw.stop_encryption();
         raw.write_all(&[17, 0]).await.unwrap();
         raw.write_all(&[0; 17]).await.unwrap();
         let error = b.read_u8().await.unwrap_err();
         assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&WireError::Seal));
 
-        let (mut raw, mut b) = ends(1000);
+        let (mut raw, mut b) = encrypted_pair(1000);
         raw.stop_encryption();
         raw.write_all(&StreamRejection::Key.answer()).await.unwrap();
         let error = b.read_u8().await.unwrap_err();
         assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&Refused(StreamRejection::Key)));
 
-        let (mut raw, mut b) = ends(1000);
+        let (mut raw, mut b) = encrypted_pair(1000);
         raw.stop_encryption();
         raw.write_all(&[0xFF, 0x7F]).await.unwrap();
         let error = b.read_u8().await.unwrap_err();
         assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&WireError::TooLong));
 
-        let (mut raw, mut b) = ends(1000);
+        let (mut raw, mut b) = encrypted_pair(1000);
         let mut empty = Vec::new();
-        raw.seals.as_mut().unwrap().seal(b"", &mut empty).unwrap();
+        raw.encryption.as_mut().unwrap().seal(b"", &mut empty).unwrap();
         raw.stop_encryption();
         raw.write_all(&empty).await.unwrap();
         let error = b.read_u8().await.unwrap_err();
         assert_eq!(error.get_ref().and_then(|e| e.downcast_ref()), Some(&WireError::Empty));
 
-        let (mut raw, mut b) = ends(1000);
+        let (mut raw, mut b) = encrypted_pair(1000);
         raw.stop_encryption();
         raw.write_all(&[17, 0, 1]).await.unwrap();
         drop(raw);

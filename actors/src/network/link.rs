@@ -1,5 +1,6 @@
-//! The faults of one direction between two nodes, and what they make of a datagram. The network in memory applies them to all
-//! traffic, [`Faulty`](super::faulty::Faulty) to that of one node on any network.
+//! The faults of one direction between two nodes, and their effect on datagrams. The in-memory network
+//! applies them to all traffic, and [`Faulty`](super::faulty::Faulty) applies them to the traffic of one node
+//! on any network.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -9,48 +10,52 @@ use bytes::Bytes;
 use rand::RngExt;
 use smallvec::{SmallVec, smallvec};
 
-use super::random::Chance;
+use super::random::SeededRng;
 
-/// How many datagrams of a direction are kept, one of which may be replayed.
-const REMEMBERED: usize = 8;
+/// The number of recent datagrams kept per direction for replay.
+const REPLAY_HISTORY: usize = 8;
 
-/// The faults of traffic in one direction between two addresses. Streams are subject to the latency, the cut and the settings
-/// that name streams or their segments: TCP hides the rest.
+/// The simulated conditions of the traffic in one direction between two addresses.
+///
+/// Streams are affected only by `latency`, `cut` and the settings that mention streams, segments or dials.
+/// TCP would hide the other faults.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Link {
-    /// Time on the way, chosen evenly for each datagram and each chunk of a stream. If the end is not above
-    /// the start, it is always the start. From 1 ms to 2 ms by default.
+    /// The one-way delay, drawn uniformly for each datagram and each stream chunk. If the range is empty, the
+    /// delay is always its start. Defaults to between 1 ms and 2 ms.
     pub latency: Range<Duration>,
-    /// The probability that a datagram is lost, 0 to 1. None by default.
+    /// The probability that a datagram is lost, from 0 to 1. Defaults to 0.
     pub loss: f64,
-    /// The probability that a segment of a stream is lost, 0 to 1; dials and acknowledgments are segments too. It
-    /// is sent again later, as TCP would, and all that comes after it in its stream waits for it. None by default.
+    /// The probability that a stream segment is lost, from 0 to 1. Defaults to 0.
+    ///
+    /// Dials and acknowledgements also count as segments. As in TCP, a lost segment is retransmitted, and
+    /// blocks later data in its stream until it arrives.
     pub segment_loss: f64,
-    /// The probability that a datagram arrives twice, 0 to 1. None by default.
+    /// The probability that a datagram is duplicated, from 0 to 1. Defaults to 0.
     pub duplicate: f64,
-    /// The probability that a datagram is held up by up to `reorder_by`, 0 to 1. None by default.
+    /// The probability that a datagram gets an extra delay of up to `reorder_by`, from 0 to 1. Defaults to 0.
     pub reorder: f64,
-    /// The longest delay of a datagram that is held up, on top of its latency. 10 ms by default.
+    /// The maximum extra delay of a reordered datagram, in addition to its latency. Defaults to 10 ms.
     pub reorder_by: Duration,
-    /// Losses in bursts, besides those by `loss`. None by default.
+    /// Burst loss, in addition to `loss`. Defaults to `None`.
     pub bursts: Option<Bursts>,
-    /// The most bytes of a datagram; larger ones are lost. Without a limit by default.
+    /// The maximum datagram size, in bytes. Larger datagrams are dropped. Unlimited by default.
     pub largest: usize,
-    /// The probability that some bits of a datagram are flipped, 0 to 1. None by default.
+    /// The probability that some bits of a datagram are flipped, from 0 to 1. Defaults to 0.
     pub corrupt: f64,
-    /// The probability that a datagram loses its end, 0 to 1. None by default.
+    /// The probability that a datagram is truncated, from 0 to 1. Defaults to 0.
     pub truncate: f64,
-    /// The probability that a datagram is followed by one of the last eight that went before it, 0 to 1. None by
-    /// default.
+    /// The probability that a datagram is followed by a replay of one of the previous eight datagrams, from 0
+    /// to 1. Defaults to 0.
     pub replay: f64,
     /// Whether dials are refused.
     pub refuse: bool,
-    /// Whether streams carry nothing, although dials succeed.
+    /// Whether streams stall. Dials still succeed.
     pub mute: bool,
-    /// The probability that a piece of a stream breaks that instead of arriving, 0 to 1. None by default.
+    /// The probability that a stream chunk resets its stream instead of arriving, from 0 to 1. Defaults to 0.
     pub reset: f64,
-    /// Whether nothing gets through: datagrams vanish, streams stall until the link is mended, and
-    /// no dial in either direction succeeds, because it takes a request and an answer.
+    /// Whether the link is partitioned. Datagrams are dropped, and streams stall until the link is healed.
+    /// Dials are blocked in both directions, because a dial needs a request and a response.
     pub cut: bool,
 }
 
@@ -77,42 +82,42 @@ impl Default for Link {
 }
 
 impl Link {
-    /// A link that loses this share of all packets, which are datagrams and segments of streams.
+    /// Returns a link that loses the fraction `share` of all datagrams and stream segments.
     #[must_use]
     pub fn lossy(share: f64) -> Self {
         Self { loss: share, segment_loss: share, ..Self::default() }
     }
 }
 
-/// Losses in bursts, after the model of Gilbert and Elliott: a link is good or bad, and may change
-/// with each datagram.
+/// Burst loss according to the Gilbert-Elliott model. A link is in a good or a bad state, and may switch
+/// before each datagram.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Bursts {
-    /// The probability that a good link turns bad before a datagram, 0 to 1.
+    /// The probability of switching from the good state to the bad state, from 0 to 1.
     pub begin: f64,
-    /// The probability that a bad one turns good, 0 to 1.
+    /// The probability of switching from the bad state to the good state, from 0 to 1.
     pub end: f64,
-    /// The probability that a datagram is lost while the link is bad, 0 to 1.
+    /// The probability that a datagram is lost in the bad state, from 0 to 1.
     pub loss: f64,
 }
 
-/// The history of a direction, on which the fate of later datagrams depends.
+/// The state of one direction that affects later datagrams.
 #[derive(Default)]
 pub(super) struct LinkHistory {
-    /// Whether the link is bad, in the sense of [`Bursts`].
+    /// True in the bad state of the [`Bursts`] model.
     is_bad: bool,
-    /// The last datagrams, while some are replayed.
+    /// The most recent datagrams. Kept only if replay is enabled.
     last: VecDeque<Bytes>,
 }
 
-/// The fate of a datagram.
+/// The outcome of sending a datagram.
 pub(super) enum Fate {
     TooLarge,
     Lost,
     Arrives(Arrivals),
 }
 
-/// The datagrams that arrive in place of one, each after its delay.
+/// The datagrams that arrive as the result of one send, each with its delay.
 pub(super) struct Arrivals {
     pub(super) datagrams: SmallVec<[(Duration, Bytes); 2]>,
     pub(super) is_duplicated: bool,
@@ -121,46 +126,46 @@ pub(super) struct Arrivals {
 }
 
 impl Link {
-    /// A link without faults, on which all arrives at once.
+    /// Returns a link without faults or latency.
     pub(super) fn clear() -> Self {
         Self { latency: Duration::ZERO..Duration::ZERO, ..Self::default() }
     }
 
-    /// Whether a datagram's fate depends on earlier ones.
+    /// Returns true if the faults depend on earlier datagrams.
     pub(super) fn has_history(&self) -> bool {
         self.bursts.is_some() || self.replay > 0.0
     }
 
-    /// Decides the fate of a datagram by chance, on a link that is not cut.
-    pub(super) fn carry(&self, datagram: &[u8], history: &mut LinkHistory, chance: &mut Chance) -> Fate {
+    /// Randomly decides the outcome of sending a datagram over a link that is not cut.
+    pub(super) fn carry(&self, datagram: &[u8], history: &mut LinkHistory, random: &mut SeededRng) -> Fate {
         if datagram.len() > self.largest {
             return Fate::TooLarge;
         }
         let is_in_burst = self.bursts.is_some_and(|bursts| {
-            let turns = chance.happens(if history.is_bad { bursts.end } else { bursts.begin });
+            let turns = random.happens(if history.is_bad { bursts.end } else { bursts.begin });
             history.is_bad ^= turns;
-            history.is_bad && chance.happens(bursts.loss)
+            history.is_bad && random.happens(bursts.loss)
         });
-        if is_in_burst || chance.happens(self.loss) {
+        if is_in_burst || random.happens(self.loss) {
             return Fate::Lost;
         }
-        let is_duplicated = chance.happens(self.duplicate);
-        let (payload, is_spoilt) = self.spoil(datagram, chance);
+        let is_duplicated = random.happens(self.duplicate);
+        let (payload, is_spoilt) = self.damage(datagram, random);
         let mut datagrams = smallvec![];
         for _ in 0..1 + usize::from(is_duplicated) {
-            let is_late = chance.happens(self.reorder);
-            let late = if is_late { chance.between(Duration::ZERO..self.reorder_by) } else { Duration::ZERO };
-            datagrams.push((chance.between(self.latency.clone()) + late, payload.clone()));
+            let is_late = random.happens(self.reorder);
+            let late = if is_late { random.between(Duration::ZERO..self.reorder_by) } else { Duration::ZERO };
+            datagrams.push((random.between(self.latency.clone()) + late, payload.clone()));
         }
         let mut is_replayed = false;
         if self.replay > 0.0 {
             let last = &mut history.last;
-            is_replayed = chance.happens(self.replay) && !last.is_empty();
+            is_replayed = random.happens(self.replay) && !last.is_empty();
             if is_replayed {
-                let again = last[chance.rng.random_range(0..last.len())].clone();
-                datagrams.push((chance.between(self.latency.clone()), again));
+                let again = last[random.rng.random_range(0..last.len())].clone();
+                datagrams.push((random.between(self.latency.clone()), again));
             }
-            if last.len() == REMEMBERED {
+            if last.len() == REPLAY_HISTORY {
                 last.pop_front();
             }
             last.push_back(payload);
@@ -168,22 +173,23 @@ impl Link {
         Fate::Arrives(Arrivals { datagrams, is_duplicated, is_spoilt, is_replayed })
     }
 
-    /// The bytes of a datagram as they arrive, and whether they were changed on their way.
-    fn spoil(&self, datagram: &[u8], chance: &mut Chance) -> (Bytes, bool) {
-        let is_corrupt = chance.happens(self.corrupt);
-        let is_truncated = chance.happens(self.truncate);
+    /// Randomly corrupts or truncates a datagram. Returns the resulting bytes, and true if a fault was
+    /// applied.
+    fn damage(&self, datagram: &[u8], random: &mut SeededRng) -> (Bytes, bool) {
+        let is_corrupt = random.happens(self.corrupt);
+        let is_truncated = random.happens(self.truncate);
         if !is_corrupt && !is_truncated || datagram.is_empty() {
             return (Bytes::copy_from_slice(datagram), false);
         }
         let mut bytes = datagram.to_vec();
         if is_corrupt {
-            for _ in 0..chance.rng.random_range(1..=8) {
-                let at = chance.rng.random_range(0..bytes.len());
-                bytes[at] ^= 1 << chance.rng.random_range(0..8);
+            for _ in 0..random.rng.random_range(1..=8) {
+                let at = random.rng.random_range(0..bytes.len());
+                bytes[at] ^= 1 << random.rng.random_range(0..8);
             }
         }
         if is_truncated {
-            bytes.truncate(chance.rng.random_range(0..bytes.len()));
+            bytes.truncate(random.rng.random_range(0..bytes.len()));
         }
         (bytes.into(), true)
     }

@@ -1,5 +1,8 @@
-//! The network under a node. A node knows nothing of sockets: it binds an [`Endpoint`] of a [`Network`] and sends and receives
-//! through that. [`SystemNetwork`] is UDP and TCP; with the `testing` feature there is one in memory.
+//! The network abstraction that a node runs on.
+//!
+//! A node does not use sockets directly. It binds an [`Endpoint`] on a [`Network`], and sends and receives
+//! through that endpoint. [`SystemNetwork`] uses UDP and TCP. The `testing` feature adds an in-memory
+//! network.
 
 use std::future::Future;
 use std::io;
@@ -27,45 +30,52 @@ mod system;
 
 pub use system::SystemNetwork;
 
-/// A stream of bytes in both directions, as TCP gives.
+/// A bidirectional byte stream, such as a TCP connection.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Connection for T {}
 
-/// A dial in progress.
+/// The future returned by [`Endpoint::dial`].
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn Connection>>> + Send>>;
 
-/// A bind in progress.
+/// The future returned by [`Network::bind`].
 pub type Binding = Pin<Box<dyn Future<Output = io::Result<Arc<dyn Endpoint>>> + Send>>;
 
-/// A source of endpoints.
+/// A network on which a node can bind an [`Endpoint`].
 pub trait Network: Send + Sync + 'static {
-    /// Takes `addr` for datagrams and streams alike. Port 0 means one port that is free for both.
+    /// Binds `addr` for both datagrams and streams. Port 0 selects a port that is free for both.
     ///
     /// # Errors
-    /// The system's error: the address is in use, is not this host's, or may not be taken.
+    /// Fails if the address is in use, does not belong to this host, or may not be bound.
     fn bind(&self, addr: SocketAddr) -> Binding;
 
-    /// The host's addresses, for a node that is bound to all of them and has no setting for the one
-    /// to advertise. None by default. It may not block for long.
+    /// Returns the host's addresses. A node uses them to choose its advertised address if it is bound to a
+    /// wildcard address and none is configured.
+    ///
+    /// Implementations must not block for long. The default returns no addresses.
     fn host(&self) -> Host {
         Host::default()
     }
 
-    /// The node's wall clock. It dates the node's start and its writes to shared maps, and reveals that its host was
-    /// suspended. A network in virtual time has its own clock.
+    /// Returns the wall-clock time. The node uses it to timestamp its start and its writes to shared maps,
+    /// and to detect that its host was suspended. A network in virtual time overrides this method with its
+    /// own clock.
+    #[doc(alias = "wall_clock")]
     fn time_of_day(&self) -> SystemTime {
         SystemTime::now()
     }
 
-    /// Notes that a node starts with this [`rng_seed`](crate::ClusterBuilder::rng_seed). Returns how often one of the same name
-    /// has started with it before, since each start is an instance of its own. A network that is the world of a test counts,
-    /// and one around another passes the call on. By default each start is the first.
+    /// Records that a node is starting with this [`rng_seed`](crate::ClusterBuilder::rng_seed). Returns the
+    /// number of earlier starts with the same name and seed.
+    ///
+    /// The count makes each start a distinct instance. A simulated network should count starts, and a wrapper
+    /// should forward the call to the inner network. The default always returns 0.
     fn note_start(&self, _name: &str, _rng_seed: u64) -> u64 {
         0
     }
 
-    /// The handle on its faults, if it is a [`Faulty`](faulty::Faulty) one. A node on such a network adds no faults of its own.
+    /// Returns the fault handle if this is a [`Faulty`](faulty::Faulty) network. A node then uses that handle
+    /// instead of wrapping the network again.
     #[cfg(feature = "testing")]
     fn faults(&self) -> Option<faulty::Faults> {
         None
@@ -98,25 +108,26 @@ impl<N: Network + ?Sized> Network for Arc<N> {
 /// The addresses of a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Host {
-    /// The source addresses of packets by the default routes, one of each family at most. A temporary one is replaced by the
-    /// lasting one of the same network.
+    /// The source addresses of the default routes, at most one per address family. A temporary IPv6 address
+    /// is replaced by a permanent address in the same network.
     pub routed: Vec<IpAddr>,
-    /// The addresses of each interface, in the system's order, temporary ones last.
+    /// The addresses of all interfaces, in the operating system's order, except that temporary addresses come
+    /// last.
     pub interfaces: Vec<Interface>,
 }
 
-/// One address of one interface.
+/// An address of a network interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
     /// The interface's name.
     pub name: String,
     /// The address.
     pub ip: IpAddr,
-    /// Whether the interface works and the address may be used, as far as the system says.
+    /// True if the operating system reports that the interface is up and the address is usable.
     pub up: bool,
 }
 
-/// Copies as much of a datagram as `buf` has room for. Returns how many bytes that are.
+/// Copies as much of a datagram as fits into `buf`. Returns the number of bytes copied.
 #[cfg(any(target_os = "linux", feature = "testing"))]
 pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
     let len = datagram.len().min(buf.len());
@@ -124,12 +135,13 @@ pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
     len
 }
 
-/// Whether an error of a socket that serves all peers is about one of them alone. Examples are a
-/// host that refuses an earlier datagram because nothing listens there any more (Windows), and a
-/// stream that has ended before it was accepted. The next call may well succeed.
+/// Returns true if an error on a shared socket concerns only one peer, so that the next call may succeed.
+///
+/// Examples are a host that refused an earlier datagram because nothing listens on the port (Windows), and a
+/// stream that was closed before it was accepted.
 pub(crate) fn is_of_one_peer(error: &io::Error) -> bool {
-    /// WSAENETRESET: the time to live of a datagram has expired. It has no kind.
-    const TOO_FAR: i32 = 10052;
+    /// `WSAENETRESET`: a datagram's TTL expired. This error has no `ErrorKind`.
+    const WSAENETRESET: i32 = 10052;
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionReset
@@ -137,11 +149,11 @@ pub(crate) fn is_of_one_peer(error: &io::Error) -> bool {
             | io::ErrorKind::ConnectionAborted
             | io::ErrorKind::HostUnreachable
             | io::ErrorKind::NetworkUnreachable
-    ) || (cfg!(windows) && error.raw_os_error() == Some(TOO_FAR))
+    ) || (cfg!(windows) && error.raw_os_error() == Some(WSAENETRESET))
 }
 
-/// Sends datagrams that stand one after the other in a buffer, up to the first that cannot be sent.
-/// Returns their number.
+/// Sends the consecutive datagrams in a buffer individually, stopping at the first failure. Returns the
+/// number sent.
 fn one_by_one(
     datagrams: &[u8],
     len: usize,
@@ -158,53 +170,64 @@ fn one_by_one(
     Ok(sent)
 }
 
-/// One bound address: datagrams and streams, in and out. It closes when the last reference is dropped.
+/// A bound address that sends and receives datagrams, and dials and accepts streams.
 ///
-/// The node calls it from one thread at a time. A call never blocks.
+/// The endpoint closes when the last reference is dropped. The node calls it from one thread at a time. Its
+/// methods must not block.
 pub trait Endpoint: Send + Sync + 'static {
-    /// The address taken, with its real port.
+    /// Returns the bound address, with the actual port.
     fn local_addr(&self) -> SocketAddr;
 
-    /// Ready when a datagram may be waiting. If not, the waker is called once one is.
+    /// Polls for incoming datagrams. Returns `Ready` if a datagram may be available. Otherwise the task is
+    /// woken when a datagram arrives.
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
 
-    /// Takes one waiting datagram: its length and where it came from. What does not fit into `buf` is cut off.
+    /// Receives one datagram, and returns its length and source address. A datagram that does not fit into
+    /// `buf` is truncated.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] when none is waiting.
+    /// Returns [`io::ErrorKind::WouldBlock`] if no datagram is available.
     fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)>;
 
-    /// Hands one datagram to the network.
+    /// Sends one datagram.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] when the network takes no more just now; else the reason why it cannot be sent.
+    /// Returns [`io::ErrorKind::WouldBlock`] if the send buffer is full, or another error if the datagram
+    /// cannot be sent.
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()>;
 
-    /// Hands several datagrams to the network that stand one after the other in a buffer, each
-    /// `len` bytes long but for the last, which may be shorter. Returns how many of them it took,
-    /// at least one. By default each goes by [`Endpoint::try_send`].
+    /// Sends several datagrams that are stored consecutively in one buffer. Returns the number sent, which is
+    /// at least one.
+    ///
+    /// Each datagram is `len` bytes long, except that the last may be shorter. The default implementation
+    /// calls [`Endpoint::try_send`] for each datagram.
     ///
     /// # Errors
-    /// That of the first one.
+    /// Fails only if the first datagram cannot be sent.
     fn try_send_many(&self, datagrams: &[u8], len: usize, to: SocketAddr) -> io::Result<usize> {
         one_by_one(datagrams, len, |datagram| self.try_send(datagram, to))
     }
 
-    /// Ready when the network may take a datagram. If not, the waker is called once it may. The node calls it after
-    /// [`Endpoint::try_send`] has returned [`io::ErrorKind::WouldBlock`]. Always ready by default.
+    /// Polls for send capacity. Returns `Ready` if a datagram can probably be sent. Otherwise the task is
+    /// woken when capacity is available.
+    ///
+    /// The node calls this method after [`Endpoint::try_send`] has returned [`io::ErrorKind::WouldBlock`].
+    /// The default is always ready.
     fn poll_writable(&self, _: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
 
-    /// The next stream that was dialled to this endpoint, and the address that it comes from.
+    /// Polls for the next incoming stream, and returns it with its source address.
     fn poll_accept(&self, cx: &mut Context<'_>) -> Poll<io::Result<(Box<dyn Connection>, SocketAddr)>>;
 
-    /// Opens a stream. The caller sets the time limit.
+    /// Opens a stream to `to`. The caller applies the timeout.
     fn dial(&self, to: SocketAddr) -> Dialing;
 
-    /// Opens a stream, and calls `connected` as soon as the other host has taken the connection. By default that is
-    /// when the stream is open; a network on which more follows, such as a TLS handshake, says so earlier. The node
-    /// tells by it a process that stands still from a host that is gone.
+    /// Opens a stream, and calls `connected` as soon as the remote host has accepted the connection.
+    ///
+    /// The node uses the callback to distinguish a stalled process from an unreachable host. By default,
+    /// `connected` is called when the stream is open. A network with further setup, such as a TLS handshake,
+    /// should call it before that setup.
     fn dial_and_report(&self, to: SocketAddr, connected: Box<dyn FnOnce() + Send>) -> Dialing {
         let dialing = self.dial(to);
         Box::pin(async move {

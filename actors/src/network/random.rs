@@ -1,4 +1,4 @@
-//! Chance for the networks of tests: all of it comes from a seed.
+//! Seeded randomness for simulated networks.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -6,11 +6,11 @@ use std::time::Duration;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-pub(super) struct Chance {
+pub(super) struct SeededRng {
     pub(super) rng: Xoshiro256PlusPlus,
 }
 
-impl Chance {
+impl SeededRng {
     pub(super) fn new(seed: u64) -> Self {
         Self { rng: Xoshiro256PlusPlus::seed_from_u64(seed) }
     }
@@ -19,13 +19,13 @@ impl Chance {
         probability > 0.0 && self.rng.random::<f64>() < probability
     }
 
-    /// A time in the range; its start, if the end is not above that.
+    /// Returns a random duration in `range`, or its start if the range is empty.
     pub(super) fn between(&mut self, range: Range<Duration>) -> Duration {
         if range.is_empty() { range.start } else { self.rng.random_range(range) }
     }
 }
 
-impl Default for Chance {
+impl Default for SeededRng {
     fn default() -> Self {
         Self::new(0)
     }

@@ -1,10 +1,10 @@
-//! TLS between a node and its network, for all streams, dialled or accepted. Datagrams do not use it.
+//! A network wrapper that runs all dialled and accepted streams over TLS. Datagrams do not use TLS.
 //!
 //! ```text
-//!   accepted:  Shaking ──► Open          the first read or write does the handshake, within its own time limit
-//!               ▲  └─────► Failed        incoming bytes are thrown away, nothing is written
-//!             First ─────► Plain         only where plain streams are accepted as well: the first byte decides
-//!   dialled:   Open                      the handshake is a part of the dial
+//!   accepted:  Handshaking ──► Open      the first read or write runs the handshake, under the caller's timeout
+//!               ▲  └─────────► Failed    incoming bytes are discarded, and writes fail
+//!             Detecting ─────► Plain     only if plaintext is also accepted; the first byte decides
+//!   dialled:   Open                      the handshake is part of the dial
 //! ```
 
 use std::io;
@@ -98,37 +98,37 @@ impl Endpoint for SecuredEndpoint {
         let raw = raw(stream);
         let (acceptor, how) = self.tls.server();
         let stage = match how {
-            TlsUse::Required => Stage::Shaking(Box::new(acceptor.accept(raw).into_fallible())),
-            TlsUse::Heard | TlsUse::Spoken => Stage::First(Some((raw, acceptor))),
+            TlsUse::Required => Stage::Handshaking(Box::new(acceptor.accept(raw).into_fallible())),
+            TlsUse::Heard | TlsUse::Spoken => Stage::Detecting(Some((raw, acceptor))),
         };
         Poll::Ready(Ok((Box::new(TlsConnection { stage, with: canonical(from) }), from)))
     }
 
     fn dial(&self, to: SocketAddr) -> Dialing {
-        self.shake_hands(self.inner.dial(to), to)
+        self.handshake(self.inner.dial(to), to)
     }
 
     fn dial_and_report(&self, to: SocketAddr, connected: Box<dyn FnOnce() + Send>) -> Dialing {
-        self.shake_hands(self.inner.dial_and_report(to, connected), to)
+        self.handshake(self.inner.dial_and_report(to, connected), to)
     }
 }
 
 impl SecuredEndpoint {
-    fn shake_hands(&self, dialing: Dialing, to: SocketAddr) -> Dialing {
+    fn handshake(&self, dialing: Dialing, to: SocketAddr) -> Dialing {
         let tls = self.tls.clone();
         Box::pin(async move {
             let stream = dialing.await?;
             let Some((config, name)) = tls.client(to) else { return Ok(stream) };
             let stream = TlsConnector::from(config).connect(name, raw(stream)).await;
-            let stream = stream.map_err(|error| tell(error, to, true))?;
+            let stream = stream.map_err(|error| to_tls_fault(error, to, true))?;
             let stage = Stage::Open(Box::new(TlsStream::Client(stream)));
             Ok(Box::new(TlsConnection { stage, with: to }) as Box<dyn Connection>)
         })
     }
 }
 
-/// A stream of the network below. Its buffer has room for the first byte, which tells TLS from
-/// plain bytes.
+/// A stream of the inner network. The one-byte buffer is used to peek at the first byte, which distinguishes
+/// TLS from plaintext.
 type Raw = BufReader<Box<dyn Connection>>;
 
 fn raw(stream: Box<dyn Connection>) -> Raw {
@@ -136,10 +136,10 @@ fn raw(stream: Box<dyn Connection>) -> Raw {
 }
 
 enum Stage {
-    /// None only while the stage changes to the next one.
-    First(Option<(Raw, TlsAcceptor)>),
+    /// Waiting for the first byte. `None` only during the transition to the next stage.
+    Detecting(Option<(Raw, TlsAcceptor)>),
     Plain(Raw),
-    Shaking(Box<FallibleAccept<Raw>>),
+    Handshaking(Box<FallibleAccept<Raw>>),
     Open(Box<TlsStream<Raw>>),
     Failed(Raw),
 }
@@ -152,29 +152,29 @@ struct TlsConnection {
 impl TlsConnection {
     /// Completes the handshake.
     fn poll_open(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if let Stage::First(first) = &mut self.stage {
+        if let Stage::Detecting(first) = &mut self.stage {
             let Some((raw, _)) = first else { return Poll::Ready(Err(io::ErrorKind::NotConnected.into())) };
             let is_tls = ready!(Pin::new(raw).poll_fill_buf(cx))?.first() == Some(&HANDSHAKE);
             let Some((raw, acceptor)) = first.take() else { return Poll::Pending };
             self.stage = if is_tls {
-                Stage::Shaking(Box::new(acceptor.accept(raw).into_fallible()))
+                Stage::Handshaking(Box::new(acceptor.accept(raw).into_fallible()))
             } else {
                 Stage::Plain(raw)
             };
         }
-        if let Stage::Shaking(accept) = &mut self.stage {
+        if let Stage::Handshaking(accept) = &mut self.stage {
             match ready!(Pin::new(accept).poll(cx)) {
                 Ok(stream) => self.stage = Stage::Open(Box::new(TlsStream::Server(stream))),
                 Err((error, raw)) => {
                     self.stage = Stage::Failed(raw);
-                    return Poll::Ready(Err(tell(error, self.with, true)));
+                    return Poll::Ready(Err(to_tls_fault(error, self.with, true)));
                 }
             }
         }
         Poll::Ready(Ok(()))
     }
 
-    /// The stream, whose handshake is done.
+    /// Returns the stream. Fails unless the handshake is complete or the stream is plaintext.
     fn open(&mut self) -> io::Result<Pin<&mut dyn Connection>> {
         match &mut self.stage {
             Stage::Open(stream) => Ok(Pin::new(&mut **stream)),
@@ -191,7 +191,7 @@ impl AsyncRead for TlsConnection {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if let Stage::Failed(raw) = &mut self.stage {
-            // The caller learns that bytes arrive, but reads them as zeros.
+            // The caller can drain the stream, but the unauthenticated bytes are zeroed.
             let before = buf.filled().len();
             let read = ready!(Pin::new(raw).poll_read(cx, buf));
             buf.filled_mut()[before..].fill(0);
@@ -199,7 +199,7 @@ impl AsyncRead for TlsConnection {
         }
         ready!(self.poll_open(cx))?;
         let with = self.with;
-        self.open()?.poll_read(cx, buf).map_err(|error| tell(error, with, false))
+        self.open()?.poll_read(cx, buf).map_err(|error| to_tls_fault(error, with, false))
     }
 }
 
@@ -239,8 +239,8 @@ impl AsyncWrite for TlsConnection {
     }
 }
 
-/// A dropped stream sends TLS's closing alert, if the network takes it at once, so that the peer
-/// knows that nothing is missing.
+/// Sends `close_notify` if that is possible without waiting, so that the peer knows that the stream was not
+/// truncated.
 impl Drop for TlsConnection {
     fn drop(&mut self) {
         if let Stage::Open(stream) = &mut self.stage {
@@ -250,8 +250,8 @@ impl Drop for TlsConnection {
     }
 }
 
-/// The error of a stream under TLS as the node sees it. Errors of the network below stay as they are.
-fn tell(error: io::Error, with: SocketAddr, handshake: bool) -> io::Error {
+/// Converts a TLS error into a [`TlsFault`]. Errors of the inner network are returned unchanged.
+fn to_tls_fault(error: io::Error, with: SocketAddr, handshake: bool) -> io::Error {
     let kind = match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(Error::InvalidMessage(InvalidMessage::InvalidContentType)) if handshake => TlsFaultKind::NoTls,
         Some(why @ (Error::InvalidCertificate(_) | Error::NoCertificatesPresented)) => {
@@ -263,7 +263,7 @@ fn tell(error: io::Error, with: SocketAddr, handshake: bool) -> io::Error {
         None => return error,
     };
     let linger = handshake && !matches!(kind, TlsFaultKind::Alert(_) | TlsFaultKind::Cut);
-    // Not `UnexpectedEof`, which means that the peer has closed the stream too early.
+    // Avoid `UnexpectedEof`, which callers treat as an ordinary early close by the peer.
     io::Error::new(io::ErrorKind::InvalidData, TlsFault { with, kind, linger })
 }
 
@@ -275,13 +275,13 @@ mod tests {
 
     #[tokio::test]
     async fn tls_stream_reads_zeros_and_writes_nothing_after_a_failed_handshake() {
-        let (stream, mut stranger) = duplex(1000);
+        let (stream, mut peer) = duplex(1000);
         let with = ([10, 0, 0, 1], 1).into();
         let mut stream = TlsConnection { stage: Stage::Failed(raw(Box::new(stream))), with };
-        stranger.write_all(b"secret").await.unwrap();
-        let mut heard = [1; 6];
-        assert_eq!(stream.read_exact(&mut heard).await.unwrap(), 6);
-        assert_eq!(heard, [0; 6]);
+        peer.write_all(b"secret").await.unwrap();
+        let mut received = [1; 6];
+        assert_eq!(stream.read_exact(&mut received).await.unwrap(), 6);
+        assert_eq!(received, [0; 6]);
         assert_eq!(stream.write(b"answer").await.unwrap_err().kind(), io::ErrorKind::NotConnected);
         assert_eq!(
             stream.write_vectored(&[io::IoSlice::new(b"answer")]).await.unwrap_err().kind(),
@@ -289,8 +289,8 @@ mod tests {
         );
         stream.flush().await.unwrap();
         stream.shutdown().await.unwrap();
-        let mut said = Vec::new();
-        stranger.read_to_end(&mut said).await.unwrap();
-        assert_eq!(said, b"");
+        let mut written = Vec::new();
+        peer.read_to_end(&mut written).await.unwrap();
+        assert_eq!(written, b"");
     }
 }

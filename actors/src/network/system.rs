@@ -1,4 +1,4 @@
-//! The system's network: UDP and TCP on one port.
+//! The operating system's network: UDP and TCP on one port.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -18,26 +18,25 @@ mod datagrams;
 #[cfg(target_os = "linux")]
 mod offload;
 
-/// Connections that wait to be accepted. tokio's own 128 overflows when some hundred nodes join one seed
-/// at once, and the kernel retries what it dropped only after a second.
+/// The listen backlog. Tokio's default of 128 overflows when a few hundred nodes join one seed concurrently,
+/// and a dropped connection attempt is retried only after a second.
 const BACKLOG: i32 = 4096;
 
-/// The receive buffer for datagrams that is asked of the kernel, which may give less. Linux doubles the number for its own
-/// overhead: 64 MiB in all, which only a flood fills.
+/// The requested size of the UDP receive buffer, in bytes. The kernel may grant less. Linux doubles the value
+/// for its own overhead, to 64 MiB, which only a flood can fill.
 const RECEIVE_BUFFER: usize = 32 << 20;
 
-/// Attempts to find one port that is free for UDP and TCP alike.
+/// The number of attempts to find a port that is free for both UDP and TCP.
 const PORT_ATTEMPTS: usize = 10;
 
-/// The system's sockets: UDP and TCP on one port, over IPv4 or IPv6.
+/// The default network, which uses UDP and TCP sockets on the same port, over IPv4 or IPv6.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemNetwork;
 
 impl Network for SystemNetwork {
     fn bind(&self, mut addr: SocketAddr) -> Binding {
         Box::pin(async move {
-            // "::" means all addresses of the host. If the kernel has no IPv6, these are IPv4
-            // addresses only.
+            // "::" means all addresses of the host, so fall back to IPv4 if the kernel lacks IPv6.
             if addr.ip() == Ipv6Addr::UNSPECIFIED && Socket::new(Domain::IPV6, Type::DGRAM, None).is_err() {
                 addr.set_ip(Ipv4Addr::UNSPECIFIED.into());
             }
@@ -46,8 +45,8 @@ impl Network for SystemNetwork {
             for _ in 0..attempts {
                 match Sockets::bind(addr) {
                     Ok(sockets) => {
-                        // Until the reactor has seen the socket once, tokio's `try_send_to` fails
-                        // as if there were no room.
+                        // Tokio's `try_send_to` returns `WouldBlock` until the reactor has polled the socket
+                        // once.
                         #[cfg(not(unix))]
                         std::future::poll_fn(|cx| sockets.udp.poll_writable(cx)).await;
                         return Ok(Arc::new(sockets) as Arc<dyn Endpoint>);
@@ -74,7 +73,7 @@ struct Sockets {
 impl Sockets {
     fn bind(addr: SocketAddr) -> io::Result<Self> {
         let tcp = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
-        // A restarted node takes its port again while connections of its last instance still linger.
+        // Lets a restarted node bind its port while connections of the previous instance still linger.
         #[cfg(unix)]
         tcp.set_reuse_address(true)?;
         bind(&tcp, addr)?;
@@ -83,26 +82,26 @@ impl Sockets {
 
         let udp = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
         bind(&udp, local)?;
-        enlarge(&udp);
+        enlarge_receive_buffer(&udp);
 
         Ok(Self { udp: Datagrams::new(udp.into())?, tcp: TcpListener::from_std(tcp.into())?, local })
     }
 }
 
-/// Enlarges the receive buffer, beyond the system's limit if the process may administer the
-/// network. It is no error if the system gives less: packets of a flood are dropped earlier then.
-fn enlarge(udp: &Socket) {
+/// Enlarges the receive buffer, beyond the system limit if the process has `CAP_NET_ADMIN`. A smaller buffer
+/// is not an error, but drops packets earlier during a flood.
+fn enlarge_receive_buffer(udp: &Socket) {
     #[cfg(target_os = "linux")]
     if nix::sys::socket::setsockopt(udp, nix::sys::socket::sockopt::RcvBufForce, &RECEIVE_BUFFER).is_ok() {
         return;
     }
     let least = udp.recv_buffer_size().unwrap_or(0);
-    largest(RECEIVE_BUFFER, least, |size| udp.set_recv_buffer_size(size));
+    set_largest_accepted(RECEIVE_BUFFER, least, |size| udp.set_recv_buffer_size(size));
 }
 
-/// Sets the largest size that the system accepts. Linux and Windows reduce a larger one to their
-/// limit; macOS and BSD refuse it.
-fn largest(mut size: usize, least: usize, set: impl Fn(usize) -> io::Result<()>) {
+/// Halves `size` until the system accepts it. Linux and Windows clamp an oversized value, but macOS and the
+/// BSDs reject it.
+fn set_largest_accepted(mut size: usize, least: usize, set: impl Fn(usize) -> io::Result<()>) {
     while size > least && set(size).is_err() {
         size /= 2;
     }
@@ -110,7 +109,7 @@ fn largest(mut size: usize, least: usize, set: impl Fn(usize) -> io::Result<()>)
 
 fn bind(socket: &Socket, addr: SocketAddr) -> io::Result<()> {
     if addr.is_ipv6() {
-        // "::" takes IPv4 as well, so that one node serves both families of a dual-stack host.
+        // "::" also accepts IPv4, so that one node serves both families of a dual-stack host.
         socket.set_only_v6(addr.ip() != IpAddr::V6(Ipv6Addr::UNSPECIFIED))?;
     }
     socket.set_nonblocking(true)?;
@@ -159,7 +158,8 @@ impl Endpoint for Sockets {
     }
 }
 
-/// The destination as the socket wants it: an IPv6 socket reaches IPv4 addresses in their mapped form only.
+/// Adapts a destination to the socket's family. An IPv6 socket can reach IPv4 addresses only in their mapped
+/// form.
 fn for_socket(local: SocketAddr, to: SocketAddr) -> SocketAddr {
     match (local, to.ip()) {
         (SocketAddr::V6(_), IpAddr::V4(ip)) => SocketAddr::new(ip.to_ipv6_mapped().into(), to.port()),
@@ -174,10 +174,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_receive_buffer_above_the_systems_limit_is_halved_until_it_is_taken() {
+    fn receive_buffer_is_halved_until_the_system_accepts_it() {
         let asked_for = |limit: usize, least: usize| {
             let asked = RefCell::new(Vec::new());
-            largest(32 << 20, least, |size| {
+            set_largest_accepted(32 << 20, least, |size| {
                 asked.borrow_mut().push(size >> 20);
                 if size > limit { Err(io::Error::other("no buffer space available")) } else { Ok(()) }
             });
@@ -185,6 +185,6 @@ mod tests {
         };
         assert_eq!(asked_for(usize::MAX, 1 << 20), [32]);
         assert_eq!(asked_for(6 << 20, 1 << 20), [32, 16, 8, 4]);
-        assert_eq!(asked_for(0, 4 << 20), [32, 16, 8], "never less than it has");
+        assert_eq!(asked_for(0, 4 << 20), [32, 16, 8], "the buffer must not shrink");
     }
 }

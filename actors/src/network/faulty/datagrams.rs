@@ -1,4 +1,4 @@
-//! The faults of datagrams: which are dropped, which come twice, and which are held up until their time.
+//! Drops, duplicates and delays datagrams.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -9,16 +9,16 @@ use memberlist_protocol::membership::canonical;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
-use super::state::{Direction, FaultState, Slot};
+use super::state::{Direction, FaultState, Wakers};
 use crate::network::link::{Fate, LinkHistory};
 
-/// The most datagrams that are held up at one endpoint, both ways together.
-const MAX_LATE: usize = 4096;
+/// Maximum number of delayed datagrams per endpoint, in both directions combined.
+const MAX_DELAYED: usize = 4096;
 
-/// The datagrams of one endpoint that are held up, and those that have arrived since.
+/// The delayed datagrams of one endpoint, and the datagrams that are ready to be read.
 pub(super) struct EndpointQueue {
-    pub(super) slot: Arc<Slot>,
-    /// Those that are held up, by the time at which they are due, with the address of the peer.
+    pub(super) slot: Arc<Wakers>,
+    /// Delayed datagrams with the peer's address, ordered by due time.
     late: BTreeMap<(Instant, u64), (Direction, Bytes, SocketAddr)>,
     ready: VecDeque<(Bytes, SocketAddr)>,
 }
@@ -30,13 +30,14 @@ impl EndpointQueue {
 }
 
 impl FaultState {
-    pub(super) fn bind(&mut self, slot: Arc<Slot>) -> u64 {
+    pub(super) fn bind(&mut self, slot: Arc<Wakers>) -> u64 {
         let id = self.number();
         self.endpoints.insert(id, EndpointQueue { slot, late: BTreeMap::new(), ready: VecDeque::new() });
         id
     }
 
-    /// Applies the faults to a datagram. Returns what goes on at once, and holds back what is delayed.
+    /// Applies the faults to a datagram. Returns the copies that pass immediately, and queues the delayed
+    /// copies.
     pub(super) fn pass(
         &mut self,
         id: u64,
@@ -56,7 +57,7 @@ impl FaultState {
         } else {
             &mut none
         };
-        let Fate::Arrives(arrivals) = link.carry(datagram, history, &mut self.chance) else {
+        let Fate::Arrives(arrivals) = link.carry(datagram, history, &mut self.random) else {
             self.stats.lost += 1;
             return now;
         };
@@ -68,7 +69,7 @@ impl FaultState {
             }
             let number = self.number();
             let Some(bound) = self.endpoints.get_mut(&id) else { return now };
-            if bound.late.len() + bound.ready.len() >= MAX_LATE {
+            if bound.late.len() + bound.ready.len() >= MAX_DELAYED {
                 self.stats.overflowed += 1;
                 continue;
             }
@@ -78,18 +79,18 @@ impl FaultState {
         now
     }
 
-    /// Applies the faults to a datagram that has arrived. Returns the one to be read now.
+    /// Applies the faults to an incoming datagram. Returns a datagram if one can be read immediately.
     pub(super) fn receive(&mut self, id: u64, datagram: &[u8], from: SocketAddr) -> Option<Bytes> {
         let mut now = self.pass(id, Direction::From, datagram, from).into_iter();
         let first = now.next();
         if let Some(bound) = self.endpoints.get_mut(&id) {
-            let room = MAX_LATE.saturating_sub(bound.ready.len());
+            let room = MAX_DELAYED.saturating_sub(bound.ready.len());
             bound.ready.extend(now.take(room).map(|datagram| (datagram, from)));
         }
         first
     }
 
-    /// The delayed datagrams that an endpoint has to send now, and the time at which the next one is due.
+    /// Returns the delayed datagrams that the endpoint must send now, and the next due time.
     pub(super) fn late(&mut self, id: u64, now: Instant) -> (Vec<(Bytes, SocketAddr)>, Option<Instant>) {
         let mut out = Vec::new();
         let Some(bound) = self.endpoints.get_mut(&id) else { return (out, None) };
@@ -104,7 +105,7 @@ impl FaultState {
         (out, bound.late.first_key_value().map(|((due, _), _)| *due))
     }
 
-    /// Whether a delayed datagram has arrived by now.
+    /// Returns true if a delayed datagram is ready to be read.
     pub(super) fn has_ready(&self, id: u64) -> bool {
         self.endpoints.get(&id).is_some_and(|bound| !bound.ready.is_empty())
     }

@@ -1,4 +1,4 @@
-//! The handle with which a test sets the faults of a network, by peer and direction.
+//! The handle through which tests inject network faults, per peer and direction.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
@@ -9,32 +9,35 @@ use std::time::Duration;
 
 use memberlist_protocol::membership::{Member, NodeId, canonical};
 
-use super::state::{Budget, Direction, Ends, FaultTable, Rules};
+use super::state::{Budget, CloseScope, Direction, FaultTable, Rules};
 use crate::network::link::Link;
 
-/// Handles stay usable after a panic that is caught, as they are released.
+/// Looks up a member by name. The bounds keep [`Faults`] unwind-safe, which is part of its public API.
 pub(crate) type Find = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + UnwindSafe + RefUnwindSafe;
 
-/// The faults between a node and its peers. Clones are the same faults. See [`faulty`](super) for how it works.
+/// A handle for injecting faults between a node and its peers. Clones share the same faults. See the
+/// [`faulty`](super) module for an overview.
 ///
-/// A peer is named by its [`NodeId`], its name, its [`Peer`](crate::Peer) or [`Member`], its own
-/// [`Cluster`](crate::Cluster) if that runs in the same program, or its address; [`Everyone`] are all that have no faults of
-/// their own. Names are looked up in the node's view when a fault is set: the fault belongs to the address from then on, even
-/// if another peer has that later.
+/// Identify a peer by its [`NodeId`], name, [`Peer`](crate::Peer), [`Member`] or address. If the peer runs in
+/// the same process, you can also pass its [`Cluster`](crate::Cluster). [`Everyone`] selects all peers that
+/// have no specific faults.
 ///
-/// | | datagrams | streams that are open | dials |
+/// Names are resolved in the node's view when a fault is set. The fault then applies to that address, even if
+/// another peer later takes the address over.
+///
+/// | fault | datagrams | open streams | dials |
 /// |---|---|---|---|
-/// | [`cut`](Self::cut) | vanish | carry nothing, without an error: half-open | wait |
-/// | [`pause`](Self::pause) | pass | the same | wait |
-/// | [`stall`](Way::stall) | pass | carry nothing in that direction | pass |
-/// | [`delay`](Way::delay) | late, and overtake each other | late, in order | late |
-/// | [`loss`](Way::loss), [`duplicate`](Way::duplicate) | are lost or arrive twice, with a probability | as without it: TCP hides it | |
-/// | [`throttle`](Way::throttle) | pass | carry so many bytes a second each | |
-/// | [`reset`](Way::reset), [`truncate`](Way::truncate), [`half_close`](Way::half_close) | | end, at once or after so many bytes | |
+/// | [`cut`](Self::cut) | dropped | stall without an error (half-open) | wait |
+/// | [`pause`](Self::pause) | pass | stall without an error | wait |
+/// | [`stall`](Way::stall) | pass | stall in one direction | pass |
+/// | [`delay`](Way::delay) | delayed, possibly reordered | delayed, in order | delayed |
+/// | [`loss`](Way::loss), [`duplicate`](Way::duplicate) | randomly dropped or duplicated | unaffected, as with TCP | |
+/// | [`throttle`](Way::throttle) | pass | rate-limited per stream | |
+/// | [`reset`](Way::reset), [`truncate`](Way::truncate), [`half_close`](Way::half_close) | | closed immediately, or after a number of bytes | |
 ///
-/// A paused peer stays a member, since pings are datagrams. Messages to it wait in the bounded
-/// queue of its link, and are sent when it is [resumed](Self::resume). Those that have waited for
-/// longer than [`Config::link_window`](crate::Config::link_window) end as in any outage, with
+/// A paused peer remains a member, because pings are datagrams. Messages to the peer wait in the link's
+/// bounded queue, and are sent when the peer is [resumed](Self::resume). As in any outage, messages that wait
+/// longer than [`Config::link_window`](crate::Config::link_window) fail with
 /// [`Cause::LinkLost`](crate::Cause::LinkLost).
 ///
 /// ```
@@ -43,19 +46,19 @@ pub(crate) type Find = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + Unwin
 /// use std::time::Duration;
 ///
 /// let config = || Config { suspicion_mult: 1, suspicion_max_timeout_mult: 1, ..Config::local() };
-/// let start = |name: &str| Cluster::builder(name).config(config()).bind("127.0.0.1:0".parse().unwrap()).start();
+/// let start = |name: &str| Cluster::builder(name).config(config()).bind_addr("127.0.0.1:0").start();
 /// let (a, b) = (start("a").await?, start("b").await?);
 /// b.join(&[&a.view().local().addr.to_string()]).await?;
 /// a.ready(Until::Members(2), Duration::from_secs(5)).await?;
 ///
-/// a.faults().cut("b")?; // or `&b`, its id, its address
+/// a.faults().cut("b")?; // `&b`, its id or its address would also work
 /// while a.view().get("b").unwrap().state != MemberState::Dead {
 ///     tokio::time::sleep(Duration::from_millis(50)).await;
 /// }
 /// a.faults().mend("b")?;
 /// assert!(a.ready(Until::Members(2), Duration::from_secs(60)).await?);
 ///
-/// // A tenth of the datagrams from b is lost, and the rest is late.
+/// // Drop 10 % of the datagrams from b, and delay the rest.
 /// a.faults().from(&b)?.loss(0.1).delay(Duration::from_millis(20)..Duration::from_millis(50));
 /// # a.shutdown().await;
 /// # b.shutdown().await;
@@ -65,7 +68,7 @@ pub(crate) type Find = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + Unwin
 #[derive(Clone)]
 pub struct Faults {
     pub(super) shared: Arc<FaultTable>,
-    /// Finds a member of the node by its name.
+    /// Looks up a member by name in the node's view.
     find: Option<Arc<Find>>,
 }
 
@@ -81,34 +84,35 @@ impl Default for Faults {
     }
 }
 
-/// The error for a peer that the node's view does not have.
+/// The error returned when a peer is not in the node's view.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this node knows no member {0}; use the member's address instead")]
+#[error("unknown member {0}; use the member's address instead")]
 pub struct NoSuchPeer(pub String);
 
 memberlist_protocol::debug_as_display!(NoSuchPeer);
 
-/// All peers that have no faults of their own, and accepted streams whose peer is not known yet.
+/// Selects all peers that have no specific faults, and accepted streams whose peer is not yet identified.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Everyone;
 
-/// The place of a peer.
+/// The target of a fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Place {
-    /// At an address.
+    /// The peer at this address.
     At(SocketAddr),
     /// The address of this instance in the node's view.
     Of(NodeId),
-    /// The address of the member of this name in the node's view.
+    /// The address of the member with this name in the node's view.
     Named(String),
-    /// Everywhere.
+    /// All peers, as selected by [`Everyone`].
     Anywhere,
 }
 
-/// A way to name the peer of a fault.
+/// A value that identifies the target of a fault.
+#[doc(alias = "target")]
 pub trait Whom {
-    /// The place of the peer.
+    /// Returns the target that this value identifies.
     fn place(&self) -> Place;
 }
 
@@ -153,79 +157,86 @@ impl Faults {
         Self { shared: Arc::new(FaultTable::new(seed)), find: None }
     }
 
-    /// The same faults for peers by name, as a node's view has them.
+    /// Returns a handle to the same faults that resolves peer names with `find`.
     pub(crate) fn of(&self, find: Arc<Find>) -> Self {
         Self { shared: self.shared.clone(), find: Some(find) }
     }
 
-    /// Cuts a peer off, both ways: datagrams vanish, streams stall without an error, dials wait.
+    /// Partitions the node from a peer in both directions. Datagrams are dropped, streams stall without an
+    /// error, and dials wait.
     ///
     /// # Errors
-    /// [`NoSuchPeer`].
+    /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
+    #[doc(alias = "partition")]
     pub fn cut<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
         self.with(who)?.cut();
         Ok(())
     }
 
-    /// Ends all faults with a peer, both ways; with [`Everyone`], all that there are. Traffic that
-    /// was held back is sent on; datagrams that have vanished are lost.
+    /// Heals the connection to a peer by removing its faults in both directions. With [`Everyone`], removes
+    /// all faults.
+    ///
+    /// Traffic that was held back is delivered. Dropped datagrams are not resent.
     ///
     /// # Errors
-    /// [`NoSuchPeer`].
+    /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
+    #[doc(alias = "heal")]
     pub fn mend<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
         self.with(who)?.mend();
         Ok(())
     }
 
-    /// Lets the streams with a peer stand still, both ways, and dials wait. Datagrams go on, so that it stays a member.
+    /// Stalls streams and dials between the node and a peer, in both directions. Datagrams still pass, so the
+    /// peer remains a member.
     ///
     /// # Errors
-    /// [`NoSuchPeer`].
+    /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
     pub fn pause<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
         self.with(who)?.change(|rules| rules.paused = true);
         Ok(())
     }
 
-    /// Ends a pause, and nothing else.
+    /// Undoes [`pause`](Self::pause). Other faults remain in effect.
     ///
     /// # Errors
-    /// [`NoSuchPeer`].
+    /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
     pub fn resume<W: Whom + ?Sized>(&self, who: &W) -> Result<(), NoSuchPeer> {
         self.with(who)?.change(|rules| rules.paused = false);
         Ok(())
     }
 
-    /// Both directions between the node and a peer.
+    /// Selects the traffic between the node and a peer, in both directions.
     ///
     /// # Errors
-    /// [`NoSuchPeer`].
+    /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
     pub fn with<W: Whom + ?Sized>(&self, who: &W) -> Result<Way, NoSuchPeer> {
         self.way(who, &Direction::BOTH)
     }
 
-    /// The direction from the node to a peer.
+    /// Selects the traffic from the node to a peer.
     ///
     /// # Errors
-    /// [`NoSuchPeer`].
+    /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
     pub fn to<W: Whom + ?Sized>(&self, who: &W) -> Result<Way, NoSuchPeer> {
         self.way(who, &[Direction::To])
     }
 
-    /// The direction from a peer to the node.
+    /// Selects the traffic from a peer to the node.
     ///
     /// # Errors
-    /// [`NoSuchPeer`].
+    /// Returns [`NoSuchPeer`] if the peer is not in the node's view.
     pub fn from<W: Whom + ?Sized>(&self, who: &W) -> Result<Way, NoSuchPeer> {
         self.way(who, &[Direction::From])
     }
 
-    /// The counters of the faults so far.
+    /// Returns counters of the faults injected so far.
     #[must_use]
     pub fn stats(&self) -> FaultStats {
         self.shared.with(|state| state.stats)
     }
 
-    /// Notes the peer of a stream that was accepted from there, and waits until its bytes get through.
+    /// Records that the stream accepted from `seen` belongs to `peer`, and waits until the faults let that
+    /// peer's bytes through.
     pub(crate) async fn met(&self, seen: SocketAddr, peer: SocketAddr) {
         self.shared.met(seen, peer).await;
     }
@@ -234,7 +245,7 @@ impl Faults {
         let peer = match who.place() {
             Place::Anywhere => None,
             Place::At(addr) => Some(addr),
-            Place::Of(id) => Some(self.run_of(&id).ok_or_else(|| NoSuchPeer(id.to_string()))?),
+            Place::Of(id) => Some(self.addr_of_instance(&id).ok_or_else(|| NoSuchPeer(id.to_string()))?),
             Place::Named(name) => {
                 Some(self.member(&name).ok_or_else(|| NoSuchPeer(format!("{name:?}")))?.addr)
             }
@@ -246,9 +257,9 @@ impl Faults {
         self.find.as_ref()?(name)
     }
 
-    /// The address of an instance, or the one that it had when a fault was last set for it: the view forgets members that are
-    /// cut off for long.
-    fn run_of(&self, id: &NodeId) -> Option<SocketAddr> {
+    /// Returns the address of an instance. Falls back to the address that the instance had when a fault was
+    /// last set, because the view forgets members after a long partition.
+    fn addr_of_instance(&self, id: &NodeId) -> Option<SocketAddr> {
         let member = self.member(id.name()).filter(|member| member.id == *id);
         self.shared.with(|state| match member {
             Some(member) => {
@@ -260,10 +271,13 @@ impl Faults {
     }
 }
 
-/// One direction between a node and a peer, or both: [`Faults::to`], [`Faults::from`], [`Faults::with`]. Faults last
-/// until they are set anew, or [mended](Self::mend).
+/// One or both directions of the traffic between a node and a peer.
+///
+/// Returned by [`Faults::to`], [`Faults::from`] and [`Faults::with`]. A fault remains in effect until it is
+/// overwritten or removed with [`mend`](Self::mend).
 #[derive(Clone, Debug)]
-#[must_use = "nothing is wrong with it so far"]
+#[must_use = "selecting a direction does not inject a fault"]
+#[doc(alias = "direction")]
 pub struct Way {
     shared: Arc<FaultTable>,
     peer: Option<SocketAddr>,
@@ -276,47 +290,50 @@ impl Way {
         self
     }
 
-    /// Nothing gets through: datagrams vanish, and streams stand still without an error. Dials
-    /// wait, whichever direction it is: they take a request and an answer.
+    /// Blocks all traffic, as in a partition. Datagrams are dropped, and streams stall without an error.
+    /// Dials wait even if only one direction is cut, because a dial needs both a request and a response.
     pub fn cut(&self) -> &Self {
         self.change(|rules| rules.link.cut = true)
     }
 
-    /// Streams stand still, as with a process that hangs: written bytes wait until the buffers
-    /// between the two are full. Datagrams and dials pass.
+    /// Stalls streams, as if the receiving process were hung. Writes succeed until the buffers are full.
+    /// Datagrams and dials still pass.
     pub fn stall(&self) -> &Self {
         self.change(|rules| rules.link.mute = true)
     }
 
-    /// Delays each datagram, and each piece of a stream, by a time in this range, chosen evenly. If
-    /// the end is not above the start, it is always the start. At most 4,096 datagrams are delayed
-    /// at once; others are dropped and counted.
+    /// Delays each datagram and each stream chunk by a duration drawn uniformly from `range`.
+    ///
+    /// If the range is empty, the delay is always `range.start`. At most 4,096 datagrams can be delayed at a
+    /// time. Further datagrams are dropped and counted.
     pub fn delay(&self, range: Range<Duration>) -> &Self {
         self.change(|rules| rules.link.latency = range.clone())
     }
 
-    /// The probability that a datagram is lost, 0 to 1.
+    /// Sets the probability that a datagram is lost, from 0 to 1.
     pub fn loss(&self, probability: f64) -> &Self {
         self.change(|rules| rules.link.loss = probability)
     }
 
-    /// The probability that a datagram comes twice, 0 to 1.
+    /// Sets the probability that a datagram is duplicated, from 0 to 1.
     pub fn duplicate(&self, probability: f64) -> &Self {
         self.change(|rules| rules.link.duplicate = probability)
     }
 
-    /// Sets all faults of a [`Link`] at once, such as bursts of losses, corrupt datagrams and refused dials. Segments of streams
-    /// are not lost here, nor do streams break by chance: [`reset`](Self::reset) breaks them.
+    /// Applies all faults of a [`Link`], such as burst loss, corrupted datagrams and refused dials.
+    ///
+    /// [`Link::segment_loss`] and [`Link::reset`] are ignored. Use [`reset`](Self::reset) to break streams.
     pub fn set_link(&self, link: &Link) -> &Self {
         self.change(|rules| rules.link = link.clone())
     }
 
-    /// Limits each stream to so many bytes a second.
+    /// Limits each stream to `bytes` bytes per second.
     pub fn throttle(&self, bytes: NonZeroU64) -> &Self {
         self.change(|rules| rules.rate = Some(bytes))
     }
 
-    /// Ends all faults of this way; of [`Everyone`] in both directions, all that there are.
+    /// Removes the faults in the selected directions. For [`Everyone`] in both directions, removes all
+    /// faults, including faults of specific peers.
     pub fn mend(&self) -> &Self {
         if self.peer.is_none() && self.ways.len() == 2 {
             self.shared.change(|state| state.clear());
@@ -325,26 +342,27 @@ impl Way {
         self.change(|rules| *rules = Rules::default())
     }
 
-    /// Breaks the streams that are open, whatever the direction: reads and writes here fail with
-    /// [`ConnectionReset`](std::io::ErrorKind::ConnectionReset). The other side sees an end or a
-    /// reset, depending on how the system closes a socket. Returns how many there were.
+    /// Resets the open streams, regardless of the selected direction, and returns their number.
+    ///
+    /// Local reads and writes fail with [`ConnectionReset`](std::io::ErrorKind::ConnectionReset). The peer
+    /// sees either end-of-stream or a reset, depending on how the operating system closes the socket.
     pub fn reset(&self) -> usize {
         self.shared.change(|state| state.streams_with(self.peer).map(|open| open.reset = true).count())
     }
 
-    /// Ends the streams that are open as soon as they have carried so many more bytes in this
-    /// direction: both sides see the end of the stream there. Returns how many there were.
+    /// Closes each open stream after it has carried `bytes` more bytes in the selected direction. Both sides
+    /// then see end-of-stream. Returns the number of affected streams.
     pub fn truncate(&self, bytes: u64) -> usize {
-        self.limit(bytes, Ends::Stream)
+        self.limit(bytes, CloseScope::Stream)
     }
 
-    /// Ends this direction of the streams that are open, and not the other. Returns how many there
-    /// were.
+    /// Closes the selected direction of the open streams, and leaves the opposite direction open. Returns the
+    /// number of affected streams.
     pub fn half_close(&self) -> usize {
-        self.limit(0, Ends::Direction)
+        self.limit(0, CloseScope::Direction)
     }
 
-    fn limit(&self, left: u64, ends: Ends) -> usize {
+    fn limit(&self, left: u64, ends: CloseScope) -> usize {
         self.shared.change(|state| {
             let limited = state.streams_with(self.peer).map(|open| {
                 for way in self.ways {
@@ -356,20 +374,22 @@ impl Way {
     }
 }
 
-/// The counters of faults.
+/// Counters of injected faults.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FaultStats {
-    /// Datagrams that met a cut.
+    /// Datagrams dropped because of a partition.
     pub cut: u64,
-    /// Datagrams that were lost by chance.
+    /// Datagrams dropped by random loss.
     pub lost: u64,
-    /// Datagrams that went, or came, twice.
+    /// Datagrams that were duplicated.
     pub duplicated: u64,
-    /// Datagrams that were held up.
+    /// Datagrams that were delayed.
     pub delayed: u64,
-    /// Datagrams that were dropped since too many were held up, or since the network took none when they were due.
+    /// Delayed datagrams that were dropped, because the delay queue was full or sending failed when they were
+    /// due.
     pub overflowed: u64,
-    /// Streams that were closed in a cut and whose end has reached the peer all the same, because there were more than 256.
+    /// Streams that were closed during a partition, but whose close reached the peer anyway. This happens
+    /// when more than 256 closed streams are held back.
     pub forgotten: u64,
 }

@@ -1,22 +1,24 @@
-//! Faults for tests, on any network: cuts, pauses, delay, loss, broken streams. [`Faulty`] stands between a node and its
-//! network, and [`Faults`] sets the faults of its traffic. With the feature `testing` each node has one:
-//! [`Cluster::faults`](crate::Cluster::faults).
+//! Fault injection for tests on any network: partitions, pauses, delay, loss and broken streams.
+//!
+//! [`Faulty`] wraps a node's network, and a [`Faults`] handle controls the faults. With the feature
+//! `testing`, every node has such a handle: [`Cluster::faults`](crate::Cluster::faults).
 //!
 //! ```text
-//!   node ──► Faulty ──► sockets, memory, or a network of one's own ──► the peer
+//!   node ──► Faulty ──► sockets, memory, or a custom network ──► the peer
 //!              ▲ to: traffic from the node to the peer
 //!              │ from: traffic from the peer to the node
 //!           Faults
 //! ```
 //!
-//! A fault applies to the traffic that this node sends and receives. So one handle cuts two nodes
-//! off from each other, and no other node needs to take part. Peers are identified by the addresses
-//! that they advertise. An accepted stream comes from an ephemeral port: its peer is unknown until
-//! the node has read the peer's name. From then on the faults of that peer apply, and the node
-//! handles nothing that it has read while the direction is cut.
+//! Faults apply to both the outgoing and the incoming traffic of a node, so a single handle can partition two
+//! nodes from each other.
 //!
-//! Chance comes from a seed, and time from tokio's clock, which a test may have paused. As long as there is no fault, a
-//! packet costs one relaxed load of an atomic.
+//! Peers are identified by their advertised addresses. An accepted stream comes from an ephemeral port, so
+//! its peer is unknown until the node has read the peer's name. From then on, the faults of that peer apply.
+//! While the incoming direction is cut, the node does not process the bytes that it has already read.
+//!
+//! Randomness is seeded, and time comes from tokio's clock, which a test may pause. While no fault is set,
+//! the overhead is one relaxed atomic load per packet.
 
 use std::io;
 use std::net::SocketAddr;
@@ -40,14 +42,15 @@ mod tests;
 mod wire;
 
 pub use handle::{Everyone, FaultStats, Faults, NoSuchPeer, Place, Way, Whom};
-use state::{Direction, FaultTable, Slot};
+use state::{Direction, FaultTable, Wakers};
 use stream::FaultyStream;
 
-/// The most datagrams that are dropped in one call.
+/// Maximum number of datagrams dropped in one `try_recv` call.
 const DROPPED_PER_CALL: usize = 64;
 
-/// A network with faults, around any other. Each node has one of its own: the faults of a peer hold for all endpoints that
-/// are bound through it.
+/// A wrapper that injects faults into another network.
+///
+/// Give each node its own wrapper, because the faults apply to all endpoints that are bound through it.
 #[derive(Clone, Debug)]
 pub struct Faulty<N> {
     inner: N,
@@ -55,13 +58,13 @@ pub struct Faulty<N> {
 }
 
 impl<N: Network> Faulty<N> {
-    /// A network without faults so far. Chance comes from `seed`.
+    /// Wraps `inner`, initially without faults. `seed` seeds the random number generator.
     pub fn new(inner: N, seed: u64) -> Self {
         Self { inner, faults: Faults::new(seed) }
     }
 
-    /// The handle on its faults. It knows peers by their addresses only; that of a node,
-    /// [`Cluster::faults`](crate::Cluster::faults), knows them by name as well.
+    /// Returns the handle that controls the faults. This handle identifies peers only by address. Use
+    /// [`Cluster::faults`](crate::Cluster::faults) to identify peers by name.
     pub fn faults(&self) -> Faults {
         self.faults.clone()
     }
@@ -72,7 +75,7 @@ impl<N: Network> Network for Faulty<N> {
         let (binding, shared) = (self.inner.bind(addr), self.faults.shared.clone());
         Box::pin(async move {
             let inner = binding.await?;
-            let slot = Arc::<Slot>::default();
+            let slot = Arc::<Wakers>::default();
             let id = shared.with(|state| state.bind(slot.clone()));
             Ok(Arc::new(FaultyEndpoint { inner, shared, slot, id, timer: Mutex::default() })
                 as Arc<dyn Endpoint>)
@@ -99,9 +102,9 @@ impl<N: Network> Network for Faulty<N> {
 struct FaultyEndpoint {
     inner: Arc<dyn Endpoint>,
     shared: Arc<FaultTable>,
-    slot: Arc<Slot>,
+    slot: Arc<Wakers>,
     id: u64,
-    /// The time of the next datagram that is held up.
+    /// Fires when the next delayed datagram is due.
     timer: Mutex<Option<Pin<Box<Sleep>>>>,
 }
 
@@ -112,12 +115,12 @@ impl Drop for FaultyEndpoint {
 }
 
 impl FaultyEndpoint {
-    fn is_calm(&self) -> bool {
+    fn is_fault_free(&self) -> bool {
         !self.shared.active.load(Relaxed)
     }
 
-    /// Sends and delivers delayed datagrams that are due, and wakes `cx` for the next.
-    fn run_late(&self, cx: &mut Context<'_>) {
+    /// Sends or delivers the delayed datagrams that are due, and registers `cx` for the next due time.
+    fn run_delayed(&self, cx: &mut Context<'_>) {
         loop {
             let now = tokio::time::Instant::now();
             let (out, next) = self.shared.with(|state| state.late(self.id, now));
@@ -128,7 +131,7 @@ impl FaultyEndpoint {
             }
             let mut timer = self.timer.lock().unwrap_or_else(PoisonError::into_inner);
             *timer = next.map(|due| Box::pin(sleep_until(due)));
-            // A timer wakes the task only if it was polled before its end.
+            // A timer wakes the task only if it was polled before it expired.
             if timer.as_mut().is_none_or(|timer| timer.as_mut().poll(cx).is_pending()) {
                 return;
             }
@@ -142,18 +145,18 @@ impl Endpoint for FaultyEndpoint {
     }
 
     fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.is_calm() {
+        if self.is_fault_free() {
             let ready = self.inner.poll_readable(cx);
             if ready.is_ready() {
                 return ready;
             }
             self.slot.wait(Direction::From, cx);
-            if self.is_calm() {
+            if self.is_fault_free() {
                 return Poll::Pending;
             }
         }
         self.slot.wait(Direction::From, cx);
-        self.run_late(cx);
+        self.run_delayed(cx);
         self.shared.run_lingering(cx);
         if self.shared.with(|state| state.has_ready(self.id)) {
             return Poll::Ready(Ok(()));
@@ -162,7 +165,7 @@ impl Endpoint for FaultyEndpoint {
     }
 
     fn try_recv(&self, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        if self.is_calm() {
+        if self.is_fault_free() {
             return self.inner.try_recv(buf);
         }
         if let Some((datagram, from)) = self.shared.with(|state| state.take_ready(self.id)) {
@@ -170,7 +173,7 @@ impl Endpoint for FaultyEndpoint {
         }
         for _ in 0..DROPPED_PER_CALL {
             let (len, from) = self.inner.try_recv(buf)?;
-            // `poll_readable` sets the timer of a delayed one.
+            // If the datagram is delayed, `poll_readable` sets its timer.
             if let Some(datagram) = self.shared.with(|state| state.receive(self.id, &buf[..len], from)) {
                 return Ok((copy(&datagram, buf), from));
             }
@@ -179,7 +182,7 @@ impl Endpoint for FaultyEndpoint {
     }
 
     fn try_send(&self, datagram: &[u8], to: SocketAddr) -> io::Result<()> {
-        if self.is_calm() {
+        if self.is_fault_free() {
             return self.inner.try_send(datagram, to);
         }
         let (now, is_held) = self.shared.with(|state| {
@@ -209,15 +212,15 @@ impl Endpoint for FaultyEndpoint {
     fn dial(&self, to: SocketAddr) -> Dialing {
         let (shared, inner, peer) = (self.shared.clone(), Arc::downgrade(&self.inner), canonical(to));
         Box::pin(async move {
-            shared.way_for_dial(peer, Direction::To).await;
+            shared.wait_for_dial(peer, Direction::To).await;
             if shared.with(|state| state.rules(Some(peer))[Direction::To as usize].link.refuse) {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             }
-            // A dial that waits keeps no address bound.
+            // The reference is weak, so that a waiting dial does not keep the address bound.
             let dialling = inner.upgrade().ok_or(io::ErrorKind::ConnectionAborted)?.dial(to);
             let dialled = dialling.await;
-            // The answer, too, has to get through.
-            shared.way_for_dial(peer, Direction::From).await;
+            // The response must also get through.
+            shared.wait_for_dial(peer, Direction::From).await;
             dialled.map(|stream| FaultyStream::open(&shared, stream, Some(peer), None))
         })
     }

@@ -15,14 +15,14 @@ use tokio::time::sleep;
 
 use super::FaultStats;
 use super::datagrams::EndpointQueue;
-use super::wire::Wire;
+use super::wire::SendBuffer;
 use crate::network::link::{Link, LinkHistory};
-use crate::network::random::Chance;
+use crate::network::random::SeededRng;
 
-/// The most streams that are kept after they were dropped, while their last bytes are on their way.
+/// Maximum number of dropped streams that are kept while their last bytes are in flight.
 const MAX_LINGERING: usize = 256;
 
-/// The direction of traffic, as the node sees it.
+/// The direction of traffic, from the node's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Direction {
     /// To the peer.
@@ -39,9 +39,9 @@ impl Direction {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Rules {
     pub(super) link: Link,
-    /// Whether streams stand still and dials wait, while datagrams pass.
+    /// If true, streams stall and dials wait, but datagrams pass.
     pub(super) paused: bool,
-    /// The rate limit of a stream, in bytes a second.
+    /// The rate limit of each stream, in bytes per second.
     pub(super) rate: Option<NonZeroU64>,
 }
 
@@ -52,7 +52,7 @@ impl Default for Rules {
 }
 
 impl Rules {
-    /// Whether streams carry nothing in this direction.
+    /// Returns true if streams are stalled in this direction.
     pub(super) fn hold_streams(&self) -> bool {
         self.link.cut || self.link.mute || self.paused
     }
@@ -61,34 +61,34 @@ impl Rules {
         self.link.cut || self.paused
     }
 
-    /// Whether pieces of streams take time.
+    /// Returns true if stream chunks are delayed.
     pub(super) fn delay_streams(&self) -> bool {
         self.link.latency != Link::clear().latency
     }
 }
 
-/// The number of bytes that a stream still carries in one direction, and what ends after them.
+/// The number of bytes that a stream may still carry in one direction, and what is closed afterwards.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Budget {
     pub(super) left: u64,
-    pub(super) ends: Ends,
+    pub(super) ends: CloseScope,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ends {
+pub(super) enum CloseScope {
     Direction,
     Stream,
 }
 
-/// The wakers of tasks that wait for an endpoint or a stream, in each direction.
+/// The wakers of the tasks that are waiting on an endpoint or a stream, one per direction.
 #[derive(Debug, Default)]
-pub(super) struct Slot {
-    /// Whether a stream has to look at the rules.
-    pub(super) touched: AtomicBool,
+pub(super) struct Wakers {
+    /// True if the stream must consult the rules, and false if it can take the fast path.
+    pub(super) has_faults: AtomicBool,
     waiting: Mutex<[Option<Waker>; 2]>,
 }
 
-impl Slot {
+impl Wakers {
     pub(super) fn wait(&self, direction: Direction, cx: &Context<'_>) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         match &mut waiting[direction as usize] {
@@ -97,7 +97,7 @@ impl Slot {
         }
     }
 
-    /// Wakes the task that waits for the other direction.
+    /// Wakes the task that is waiting on the opposite direction.
     pub(super) fn wake_other(&self, than: Direction) {
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let woken = waiting[1 - than as usize].take();
@@ -111,47 +111,47 @@ impl Slot {
     }
 }
 
-/// A stream that is open, or whose last bytes are still on their way.
+/// A stream that is open, or whose last bytes are still in flight.
 pub(super) struct OpenStream {
     pub(super) peer: Option<SocketAddr>,
     seen: Option<SocketAddr>,
-    pub(super) slot: Arc<Slot>,
+    pub(super) slot: Arc<Wakers>,
     pub(super) reset: bool,
     pub(super) budgets: [Option<Budget>; 2],
 }
 
-/// The rules of one stream in one direction.
+/// A snapshot of the faults that apply to one direction of a stream.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Look {
+pub(super) struct StreamFaults {
     pub(super) rules: Rules,
     pub(super) reset: bool,
     pub(super) budget: Option<Budget>,
-    /// Whether nothing of the peer gets through.
-    pub(super) deaf: bool,
+    /// True if all stream traffic from the peer is blocked.
+    pub(super) is_inbound_blocked: bool,
 }
 
-/// The faults, and all that they apply to.
+/// The fault rules, and the endpoints and streams to which they apply.
 #[derive(Default)]
 pub(super) struct FaultState {
-    pub(super) chance: Chance,
-    /// The rules for peers that have none of their own.
+    pub(super) random: SeededRng,
+    /// The rules for peers without specific rules.
     all: [Rules; 2],
     peers: BTreeMap<SocketAddr, [Rules; 2]>,
-    /// The addresses of instances for which faults were set by name.
+    /// The addresses of instances for which faults were set by `NodeId`.
     pub(super) named: BTreeMap<NodeId, SocketAddr>,
     pub(super) streams: BTreeMap<u64, OpenStream>,
     seen: BTreeMap<SocketAddr, u64>,
     pub(super) endpoints: BTreeMap<u64, EndpointQueue>,
-    /// The history of links on which a datagram's fate depends on earlier ones.
+    /// The state of links whose faults depend on earlier datagrams.
     pub(super) histories: BTreeMap<(SocketAddr, Direction), LinkHistory>,
-    lingering: VecDeque<Wire>,
+    lingering: VecDeque<SendBuffer>,
     pub(super) stats: FaultStats,
     numbers: u64,
 }
 
-/// The faults of one node, which its endpoints, its streams and the handles of tests share.
+/// The faults of one node, shared by its endpoints, its streams and the `Faults` handles.
 pub(super) struct FaultTable {
-    /// Whether there are any faults. If not, traffic passes without taking the lock.
+    /// True if any fault is set. Otherwise traffic passes without taking the lock.
     pub(super) active: AtomicBool,
     state: Mutex<FaultState>,
     changed: Notify,
@@ -165,7 +165,7 @@ impl std::fmt::Debug for FaultTable {
 
 impl FaultTable {
     pub(super) fn new(seed: u64) -> Self {
-        let state = FaultState { chance: Chance::new(seed), ..FaultState::default() };
+        let state = FaultState { random: SeededRng::new(seed), ..FaultState::default() };
         Self { active: AtomicBool::new(false), state: Mutex::new(state), changed: Notify::new() }
     }
 
@@ -173,25 +173,25 @@ impl FaultTable {
         act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The delay of one piece of a stream, by chance.
+    /// Returns a random delay for one stream chunk.
     pub(super) fn delay(&self, rules: &Rules) -> Duration {
         if !rules.delay_streams() {
             return Duration::ZERO;
         }
-        self.with(|state| state.chance.between(rules.link.latency.clone()))
+        self.with(|state| state.random.between(rules.link.latency.clone()))
     }
 
-    /// Changes faults, and wakes all tasks that wait for the network.
+    /// Changes the faults, and wakes all tasks that are waiting on the network.
     pub(super) fn change<R>(&self, act: impl FnOnce(&mut FaultState) -> R) -> R {
         let (result, slots, over) = self.with(|state| {
             let result = act(state);
             self.active.store(state.is_active(), Relaxed);
             let mut slots = state.endpoint_slots();
             for open in state.streams.values() {
-                open.slot.touched.store(true, Relaxed);
+                open.slot.has_faults.store(true, Relaxed);
                 slots.push(open.slot.clone());
             }
-            (result, slots, state.linger_over())
+            (result, slots, state.remove_finished_lingering())
         });
         self.changed.notify_waiters();
         slots.iter().for_each(|slot| slot.wake());
@@ -199,7 +199,7 @@ impl FaultTable {
         result
     }
 
-    /// Waits until the faults allow something.
+    /// Waits until `free` returns true.
     async fn until(&self, free: impl Fn(&FaultState) -> bool) {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -211,9 +211,9 @@ impl FaultTable {
         }
     }
 
-    /// Waits until the faults let a dial pass in one direction. Both directions have to be open,
-    /// for the request and the answer.
-    pub(super) async fn way_for_dial(&self, peer: SocketAddr, direction: Direction) {
+    /// Waits until the faults allow a dial, then applies the delay of `direction`. Both directions must be
+    /// open, because a dial needs a request and a response.
+    pub(super) async fn wait_for_dial(&self, peer: SocketAddr, direction: Direction) {
         if !self.active.load(Relaxed) {
             return;
         }
@@ -228,41 +228,41 @@ impl FaultTable {
         }
     }
 
-    /// Notes the peer behind an accepted stream, and waits until its bytes get through.
+    /// Records the peer of an accepted stream, and waits until the faults let that peer's bytes through.
     pub(super) async fn met(&self, seen: SocketAddr, peer: SocketAddr) {
         let peer = canonical(peer);
-        self.with(|state| state.meet(canonical(seen), peer));
+        self.with(|state| state.identify_peer(canonical(seen), peer));
         if self.active.load(Relaxed) {
             self.until(|state| !state.rules(Some(peer))[Direction::From as usize].hold_streams()).await;
         }
     }
 
-    /// Sends the last bytes of streams that were dropped.
+    /// Sends the remaining bytes of dropped streams.
     pub(super) fn run_lingering(&self, cx: &mut Context<'_>) {
         let mut wires = self.with(|state| std::mem::take(&mut state.lingering));
         if wires.is_empty() {
             return;
         }
         wires.retain_mut(|wire| !wire.poll_finished(self, cx));
-        let crowded = self.with(|state| {
-            // Streams that were dropped meanwhile come behind.
+        let evicted = self.with(|state| {
+            // Streams that were dropped in the meantime go to the back of the queue.
             wires.append(&mut state.lingering);
             state.lingering = wires;
-            let crowded = state.crowded();
+            let evicted = state.evict_lingering();
             self.active.store(state.is_active(), Relaxed);
-            crowded
+            evicted
         });
-        drop(crowded);
+        drop(evicted);
     }
 
-    /// Keeps a stream that was dropped until its last bytes have got through.
-    pub(super) fn linger(&self, wire: Wire) {
-        let (crowded, slots) = self.with(|state| {
+    /// Keeps a dropped stream until its remaining bytes have been sent.
+    pub(super) fn linger(&self, wire: SendBuffer) {
+        let (evicted, slots) = self.with(|state| {
             state.lingering.push_back(wire);
             self.active.store(true, Relaxed);
-            (state.crowded(), state.endpoint_slots())
+            (state.evict_lingering(), state.endpoint_slots())
         });
-        drop(crowded);
+        drop(evicted);
         slots.iter().for_each(|slot| slot.wake());
     }
 }
@@ -275,7 +275,7 @@ impl FaultState {
             || !self.lingering.is_empty()
     }
 
-    fn endpoint_slots(&self) -> Vec<Arc<Slot>> {
+    fn endpoint_slots(&self) -> Vec<Arc<Wakers>> {
         self.endpoints.values().map(|bound| bound.slot.clone()).collect()
     }
 
@@ -284,12 +284,12 @@ impl FaultState {
         self.numbers
     }
 
-    /// The rules for a peer, which may not be known yet.
+    /// Returns the rules for a peer. `None` means that the peer is not yet identified.
     pub(super) fn rules(&self, peer: Option<SocketAddr>) -> &[Rules; 2] {
         peer.and_then(|peer| self.peers.get(&peer)).unwrap_or(&self.all)
     }
 
-    /// Changes the rules for a peer, or for all.
+    /// Changes the rules for a peer, or the default rules if `peer` is `None`.
     pub(super) fn set(
         &mut self,
         peer: Option<SocketAddr>,
@@ -301,14 +301,14 @@ impl FaultState {
             None => &mut self.all,
         };
         ways.iter().for_each(|way| change(&mut rules[*way as usize]));
-        // Without faults for all, a peer without faults needs no rules of its own.
+        // While the default rules have no faults, fault-free entries are redundant.
         if self.all == <[Rules; 2]>::default() {
             let all = &self.all;
             self.peers.retain(|_, rules| rules != all);
         }
     }
 
-    /// Ends all faults.
+    /// Removes all faults.
     pub(super) fn clear(&mut self) {
         self.all = Default::default();
         self.peers.clear();
@@ -319,10 +319,10 @@ impl FaultState {
         &mut self,
         peer: Option<SocketAddr>,
         seen: Option<SocketAddr>,
-        slot: Arc<Slot>,
+        slot: Arc<Wakers>,
     ) -> u64 {
         let id = self.number();
-        slot.touched.store(self.is_active(), Relaxed);
+        slot.has_faults.store(self.is_active(), Relaxed);
         if let Some(seen) = seen {
             self.seen.insert(seen, id);
         }
@@ -339,26 +339,26 @@ impl FaultState {
         }
     }
 
-    fn meet(&mut self, seen: SocketAddr, peer: SocketAddr) {
+    fn identify_peer(&mut self, seen: SocketAddr, peer: SocketAddr) {
         let active = self.is_active();
         if let Some(open) = self.seen.get(&seen).and_then(|id| self.streams.get_mut(id)) {
             open.peer = Some(peer);
-            open.slot.touched.fetch_or(active, Relaxed);
+            open.slot.has_faults.fetch_or(active, Relaxed);
         }
     }
 
-    pub(super) fn look(&self, id: u64, direction: Direction) -> Look {
-        let Some(open) = self.streams.get(&id) else { return Look::default() };
+    pub(super) fn faults(&self, id: u64, direction: Direction) -> StreamFaults {
+        let Some(open) = self.streams.get(&id) else { return StreamFaults::default() };
         let rules = self.rules(open.peer);
-        Look {
+        StreamFaults {
             rules: rules[direction as usize].clone(),
             reset: open.reset,
             budget: open.budgets[direction as usize],
-            deaf: rules[Direction::From as usize].hold_streams(),
+            is_inbound_blocked: rules[Direction::From as usize].hold_streams(),
         }
     }
 
-    /// Takes bytes that a stream has carried from its budget.
+    /// Deducts `len` bytes from the stream's budget.
     pub(super) fn carried(&mut self, id: u64, direction: Direction, len: usize) {
         if let Some(open) = self.streams.get_mut(&id)
             && let Some(budget) = &mut open.budgets[direction as usize]
@@ -367,25 +367,26 @@ impl FaultState {
         }
     }
 
-    /// Lets a stream skip the rules, if none apply to it.
-    pub(super) fn calm(&self, id: u64) {
+    /// Returns a stream to the fast path if no faults apply to it.
+    pub(super) fn enable_fast_path(&self, id: u64) {
         let clear = Rules::default();
         if let Some(open) = self.streams.get(&id)
             && !open.reset
             && open.budgets.iter().all(Option::is_none)
             && self.rules(open.peer).iter().all(|rules| *rules == clear)
         {
-            open.slot.touched.store(false, Relaxed);
+            open.slot.has_faults.store(false, Relaxed);
         }
     }
 
-    /// The streams with a peer, or all.
+    /// Returns the streams to or from `peer`, or all streams if `peer` is `None`.
     pub(super) fn streams_with(&mut self, peer: Option<SocketAddr>) -> impl Iterator<Item = &mut OpenStream> {
         self.streams.values_mut().filter(move |open| peer.is_none() || open.peer == peer)
     }
 
-    /// Removes dropped streams whose last bytes have got through. The caller drops them when it holds no lock.
-    fn linger_over(&mut self) -> Vec<Wire> {
+    /// Removes the dropped streams that have sent all their bytes. The caller must drop the result after
+    /// releasing the lock.
+    fn remove_finished_lingering(&mut self) -> Vec<SendBuffer> {
         let Self { streams, lingering, all, peers, .. } = self;
         let mut over = Vec::new();
         for wire in std::mem::take(lingering) {
@@ -398,12 +399,12 @@ impl FaultState {
         over
     }
 
-    /// Removes dropped streams for which there is no room any more.
-    fn crowded(&mut self) -> Vec<Wire> {
+    /// Removes the oldest dropped streams in excess of [`MAX_LINGERING`].
+    fn evict_lingering(&mut self) -> Vec<SendBuffer> {
         let more = self.lingering.len().saturating_sub(MAX_LINGERING);
-        let crowded: Vec<_> = self.lingering.drain(..more).collect();
-        crowded.iter().for_each(|wire| self.close(wire.id));
+        let evicted: Vec<_> = self.lingering.drain(..more).collect();
+        evicted.iter().for_each(|wire| self.close(wire.id));
         self.stats.forgotten += more as u64;
-        crowded
+        evicted
     }
 }

@@ -1,5 +1,7 @@
-//! A stream with faults, as the node holds it. Bytes that it holds back are sent whenever it is polled, which nodes do all the
-//! time with a stream that they read from; once it is dropped, they are sent when its endpoint is polled.
+//! The node's end of a stream with faults.
+//!
+//! Held-back bytes are sent whenever the stream is polled, and a node continuously polls the streams that it
+//! reads from. After the stream is dropped, the bytes are sent when its endpoint is polled.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,25 +16,25 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use super::state::{Budget, Direction, Ends, FaultTable, Look, Slot};
-use super::wire::{Clock, WINDOW, Wire};
+use super::state::{Budget, CloseScope, Direction, FaultTable, StreamFaults, Wakers};
+use super::wire::{Pacer, SendBuffer, WINDOW};
 use crate::network::Connection;
 
-/// Bytes that are read at once from a delayed stream.
-const READ: usize = 16 << 10;
+/// The read size for a delayed stream, in bytes.
+const READ_SIZE: usize = 16 << 10;
 
 /// A stream whose traffic is subject to faults.
 pub(super) struct FaultyStream {
     shared: Arc<FaultTable>,
-    slot: Arc<Slot>,
+    slot: Arc<Wakers>,
     id: u64,
-    /// None only while this is dropped.
-    wire: Option<Wire>,
-    /// Delayed input, and when it is due: bytes, none at the end of the stream, or the error that broke it.
-    coming: VecDeque<(Instant, io::Result<Bytes>)>,
-    /// Bytes in `coming`.
+    /// `None` only during `drop`.
+    wire: Option<SendBuffer>,
+    /// Delayed input with its due time. Each item is data, an empty buffer for end-of-stream, or an error.
+    incoming: VecDeque<(Instant, io::Result<Bytes>)>,
+    /// The number of bytes in `incoming`.
     bytes: usize,
-    clock: Clock,
+    pacer: Pacer,
 }
 
 impl FaultyStream {
@@ -42,28 +44,37 @@ impl FaultyStream {
         peer: Option<SocketAddr>,
         seen: Option<SocketAddr>,
     ) -> Box<dyn Connection> {
-        let slot = Arc::<Slot>::default();
+        let slot = Arc::<Wakers>::default();
         let id = shared.with(|state| state.open(peer, seen, slot.clone()));
-        let (shared, wire) = (shared.clone(), Some(Wire::new(id, inner)));
-        Box::new(Self { shared, slot, id, wire, coming: VecDeque::new(), bytes: 0, clock: Clock::default() })
+        let (shared, wire) = (shared.clone(), Some(SendBuffer::new(id, inner)));
+        Box::new(Self {
+            shared,
+            slot,
+            id,
+            wire,
+            incoming: VecDeque::new(),
+            bytes: 0,
+            pacer: Pacer::default(),
+        })
     }
 
-    fn is_calm(&self) -> bool {
-        !self.slot.touched.load(Relaxed)
+    fn is_fault_free(&self) -> bool {
+        !self.slot.has_faults.load(Relaxed)
     }
 
     fn inner(&mut self) -> Option<&mut Box<dyn Connection>> {
         self.wire.as_mut()?.inner.as_mut()
     }
 
-    /// Passes a call on to the stream below as long as no rules apply. A call that waits is woken when some do.
+    /// Forwards a call to the inner stream if no faults apply, and returns `None` otherwise. A pending call
+    /// is woken when faults are set.
     fn pass<T>(
         &mut self,
         direction: Direction,
         cx: &mut Context<'_>,
         act: impl FnOnce(Pin<&mut Box<dyn Connection>>, &mut Context<'_>) -> Poll<T>,
     ) -> Option<Poll<T>> {
-        if !self.is_calm() {
+        if !self.is_fault_free() {
             return None;
         }
         let done = act(Pin::new(self.inner()?), cx);
@@ -71,63 +82,63 @@ impl FaultyStream {
             return Some(done);
         }
         self.slot.wait(direction, cx);
-        self.is_calm().then_some(done)
+        self.is_fault_free().then_some(done)
     }
 
-    /// Sends what was held back, as far as the rules allow, and finds out whether they are over.
+    /// Sends held-back bytes as far as the rules allow, and returns to the fast path if no faults remain.
     fn run(&mut self, direction: Direction, cx: &mut Context<'_>) {
         self.slot.wait(direction, cx);
         let Some(wire) = &mut self.wire else { return };
         if wire.run(&self.shared, cx) {
-            // Another task may wait for room.
+            // Another task may be waiting for buffer space.
             self.slot.wake_other(direction);
         }
-        if !wire.has_unsent() && self.coming.is_empty() && !wire.is_closed() {
-            self.shared.with(|state| state.calm(self.id));
+        if !wire.has_unsent() && self.incoming.is_empty() && !wire.is_closed() {
+            self.shared.with(|state| state.enable_fast_path(self.id));
         }
     }
 
-    /// Makes the next poll send what has not left yet, whether or not rules apply then.
+    /// Ensures that the next poll sends any unsent bytes, even if the faults have been removed by then.
     fn keep_sending(&self) {
-        if self.wire.as_ref().is_some_and(Wire::has_unsent) {
-            self.slot.touched.store(true, Relaxed);
+        if self.wire.as_ref().is_some_and(SendBuffer::has_unsent) {
+            self.slot.has_faults.store(true, Relaxed);
         }
     }
 
-    /// Reads input ahead to delay it.
-    fn read_ahead(&mut self, look: &Look, cx: &mut Context<'_>) {
-        let goes_on = |came: &io::Result<Bytes>| came.as_ref().is_ok_and(|bytes| !bytes.is_empty());
-        while self.bytes < WINDOW && self.coming.back().is_none_or(|(_, came)| goes_on(came)) {
-            let mut space = vec![0; READ];
+    /// Reads input in advance, so that it can be delayed.
+    fn read_ahead(&mut self, faults: &StreamFaults, cx: &mut Context<'_>) {
+        let is_data = |input: &io::Result<Bytes>| input.as_ref().is_ok_and(|bytes| !bytes.is_empty());
+        while self.bytes < WINDOW && self.incoming.back().is_none_or(|(_, input)| is_data(input)) {
+            let mut space = vec![0; READ_SIZE];
             let mut buf = ReadBuf::new(&mut space);
             let Some(inner) = self.inner() else { return };
             let Poll::Ready(read) = Pin::new(inner).poll_read(cx, &mut buf) else { return };
-            let came = read.map(|()| Bytes::copy_from_slice(buf.filled()));
-            self.bytes += came.as_ref().map_or(0, Bytes::len);
-            let delay = self.shared.delay(&look.rules);
-            // The order is kept, since only the first piece is ever read.
-            self.coming.push_back((Instant::now() + delay, came));
+            let input = read.map(|()| Bytes::copy_from_slice(buf.filled()));
+            self.bytes += input.as_ref().map_or(0, Bytes::len);
+            let delay = self.shared.delay(&faults.rules);
+            // Order is preserved, because only the front of the queue is ever read.
+            self.incoming.push_back((Instant::now() + delay, input));
         }
     }
 
     /// Reads delayed input that is due.
-    fn poll_late(
+    fn poll_delayed(
         &mut self,
-        look: &Look,
+        faults: &StreamFaults,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<usize>> {
-        self.read_ahead(look, cx);
-        let Some((due, came)) = self.coming.front_mut() else { return Poll::Pending };
-        let len = came.as_ref().map_or(0, |bytes| bytes.len().min(buf.remaining()));
-        let len = ready!(self.clock.poll(Some(*due), look, len, cx));
-        match came {
+        self.read_ahead(faults, cx);
+        let Some((due, input)) = self.incoming.front_mut() else { return Poll::Pending };
+        let len = input.as_ref().map_or(0, |bytes| bytes.len().min(buf.remaining()));
+        let len = ready!(self.pacer.poll(Some(*due), faults, len, cx));
+        match input {
             Ok(bytes) if !bytes.is_empty() => {
                 buf.put_slice(&bytes[..len]);
                 bytes.advance(len);
                 self.bytes -= len;
                 if bytes.is_empty() {
-                    self.coming.pop_front();
+                    self.incoming.pop_front();
                 }
                 Poll::Ready(Ok(len))
             }
@@ -139,11 +150,11 @@ impl FaultyStream {
     /// Reads input without a delay, within the rate limit.
     fn poll_now(
         &mut self,
-        look: &Look,
+        faults: &StreamFaults,
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<usize>> {
-        let len = ready!(self.clock.poll(None, look, buf.remaining(), cx));
+        let len = ready!(self.pacer.poll(None, faults, buf.remaining(), cx));
         let Some(inner) = self.inner() else { return Poll::Ready(Ok(0)) };
         let mut part = ReadBuf::new(buf.initialize_unfilled_to(len));
         ready!(Pin::new(inner).poll_read(cx, &mut part))?;
@@ -164,28 +175,28 @@ impl AsyncRead for FaultyStream {
             return read;
         }
         this.run(Direction::From, cx);
-        let look = this.shared.with(|state| state.look(this.id, Direction::From));
-        if look.reset {
+        let faults = this.shared.with(|state| state.faults(this.id, Direction::From));
+        if faults.reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        if let Some(Budget { left: 0, ends }) = look.budget {
-            if let (Ends::Stream, Some(wire)) = (ends, &mut this.wire) {
+        if let Some(Budget { left: 0, ends }) = faults.budget {
+            if let (CloseScope::Stream, Some(wire)) = (ends, &mut this.wire) {
                 wire.end();
             }
             return Poll::Ready(Ok(()));
         }
-        if this.wire.as_ref().is_none_or(Wire::is_closed) {
+        if this.wire.as_ref().is_none_or(SendBuffer::is_closed) {
             return Poll::Ready(Ok(()));
         }
-        if look.rules.hold_streams() {
+        if faults.rules.hold_streams() {
             return Poll::Pending;
         }
-        let read = if look.rules.delay_streams() || !this.coming.is_empty() {
-            ready!(this.poll_late(&look, cx, buf))?
+        let read = if faults.rules.delay_streams() || !this.incoming.is_empty() {
+            ready!(this.poll_delayed(&faults, cx, buf))?
         } else {
-            ready!(this.poll_now(&look, cx, buf))?
+            ready!(this.poll_now(&faults, cx, buf))?
         };
-        this.clock.carried(&look.rules, read);
+        this.pacer.carried(&faults.rules, read);
         this.shared.with(|state| state.carried(this.id, Direction::From, read));
         Poll::Ready(Ok(()))
     }
@@ -227,7 +238,7 @@ impl AsyncWrite for FaultyStream {
         if let Some(flushed) = this.pass(Direction::To, cx, |inner, cx| inner.poll_flush(cx)) {
             return flushed;
         }
-        // Bytes that are held back count as sent, like those in a system's buffer.
+        // Held-back bytes count as flushed, like bytes in a kernel buffer.
         this.run(Direction::To, cx);
         Poll::Ready(Ok(()))
     }
@@ -249,9 +260,9 @@ impl AsyncWrite for FaultyStream {
 impl Drop for FaultyStream {
     fn drop(&mut self) {
         let Some(wire) = self.wire.take() else { return };
-        let look = self.shared.with(|state| state.look(self.id, Direction::To));
-        // The end of the stream is held back like its bytes.
-        if !wire.is_closed() && !look.reset && (wire.has_unsent() || look.rules.hold_streams()) {
+        let faults = self.shared.with(|state| state.faults(self.id, Direction::To));
+        // The close is held back just like data.
+        if !wire.is_closed() && !faults.reset && (wire.has_unsent() || faults.rules.hold_streams()) {
             self.shared.linger(wire);
         } else {
             self.shared.with(|state| state.close(self.id));

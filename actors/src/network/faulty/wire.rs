@@ -1,5 +1,5 @@
-//! The send buffer of a stream with faults: bytes on their way to the peer, under the rules of that direction. It outlives
-//! the stream, as a system's buffer does, until all of them have left.
+//! The send buffer of a stream with faults. Like a kernel buffer, it outlives the stream until all of its
+//! bytes have been sent.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,37 +11,38 @@ use bytes::{Buf, Bytes};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::state::{Budget, Direction, Ends, FaultTable, Look, Rules};
+use super::state::{Budget, CloseScope, Direction, FaultTable, Rules, StreamFaults};
 use crate::network::Connection;
 
-/// The most bytes of one direction of a stream that are delayed or held back.
+/// Maximum number of delayed or held-back bytes per stream direction.
 pub(super) const WINDOW: usize = 64 << 10;
 
-/// The part of a second for which a stream with a rate limit carries bytes at once.
-const SLICE: u64 = 20;
+/// The number of bursts per second in which a rate-limited stream carries its bytes.
+const BURSTS_PER_SECOND: u64 = 20;
 
-enum Piece {
+enum Chunk {
     Bytes(Bytes),
     End,
 }
 
-/// The timer of one direction: delays and rate limit.
+/// Enforces the delays and the rate limit of one direction.
 #[derive(Default)]
-pub(super) struct Clock {
+pub(super) struct Pacer {
     timer: Option<Pin<Box<Sleep>>>,
     free_at: Option<Instant>,
 }
 
-impl Clock {
-    /// The number of bytes, of `len` that are due at `due`, which may go now. If none may, `cx` is woken when some may.
+impl Pacer {
+    /// Returns how many of `len` bytes, which are due at `due`, may pass now. If it is too early, registers
+    /// `cx` and returns `Pending`.
     pub(super) fn poll(
         &mut self,
         due: Option<Instant>,
-        look: &Look,
+        faults: &StreamFaults,
         len: usize,
         cx: &mut Context<'_>,
     ) -> Poll<usize> {
-        let free_at = self.free_at.filter(|_| look.rules.rate.is_some());
+        let free_at = self.free_at.filter(|_| faults.rules.rate.is_some());
         if let Some(until) = due.max(free_at)
             && until > Instant::now()
         {
@@ -52,12 +53,12 @@ impl Clock {
             }
         }
         self.timer = None;
-        let slice = look.rules.rate.map_or(u64::MAX, |rate| (rate.get() / SLICE).max(1));
-        let left = look.budget.map_or(u64::MAX, |budget| budget.left);
+        let slice = faults.rules.rate.map_or(u64::MAX, |rate| (rate.get() / BURSTS_PER_SECOND).max(1));
+        let left = faults.budget.map_or(u64::MAX, |budget| budget.left);
         Poll::Ready(len.min(usize::try_from(slice.min(left)).unwrap_or(usize::MAX)))
     }
 
-    /// Applies the rate limit to bytes that have gone.
+    /// Charges `len` transferred bytes against the rate limit.
     pub(super) fn carried(&mut self, rules: &Rules, len: usize) {
         if let Some(rate) = rules.rate {
             let nanos = len as u128 * 1_000_000_000 / u128::from(rate.get());
@@ -67,36 +68,36 @@ impl Clock {
     }
 }
 
-/// The send buffer of one stream, and the stream below.
-pub(super) struct Wire {
+/// The send buffer of one stream, and the inner stream.
+pub(super) struct SendBuffer {
     pub(super) id: u64,
-    /// None once the stream has ended by force.
+    /// `None` after the stream has been forcibly closed.
     pub(super) inner: Option<Box<dyn Connection>>,
-    going: VecDeque<(Instant, Piece)>,
+    outgoing: VecDeque<(Instant, Chunk)>,
     bytes: usize,
-    clock: Clock,
-    /// The error after which nothing more can be written.
+    pacer: Pacer,
+    /// The error that stopped further writes.
     failed: Option<io::Error>,
-    /// Whether the user has ended the stream, or may write no more.
+    /// True if the write half is closed, either by the user or by a fault.
     shut: bool,
 }
 
-impl Wire {
+impl SendBuffer {
     pub(super) fn new(id: u64, inner: Box<dyn Connection>) -> Self {
-        let (going, clock) = (VecDeque::new(), Clock::default());
-        Self { id, inner: Some(inner), going, bytes: 0, clock, failed: None, shut: false }
+        let (outgoing, pacer) = (VecDeque::new(), Pacer::default());
+        Self { id, inner: Some(inner), outgoing, bytes: 0, pacer, failed: None, shut: false }
     }
 
-    /// Whether something has not left yet.
+    /// Returns true if data or the close has not been sent yet.
     pub(super) fn has_unsent(&self) -> bool {
-        !self.going.is_empty() && self.failed.is_none() && self.inner.is_some()
+        !self.outgoing.is_empty() && self.failed.is_none() && self.inner.is_some()
     }
 
     pub(super) fn is_closed(&self) -> bool {
         self.inner.is_none()
     }
 
-    /// Takes as many bytes as there is room for.
+    /// Buffers as many bytes as fit.
     pub(super) fn poll_write(
         &mut self,
         shared: &FaultTable,
@@ -104,12 +105,12 @@ impl Wire {
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.run(shared, cx);
-        let look = self.look(shared);
-        if look.reset {
+        let faults = self.faults(shared);
+        if faults.reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         if self.failed.is_some() {
-            if look.deaf {
+            if faults.is_inbound_blocked {
                 return Poll::Pending;
             }
             return Poll::Ready(Err(self.failed.take().unwrap_or_else(broken)));
@@ -121,105 +122,106 @@ impl Wire {
         if len == 0 && !buf.is_empty() {
             return Poll::Pending;
         }
-        self.put(shared, &look, Piece::Bytes(Bytes::copy_from_slice(&buf[..len])));
+        self.put(shared, &faults, Chunk::Bytes(Bytes::copy_from_slice(&buf[..len])));
         self.bytes += len;
         self.run(shared, cx);
         Poll::Ready(Ok(len))
     }
 
-    /// Ends this direction once all bytes before have left.
+    /// Closes the write half after all buffered bytes have been sent.
     pub(super) fn shut(&mut self, shared: &FaultTable, cx: &mut Context<'_>) {
         if !std::mem::replace(&mut self.shut, true) {
-            let look = self.look(shared);
-            self.put(shared, &look, Piece::End);
+            let faults = self.faults(shared);
+            self.put(shared, &faults, Chunk::End);
             self.run(shared, cx);
         }
     }
 
-    fn put(&mut self, shared: &FaultTable, look: &Look, piece: Piece) {
-        let delay = shared.delay(&look.rules);
-        // The order is kept: pieces are sent one after the other, whatever their delays.
-        self.going.push_back((Instant::now() + delay, piece));
+    fn put(&mut self, shared: &FaultTable, faults: &StreamFaults, chunk: Chunk) {
+        let delay = shared.delay(&faults.rules);
+        // Order is preserved, because chunks are sent in sequence regardless of their delays.
+        self.outgoing.push_back((Instant::now() + delay, chunk));
     }
 
-    fn look(&self, shared: &FaultTable) -> Look {
-        shared.with(|state| state.look(self.id, Direction::To))
+    fn faults(&self, shared: &FaultTable) -> StreamFaults {
+        shared.with(|state| state.faults(self.id, Direction::To))
     }
 
-    /// Sends what the rules allow. Returns whether anything was sent.
+    /// Sends as much as the rules allow. Returns true if any progress was made.
     pub(super) fn run(&mut self, shared: &FaultTable, cx: &mut Context<'_>) -> bool {
         let mut progress = false;
         loop {
-            let look = self.look(shared);
-            if look.reset {
+            let faults = self.faults(shared);
+            if faults.reset {
                 self.end();
                 return true;
             }
-            if let Some(Budget { left: 0, ends }) = look.budget {
-                self.spent(ends, cx);
+            if let Some(Budget { left: 0, ends }) = faults.budget {
+                self.close_exhausted(ends, cx);
                 return progress;
             }
-            let (Some(inner), Some((due, piece))) = (&mut self.inner, self.going.front_mut()) else {
+            let (Some(inner), Some((due, chunk))) = (&mut self.inner, self.outgoing.front_mut()) else {
                 return progress;
             };
-            if look.rules.hold_streams() {
+            if faults.rules.hold_streams() {
                 return progress;
             }
-            let len = if let Piece::Bytes(bytes) = piece { bytes.len() } else { 0 };
-            let Poll::Ready(len) = self.clock.poll(Some(*due), &look, len, cx) else { return progress };
-            let written = match piece {
-                Piece::Bytes(bytes) => Pin::new(inner).poll_write(cx, &bytes[..len]),
-                Piece::End => Pin::new(inner).poll_shutdown(cx).map_ok(|()| 0),
+            let len = if let Chunk::Bytes(bytes) = chunk { bytes.len() } else { 0 };
+            let Poll::Ready(len) = self.pacer.poll(Some(*due), &faults, len, cx) else { return progress };
+            let written = match chunk {
+                Chunk::Bytes(bytes) => Pin::new(inner).poll_write(cx, &bytes[..len]),
+                Chunk::End => Pin::new(inner).poll_shutdown(cx).map_ok(|()| 0),
             };
             let Poll::Ready(written) = written else { return progress };
             progress = true;
-            match (written, piece) {
-                (Ok(0), Piece::Bytes(bytes)) if !bytes.is_empty() => {
+            match (written, chunk) {
+                (Ok(0), Chunk::Bytes(bytes)) if !bytes.is_empty() => {
                     self.fail(io::ErrorKind::WriteZero.into());
                 }
-                (Ok(written), Piece::Bytes(bytes)) => {
+                (Ok(written), Chunk::Bytes(bytes)) => {
                     bytes.advance(written);
                     self.bytes -= written;
-                    self.clock.carried(&look.rules, written);
+                    self.pacer.carried(&faults.rules, written);
                     shared.with(|state| state.carried(self.id, Direction::To, written));
                     if bytes.is_empty() {
-                        self.going.pop_front();
+                        self.outgoing.pop_front();
                     }
                 }
-                (Ok(_), Piece::End) => drop(self.going.pop_front()),
+                (Ok(_), Chunk::End) => drop(self.outgoing.pop_front()),
                 (Err(error), _) => self.fail(error),
             }
         }
     }
 
     fn fail(&mut self, error: io::Error) {
-        (self.going, self.bytes) = (VecDeque::new(), 0);
+        (self.outgoing, self.bytes) = (VecDeque::new(), 0);
         self.failed = Some(error);
     }
 
-    /// Ends the direction or the stream after its budget is used up.
-    fn spent(&mut self, ends: Ends, cx: &mut Context<'_>) {
-        if ends == Ends::Stream {
+    /// Closes the write half or the whole stream when its budget is exhausted.
+    fn close_exhausted(&mut self, ends: CloseScope, cx: &mut Context<'_>) {
+        if ends == CloseScope::Stream {
             return self.end();
         }
-        (self.going, self.bytes, self.shut) = (VecDeque::new(), 0, true);
+        (self.outgoing, self.bytes, self.shut) = (VecDeque::new(), 0, true);
         if let Some(inner) = &mut self.inner {
             let _ = Pin::new(inner).poll_shutdown(cx);
         }
     }
 
-    /// Ends the stream at once.
+    /// Closes the stream immediately.
     pub(super) fn end(&mut self) {
-        (self.going, self.bytes) = (VecDeque::new(), 0);
+        (self.outgoing, self.bytes) = (VecDeque::new(), 0);
         self.inner = None;
         self.shut = true;
     }
 
-    /// Sends the rest of a stream that was dropped. Returns whether all has left, its end included.
+    /// Sends the remaining bytes of a dropped stream. Returns true when everything has been sent, including
+    /// the close.
     pub(super) fn poll_finished(&mut self, shared: &FaultTable, cx: &mut Context<'_>) -> bool {
         self.run(shared, cx);
-        let held = self.look(shared).rules.hold_streams();
-        let finished = self.inner.is_none() || self.failed.is_some() || (self.going.is_empty() && !held);
+        let held = self.faults(shared).rules.hold_streams();
+        let finished = self.inner.is_none() || self.failed.is_some() || (self.outgoing.is_empty() && !held);
         if finished {
             shared.with(|state| state.close(self.id));
         }

@@ -1,9 +1,11 @@
-//! A network in memory, for tests: latency, loss, cuts, stopped hosts, all in tokio's (possibly paused) time
-//! and all from one seed.
+//! An in-memory network for tests, with simulated latency, loss, partitions and paused hosts.
 //!
-//! A run repeats to the byte if everything on the network runs on one thread, in paused time, and
-//! takes its own random numbers from a seed. tokio's timers have a resolution of one millisecond:
-//! deliveries that are due within one are made at its end, in the order in which they were due.
+//! The network uses tokio's clock, which may be paused, and draws all random numbers from one seed. A run is
+//! reproducible byte for byte if all nodes run on one thread, time is paused, and all other randomness is
+//! seeded too.
+//!
+//! Tokio's timers have a resolution of one millisecond. Deliveries that are due within the same millisecond
+//! happen at the end of that millisecond, in order of their due times.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -32,12 +34,12 @@ use state::{LateReader, MemoryState, Processor};
 use stream::MemoryStream;
 pub use tap::{Tap, TappedDatagram, TappedStream};
 
-/// The time that a slow processor takes for a datagram or a piece of a stream.
+/// The processing cost of a datagram or stream chunk on a simulated slow CPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Work {
-    /// For each one, whatever its length.
+    /// The fixed cost per datagram or chunk.
     pub each: Duration,
-    /// For each of its bytes.
+    /// The additional cost per byte.
     pub byte: Duration,
 }
 
@@ -47,64 +49,64 @@ impl Work {
     }
 }
 
-/// The counters of a network since it was made.
+/// Traffic counters since the network was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
-    /// Datagrams sent, those included that never arrived.
+    /// Datagrams sent, including datagrams that never arrived.
     pub datagrams: u64,
-    /// Bytes sent, in datagrams and in chunks.
+    /// Bytes sent in datagrams and stream chunks.
     pub bytes: u64,
-    /// Datagrams lost by chance.
+    /// Datagrams dropped by random loss.
     pub lost: u64,
-    /// Datagrams that were sent on twice.
+    /// Datagrams that were duplicated.
     pub duplicated: u64,
-    /// Datagrams that met a cut.
+    /// Datagrams dropped because of a partition.
     pub cut: u64,
-    /// Datagrams that were larger than their link takes.
+    /// Datagrams dropped because they exceeded [`Link::largest`].
     pub too_large: u64,
-    /// Datagrams that were changed or cut off on their way.
+    /// Datagrams that were corrupted or truncated.
     pub spoilt: u64,
     /// Datagrams that were replayed.
     pub replayed: u64,
-    /// Datagrams that a host could not send.
+    /// Datagrams that could not be sent because of [`MemoryNetwork::fail_sends`].
     pub unsent: u64,
-    /// Pieces that broke their stream.
+    /// Streams reset by [`Link::reset`] or [`MemoryNetwork::reset_streams`].
     pub broken: u64,
     /// Datagrams dropped because the receiver's queue was full.
     pub overflowed: u64,
-    /// Streams dialled, with or without success.
+    /// Dial attempts, whether or not they succeeded.
     pub dials: u64,
     /// Dials refused because the address was not bound.
     pub refused: u64,
-    /// Pieces written to streams.
+    /// Chunks written to streams.
     pub chunks: u64,
-    /// Retransmissions after a time-out, of segments or dials.
+    /// Retransmission timeouts of segments and dials.
     pub timeouts: u64,
 }
 
-/// A network in memory. Clones are the same network.
+/// An in-memory network. Clones refer to the same network.
 ///
-/// Faults are set for the addresses that the nodes have bound, even for streams, which a peer sees coming
-/// from another port. They may be set before the address is bound. An address is taken literally: a node
-/// bound to `0.0.0.0` is not reached by any other address of its host.
+/// Faults are set on the addresses that nodes bind, and may be set before an address is bound. They also
+/// apply to streams, although a peer sees a stream coming from an ephemeral port. Addresses are matched
+/// literally, so a node bound to `0.0.0.0` is not reachable at any other address.
 ///
-/// Everything is delivered by one task. It starts at the first `bind`, on the thread and in the actix runtime
-/// that polls it, and ends when the network, its endpoints and its streams are gone. If that runtime stops
-/// earlier, the next `bind` starts it anew.
+/// A single task delivers all traffic. The first `bind` spawns the task on the thread and actix runtime that
+/// poll the `bind` future. The task exits when the network, its endpoints and its streams have been dropped.
+/// If the runtime stops earlier, the next `bind` spawns the task again.
 #[derive(Clone)]
 pub struct MemoryNetwork(Arc<MemoryShared>);
 
-/// The time of day at which each network begins: one in 2027.
-const BEGIN: Duration = Duration::from_secs(1_800_000_000);
+/// The initial wall-clock time of every network, as a Unix time in 2027.
+const START_TIME: Duration = Duration::from_secs(1_800_000_000);
 
-/// The parts of a network that its clones, endpoints and streams share.
+/// The state shared by a network's clones, endpoints and streams.
 struct MemoryShared {
     begun: Instant,
-    /// How far the time of day has been advanced beyond tokio's clock.
+    /// How far the wall clock has been advanced beyond tokio's clock.
     advanced: Mutex<Duration>,
     state: Mutex<MemoryState>,
-    /// Notifies the driver that something falls due before it would wake, or that the network is gone.
+    /// Wakes the driver when a delivery is due earlier than its timer, or when the network is dropped.
     earlier: Arc<Notify>,
 }
 
@@ -121,7 +123,7 @@ impl fmt::Debug for MemoryNetwork {
 }
 
 impl MemoryNetwork {
-    /// A network without faults. All its random numbers come from `seed`.
+    /// Creates a network without faults. All random numbers are derived from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(Arc::new(MemoryShared {
@@ -132,33 +134,35 @@ impl MemoryNetwork {
         }))
     }
 
-    /// Moves the time of day forward, without affecting timers or traffic.
+    /// Advances the wall clock without affecting timers or traffic.
     pub(crate) fn advance_time_of_day(&self, duration: Duration) {
         *lock(&self.0.advanced) += duration;
     }
 
-    /// Records into `trace`, by the addresses bound: "datagram" or "lost" and "chunk" with their bytes when
-    /// they are sent, "dial", and "close" with `fin` or `reset`.
+    /// Records traffic in `trace`, using the bound addresses.
+    ///
+    /// The event kinds are `datagram`, `lost` and `chunk` (recorded with their bytes at send time), `dial`,
+    /// and `close` (with `fin` or `reset`).
     #[must_use]
     pub fn with_trace(self, trace: Trace) -> Self {
         self.with(|state| state.trace = Some(trace));
         self
     }
 
-    /// Records all traffic from now on in `tap`.
+    /// Records all subsequent traffic in `tap`.
     pub fn tap(&self, tap: Tap) {
         self.with(|state| state.tap = Some(tap));
     }
 
-    /// Sends a datagram with a forged source address, whether that is bound or not.
+    /// Sends a datagram with a forged source address, which does not need to be bound.
     ///
     /// # Errors
-    /// As [`Endpoint::try_send`].
+    /// Returns the same errors as [`Endpoint::try_send`].
     pub fn forge(&self, datagram: &[u8], from: SocketAddr, to: SocketAddr) -> io::Result<()> {
         self.with(|state| state.send(datagram, from, to))
     }
 
-    /// Sets the link of all pairs that have none of their own.
+    /// Sets the default link, which applies to every pair of addresses without a more specific link.
     pub fn set_default(&self, link: Link) {
         self.with(|state| {
             state.default = link;
@@ -166,8 +170,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Sets the link from one address to another, in that direction only. It replaces an earlier `cut` or
-    /// `mend` of the direction.
+    /// Sets the link from `from` to `to`, in that direction only. Overrides any earlier `cut` or `mend` of
+    /// that direction.
     pub fn set_link(&self, from: SocketAddr, to: SocketAddr, link: Link) {
         self.with(|state| {
             state.cuts.remove(&(from, to));
@@ -176,7 +180,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Sets the link from an address to all others, where a pair has no link of its own; `None` takes it away.
+    /// Sets the link for all traffic sent by `from`. A link set with [`set_link`](Self::set_link) takes
+    /// precedence. `None` removes the setting.
     pub fn set_outward(&self, from: SocketAddr, link: Option<Link>) {
         self.with(|state| {
             set(&mut state.outward, from, link);
@@ -184,8 +189,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Sets the link from all others to an address, where neither the pair nor the sender has one of its own; `None`
-    /// takes it away.
+    /// Sets the link for all traffic sent to `to`. Links set with [`set_link`](Self::set_link) or
+    /// [`set_outward`](Self::set_outward) take precedence. `None` removes the setting.
     pub fn set_inward(&self, to: SocketAddr, link: Option<Link>) {
         self.with(|state| {
             set(&mut state.inward, to, link);
@@ -193,12 +198,14 @@ impl MemoryNetwork {
         });
     }
 
-    /// Cuts one direction. Datagrams that are on their way still arrive.
+    /// Blocks traffic from `from` to `to`, creating a one-way partition. Datagrams that are already in flight
+    /// still arrive.
     pub fn cut(&self, from: SocketAddr, to: SocketAddr) {
         self.with(|state| state.cuts.insert((from, to), true));
     }
 
-    /// Mends one direction: streams go on, and dials that are still waited for are answered.
+    /// Heals the partition from `from` to `to`. Stalled streams resume, and pending dials complete.
+    #[doc(alias = "heal")]
     pub fn mend(&self, from: SocketAddr, to: SocketAddr) {
         self.with(|state| {
             state.cuts.insert((from, to), false);
@@ -206,12 +213,12 @@ impl MemoryNetwork {
         });
     }
 
-    /// Cuts a host off from all others, whatever their links say.
+    /// Isolates a host from all other hosts, regardless of their link settings.
     pub fn unplug(&self, addr: SocketAddr) {
         self.with(|state| state.unplugged.insert(addr));
     }
 
-    /// Plugs a host in again, after [`Self::unplug`].
+    /// Reconnects a host after [`Self::unplug`].
     pub fn plug_in(&self, addr: SocketAddr) {
         self.with(|state| {
             state.unplugged.remove(&addr);
@@ -219,7 +226,7 @@ impl MemoryNetwork {
         });
     }
 
-    /// Cuts both directions between every address of one group and every address of the other.
+    /// Blocks traffic in both directions between every address in `one` and every address in `other`.
     pub fn partition(&self, one: &[SocketAddr], other: &[SocketAddr]) {
         self.with(|state| {
             for &a in one {
@@ -231,7 +238,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Mends all cuts, those in the links included. Loss, latency and the rest stay.
+    /// Heals all partitions, including unplugged hosts and links with [`Link::cut`]. Loss, latency and other
+    /// faults remain.
     pub fn heal(&self) {
         self.with(|state| {
             state.cuts.clear();
@@ -243,20 +251,19 @@ impl MemoryNetwork {
         });
     }
 
-    /// Breaks every stream between two hosts, in both directions. Bytes that are on their way do
-    /// not arrive.
+    /// Resets every stream between two hosts. Bytes in flight are lost.
     pub fn reset_streams(&self, one: SocketAddr, other: SocketAddr) {
         self.with(|state| state.reset_between(one, other));
     }
 
-    /// Lets each attempt to send a datagram from `addr`, or to dial from there, fail with this
-    /// error, as on a host whose interface is down. `None` ends that.
+    /// Makes every datagram send and every dial from `addr` fail with `error`, as if the host's interface
+    /// were down. `None` removes the fault.
     pub fn fail_sends(&self, addr: SocketAddr, error: Option<io::ErrorKind>) {
         self.with(|state| set(&mut state.failing, addr, error));
     }
 
-    /// Gives these hosts one slow processor: all that arrives at any of them waits until the
-    /// processor has handled it, one after the other. Timers run on time.
+    /// Makes `hosts` share one slow CPU. All traffic that arrives at these hosts is processed sequentially,
+    /// at the cost given by `work`. Timers still fire on time.
     pub fn share_processor(&self, hosts: impl IntoIterator<Item = SocketAddr>, work: Work) {
         self.with(|state| {
             state.slow.extend(hosts.into_iter().map(|host| (host, state.processors.len())));
@@ -264,9 +271,11 @@ impl MemoryNetwork {
         });
     }
 
-    /// Lets the process at `addr` read late, by a time in the range: datagrams, and data of streams.
-    /// All else there is on time: timers, what it sends, and the kernel, which takes connections.
-    /// `None` ends that for what arrives later.
+    /// Simulates a starved process at `addr`, which reads datagrams and stream data after a random delay from
+    /// `late`.
+    ///
+    /// Timers, outgoing traffic and the kernel's acceptance of connections are not delayed. `None` removes
+    /// the delay for traffic that arrives later.
     pub fn starve(&self, addr: SocketAddr, late: Option<Range<Duration>>) {
         self.with(|state| {
             let reader = late.map(|late| LateReader { late, reads: Instant::now() });
@@ -274,10 +283,12 @@ impl MemoryNetwork {
         });
     }
 
-    /// Stops the process of the node at `addr`, as SIGSTOP does: none of the node's tasks runs, and
-    /// its timers are late. Its kernel goes on: it takes connections, and keeps what arrives as far
-    /// as there is room. The program's own actors do not stop. A node that is started there later
-    /// runs.
+    /// Suspends the process of the node at `addr`, like `SIGSTOP`.
+    ///
+    /// The node's tasks do not run, and its timers fire late. The simulated kernel still accepts connections
+    /// and buffers incoming traffic up to its capacity. The application's own actors keep running. A node
+    /// that is later started at the same address is not suspended.
+    #[doc(alias = "suspend")]
     pub fn stop(&self, addr: SocketAddr) {
         self.with(|state| {
             if let Some(bound) = state.endpoints.get(&addr) {
@@ -286,7 +297,8 @@ impl MemoryNetwork {
         });
     }
 
-    /// Lets a process go on after [`Self::stop`].
+    /// Resumes a process after [`Self::stop`], like `SIGCONT`.
+    #[doc(alias = "continue")]
     pub fn go_on(&self, addr: SocketAddr) {
         self.with(|state| {
             if let Some(bound) = state.endpoints.get(&addr) {
@@ -295,46 +307,49 @@ impl MemoryNetwork {
         });
     }
 
-    /// Lets the whole host at `addr` stand still, as a virtual machine does that is moved: as
-    /// [`Self::stop`], and the host is cut off, so that dials get no answer and datagrams are lost.
+    /// Suspends the whole host at `addr`, like a virtual machine during migration. This combines
+    /// [`Self::stop`] and [`Self::unplug`], so dials get no response and datagrams are lost.
     pub fn freeze(&self, addr: SocketAddr) {
         self.stop(addr);
         self.unplug(addr);
     }
 
-    /// Lets a host go on after [`Self::freeze`].
+    /// Resumes a host after [`Self::freeze`].
     pub fn thaw(&self, addr: SocketAddr) {
         self.plug_in(addr);
         self.go_on(addr);
     }
 
-    /// Blocks what the process at `addr` reads and sends, and lets its timers go on, which is worse
-    /// than [`Self::stop`]. Arrivals wait in its bounded queues and wake no task, nothing can be read
-    /// or accepted there, and nothing can be sent: datagrams get [`io::ErrorKind::WouldBlock`],
-    /// writes and dials wait. Its kernel takes connections.
+    /// Blocks all network I/O of the process at `addr` while its timers keep running. This is harsher than
+    /// [`Self::stop`].
+    ///
+    /// Incoming traffic waits in bounded queues and wakes no task. The process cannot read, accept or send:
+    /// datagram sends fail with [`io::ErrorKind::WouldBlock`], and writes and dials wait. The simulated
+    /// kernel still accepts connections.
     pub fn pause(&self, addr: SocketAddr) {
         self.with(|state| state.paused.insert(addr));
     }
 
-    /// Ends a pause and wakes everything that waits at `addr`.
+    /// Undoes [`Self::pause`], and wakes all tasks that are waiting at `addr`.
     pub fn resume(&self, addr: SocketAddr) {
         self.with(|state| state.resume(addr));
     }
 
-    /// The counters so far.
+    /// Returns the traffic counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.with(|state| state.stats)
     }
 
-    /// A planted bug, to test the tests of determinism: deliveries that are due at the same time,
-    /// as far as the clock can tell, are made in the order of a standard `HashMap`, which differs
-    /// in each process.
+    /// Enables a deliberate bug, to verify that determinism tests detect it. Deliveries that are due at the
+    /// same clock tick then happen in the iteration order of a standard `HashMap`, which differs between
+    /// processes.
     pub fn plant_hash_order(&self, on: bool) {
         self.with(|state| state.hash_order = on);
     }
 
-    /// Acts on the state, then wakes tasks and answers dials once the lock is released, since those may call back.
+    /// Runs `act` on the state. Wakes tasks and completes dials only after releasing the lock, because both
+    /// may call back into the network.
     fn with<R>(&self, act: impl FnOnce(&mut MemoryState) -> R) -> R {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         let result = act(&mut state);
@@ -346,7 +361,7 @@ impl MemoryNetwork {
             self.0.earlier.notify_one();
         }
         for (answer, outcome) in answers {
-            // A stream whose dialler has gone is dropped, and so closed, here.
+            // If the dialler has gone, the stream is dropped here, which closes it.
             let _ = answer.send(outcome.map(|id| MemoryStream::new(self.clone(), id, 0)));
         }
         woken.into_iter().for_each(std::task::Waker::wake);
@@ -358,14 +373,13 @@ impl MemoryNetwork {
             return;
         }
         let driver = Driver { network: Arc::downgrade(&self.0), earlier: self.0.earlier.clone() };
-        // The task stands for the wires between the hosts, so it belongs to no node and no
-        // supervisor.
+        // The task simulates the physical network, so it belongs to no node or supervisor.
         #[allow(clippy::disallowed_methods)]
         actix_rt::spawn(driver.run());
     }
 }
 
-/// Sets the value of a host, or takes it away.
+/// Inserts the value for a host, or removes it if `value` is `None`.
 fn set<V>(of: &mut BTreeMap<SocketAddr, V>, addr: SocketAddr, value: Option<V>) {
     match value {
         Some(value) => drop(of.insert(addr, value)),
@@ -373,7 +387,7 @@ fn set<V>(of: &mut BTreeMap<SocketAddr, V>, addr: SocketAddr, value: Option<V>) 
     }
 }
 
-/// The task that delivers. It keeps no network alive.
+/// The task that delivers traffic. It holds only a weak reference to the network.
 struct Driver {
     network: Weak<MemoryShared>,
     earlier: Arc<Notify>,
@@ -414,10 +428,10 @@ impl Network for MemoryNetwork {
         })
     }
 
-    /// The time of day on this network. It begins with the network and follows tokio's clock, so
-    /// that a run repeats.
+    /// Returns the simulated wall-clock time. It starts at a fixed date and follows tokio's clock, so that
+    /// runs are reproducible.
     fn time_of_day(&self) -> SystemTime {
-        SystemTime::UNIX_EPOCH + BEGIN + self.0.begun.elapsed() + *lock(&self.0.advanced)
+        SystemTime::UNIX_EPOCH + START_TIME + self.0.begun.elapsed() + *lock(&self.0.advanced)
     }
 
     fn note_start(&self, name: &str, rng_seed: u64) -> u64 {

@@ -1,53 +1,56 @@
-//! A model of TCP's retransmission on links that lose segments: lost ones are sent again after a time-out that doubles with
-//! each failure, and hold up all that comes after them, because the order is kept.
+//! A model of TCP retransmission on lossy links. Lost segments are retransmitted with exponential backoff,
+//! and block all later data in their stream.
 //!
-//! It models what matters for delays. A piece of a stream is as many segments as it fills, which
-//! are sent in flights of a window. Lost segments of a flight are sent again at once if three
-//! others of it were acknowledged, and else after the retransmission time-out, one segment at
-//! first. An acknowledgment covers all earlier segments, so a lost one costs nothing until a window
-//! is full. On a link that loses no segment in either direction, no random number is drawn. Left
-//! out: congestion, selective acknowledgments, and that a real stream is given up after a quarter
-//! of an hour.
+//! The model covers only what affects delays:
+//!
+//! - A stream chunk is split into segments, which are sent in flights of at most one window.
+//! - Lost segments are retransmitted immediately if three other segments of the flight were acknowledged.
+//!   Otherwise they are retransmitted after the retransmission timeout, starting with a window of one
+//!   segment.
+//! - Acknowledgements are cumulative, so a lost acknowledgement causes no delay until the window is full.
+//!
+//! A link without segment loss in either direction draws no random numbers. The model omits congestion,
+//! selective acknowledgements, and the abort of a real connection after 15 minutes.
 
 use std::io;
 use std::time::Duration;
 
 use super::state::{Delivery, MemoryState, Pair};
 
-/// The bytes of a segment over Ethernet.
+/// The payload of a TCP segment over Ethernet, in bytes.
 const SEGMENT: usize = 1448;
 
-/// The window at first: segments that go out before the first is acknowledged (RFC 6928).
+/// The initial window, in segments (RFC 6928).
 const WINDOW: u32 = 10;
 
-/// The retransmission time-out on a fast network: Linux has no shorter one.
-const TIMEOUT: Duration = Duration::from_millis(200);
+/// The initial retransmission timeout. This is the minimum on Linux, which applies on fast networks.
+const INITIAL_RTO: Duration = Duration::from_millis(200);
 
-/// The same for a dial, before the round-trip time is known (RFC 6298).
-const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The initial retransmission timeout of a dial, when the round-trip time is still unknown (RFC 6298).
+const INITIAL_DIAL_RTO: Duration = Duration::from_secs(1);
 
-/// The longest retransmission time-out.
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum retransmission timeout.
+const MAX_RTO: Duration = Duration::from_secs(120);
 
-/// Segments after a lost one whose acknowledgements trigger a fast retransmit (RFC 5681).
-const DUPLICATES: u32 = 3;
+/// The number of duplicate acknowledgements that trigger a fast retransmit (RFC 5681).
+const FAST_RETRANSMIT_THRESHOLD: u32 = 3;
 
-/// The most retries of a dial's request, and of its answer. Then the dial fails, after about a minute.
+/// Maximum number of retries of a SYN or a SYN-ACK. The dial then fails, after about a minute.
 const DIAL_RETRIES: u32 = 6;
 
-/// The segments under way in one direction of a stream.
+/// The transmission state of one direction of a stream.
 pub(super) struct Flow {
-    /// Pieces that fell due and have not arrived.
+    /// The number of chunks that are due but have not arrived.
     due: u32,
-    /// Segments of the first of them that have not arrived, once it is on its way.
+    /// The number of outstanding segments of the first chunk, once its transmission has started.
     left: u32,
-    /// Segments that may go out at once.
+    /// The number of segments that may be sent in one flight.
     window: u32,
-    /// Segments that have arrived and are not acknowledged.
+    /// The number of segments that have arrived but are not acknowledged.
     unacknowledged: u32,
-    /// Time-outs in a row.
+    /// The number of consecutive timeouts.
     tries: u32,
-    /// Whether it waits for a time-out, or for the next flight.
+    /// True while the flow waits for a timeout or for the next flight.
     waits: bool,
 }
 
@@ -59,18 +62,19 @@ impl Default for Flow {
 
 /// The result of sending a window of segments.
 struct Flight {
-    /// Segments of the piece that have not arrived.
+    /// The number of the chunk's segments that have not arrived.
     left: u32,
-    /// Whether too few acknowledgements arrive to send more before the time-out.
+    /// True if too few acknowledgements arrived, so the sender must wait for the timeout.
     blocked: bool,
 }
 
 fn timeout(first: Duration, tries: u32) -> Duration {
-    first.saturating_mul(1 << tries.min(16)).min(LONGEST_TIMEOUT)
+    first.saturating_mul(1 << tries.min(16)).min(MAX_RTO)
 }
 
 impl MemoryState {
-    /// Sends the next piece of a stream, or sends again what was lost, and delivers the pieces that are complete.
+    /// Sends the next chunk of a stream or retransmits lost segments, and delivers the chunks that are
+    /// complete.
     pub(super) fn transmit(&mut self, stream: u64, side: usize, again: bool) {
         let Some((pair, flow)) = self.flow(stream, side) else { return };
         if !again {
@@ -80,11 +84,11 @@ impl MemoryState {
             }
         }
         flow.waits = false;
-        // If nothing is left of a piece, its last segment is sent again: it has arrived, but was
-        // not acknowledged.
+        // If the chunk is complete, its last segment arrived but was not acknowledged. Retransmit that
+        // segment.
         if again
             && flow.left == 0
-            && self.fly(stream, side, pair, 1).is_none_or(|flight| flight.left > 0 || flight.blocked)
+            && self.send_flight(stream, side, pair, 1).is_none_or(|flight| flight.left > 0 || flight.blocked)
         {
             return self.time_out(stream, side, pair);
         }
@@ -94,9 +98,9 @@ impl MemoryState {
             let left = if flow.left > 0 {
                 flow.left
             } else {
-                self.next_piece(stream, side).div_ceil(SEGMENT).max(1) as u32
+                self.next_chunk_len(stream, side).div_ceil(SEGMENT).max(1) as u32
             };
-            let Some(Flight { left, blocked }) = self.fly(stream, side, pair, left) else { return };
+            let Some(Flight { left, blocked }) = self.send_flight(stream, side, pair, left) else { return };
             let Some((_, flow)) = self.flow(stream, side) else { return };
             flow.left = left;
             if left == 0 {
@@ -107,13 +111,13 @@ impl MemoryState {
                 return self.time_out(stream, side, pair);
             }
             if left > 0 {
-                return self.go_on(stream, side, pair, Duration::ZERO);
+                return self.schedule_flight(stream, side, pair, Duration::ZERO);
             }
         }
     }
 
-    /// Sends as many of the `left` segments of a piece as the window allows.
-    fn fly(&mut self, stream: u64, side: usize, (from, to): Pair, left: u32) -> Option<Flight> {
+    /// Sends as many of a chunk's `left` remaining segments as the window allows.
+    fn send_flight(&mut self, stream: u64, side: usize, (from, to): Pair, left: u32) -> Option<Flight> {
         let (there, back) = (self.link((from, to)).segment_loss, self.link((to, from)).segment_loss);
         let (_, flow) = self.flow(stream, side)?;
         if there <= 0.0 && back <= 0.0 {
@@ -121,8 +125,8 @@ impl MemoryState {
             return Some(Flight { left: 0, blocked: false });
         }
         let flight = left.min(flow.window);
-        let arrived = (0..flight).filter(|_| !self.chance.happens(there)).count() as u32;
-        let acknowledged = (0..arrived).any(|_| !self.chance.happens(back));
+        let arrived = (0..flight).filter(|_| !self.random.happens(there)).count() as u32;
+        let acknowledged = (0..arrived).any(|_| !self.random.happens(back));
         let (_, flow) = self.flow(stream, side)?;
         if acknowledged {
             (flow.unacknowledged, flow.tries) = (0, 0);
@@ -133,32 +137,33 @@ impl MemoryState {
         let left = left - arrived;
         let blocked = match left {
             0 => flow.unacknowledged >= flow.window,
-            _ => !acknowledged || arrived < flight && arrived < DUPLICATES,
+            _ => !acknowledged || arrived < flight && arrived < FAST_RETRANSMIT_THRESHOLD,
         };
         Some(Flight { left, blocked })
     }
 
     fn time_out(&mut self, stream: u64, side: usize, pair: Pair) {
         let Some((_, flow)) = self.flow(stream, side) else { return };
-        let time = timeout(TIMEOUT, flow.tries);
+        let time = timeout(INITIAL_RTO, flow.tries);
         flow.tries += 1;
         flow.window = 1;
         self.stats.timeouts += 1;
-        self.go_on(stream, side, pair, time);
+        self.schedule_flight(stream, side, pair, time);
     }
 
-    /// Schedules the next flight after a round trip and some time.
-    fn go_on(&mut self, stream: u64, side: usize, (from, to): Pair, time: Duration) {
+    /// Schedules the next flight after one round trip plus `time`.
+    fn schedule_flight(&mut self, stream: u64, side: usize, (from, to): Pair, time: Duration) {
         let Some((_, flow)) = self.flow(stream, side) else { return };
         flow.waits = true;
         let back = self.latency((to, from));
         self.schedule((from, to), back + time, Delivery::Item { stream, side, again: true, bytes: 0 });
     }
 
-    /// Sends the request of a dial, or its answer: it arrives, is lost and retried later, or fails for good.
-    pub(super) fn shake_hands(&mut self, pair: Pair, mut delivery: Delivery) -> Option<Delivery> {
+    /// Applies segment loss to a SYN or SYN-ACK. Returns the delivery if it arrives. Otherwise schedules a
+    /// retry, or fails the dial after the last retry.
+    pub(super) fn transmit_handshake(&mut self, pair: Pair, mut delivery: Delivery) -> Option<Delivery> {
         let loss = self.link(pair).segment_loss;
-        let lost = self.chance.happens(loss);
+        let lost = self.random.happens(loss);
         let (Delivery::Syn(dial) | Delivery::SynAck(dial, _)) = &mut delivery else { return Some(delivery) };
         if !lost {
             dial.tries = 0;
@@ -166,7 +171,7 @@ impl MemoryState {
         }
         self.stats.timeouts += 1;
         if dial.tries < DIAL_RETRIES {
-            let time = timeout(DIAL_TIMEOUT, dial.tries);
+            let time = timeout(INITIAL_DIAL_RTO, dial.tries);
             dial.tries += 1;
             self.schedule(pair, time, delivery);
         } else if let Delivery::Syn(dial) | Delivery::SynAck(dial, _) = delivery {

@@ -1,6 +1,7 @@
-//! The state of a network in memory: links, endpoints, streams, and the schedule of deliveries.
-//! Ordered maps only, so that no iteration depends on the process; but for the links, which are looked up for each
-//! datagram, by a hash that is the same in each process, and whose order nothing depends on.
+//! The state of an in-memory network: links, endpoints, streams and scheduled deliveries.
+//!
+//! Maps are ordered, so that iteration is deterministic. The exception is `links`, which is consulted for
+//! every datagram. It is a hash map with a fixed hasher, and nothing depends on its order.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -18,49 +19,51 @@ use super::stream::{Answer, Dial, FIRST_EPHEMERAL_PORT, Side};
 use super::tap::Tap;
 use super::{Stats, Work};
 use crate::network::link::{Fate, Link, LinkHistory};
-use crate::network::random::Chance;
+use crate::network::random::SeededRng;
 use crate::test_hooks::process::Process;
 use crate::test_hooks::trace::Trace;
 
-/// The most datagrams that wait at one endpoint: about what a 4 MiB receive buffer of the kernel holds.
+/// Maximum number of datagrams queued at one endpoint. This is roughly what a 4 MiB kernel receive buffer
+/// holds.
 const QUEUE: usize = 4096;
 
-/// The most that UDP carries over IPv4.
+/// The maximum UDP payload over IPv4, in bytes.
 const MAX_DATAGRAM: usize = 65_507;
 
-/// The first port that is given for port 0: above the privileged ones.
+/// The first port assigned when binding to port 0. Lower ports are privileged.
 const FIRST_PORT: u16 = 1024;
 
-/// The direction from one address to another.
+/// A source address and a destination address.
 pub(super) type Pair = (SocketAddr, SocketAddr);
 
 #[derive(Default)]
 pub(super) struct MemoryState {
-    pub(super) chance: Chance,
+    pub(super) random: SeededRng,
     pub(super) trace: Option<Trace>,
     pub(super) tap: Option<Tap>,
     pub(super) stats: Stats,
     pub(super) default: Link,
     pub(super) links: HashMap<Pair, Link, BuildHasherDefault<DefaultHasher>>,
-    /// Links from an address, and to one, where a pair has none of its own.
+    /// Links by source address (`inward` has links by destination). They apply to pairs without an entry in
+    /// `links`.
     pub(super) outward: BTreeMap<SocketAddr, Link>,
     pub(super) inward: BTreeMap<SocketAddr, Link>,
-    /// Cuts and mends, which take precedence over the links.
+    /// Overrides `Link::cut` for individual pairs.
     pub(super) cuts: BTreeMap<Pair, bool>,
-    /// Hosts that are cut off, whatever their links say.
+    /// Hosts that are isolated regardless of their link settings.
     pub(super) unplugged: BTreeSet<SocketAddr>,
     pub(super) paused: BTreeSet<SocketAddr>,
-    /// Hosts with a slow processor, and its index in `processors`.
+    /// Maps each host with a slow CPU to its index in `processors`.
     pub(super) slow: BTreeMap<SocketAddr, usize>,
     pub(super) processors: Vec<Processor>,
-    /// Hosts whose processes are late to read.
+    /// Hosts whose processes read with a delay.
     pub(super) starved: BTreeMap<SocketAddr, LateReader>,
     /// Hosts that cannot send.
     pub(super) failing: BTreeMap<SocketAddr, io::ErrorKind>,
-    /// The history of links on which a datagram's fate depends on earlier ones.
+    /// The state of links whose faults depend on earlier datagrams.
     histories: BTreeMap<Pair, LinkHistory>,
     pub(super) hash_order: bool,
-    /// The starts of nodes so far, by name and seed.
+    /// The number of node starts so far, by name and random seed.
     pub(super) starts: BTreeMap<(String, u64), u64>,
 
     pub(super) endpoints: BTreeMap<SocketAddr, BoundEndpoint>,
@@ -69,16 +72,16 @@ pub(super) struct MemoryState {
     next_port: BTreeMap<IpAddr, u16>,
     pub(super) next_ephemeral: u16,
 
-    /// Deliveries that are on their way, and whether a slow processor has handled each.
+    /// Deliveries in flight. The flag is true if the delay of a slow host has already been applied.
     schedule: BTreeMap<(Instant, u64), (Delivery, bool)>,
     sequence: u64,
-    /// Deliveries that fell due on a cut link, or to a paused dialler, in that order.
+    /// Deliveries that became due on a cut link or for a paused dialler, in order of their due times.
     pub(super) held: BTreeMap<Pair, VecDeque<Delivery>>,
-    /// The time at which the driver wakes; none while it runs or has nothing to wait for.
+    /// When the driver will wake next. `None` while it is running or has nothing scheduled.
     armed: Option<Instant>,
     pub(super) driven: bool,
 
-    // The tasks to wake and the dials to answer once the lock is released.
+    // The tasks to wake and the dials to complete after the lock is released.
     pub(super) woken: Vec<Waker>,
     pub(super) answers: Vec<(Answer, io::Result<u64>)>,
     pub(super) earlier: bool,
@@ -96,37 +99,36 @@ pub(super) struct BoundEndpoint {
     pub(super) acceptor: Option<Waker>,
 }
 
-/// A processor that takes up one arrival after the other.
+/// A simulated CPU that processes incoming traffic sequentially.
 pub(super) struct Processor {
     pub(super) work: Work,
-    /// The time at which it has handled all arrivals so far.
+    /// When the CPU will have processed all traffic received so far.
     pub(super) free: Instant,
 }
 
-/// A process that reads late all that has come until then.
+/// A starved process, which reads its pending input in delayed batches.
 pub(super) struct LateReader {
-    /// How long arrivals wait for it.
+    /// The range of the read delay.
     pub(super) late: Range<Duration>,
-    /// The time at which it reads next.
+    /// The time of the next read.
     pub(super) reads: Instant,
 }
 
-/// Something that is on its way.
+/// A packet in flight.
 pub(super) enum Delivery {
     Datagram {
         payload: Bytes,
         from: SocketAddr,
         to: SocketAddr,
     },
-    /// The next item on its way to one side of a stream. With `again` it is a retransmission after
-    /// a loss.
+    /// The next item for one side of a stream. `again` marks a retransmission.
     Item {
         stream: u64,
         side: usize,
         again: bool,
         bytes: usize,
     },
-    /// The request of a dial, and its answer.
+    /// The request of a dial. `SynAck` is the response.
     Syn(Dial),
     SynAck(Dial, Result<(), io::ErrorKind>),
 }
@@ -134,7 +136,7 @@ pub(super) enum Delivery {
 // Links and the schedule.
 impl MemoryState {
     pub(super) fn new(seed: u64) -> Self {
-        Self { chance: Chance::new(seed), next_ephemeral: FIRST_EPHEMERAL_PORT, ..Self::default() }
+        Self { random: SeededRng::new(seed), next_ephemeral: FIRST_EPHEMERAL_PORT, ..Self::default() }
     }
 
     pub(super) fn link(&self, pair: Pair) -> &Link {
@@ -142,17 +144,17 @@ impl MemoryState {
         self.links.get(&pair).or_else(of_host).unwrap_or(&self.default)
     }
 
-    /// The latency of one delivery, by chance.
+    /// Returns a random latency for one delivery.
     pub(super) fn latency(&mut self, pair: Pair) -> Duration {
         let latency = self.link(pair).latency.clone();
-        self.chance.between(latency)
+        self.random.between(latency)
     }
 
     fn is_cut(&self, pair: Pair) -> bool {
         self.is_cut_unless(pair, self.link(pair).cut)
     }
 
-    /// Whether a pair is cut, with `link` for whether its link is.
+    /// Returns true if the pair is cut. `link` is the value of `Link::cut` for the pair.
     fn is_cut_unless(&self, pair: Pair, link: bool) -> bool {
         self.unplugged.contains(&pair.0)
             || self.unplugged.contains(&pair.1)
@@ -177,7 +179,7 @@ impl MemoryState {
         self.earlier |= self.armed.is_none_or(|armed| due < armed);
     }
 
-    /// Makes the deliveries that are due. Returns the time of the next one.
+    /// Performs the deliveries that are due, and returns the next due time.
     pub(super) fn deliver_due(&mut self, now: Instant) -> Option<Instant> {
         let mut due = Vec::new();
         while let Some(first) = self.schedule.first_entry()
@@ -191,12 +193,12 @@ impl MemoryState {
             due.into_iter().for_each(|(_, each)| self.arrive(each));
         }
         self.armed = self.schedule.first_key_value().map(|(&(due, _), _)| due);
-        // The driver is about to look at `armed` itself.
+        // No wake-up is needed, because the driver receives `armed` as the result.
         self.earlier = false;
         self.armed
     }
 
-    /// Makes a delivery, or schedules it again for the time at which a slow host takes it up.
+    /// Performs a delivery, or reschedules it for the time at which a slow host processes it.
     fn arrive(&mut self, (delivery, done): (Delivery, bool)) {
         let to = match &delivery {
             _ if done || self.slow.is_empty() && self.starved.is_empty() => None,
@@ -204,22 +206,22 @@ impl MemoryState {
             Delivery::Item { stream, side, bytes, .. } => {
                 self.streams.get(stream).map(|sides| (sides[*side].bound, *bytes))
             }
-            // The kernel answers dials.
+            // Dials are not delayed, because the kernel answers them.
             Delivery::Syn(_) | Delivery::SynAck(..) => None,
         };
-        let Some(due) = to.and_then(|(to, bytes)| self.taken_up(to, bytes)) else {
+        let Some(due) = to.and_then(|(to, bytes)| self.processing_time(to, bytes)) else {
             return self.deliver(delivery);
         };
         self.schedule.insert((due, self.sequence), (delivery, true));
         self.sequence += 1;
     }
 
-    /// The time at which a slow host takes up what arrives now.
-    fn taken_up(&mut self, to: SocketAddr, bytes: usize) -> Option<Instant> {
+    /// Returns when a slow host will process traffic that arrives now, or `None` if the host is not slow.
+    fn processing_time(&mut self, to: SocketAddr, bytes: usize) -> Option<Instant> {
         let now = Instant::now();
         if let Some(LateReader { late, reads }) = self.starved.get_mut(&to) {
             if *reads < now + late.start {
-                *reads = now + self.chance.between(late.clone());
+                *reads = now + self.random.between(late.clone());
             }
             return Some(*reads);
         }
@@ -239,12 +241,12 @@ impl MemoryState {
             },
         };
         let waits = match &delivery {
-            // Loss was decided when it was sent.
+            // Datagram loss is decided at send time.
             Delivery::Datagram { .. } => false,
             Delivery::Item { stream, side, .. } => {
                 self.is_cut(pair) || self.link(pair).mute && self.is_open(*stream, *side)
             }
-            // A stopped host neither dials nor gets the answer; its kernel answers dials for it.
+            // A paused host can neither send a SYN nor receive a SYN-ACK, but its kernel still accepts dials.
             Delivery::Syn(dial) | Delivery::SynAck(dial, _) => {
                 self.is_cut(pair) || self.paused.contains(&dial.from)
             }
@@ -253,7 +255,7 @@ impl MemoryState {
             self.hold(pair, delivery);
             return;
         }
-        let Some(delivery) = self.shake_hands(pair, delivery) else { return };
+        let Some(delivery) = self.transmit_handshake(pair, delivery) else { return };
         match delivery {
             Delivery::Datagram { payload, from, to } => self.arrive_datagram(payload, from, to),
             Delivery::Item { stream, side, again, .. } => self.transmit(stream, side, again),
@@ -264,7 +266,7 @@ impl MemoryState {
 
     fn hold(&mut self, pair: Pair, delivery: Delivery) {
         let held = self.held.entry(pair).or_default();
-        // Dials that were given up are removed: in a long cut there are many.
+        // Remove abandoned dials, which would accumulate during a long partition.
         held.retain(|each| match each {
             Delivery::Syn(dial) | Delivery::SynAck(dial, _) => !dial.answer.is_closed(),
             Delivery::Item { .. } | Delivery::Datagram { .. } => true,
@@ -272,14 +274,14 @@ impl MemoryState {
         held.push_back(delivery);
     }
 
-    /// Schedules held deliveries of links that work again.
+    /// Schedules the held deliveries of all links that have been healed.
     pub(super) fn release(&mut self) {
         for pair in self.held.keys().copied().collect::<Vec<_>>() {
             self.release_one(pair);
         }
     }
 
-    /// Schedules the held deliveries of one link, if it works again.
+    /// Schedules the held deliveries of one link, if it has been healed.
     pub(super) fn release_one(&mut self, pair: Pair) {
         if self.held.contains_key(&pair) && !self.is_cut(pair) && !self.link(pair).mute {
             let held = self.held.remove(&pair).unwrap_or_default();
@@ -326,7 +328,7 @@ impl MemoryState {
 
     pub(super) fn unbind(&mut self, addr: SocketAddr, id: u64) {
         let Some(bound) = self.endpoints.remove(&addr) else { return };
-        self.fell(id);
+        self.reset_streams_of(id);
         bound.accepted.into_iter().for_each(|(stream, _)| self.abandon(stream, 1));
     }
 
@@ -337,7 +339,7 @@ impl MemoryState {
 
     pub(super) fn send(&mut self, datagram: &[u8], from: SocketAddr, to: SocketAddr) -> io::Result<()> {
         if datagram.len() > MAX_DATAGRAM {
-            let error = format!("datagram of {} bytes, the limit is {MAX_DATAGRAM}", datagram.len());
+            let error = format!("datagram too large: {} bytes (max {MAX_DATAGRAM})", datagram.len());
             return Err(io::Error::new(io::ErrorKind::InvalidInput, error));
         }
         if self.paused.contains(&from) {
@@ -362,7 +364,7 @@ impl MemoryState {
         }
         let mut none = LinkHistory::default();
         let history = if link.has_history() { self.histories.entry(pair).or_default() } else { &mut none };
-        let arrivals = match link.carry(datagram, history, &mut self.chance) {
+        let arrivals = match link.carry(datagram, history, &mut self.random) {
             Fate::Arrives(arrivals) => arrivals,
             lost => {
                 let is_too_large = matches!(lost, Fate::TooLarge);

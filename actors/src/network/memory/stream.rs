@@ -1,4 +1,4 @@
-//! Streams in memory: dials, the items on their way in each direction, and the end that a user holds.
+//! In-memory streams: dials, the items in flight in each direction, and the stream handle.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,19 +15,20 @@ use super::MemoryNetwork;
 use super::segments::Flow;
 use super::state::{Delivery, MemoryState, Pair};
 
-/// The most bytes of one direction of a stream that are written and not yet read.
+/// Maximum number of written but unread bytes per stream direction.
 const WINDOW: usize = 64 << 10;
 
-/// The most streams that wait to be accepted at one endpoint, as many as the system's network asks for.
+/// Maximum number of streams waiting to be accepted at one endpoint. Matches the backlog of `SystemNetwork`.
 const BACKLOG: usize = 4096;
 
-/// The first port that accepted streams come from.
+/// The first source port of accepted streams.
 pub(super) const FIRST_EPHEMERAL_PORT: u16 = 40_000;
 
-/// The way back for the stream of a dial, or the reason why there is none.
+/// The channel on which a dial receives its stream or error.
 pub(super) type Answer = oneshot::Sender<io::Result<MemoryStream>>;
 
-/// One end of a stream: side 0 has dialled, side 1 has accepted. Dropping it closes both directions.
+/// One end of a stream. Side 0 is the dialler, and side 1 is the acceptor. Dropping an end closes both
+/// directions.
 pub(super) struct MemoryStream {
     network: MemoryNetwork,
     id: u64,
@@ -57,17 +58,17 @@ impl AsyncWrite for MemoryStream {
         self.network.with(|state| state.poll_write(self.id, self.side, cx, buf))
     }
 
-    /// In one piece, as TCP would send it.
+    /// Writes all buffers as one chunk, as TCP would.
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut piece = Vec::new();
+        let mut chunk = Vec::new();
         for buf in bufs {
-            piece.extend_from_slice(&buf[..buf.len().min(WINDOW - piece.len())]);
+            chunk.extend_from_slice(&buf[..buf.len().min(WINDOW - chunk.len())]);
         }
-        self.poll_write(cx, &piece)
+        self.poll_write(cx, &chunk)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -83,44 +84,45 @@ impl AsyncWrite for MemoryStream {
     }
 }
 
-/// One end of a stream, and the direction that leads to it.
+/// The state of one end of a stream, including its incoming direction.
 pub(super) struct Side {
     pub(super) bound: SocketAddr,
-    /// The endpoint whose end breaks the stream; none until the stream can be accepted.
+    /// The endpoint that owns this end. Unbinding the endpoint resets the stream. `None` until the stream can
+    /// be accepted.
     owner: Option<u64>,
-    /// Items on the way to this end. They arrive in this order, whatever the latencies.
-    coming: VecDeque<StreamItem>,
+    /// Items in flight to this end. They arrive in this order, regardless of their latencies.
+    in_flight: VecDeque<StreamItem>,
     flow: Flow,
-    /// Data that has arrived and is not read yet.
+    /// Data that has arrived but has not been read.
     inbox: VecDeque<Bytes>,
-    /// Bytes in `coming` and `inbox`.
+    /// The number of bytes in `in_flight` and `inbox`.
     unread: usize,
     ended: bool,
     reset: bool,
-    /// This end has sent its `Fin` or `Reset`.
+    /// True if this end has sent its `Fin` or `Reset`.
     closed: bool,
-    /// This end has been dropped.
+    /// True if this end has been dropped.
     gone: bool,
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
 }
 
-/// An item that travels along a stream.
+/// An item sent over a stream.
 enum StreamItem {
-    /// The stream can be accepted; its source address.
+    /// Makes the stream ready to be accepted. Carries the source address.
     Open(SocketAddr),
     Data(Bytes),
     Fin,
     Reset,
 }
 
-/// A dial that is under way.
+/// A dial in progress.
 pub(super) struct Dial {
     owner: u64,
     pub(super) from: SocketAddr,
     pub(super) to: SocketAddr,
     pub(super) answer: Answer,
-    /// The number of retries of the request, or of the answer.
+    /// The number of retries of the SYN or the SYN-ACK.
     pub(super) tries: u32,
 }
 
@@ -129,7 +131,7 @@ impl Side {
         Self {
             bound,
             owner,
-            coming: VecDeque::new(),
+            in_flight: VecDeque::new(),
             flow: Flow::default(),
             inbox: VecDeque::new(),
             unread: 0,
@@ -159,7 +161,7 @@ impl MemoryState {
         if self.endpoints.contains_key(&dial.to) && !self.link((dial.from, dial.to)).refuse {
             self.schedule(back, Duration::ZERO, Delivery::SynAck(dial, Ok(())));
         } else {
-            // A refusal takes one latency, not two; a cut on the way back still holds it.
+            // A refusal costs one latency instead of two. A cut in the return direction still holds it back.
             self.stats.refused += 1;
             self.deliver(Delivery::SynAck(dial, Err(io::ErrorKind::ConnectionRefused)));
         }
@@ -167,8 +169,8 @@ impl MemoryState {
 
     pub(super) fn arrive_syn_ack(&mut self, dial: Dial, outcome: Result<(), io::ErrorKind>) {
         let Dial { owner, from, to, answer, .. } = dial;
-        let fallen = self.endpoints.get(&from).is_none_or(|bound| bound.id != owner);
-        let outcome = if fallen { Err(io::ErrorKind::ConnectionAborted) } else { outcome };
+        let orphaned = self.endpoints.get(&from).is_none_or(|bound| bound.id != owner);
+        let outcome = if orphaned { Err(io::ErrorKind::ConnectionAborted) } else { outcome };
         if let Err(error) = outcome {
             self.answers.push((answer, Err(error.into())));
             return;
@@ -202,26 +204,25 @@ impl MemoryState {
         let Some(sides) = self.streams.get_mut(&stream) else { return };
         let pair = (sides[1 - side].bound, sides[side].bound);
         let bytes = if let StreamItem::Data(data) = &item { data.len() } else { 0 };
-        sides[side].coming.push_back(item);
+        sides[side].in_flight.push_back(item);
         self.schedule(pair, Duration::ZERO, Delivery::Item { stream, side, again: false, bytes });
     }
 
-    /// Whether one side of a stream has been opened: the next item on its way there is not its
-    /// `Open`.
+    /// Returns true if `Open` has already arrived at this side of the stream.
     pub(super) fn is_open(&self, stream: u64, side: usize) -> bool {
-        let next = self.streams.get(&stream).and_then(|sides| sides[side].coming.front());
+        let next = self.streams.get(&stream).and_then(|sides| sides[side].in_flight.front());
         !matches!(next, Some(StreamItem::Open(_)))
     }
 
-    /// The direction that leads to one side of a stream, and its segments under way.
+    /// Returns the address pair and the transmission state of the direction towards `side`.
     pub(super) fn flow(&mut self, stream: u64, side: usize) -> Option<(Pair, &mut Flow)> {
         let sides = self.streams.get_mut(&stream)?;
         Some(((sides[1 - side].bound, sides[side].bound), &mut sides[side].flow))
     }
 
-    /// Bytes of the next item on its way to one side of a stream.
-    pub(super) fn next_piece(&self, stream: u64, side: usize) -> usize {
-        match self.streams.get(&stream).and_then(|sides| sides[side].coming.front()) {
+    /// Returns the size of the next item in flight towards `side`, in bytes.
+    pub(super) fn next_chunk_len(&self, stream: u64, side: usize) -> usize {
+        match self.streams.get(&stream).and_then(|sides| sides[side].in_flight.front()) {
             Some(StreamItem::Data(data)) => data.len(),
             _ => 0,
         }
@@ -230,12 +231,12 @@ impl MemoryState {
     pub(super) fn arrive_item(&mut self, stream: u64, side: usize) {
         let Some(sides) = self.streams.get(&stream) else { return };
         let pair = (sides[1 - side].bound, sides[side].bound);
-        if self.is_open(stream, side) && self.chance.happens(self.link(pair).reset) {
+        if self.is_open(stream, side) && self.random.happens(self.link(pair).reset) {
             self.reset_both(stream);
         }
         let Some(sides) = self.streams.get_mut(&stream) else { return };
         let (here, there) = pick(sides, side);
-        let Some(item) = here.coming.pop_front() else { return };
+        let Some(item) = here.in_flight.pop_front() else { return };
         let awake = !self.paused.contains(&here.bound);
         match item {
             StreamItem::Open(from) => match self.endpoints.get_mut(&here.bound) {
@@ -366,11 +367,11 @@ impl MemoryState {
         Poll::Ready(Ok(()))
     }
 
-    /// Ends the direction from one side to the other, once.
+    /// Closes the outgoing direction of `side`, unless it is already closed.
     fn close(&mut self, stream: u64, side: usize, last: StreamItem) {
         let Some(sides) = self.streams.get_mut(&stream) else { return };
         let pair = (sides[side].bound, sides[1 - side].bound);
-        // After a reset by the peer, no end is sent to it.
+        // Do not send a FIN on a stream that has been reset.
         let silent = sides[side].reset && matches!(last, StreamItem::Fin);
         if silent || std::mem::replace(&mut sides[side].closed, true) {
             return;
@@ -379,7 +380,8 @@ impl MemoryState {
         self.push(stream, 1 - side, last);
     }
 
-    /// Breaks one side of a stream: its own host knows at once, the other when the reset arrives.
+    /// Resets one side of a stream. That side sees the error immediately, and the peer sees it when the reset
+    /// arrives.
     fn reset(&mut self, stream: u64, side: usize) {
         let Some(sides) = self.streams.get_mut(&stream) else { return };
         let here = &mut sides[side];
@@ -387,12 +389,12 @@ impl MemoryState {
             return;
         }
         self.woken.extend(here.reader.take().into_iter().chain(here.writer.take()));
-        // A side that has sent its end can still be reset.
+        // A side that has already sent a FIN can still send a reset.
         here.closed = false;
         self.close(stream, side, StreamItem::Reset);
     }
 
-    /// Breaks every stream between two endpoints, at both ends at once.
+    /// Resets every stream between two endpoints, at both ends simultaneously.
     pub(super) fn reset_between(&mut self, one: SocketAddr, other: SocketAddr) {
         let between = |[first, second]: &[Side; 2]| {
             (first.bound, second.bound) == (one, other) || (first.bound, second.bound) == (other, one)
@@ -408,26 +410,26 @@ impl MemoryState {
         self.reset(stream, 1);
     }
 
-    /// Breaks every stream of an endpoint that has ended.
-    pub(super) fn fell(&mut self, owner: u64) {
-        let fallen: Vec<_> = self
+    /// Resets every stream of an endpoint that has been unbound.
+    pub(super) fn reset_streams_of(&mut self, owner: u64) {
+        let orphaned: Vec<_> = self
             .streams
             .iter()
             .flat_map(|(&stream, [first, second])| [(stream, 0, first), (stream, 1, second)])
             .filter(|(_, _, side)| side.owner == Some(owner) && !side.gone)
             .map(|(stream, side, _)| (stream, side))
             .collect();
-        fallen.into_iter().for_each(|(stream, side)| self.reset(stream, side));
+        orphaned.into_iter().for_each(|(stream, side)| self.reset(stream, side));
     }
 
-    /// Drops one side of a stream: its data still arrives, then its end.
+    /// Drops one side of a stream. The peer still receives the data already sent, followed by a FIN.
     pub(super) fn abandon(&mut self, stream: u64, side: usize) {
         self.close(stream, side, StreamItem::Fin);
         let Some(sides) = self.streams.get_mut(&stream) else { return };
         let (here, there) = pick(sides, side);
         here.gone = true;
-        // The peer gets room to write, and then a reset, since its data is not read. If the stream
-        // is reset already, that reset is on its way.
+        // Discard unread data, so that a blocked peer can write again and trigger a reset. If the stream has
+        // already been reset, that reset is in flight.
         if !here.reset {
             here.unread -= here.inbox.drain(..).map(|data| data.len()).sum::<usize>();
             self.woken.extend(there.writer.take());
@@ -438,7 +440,7 @@ impl MemoryState {
     }
 }
 
-/// One side of a stream and the other.
+/// Returns the given side of a stream, followed by the opposite side.
 fn pick(sides: &mut [Side; 2], side: usize) -> (&mut Side, &mut Side) {
     let [first, second] = sides;
     if side == 0 { (first, second) } else { (second, first) }

@@ -1,4 +1,4 @@
-//! A recording of the traffic of a network in memory, which a test can replay.
+//! Captures the traffic of an in-memory network, so that a test can replay it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-/// The most bytes that a tap keeps; later traffic is only counted.
-const MAX_KEPT: usize = 256 << 20;
+/// Maximum number of bytes that a tap stores. Further traffic is only counted.
+const MAX_CAPTURED_BYTES: usize = 256 << 20;
 
-/// A recording of a network's traffic. Clones share it.
+/// A capture of a network's traffic. Clones share the same capture.
 #[derive(Clone, Debug, Default)]
 pub struct Tap(Arc<Mutex<Recording>>);
 
@@ -18,33 +18,33 @@ struct Recording {
     datagrams: Vec<TappedDatagram>,
     streams: BTreeMap<u64, TappedStream>,
     bytes: usize,
-    left_out: u64,
+    missed: u64,
 }
 
-/// A datagram that was sent, whether or not it has arrived.
+/// A captured datagram. It was sent, but may not have arrived.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TappedDatagram {
     /// The sender's address.
     pub from: SocketAddr,
     /// The receiver's address.
     pub to: SocketAddr,
-    /// Its content.
+    /// The payload.
     pub bytes: Bytes,
 }
 
-/// A stream, from its first byte.
+/// A stream, captured from its first byte.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TappedStream {
-    /// The address bound by the dialling side.
+    /// The bound address of the dialler.
     pub from: SocketAddr,
-    /// The address dialled.
+    /// The address that was dialled.
     pub to: SocketAddr,
-    /// The pieces written to it, in order, and whether the dialling side has written each.
+    /// The chunks written to the stream, in order. The flag is true for chunks written by the dialler.
     pub said: Vec<(bool, Bytes)>,
 }
 
 impl TappedStream {
-    /// All bytes of one side: the dialling one, or the other.
+    /// Returns all bytes written by the dialler if `dialled` is true, or by the acceptor otherwise.
     #[must_use]
     pub fn of(&self, dialled: bool) -> Vec<u8> {
         self.said.iter().filter(|(by, _)| *by == dialled).flat_map(|(_, bytes)| bytes.to_vec()).collect()
@@ -56,29 +56,29 @@ impl Tap {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Each datagram so far, in the order in which they were sent.
+    /// Returns the captured datagrams, in the order in which they were sent.
     #[must_use]
     pub fn datagrams(&self) -> Vec<TappedDatagram> {
         self.lock().datagrams.clone()
     }
 
-    /// Each stream so far, in the order in which they were dialled.
+    /// Returns the captured streams, in the order in which they were dialled.
     #[must_use]
     pub fn streams(&self) -> Vec<TappedStream> {
         self.lock().streams.values().cloned().collect()
     }
 
-    /// Datagrams and pieces of streams for which there was no room.
+    /// Returns the number of datagrams and stream chunks that were not captured because the tap was full.
     #[must_use]
     pub fn missed(&self) -> u64 {
-        self.lock().left_out
+        self.lock().missed
     }
 
     pub(super) fn datagram(&self, from: SocketAddr, to: SocketAddr, bytes: &[u8]) {
-        let mut kept = self.lock();
-        if kept.takes(bytes) {
+        let mut recording = self.lock();
+        if recording.reserve(bytes) {
             let bytes = Bytes::copy_from_slice(bytes);
-            kept.datagrams.push(TappedDatagram { from, to, bytes });
+            recording.datagrams.push(TappedDatagram { from, to, bytes });
         }
     }
 
@@ -87,9 +87,9 @@ impl Tap {
     }
 
     pub(super) fn said(&self, stream: u64, side: usize, bytes: &[u8]) {
-        let mut kept = self.lock();
-        if kept.takes(bytes)
-            && let Some(stream) = kept.streams.get_mut(&stream)
+        let mut recording = self.lock();
+        if recording.reserve(bytes)
+            && let Some(stream) = recording.streams.get_mut(&stream)
         {
             stream.said.push((side == 0, Bytes::copy_from_slice(bytes)));
         }
@@ -97,13 +97,13 @@ impl Tap {
 }
 
 impl Recording {
-    fn takes(&mut self, bytes: &[u8]) -> bool {
-        let takes = self.bytes + bytes.len() <= MAX_KEPT;
-        if takes {
+    fn reserve(&mut self, bytes: &[u8]) -> bool {
+        let reserve = self.bytes + bytes.len() <= MAX_CAPTURED_BYTES;
+        if reserve {
             self.bytes += bytes.len();
         } else {
-            self.left_out += 1;
+            self.missed += 1;
         }
-        takes
+        reserve
     }
 }

@@ -30,13 +30,13 @@ fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// Starts a task of its own, which goes on only if it is woken.
+/// Spawns a separate task, which makes progress only when it is woken.
 #[allow(clippy::disallowed_methods)]
 fn spawn<T: 'static>(task: impl Future<Output = T> + 'static) -> tokio::task::JoinHandle<T> {
     actix_rt::spawn(task)
 }
 
-/// Counts how often it is woken.
+/// A waker that counts its wake-ups.
 #[derive(Default)]
 struct Count(AtomicUsize);
 
@@ -52,7 +52,7 @@ impl Count {
     }
 }
 
-/// A link whose latency is always the same.
+/// Returns a link with a constant latency.
 fn steady(latency: u64) -> Link {
     Link { latency: ms(latency)..ms(latency), ..Link::default() }
 }
@@ -61,7 +61,7 @@ async fn bind(network: &impl Network, addr: SocketAddr) -> Arc<dyn Endpoint> {
     network.bind(addr).await.unwrap()
 }
 
-/// Two hosts on a steady link.
+/// Binds two hosts on a network with a constant latency.
 async fn pair(network: &MemoryNetwork, latency: u64) -> (Arc<dyn Endpoint>, Arc<dyn Endpoint>) {
     network.set_default(steady(latency));
     (bind(network, host(1)).await, bind(network, host(2)).await)
@@ -78,7 +78,7 @@ async fn received_within(endpoint: &Arc<dyn Endpoint>, limit: u64) -> Option<Vec
     timeout(ms(limit), receive(endpoint)).await.ok().map(|(datagram, _)| datagram)
 }
 
-/// All datagrams that wait at an endpoint.
+/// Returns all datagrams that are queued at an endpoint.
 fn drain(endpoint: &Arc<dyn Endpoint>) -> Vec<Vec<u8>> {
     let mut buf = [0; 2048];
     std::iter::from_fn(|| endpoint.try_recv(&mut buf).ok().map(|(length, _)| buf[..length].to_vec()))
@@ -89,7 +89,7 @@ async fn accept(endpoint: &Arc<dyn Endpoint>) -> (Stream, SocketAddr) {
     poll_fn(|cx| endpoint.poll_accept(cx)).await.unwrap()
 }
 
-/// A stream from the first endpoint to the second.
+/// Opens a stream from `from` to `to`, and returns both ends.
 async fn connect(from: &Arc<dyn Endpoint>, to: &Arc<dyn Endpoint>) -> (Stream, Stream) {
     let dialled = from.dial(to.local_addr()).await.unwrap();
     (dialled, accept(to).await.0)
@@ -105,7 +105,7 @@ async fn read_all(stream: &mut Stream) -> Vec<u8> {
     all
 }
 
-/// Writes until the stream takes no more for a second. Returns how many bytes it took.
+/// Writes until the stream has been blocked for a second. Returns the number of bytes written.
 async fn fill(stream: &mut Stream) -> usize {
     let mut taken = 0;
     while let Ok(written) = timeout(ms(1000), stream.write(&[7; 5000])).await {
@@ -150,7 +150,7 @@ fn a_random_latency_stays_within_its_range() {
 }
 
 #[test]
-fn a_datagram_that_does_not_fit_is_cut_off() {
+fn datagram_larger_than_the_buffer_is_truncated() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
@@ -170,7 +170,7 @@ fn datagram_above_the_limit_of_udp_is_refused() {
         let (a, _b) = pair(&network, 1).await;
         a.try_send(&[0; 65_507], host(2)).unwrap();
         let refused = a.try_send(&[0; 65_508], host(2)).unwrap_err();
-        assert_eq!(refused.to_string(), "datagram of 65508 bytes, the limit is 65507");
+        assert_eq!(refused.to_string(), "datagram too large: 65508 bytes (max 65507)");
     });
 }
 
@@ -197,7 +197,7 @@ fn loss_duplication_and_reordering_happen_at_their_set_rates() {
         assert!((0.16..0.23).contains(&share), "{share}");
         let distinct: BTreeSet<_> = on_time.iter().chain(&late).collect();
         assert_eq!(distinct.len() as u64, 4000 - stats.lost);
-        assert!(!late.is_sorted(), "held up by one and the same delay");
+        assert!(!late.is_sorted(), "reordered datagrams must have different delays");
     });
 }
 
@@ -232,7 +232,7 @@ fn a_full_queue_drops_the_newest() {
 }
 
 #[test]
-fn a_cut_swallows_datagrams_in_one_direction_only() {
+fn cut_drops_datagrams_in_one_direction_only() {
     simulate(async {
         let network = MemoryNetwork::new(5);
         let (a, b) = pair(&network, 3).await;
@@ -253,14 +253,14 @@ fn a_cut_swallows_datagrams_in_one_direction_only() {
 }
 
 #[test]
-fn a_partition_parts_the_groups_and_nothing_within_them() {
+fn partition_blocks_traffic_between_groups_but_not_within_them() {
     simulate(async {
         let network = MemoryNetwork::new(6);
         let mut hosts = Vec::new();
         for n in 0..4 {
             hosts.push(bind(&network, host(n)).await);
         }
-        // A link that says so is cut like one that was cut later.
+        // `Link::cut` has the same effect as a call to `cut`.
         network.set_link(host(0), host(1), Link { cut: true, ..steady(1) });
         network.partition(&[host(0), host(1)], &[host(2), host(3)]);
         let reached = async || {
@@ -283,7 +283,7 @@ fn a_partition_parts_the_groups_and_nothing_within_them() {
 }
 
 #[test]
-fn a_mend_goes_before_a_default_that_is_cut() {
+fn mend_overrides_a_cut_default_link() {
     simulate(async {
         let network = MemoryNetwork::new(6);
         let (a, b) = pair(&network, 1).await;
@@ -297,7 +297,7 @@ fn a_mend_goes_before_a_default_that_is_cut() {
         network.cut(host(1), host(2));
         network.set_link(host(1), host(2), steady(1));
         a.try_send(b"x", host(2)).unwrap();
-        assert!(received_within(&b, 10).await.is_some(), "so does a link that is set later");
+        assert!(received_within(&b, 10).await.is_some(), "a later `set_link` overrides a cut");
     });
 }
 
@@ -345,7 +345,7 @@ fn a_stream_carries_both_directions_with_latency() {
         let (a, b) = pair(&network, 10).await;
         let start = Instant::now();
         let mut dialled = a.dial(host(2)).await.unwrap();
-        assert_eq!(start.elapsed(), ms(20), "a question and an answer");
+        assert_eq!(start.elapsed(), ms(20), "a dial takes one round trip");
         let (mut accepted, from) = accept(&b).await;
         assert_eq!(from, "10.0.0.1:40000".parse().unwrap());
         assert_eq!(start.elapsed(), ms(30));
@@ -477,7 +477,7 @@ fn a_dial_does_not_outlive_its_endpoint() {
 }
 
 #[test]
-fn a_dial_to_nobody_is_refused_after_one_latency() {
+fn dial_to_an_unbound_address_is_refused_after_one_latency() {
     simulate(async {
         let network = MemoryNetwork::new(14);
         let (a, b) = pair(&network, 10).await;
@@ -503,7 +503,7 @@ fn a_host_that_vanishes_during_the_handshake_resets_the_stream() {
 }
 
 #[test]
-fn a_dial_that_was_given_up_opens_nothing() {
+fn abandoned_dial_opens_no_stream() {
     simulate(async {
         let network = MemoryNetwork::new(14);
         let (a, b) = pair(&network, 10).await;
@@ -524,9 +524,9 @@ fn dials_wait_while_either_direction_is_cut() {
             assert!(timeout(ms(100), a.dial(host(2))).await.is_err());
         }
         let held = network.with(|state| state.held[&(host(1), host(2))].len());
-        assert!(held <= 2, "{held} dials are held that nobody waits for");
+        assert!(held <= 2, "{held} abandoned dials are still held");
         drop(b);
-        assert!(timeout(ms(60_000), a.dial(host(2))).await.is_err(), "nor does a refusal");
+        assert!(timeout(ms(60_000), a.dial(host(2))).await.is_err(), "a refusal must not cross the cut");
 
         let b = bind(&network, host(2)).await;
         let (dialled, ()) = tokio::join!(a.dial(host(2)), async {
@@ -534,7 +534,7 @@ fn dials_wait_while_either_direction_is_cut() {
             network.mend(host(1), host(2));
         });
         dialled.unwrap().write_all(b"x").await.unwrap();
-        assert_eq!(accept(&b).await.1.port(), 40_000, "the dials given up left nothing");
+        assert_eq!(accept(&b).await.1.port(), 40_000, "abandoned dials must not open streams");
         assert!(timeout(ms(1000), accept(&b)).await.is_err());
     });
 }
@@ -552,7 +552,10 @@ fn a_cut_holds_chunks_back_until_it_is_mended() {
         network.mend(host(2), host(1));
         accepted.write_all(b"answer").await.unwrap();
         let mut buf = [0; 6];
-        assert!(timeout(ms(11), dialled.read_exact(&mut buf)).await.is_ok(), "the other way is open");
+        assert!(
+            timeout(ms(11), dialled.read_exact(&mut buf)).await.is_ok(),
+            "the opposite direction is open"
+        );
 
         let start = Instant::now();
         network.heal();
@@ -564,7 +567,7 @@ fn a_cut_holds_chunks_back_until_it_is_mended() {
 }
 
 #[test]
-fn a_stream_takes_64_kib_until_they_are_read() {
+fn stream_buffers_64_kib_of_unread_data() {
     simulate(async {
         let network = MemoryNetwork::new(17);
         let (a, b) = pair(&network, 10).await;
@@ -572,7 +575,7 @@ fn a_stream_takes_64_kib_until_they_are_read() {
         assert_eq!(fill(&mut dialled).await, 65_536);
         accepted.read_exact(&mut [0; 1000]).await.unwrap();
         assert_eq!(fill(&mut dialled).await, 1000);
-        assert_eq!(fill(&mut accepted).await, 65_536, "the other direction has room of its own");
+        assert_eq!(fill(&mut accepted).await, 65_536, "each direction has its own window");
     });
 }
 
@@ -606,7 +609,7 @@ fn a_reader_that_is_dropped_frees_a_writer_that_waits() {
 }
 
 #[test]
-fn a_paused_host_hears_nothing_until_it_is_resumed() {
+fn paused_host_receives_nothing_until_it_is_resumed() {
     simulate(async {
         let network = MemoryNetwork::new(20);
         let (a, b) = pair(&network, 1).await;
@@ -616,7 +619,7 @@ fn a_paused_host_hears_nothing_until_it_is_resumed() {
         a.try_send(b"two", host(2)).unwrap();
         dialled.write_all(b"chunk").await.unwrap();
         let second = timeout(ms(100), a.dial(host(2))).await;
-        assert!(second.unwrap().is_ok(), "its kernel still completes handshakes");
+        assert!(second.unwrap().is_ok(), "the paused host's kernel still completes handshakes");
 
         let mut buf = [0; 5];
         assert_eq!(received_within(&b, 1000).await, None);
@@ -703,7 +706,7 @@ fn an_earlier_delivery_is_not_kept_waiting_by_a_later_one() {
 }
 
 #[test]
-fn the_network_lives_as_long_as_somebody_uses_it() {
+fn network_lives_while_an_endpoint_or_stream_exists() {
     simulate(async {
         let network = MemoryNetwork::new(23);
         let (shared, earlier) = (Arc::downgrade(&network.0), network.0.earlier.clone());
@@ -717,7 +720,7 @@ fn the_network_lives_as_long_as_somebody_uses_it() {
         assert!(shared.strong_count() > 0);
         drop(accepted);
         tokio::time::sleep(ms(1)).await;
-        assert_eq!((shared.strong_count(), Arc::strong_count(&earlier)), (0, 1), "the driver has ended");
+        assert_eq!((shared.strong_count(), Arc::strong_count(&earlier)), (0, 1), "the driver has exited");
     });
 }
 
@@ -751,14 +754,18 @@ fn closed_streams_leave_nothing_behind() {
         let never_accepted = a.dial(host(2)).await.unwrap();
         tokio::time::sleep(ms(5)).await;
         drop(b);
-        assert_eq!(network.with(|state| state.streams.len()), 1, "the one that its dialler still holds");
+        assert_eq!(
+            network.with(|state| state.streams.len()),
+            1,
+            "only the stream that the dialler still holds remains"
+        );
         drop(never_accepted);
         assert_eq!(network.with(|state| state.streams.len()), 0);
     });
 }
 
 #[test]
-fn a_network_goes_on_in_the_next_runtime() {
+fn network_can_be_reused_in_another_runtime() {
     let network = MemoryNetwork::new(24);
     for _ in 0..2 {
         let network = network.clone();
@@ -771,8 +778,8 @@ fn a_network_goes_on_in_the_next_runtime() {
 }
 
 #[test]
-fn waker_may_call_the_network_at_once() {
-    /// Takes what has come, and answers it, before the call that woke it returns.
+fn waker_may_call_back_into_the_network() {
+    /// A waker that receives and answers a datagram inside `wake`.
     struct Eager(Arc<dyn Endpoint>, Mutex<Vec<u8>>);
 
     impl Wake for Eager {
@@ -796,7 +803,8 @@ fn waker_may_call_the_network_at_once() {
     });
 }
 
-/// Five hosts that answer each datagram with two to the next hosts, while their numbers last, and one stream.
+/// Runs one stream, and five hosts that forward each datagram to two other hosts until its hop count reaches
+/// zero.
 async fn gossip(network: MemoryNetwork) {
     let chaos = Link { loss: 0.05, duplicate: 0.05, reorder: 0.1, ..Link::default() };
     network.set_default(chaos);
@@ -870,7 +878,7 @@ fn trace_records_datagrams_dials_chunks_and_closes() {
         dialled.shutdown().await.unwrap();
         drop(b);
         tokio::time::sleep(ms(5)).await;
-        // Nothing more is recorded of a stream that is reset.
+        // Closing a stream that has been reset records nothing.
         drop((dialled, accepted, second));
         let (out, back) = ("10.0.0.1:7946->10.0.0.2:7946", "10.0.0.2:7946->10.0.0.1:7946");
         let expected = [
@@ -913,7 +921,7 @@ fn system_and_memory_network_agree_on_the_rules_of_a_stream() {
     assert_eq!(memory, system);
 }
 
-/// Sends `count` numbered datagrams, a millisecond apart, and says which arrive.
+/// Sends `count` numbered datagrams 2 ms apart, and returns the datagrams that arrive.
 async fn arrived(network: &MemoryNetwork, link: Link, count: u8) -> Vec<Vec<u8>> {
     let (a, b) = pair(network, 1).await;
     network.set_link(host(1), host(2), link);
@@ -927,7 +935,7 @@ async fn arrived(network: &MemoryNetwork, link: Link, count: u8) -> Vec<Vec<u8>>
 }
 
 #[test]
-fn losses_of_a_burst_come_together() {
+fn burst_losses_are_consecutive() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let bursts = Some(Bursts { begin: 0.05, end: 0.2, loss: 1.0 });
@@ -940,7 +948,7 @@ fn losses_of_a_burst_come_together() {
 }
 
 #[test]
-fn a_datagram_above_the_largest_is_lost_and_one_of_that_size_is_not() {
+fn only_datagrams_above_the_size_limit_are_lost() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
@@ -953,13 +961,13 @@ fn a_datagram_above_the_largest_is_lost_and_one_of_that_size_is_not() {
 }
 
 #[test]
-fn a_corrupt_datagram_keeps_its_length_and_a_truncated_one_its_beginning() {
+fn corruption_keeps_the_length_and_truncation_keeps_a_prefix() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let all = arrived(&network, Link { corrupt: 1.0, ..steady(1) }, 20).await;
         assert_eq!(all.len(), 20);
         let spoilt = all.iter().zip(0..).filter(|(each, i)| each.len() == 40 && **each != [*i; 40]).count();
-        // Bits that are turned over twice are as they were.
+        // Flipping the same bit twice leaves a datagram unchanged.
         assert!(spoilt >= 18, "{spoilt}");
 
         let network = MemoryNetwork::new(1);
@@ -975,7 +983,11 @@ fn replayed_datagrams_repeat_earlier_ones_and_replace_none() {
         let network = MemoryNetwork::new(1);
         let all = arrived(&network, Link { replay: 1.0, ..steady(1) }, 20).await;
         let again = network.stats().replayed as usize;
-        assert_eq!((all.len(), again), (20 + 19, 19), "but for the first one, which none came before");
+        assert_eq!(
+            (all.len(), again),
+            (20 + 19, 19),
+            "every datagram except the first is followed by a replay"
+        );
         let mut newest = 0;
         for each in all {
             assert!(each[0] <= newest + 1 && each[0] + 8 >= newest, "{} after {newest}", each[0]);
@@ -985,7 +997,7 @@ fn replayed_datagrams_repeat_earlier_ones_and_replace_none() {
 }
 
 #[test]
-fn a_link_that_refuses_answers_a_dial_at_once_and_lets_datagrams_through() {
+fn refusing_link_fails_dials_but_passes_datagrams() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
@@ -1014,7 +1026,7 @@ fn mute_link_holds_written_bytes_back_until_it_is_no_longer_mute() {
 }
 
 #[test]
-fn a_piece_that_is_reset_breaks_its_stream_on_both_sides() {
+fn random_reset_breaks_the_stream_on_both_sides() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
@@ -1060,7 +1072,7 @@ fn host_whose_sends_fail_reports_errors_and_still_receives() {
     });
 }
 
-/// The durations of dials in milliseconds, from the shortest to the longest; none if they fail.
+/// Returns the sorted durations of `count` dials, in milliseconds. A failed dial is `None`.
 async fn dials(there: f64, back: f64, count: u64) -> Vec<Option<u128>> {
     let mut times = Vec::new();
     for seed in 0..count {
@@ -1086,22 +1098,22 @@ fn dial_is_retried_after_one_two_and_four_seconds_if_segments_are_lost() {
     simulate(async {
         let times = dials(0.1, 0.1, 200).await;
         let at_once = times.iter().filter(|time| **time == Some(2)).count();
-        assert!((140..=180).contains(&at_once), "{at_once} of 200, where 0.9 * 0.9 are expected");
+        assert!((140..=180).contains(&at_once), "{at_once} of 200, expected a fraction of 0.9 * 0.9");
         assert!(times.iter().all(|time| time.is_some_and(|time| (time - 2) / 1000 < 15)), "{times:?}");
 
         for (there, back) in [(0.8, 0.0), (0.0, 0.8)] {
             let times = dials(there, back, 200).await;
-            let median = times[100].expect("half of them succeed");
+            let median = times[100].expect("at least half of the dials succeed");
             assert!((3_000..16_000).contains(&median), "{median} ms");
             let failed = times.iter().filter(|time| time.is_none()).count();
-            assert!((20..=65).contains(&failed), "{failed} of 200, where 0.8 ^ 7 are expected");
+            assert!((20..=65).contains(&failed), "{failed} of 200, expected a fraction of 0.8 ^ 7");
         }
         assert!(dials(1.0, 0.0, 3).await.iter().all(Option::is_none));
     });
 }
 
-/// Writes `count` pieces of `size` bytes over a stream whose segments are lost on both ways, each as soon as the one
-/// before it has arrived; says how long all of them took. What arrives is what was written.
+/// Sends `count` chunks of `size` bytes over a stream with segment loss, waiting for each chunk to arrive
+/// intact. Returns the total time.
 async fn carry(there: f64, back: f64, count: u8, size: usize) -> Duration {
     let network = MemoryNetwork::new(1);
     let (a, b) = pair(&network, 1).await;
@@ -1119,21 +1131,24 @@ async fn carry(there: f64, back: f64, count: u8, size: usize) -> Duration {
 }
 
 #[test]
-fn a_stream_whose_segments_are_lost_is_late_and_whole() {
+fn segment_loss_delays_a_stream_without_losing_data() {
     simulate(async {
         assert_eq!(carry(0.0, 0.0, 100, 1000).await, ms(100));
         let little = carry(0.1, 0.1, 100, 1000).await;
-        assert!((ms(1_000)..ms(6_000)).contains(&little), "{little:?}: one in ten waits for 200 ms, or more");
+        assert!(
+            (ms(1_000)..ms(6_000)).contains(&little),
+            "{little:?}: one chunk in ten should wait at least 200 ms"
+        );
         let much = carry(0.8, 0.0, 100, 1000).await;
         assert!(much > ms(60_000), "{much:?}");
-        // Many segments tell of those that are missing.
+        // A large chunk has enough segments to trigger fast retransmits.
         let long = carry(0.1, 0.1, 1, 60_000).await;
         assert!(long > ms(10) && long < ms(2_000), "{long:?}");
     });
 }
 
 #[test]
-fn acknowledgments_that_are_lost_hold_up_what_comes_after_a_window() {
+fn lost_acknowledgements_block_a_stream_after_one_window() {
     simulate(async {
         assert_eq!(carry(0.0, 1.0, 10, 1000).await, ms(10));
         let network = MemoryNetwork::new(1);
@@ -1154,7 +1169,7 @@ fn acknowledgments_that_are_lost_hold_up_what_comes_after_a_window() {
 }
 
 #[test]
-fn pieces_behind_one_that_is_lost_wait_for_it_and_keep_their_order() {
+fn lost_segment_blocks_later_chunks_and_preserves_order() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 1).await;
@@ -1172,7 +1187,7 @@ fn pieces_behind_one_that_is_lost_wait_for_it_and_keep_their_order() {
 }
 
 #[test]
-fn hosts_that_share_a_slow_processor_get_one_thing_after_the_other() {
+fn hosts_that_share_a_slow_processor_receive_sequentially() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         network.share_processor([host(1), host(2)], Work { each: ms(100), byte: ms(1) });
@@ -1224,7 +1239,8 @@ fn links_take_precedence_in_the_order_pair_sender_receiver() {
     });
 }
 
-/// A host whose process counts the milliseconds that its timer takes, and answers each datagram and each stream.
+/// Starts a process that echoes datagrams and streams. Returns the measured duration of its 100 ms timer, in
+/// milliseconds.
 async fn serve(network: &MemoryNetwork, addr: SocketAddr) -> Arc<AtomicUsize> {
     let (endpoint, process) = Process::start(async { (bind(network, addr).await, Process::current()) }).await;
     let timer = Arc::new(AtomicUsize::new(0));
@@ -1252,7 +1268,8 @@ async fn serve(network: &MemoryNetwork, addr: SocketAddr) -> Arc<AtomicUsize> {
     timer
 }
 
-/// The times until a stream to a host is there, and until it has answered on it; none if that takes a minute.
+/// Returns the milliseconds until a stream to `to` is open, and until the echo arrives. Each step times out
+/// after a minute.
 async fn ask(from: &Arc<dyn Endpoint>, to: SocketAddr) -> (io::Result<u64>, Option<u64>) {
     let begin = Instant::now();
     let now = || begin.elapsed().as_millis() as u64;
@@ -1268,7 +1285,7 @@ async fn ask(from: &Arc<dyn Endpoint>, to: SocketAddr) -> (io::Result<u64>, Opti
 }
 
 #[test]
-fn dial_is_answered_or_taken_by_the_kernel_alone_or_refused_or_gets_no_answer() {
+fn dial_distinguishes_running_stopped_frozen_and_unbound_hosts() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, _) = pair(&network, 10).await;
@@ -1286,12 +1303,12 @@ fn dial_is_answered_or_taken_by_the_kernel_alone_or_refused_or_gets_no_answer() 
         assert!(
             matches!(ask(&a, host(4)).await, (Err(error), None) if error.kind() == io::ErrorKind::ConnectionRefused)
         );
-        assert!(timer.load(Ordering::Relaxed) > 60_000, "it was stopped as well");
+        assert!(timer.load(Ordering::Relaxed) > 60_000, "the timer was suspended too");
     });
 }
 
 #[test]
-fn stopped_process_reads_when_it_goes_on_and_a_frozen_host_has_lost_what_came() {
+fn stopped_process_keeps_datagrams_but_frozen_host_loses_them() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, _) = pair(&network, 10).await;
@@ -1313,7 +1330,7 @@ fn stopped_process_reads_when_it_goes_on_and_a_frozen_host_has_lost_what_came() 
                 network.go_on(addr)
             }
             assert_eq!(received_within(&a, 11).await, answers);
-            assert_eq!(timer.load(Ordering::Relaxed), 5_050, "the timer was late, and went off at once");
+            assert_eq!(timer.load(Ordering::Relaxed), 5_050, "the overdue timer fires immediately on resume");
             a.try_send(b"next", addr).unwrap();
             assert_eq!(received_within(&a, 21).await.unwrap(), b"next");
         }
@@ -1321,7 +1338,7 @@ fn stopped_process_reads_when_it_goes_on_and_a_frozen_host_has_lost_what_came() 
 }
 
 #[test]
-fn starved_process_reads_late_and_in_order_and_takes_connections_and_sends_at_once() {
+fn starved_process_delays_only_reads() {
     simulate(async {
         let network = MemoryNetwork::new(1);
         let (a, b) = pair(&network, 0).await;

@@ -1,4 +1,4 @@
-//! The addresses of this host, permanent ones first.
+//! Lists the addresses of this host, with permanent addresses first.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -8,33 +8,34 @@ use ipnet::Ipv6Net;
 
 use super::super::{Host, Interface};
 
-/// The addresses of this host, as the system lists them. That takes a fraction of a millisecond, and longer with thousands
-/// of interfaces.
+/// Returns the addresses of this host. This takes a fraction of a millisecond, or longer with thousands of
+/// interfaces.
 pub(super) fn host() -> Host {
     let interfaces = if_addrs::get_if_addrs().unwrap_or_else(|error| {
-        tracing::warn!(%error, "cannot list the interfaces of this host");
+        tracing::warn!(%error, "cannot list network interfaces");
         Vec::new()
     });
     let interfaces = interfaces.into_iter().map(|one| {
         let up = match &one.oper_status {
             IfOperStatus::Up => true,
-            // On Linux this means no carrier. Other systems do not say, so an interface with an address counts as up.
+            // On Linux, this status means no carrier. Other systems do not report a status, so any interface
+            // with an address counts as up.
             IfOperStatus::Unknown => !cfg!(target_os = "linux"),
             status => !matches!(status, IfOperStatus::Down | IfOperStatus::NotPresent),
         };
         Interface { ip: one.ip(), up, name: one.name }
     });
     let routed = DOCUMENTATION.into_iter().filter_map(source).collect();
-    // Other systems have no such file.
+    // This file exists only on Linux.
     let flags = std::fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
-    lasting(Host { routed, interfaces: interfaces.collect() }, &Flags::read(&flags))
+    prefer_permanent(Host { routed, interfaces: interfaces.collect() }, &Flags::read(&flags))
 }
 
-/// Addresses for documentation, which only the default routes lead to (RFC 5737, RFC 3849).
+/// Documentation addresses (RFC 5737, RFC 3849), which match only the default routes.
 const DOCUMENTATION: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
-/// The source address of packets to `to`. No packet is sent: connecting a datagram socket only
+/// Returns the source address of packets to `to`. No packet is sent, because connecting a UDP socket only
 /// looks up the route.
 fn source(to: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -47,13 +48,14 @@ fn source(to: IpAddr) -> Option<IpAddr> {
 struct Flags(BTreeMap<IpAddr, u8>);
 
 impl Flags {
-    /// A random address for a day or so, for privacy (RFC 8981).
+    /// A random privacy address, which is used for about a day (RFC 8981).
     const TEMPORARY: u8 = 0x01;
 
-    /// An address that another host has, that has expired, or that is still checked for duplicates.
-    const UNFIT: u8 = 0x08 | 0x20 | 0x40;
+    /// An address that is a duplicate, is deprecated, or is still undergoing duplicate address detection.
+    const UNUSABLE: u8 = 0x08 | 0x20 | 0x40;
 
-    /// Reads `/proc/net/if_inet6`: the address, the interface's number, prefix, scope, flags and the interface's name.
+    /// Parses `/proc/net/if_inet6`. Its columns are address, interface index, prefix length, scope, flags and
+    /// interface name.
     fn read(text: &str) -> Self {
         let line = |line: &str| {
             let mut words = line.split_whitespace();
@@ -69,16 +71,16 @@ impl Flags {
     }
 }
 
-/// Sorts temporary addresses last, and replaces them in `routed` by permanent ones of the same
+/// Sorts temporary addresses last, and replaces them in `routed` with permanent addresses in the same
 /// network.
-fn lasting(mut host: Host, flags: &Flags) -> Host {
+fn prefer_permanent(mut host: Host, flags: &Flags) -> Host {
     for one in &mut host.interfaces {
-        one.up &= !flags.has(one.ip, Flags::UNFIT);
+        one.up &= !flags.has(one.ip, Flags::UNUSABLE);
     }
     host.interfaces.sort_by_key(|one| flags.has(one.ip, Flags::TEMPORARY));
     for ip in &mut host.routed {
         if let IpAddr::V6(own) = *ip
-            && flags.has(*ip, Flags::TEMPORARY | Flags::UNFIT)
+            && flags.has(*ip, Flags::TEMPORARY | Flags::UNUSABLE)
             && let Ok(network) = Ipv6Net::new(own, 64)
         {
             let in_network = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if network.contains(&ip));
@@ -104,20 +106,23 @@ a line of another kind
 ";
 
     #[test]
-    fn a_temporary_address_gives_way_to_the_lasting_one_of_its_network() {
+    fn temporary_address_is_replaced_by_a_permanent_address_in_its_network() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let (temporary, old, own) = ("2001:db8:7::bad", "2001:db8:7::1d", "2001:db8:7::1");
         let interface = |text: &str| Interface { name: "eth0".into(), ip: ip(text), up: true };
         let on = |all: &[&str]| {
             let interfaces = all.iter().map(|text| interface(text)).collect();
-            lasting(Host { routed: vec![ip("10.0.0.7"), ip(temporary)], interfaces }, &Flags::read(FLAGS))
+            prefer_permanent(
+                Host { routed: vec![ip("10.0.0.7"), ip(temporary)], interfaces },
+                &Flags::read(FLAGS),
+            )
         };
         let host = on(&[temporary, old, "10.0.0.7", own]);
         assert_eq!(host.routed, [ip("10.0.0.7"), ip(own)]);
         let order: Vec<_> = host.interfaces.iter().map(|one| (one.ip, one.up)).collect();
         assert_eq!(order, [(ip(old), false), (ip("10.0.0.7"), true), (ip(own), true), (ip(temporary), true)]);
-        // An address of another network does not replace it: a temporary address is better than a
-        // wrong one.
+        // An address in another network is not a replacement, because a temporary address is better than a
+        // wrong address.
         assert_eq!(on(&[temporary, old, "2001:db8:8::1"]).routed[1], ip(temporary));
     }
 }

@@ -1,4 +1,4 @@
-//! The UDP socket on systems other than Unix: tokio's.
+//! The UDP socket for non-Unix systems, a thin wrapper around tokio's socket.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,5 +1,5 @@
-//! Several datagrams in one system call, which the kernel splits or joins: Linux's segmentation and
-//! receive offload for UDP.
+//! Linux UDP segmentation and receive offload (GSO and GRO), which transfer several datagrams per system
+//! call.
 
 use std::io;
 use std::io::{IoSlice, IoSliceMut};
@@ -12,14 +12,15 @@ use nix::sys::socket::{
 
 use crate::network::copy;
 
-/// The most bytes of datagrams that the kernel joins.
-const LARGEST: usize = 1 << 16;
+/// Maximum total size of the datagrams that the kernel coalesces, in bytes.
+const MAX_BATCH_BYTES: usize = 1 << 16;
 
-/// Sends datagrams that stand one after the other in a buffer, each `len` bytes long but for the
-/// last, which may be shorter.
+/// Sends the consecutive datagrams in a buffer. Each is `len` bytes long, except that the last may be
+/// shorter.
 ///
 /// # Errors
-/// Also if a path or a device does not support it, for example because they are too long for it.
+/// Besides ordinary send errors, fails if the path or device cannot segment the buffer, for example because
+/// `len` is too large.
 pub(super) fn send(socket: &UdpSocket, datagrams: &[u8], len: usize, to: SocketAddr) -> io::Result<()> {
     let len = u16::try_from(len).map_err(|_| io::ErrorKind::InvalidInput)?;
     let (bytes, cut) = ([IoSlice::new(datagrams)], [ControlMessage::UdpGsoSegments(&len)]);
@@ -27,19 +28,19 @@ pub(super) fn send(socket: &UdpSocket, datagrams: &[u8], len: usize, to: SocketA
     Ok(())
 }
 
-/// Datagrams that the kernel has joined, and that are returned one by one.
+/// A batch of datagrams that the kernel has coalesced. They are returned one at a time.
 pub(super) struct Received {
     control: Vec<u8>,
-    /// The datagrams. Those from `next` on have not been returned yet.
+    /// The datagrams. The bytes from `next` onwards have not been returned yet.
     bytes: Vec<u8>,
     next: usize,
-    /// The length of each of them but for the last, which may be shorter.
+    /// The length of each datagram. The last datagram may be shorter.
     len: usize,
     from: SocketAddr,
 }
 
 impl Received {
-    /// Lets the kernel join datagrams. An old one does not.
+    /// Enables GRO on the socket, if the kernel supports it.
     pub(super) fn new(socket: &UdpSocket) -> Self {
         let _ = setsockopt(socket, sockopt::UdpGroSegment, &true);
         Self {
@@ -51,8 +52,8 @@ impl Received {
         }
     }
 
-    /// Whether there are datagrams that have not been returned.
-    pub(super) fn has_some(&self) -> bool {
+    /// Returns true if any datagrams remain.
+    pub(super) fn has_remaining(&self) -> bool {
         self.next < self.bytes.len()
     }
 
@@ -62,8 +63,8 @@ impl Received {
         let datagram = &rest[..self.len.min(rest.len())];
         let len = copy(datagram, buf);
         self.next += datagram.len();
-        if !self.has_some() {
-            // Frees the memory, which only a node under load needs.
+        if !self.has_remaining() {
+            // Free the buffer, because it is needed only under load.
             (self.bytes, self.next) = (Vec::new(), 0);
         }
         Some((len, self.from))
@@ -71,8 +72,8 @@ impl Received {
 
     /// Reads more datagrams from the socket, and returns the first.
     pub(super) fn receive(&mut self, socket: &UdpSocket, buf: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
-        if buf.len() < LARGEST {
-            let mut all = vec![0; LARGEST];
+        if buf.len() < MAX_BATCH_BYTES {
+            let mut all = vec![0; MAX_BATCH_BYTES];
             let (read, from) = self.receive(socket, &mut all)?;
             return Ok((copy(&all[..read], buf), from));
         }
@@ -84,12 +85,12 @@ impl Received {
             MsgFlags::empty(),
         )?;
         let (read, from) = (received.bytes, received.address.as_ref().and_then(socket_addr));
-        let together = received.cmsgs()?.find_map(|message| match message {
+        let segment_len = received.cmsgs()?.find_map(|message| match message {
             ControlMessageOwned::UdpGroSegments(len) => usize::try_from(len).ok().filter(|len| *len > 0),
             _ => None,
         });
         let from = from.ok_or(io::ErrorKind::AddrNotAvailable)?;
-        let first = together.unwrap_or(read).min(read);
+        let first = segment_len.unwrap_or(read).min(read);
         if first < read {
             self.bytes.extend_from_slice(&buf[first..read]);
             (self.len, self.from) = (first, from);

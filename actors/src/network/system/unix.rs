@@ -1,5 +1,7 @@
-//! The UDP socket on Unix. tokio's own always watches for room to send, so that each packet that has left wakes the thread
-//! for nothing. This one watches only while there is no room.
+//! The UDP socket for Unix.
+//!
+//! Tokio's socket is always registered for writability, so every sent packet causes a needless wake-up. This
+//! socket registers for writability only while the send buffer is full.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -21,21 +23,21 @@ use crate::network::one_by_one;
 /// The UDP socket of an endpoint.
 pub(super) struct Datagrams {
     socket: AsyncFd<UdpSocket>,
-    room: Mutex<Room>,
+    writable: Mutex<WriteReadiness>,
     #[cfg(target_os = "linux")]
     received: Mutex<Received>,
 }
 
-/// A second descriptor of the socket, which is watched for room to send. It is created at the
-/// start, since there may be no free descriptor when it is needed.
-struct Room {
-    resting: Option<UdpSocket>,
+/// A duplicate descriptor of the socket, used to wait for writability. It is created up front, because no
+/// descriptor may be available when it is needed.
+struct WriteReadiness {
+    unregistered: Option<UdpSocket>,
     watched: Option<AsyncFd<UdpSocket>>,
 }
 
 #[allow(
     deprecated,
-    reason = "its successor is unsafe, for types whose descriptor may change; that of a socket does not"
+    reason = "the replacement is unsafe because a descriptor could change, which a socket's cannot"
 )]
 fn watch(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
     AsyncFd::with_interest(socket, interest)
@@ -43,18 +45,18 @@ fn watch(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>
 
 impl Datagrams {
     pub(super) fn new(socket: UdpSocket) -> io::Result<Self> {
-        let room = Room { resting: Some(socket.try_clone()?), watched: None };
+        let writable = WriteReadiness { unregistered: Some(socket.try_clone()?), watched: None };
         Ok(Self {
             #[cfg(target_os = "linux")]
             received: Received::new(&socket).into(),
             socket: watch(socket, Interest::READABLE)?,
-            room: room.into(),
+            writable: writable.into(),
         })
     }
 
     pub(super) fn poll_readable(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         #[cfg(target_os = "linux")]
-        if self.received().has_some() {
+        if self.received().has_remaining() {
             return Poll::Ready(Ok(()));
         }
         self.socket.poll_read_ready(cx).map_ok(drop)
@@ -79,8 +81,8 @@ impl Datagrams {
         self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends datagrams that stand one after the other in a buffer, in one system call or, if that
-    /// fails, one by one.
+    /// Sends the consecutive datagrams in a buffer with one system call. Falls back to individual sends if
+    /// that fails.
     #[cfg(target_os = "linux")]
     pub(super) fn try_send_many(&self, datagrams: &[u8], len: usize, to: SocketAddr) -> io::Result<usize> {
         if datagrams.len() > len {
@@ -98,15 +100,15 @@ impl Datagrams {
     }
 
     pub(super) fn poll_writable(&self, cx: &mut Context<'_>) -> Poll<()> {
-        let mut room = self.room.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(socket) = room.resting.take() {
-            room.watched = watch(socket, Interest::WRITABLE).ok();
+        let mut writable = self.writable.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(socket) = writable.unregistered.take() {
+            writable.watched = watch(socket, Interest::WRITABLE).ok();
         }
         // An error is reported by the next attempt to send.
-        if let Some(socket) = &room.watched {
+        if let Some(socket) = &writable.watched {
             let _ = ready!(socket.poll_write_ready(cx));
         }
-        room.resting = room.watched.take().map(AsyncFd::into_inner);
+        writable.unregistered = writable.watched.take().map(AsyncFd::into_inner);
         Poll::Ready(())
     }
 }
@@ -119,49 +121,49 @@ mod tests {
     use super::*;
 
     fn bound() -> (Datagrams, SocketAddr) {
-        let socket = UdpSocket::bind("127.0.0.1:0").expect("there is a port");
-        socket.set_nonblocking(true).expect("it is a socket");
-        let at = socket.local_addr().expect("it is bound");
-        (Datagrams::new(socket).expect("there is a reactor"), at)
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("bind failed");
+        socket.set_nonblocking(true).expect("set_nonblocking failed");
+        let at = socket.local_addr().expect("local_addr failed");
+        (Datagrams::new(socket).expect("registering the socket failed"), at)
     }
 
     #[cfg(target_os = "linux")]
     #[actix_rt::test]
-    async fn datagrams_that_leave_together_arrive_one_by_one() {
+    async fn batched_datagrams_are_received_individually() {
         let ((a, from), (b, to)) = (bound(), bound());
         let sent: Vec<u8> = (0..=9).flat_map(|n| vec![n; if n == 9 { 7 } else { 1000 }]).collect();
-        assert_eq!(a.try_send_many(&sent, 1000, to).expect("there is room"), 10);
-        assert_eq!(a.try_send_many(b"alone", 5, to).expect("there is room"), 1);
-        let (mut large, mut small, mut came) = (vec![0; 1 << 16], vec![0; 300], Vec::new());
-        while came.len() < 11 {
-            poll_fn(|cx| b.poll_readable(cx)).await.expect("it is open");
-            let buf = if came.len() % 2 == 0 { &mut small } else { &mut large };
+        assert_eq!(a.try_send_many(&sent, 1000, to).expect("send failed"), 10);
+        assert_eq!(a.try_send_many(b"alone", 5, to).expect("send failed"), 1);
+        let (mut large, mut small, mut received_datagrams) = (vec![0; 1 << 16], vec![0; 300], Vec::new());
+        while received_datagrams.len() < 11 {
+            poll_fn(|cx| b.poll_readable(cx)).await.expect("poll failed");
+            let buf = if received_datagrams.len() % 2 == 0 { &mut small } else { &mut large };
             match b.try_recv(buf) {
-                Ok((len, by)) => came.push((buf[0], buf[len - 1], len, by)),
+                Ok((len, by)) => received_datagrams.push((buf[0], buf[len - 1], len, by)),
                 Err(error) => assert_eq!(error.kind(), io::ErrorKind::WouldBlock),
             }
         }
         let mut expected: Vec<_> =
             (0..9).map(|n| (n, n, if n % 2 == 0 { 300 } else { 1000 }, from)).collect();
         expected.extend([(9, 9, 7, from), (b'a', b'e', 5, from)]);
-        assert_eq!(came, expected);
-        assert!(b.try_recv(&mut large).is_err() && !b.received().has_some());
+        assert_eq!(received_datagrams, expected);
+        assert!(b.try_recv(&mut large).is_err() && !b.received().has_remaining());
     }
 
-    /// Loopback takes packets out of the sender's buffer at once, so that there always is room.
+    /// Loopback drains the send buffer immediately, so the socket is always writable.
     #[actix_rt::test]
-    async fn udp_socket_watches_for_room_only_while_a_task_waits_for_it() {
+    async fn udp_socket_registers_for_writability_only_while_a_task_waits() {
         let ((a, from), (b, to)) = (bound(), bound());
         poll_fn(|cx| a.poll_writable(cx)).await;
-        assert!(a.room.lock().expect("nobody panics").watched.is_none());
-        a.try_send(b"x", to).expect("there is room");
+        assert!(a.writable.lock().expect("lock poisoned").watched.is_none());
+        a.try_send(b"x", to).expect("send failed");
         let read = async {
             let mut buf = [0; 9];
             loop {
-                poll_fn(|cx| b.poll_readable(cx)).await.expect("it is open");
+                poll_fn(|cx| b.poll_readable(cx)).await.expect("poll failed");
                 match b.try_recv(&mut buf) {
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
-                    read => return (read.expect("it is open"), buf[0]),
+                    read => return (read.expect("receive failed"), buf[0]),
                 }
             }
         };
