@@ -1,6 +1,7 @@
-//! The messages between the actors of a node: a page for each actor, with the sender and the
-//! meaning of each message. Actors never wait for each other: an answer comes through a [`Reply`],
-//! or as a message of its own.
+//! The messages that a node's actors exchange.
+//!
+//! There is one submodule per receiving actor, which documents the sender and meaning of each message. Actors
+//! never wait for each other. An answer arrives through a [`Reply`] or as a separate message.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use crate::metrics::actor_names::{DELEGATES, DETECTOR, QUEUE, REPLICATOR, STATE,
 use crate::runtime::Inbox;
 use crate::runtime::inbox::Item;
 
-/// A message that waits in an inbox of [`Mailboxes`].
+/// A message type that has an inbox in [`Mailboxes`].
 pub(crate) trait Addressed: Item + Sized {
     fn inbox(mailboxes: &Mailboxes) -> &Inbox<Self>;
 }
@@ -32,14 +33,14 @@ pub(crate) use self::replicator::ToReplicator;
 pub(crate) use self::transport::{Answer, MemberCommand, OutboundUpload, PushPull, ToTransport};
 pub(crate) use crate::send_queues::link::ToLink;
 
-/// The size limits of messages. While many nodes join, hundreds wait in each inbox, so large
-/// contents are boxed. This is checked in tests only: a compiler with another layout must not break
-/// a user's build.
+/// Limits the size of the message enums. Hundreds of messages are queued in each inbox while many nodes join,
+/// so large payloads are boxed. The check runs only in tests, so that a compiler with a different layout
+/// cannot break an application's build.
 #[cfg(test)]
 const _: () =
     assert!(size_of::<ToState>() <= 32 && size_of::<ToDetector>() <= 32 && size_of::<ToQueue>() <= 16);
 
-/// The inboxes of a node's actors. PeerLinks have theirs in their links.
+/// The inboxes of a node's actors. Each PeerLink's inbox is stored in its link instead.
 pub(crate) struct Mailboxes {
     pub(crate) state: Arc<Inbox<ToState>>,
     pub(crate) detector: Arc<Inbox<ToDetector>>,
@@ -62,7 +63,7 @@ impl Mailboxes {
         }
     }
 
-    /// Closes all of them. Callers that wait for a reply get an error.
+    /// Closes all inboxes. Callers waiting for a reply get an error.
     pub(crate) fn close(&self) {
         self.state.close();
         self.detector.close();
@@ -72,7 +73,7 @@ impl Mailboxes {
         self.replicator.close();
     }
 
-    /// The counters of each inbox, by the name of its actor.
+    /// Returns the counters of each inbox, by actor name.
     pub(crate) fn metrics(&self) -> BTreeMap<&'static str, InboxMetrics> {
         [
             (STATE, self.state.metrics()),
@@ -88,8 +89,10 @@ impl Mailboxes {
 
 #[cfg(feature = "testing")]
 impl crate::test_hooks::fail_points::testing::Strikes {
-    /// All pairs of an actor and a message that it handles: those above, the input of Transport
-    /// from its sockets and from users, and the tick of each.
+    /// Returns every pair of an actor and a message kind that the actor handles.
+    ///
+    /// The pairs cover the inbox messages, Transport's input from sockets and from the application, and the
+    /// actors' timer ticks.
     pub fn pairs() -> Vec<crate::test_hooks::fail_points::testing::Pair> {
         use crate::runtime::inbox::Named;
 

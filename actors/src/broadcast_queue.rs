@@ -1,6 +1,7 @@
-//! **BroadcastQueue** owns the broadcasts that are still to be gossiped. It receives membership
-//! updates from NodeState and broadcasts from users, and sends rounds of gossip. Packets to single
-//! nodes do not pass through it, but piggyback what waits here.
+//! The **BroadcastQueue** actor owns the messages that are waiting to be gossiped.
+//!
+//! It receives membership updates from NodeState and broadcasts from the application, and sends the gossip
+//! rounds. Other packets do not pass through this actor, but piggyback messages from its queue.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -33,23 +34,24 @@ mod large;
 mod relays;
 mod stream_fallback;
 
-/// The least number of members that get the leave message directly: all, in a cluster up to this size.
+/// Number of members that receive the leave message directly, unless the retransmit limit is higher. In a
+/// cluster up to this size, all members receive it.
 const LEAVE_RECIPIENTS: usize = 128;
 
-/// The packets for each member in a round of a node that leaves: it has no time for many rounds.
-const FLUSHED: usize = 16;
+/// Packets per target in each gossip round while the node is leaving, when there is no time for many rounds.
+const PACKETS_PER_FLUSH_ROUND: usize = 16;
 
 /// The state of BroadcastQueue, which survives a restart of the actor.
 pub(crate) struct QueueState {
-    /// The broadcasts that are being sent over streams, and their names.
+    /// The broadcasts that are being sent over streams, with their names.
     large: Vec<(Option<Arc<str>>, Weak<BroadcastFanout>)>,
-    /// The time of the first round. The others follow at whole intervals.
+    /// The time of the first round. Later rounds follow at multiples of the gossip interval.
     first_tick: Instant,
     next_tick: Option<Instant>,
     last_round: Instant,
-    /// Whether an update has come since the last round that must not wait for the next one.
+    /// Whether an update has arrived that should be gossiped before the next regular round.
     fresh: bool,
-    /// The reply to a leave, which waits until no broadcast of this node is left.
+    /// The reply for a leave that is waiting until all of this node's broadcasts are sent.
     flushing: Option<Reply<()>>,
 }
 
@@ -66,7 +68,7 @@ impl QueueState {
         }
     }
 
-    /// The time of the next round after `now`.
+    /// Returns the time of the first round after `now`.
     fn tick_after(&self, now: Instant, interval: Duration) -> Instant {
         let (passed, tick) = (now.saturating_duration_since(self.first_tick).as_nanos(), interval.as_nanos());
         let left = tick - passed.checked_rem(tick).unwrap_or(0);
@@ -79,19 +81,18 @@ pub(crate) struct QueueNode {
     pub(crate) node: Rc<NodeLocal>,
     pub(crate) detector: Rc<RefCell<Detector>>,
     pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
-    /// The broadcasts that are relayed, and those that are missing. Transport checks in it whether
-    /// an ack is expected.
+    /// Tracks relayed and missing broadcasts. Transport also uses it to check whether an ack is expected.
     pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
-    /// The handle's reference count: each broadcast of this node that is still to be gossiped holds
-    /// one more.
+    /// The handle's reference count. Each of this node's broadcasts holds a reference while it is queued for
+    /// gossip.
     pub(crate) own_broadcasts: Weak<()>,
-    /// The members that gossip does not reach, and the broadcasts for them.
+    /// The members that gossip does not reach, and the recent broadcasts to send them.
     pub(crate) stream_fallback: RefCell<StreamFallback<UserBroadcast>>,
 }
 
 deref_to!(QueueNode.node: Rc<NodeLocal>);
 
-/// The actor.
+/// The actor that sends gossip and relays.
 pub(crate) struct BroadcastQueue {
     node: Rc<QueueNode>,
     state: Rc<RefCell<QueueState>>,
@@ -141,9 +142,9 @@ impl BroadcastQueue {
             }
             ToQueue::StreamOnly(member) => stream_fallback::add_member(&self.node, *member),
             ToQueue::Missing(missing) => {
-                let (teller, ids) = *missing;
+                let (announcer, ids) = *missing;
                 let mut relays = node.relays.borrow_mut();
-                ids.into_iter().for_each(|id| relays.missing.note(id, &teller, now()));
+                ids.into_iter().for_each(|id| relays.missing.note(id, &announcer, now()));
             }
             ToQueue::Graft(graft) => self.on_graft(&graft.0, graft.1),
             ToQueue::Flush(reply) => self.state.borrow_mut().flushing = Some(reply),
@@ -164,8 +165,8 @@ impl BroadcastQueue {
         self.state.borrow_mut().fresh = node.config.gossip_at_once;
     }
 
-    /// Queues a user's broadcast by `put`, and counts those that were dropped to make room. Members
-    /// that gossip does not reach get it over their links.
+    /// Queues a user broadcast by calling `put`, and counts any broadcasts that were evicted. Members that
+    /// gossip does not reach receive the broadcast over their links.
     fn user(
         &self,
         name: Option<Arc<str>>,
@@ -191,19 +192,19 @@ impl BroadcastQueue {
         }
     }
 
-    /// Queues a broadcast of another node.
+    /// Queues another node's broadcast.
     fn forward(&self, message: UserBroadcast) {
         self.user(None, message, |gossip, bytes, ended| {
             if bytes.len() > gossip.max_len() {
-                return self.forward_alone(&bytes);
+                return self.forward_in_own_packets(&bytes);
             }
             gossip.forward(bytes, ended)
         });
     }
 
-    /// Forwards a broadcast that is too long for this node's packets, and was gossiped by a node
-    /// with larger ones: at once, in packets of its own.
-    fn forward_alone(&self, bytes: &[u8]) -> Result<(), TooLarge> {
+    /// Forwards a broadcast immediately in dedicated packets. This is needed when a node with a larger packet
+    /// size gossips a broadcast that is too large for this node's packets.
+    fn forward_in_own_packets(&self, bytes: &[u8]) -> Result<(), TooLarge> {
         let (node, max) = (&self.node, self.node.longest_datagram());
         if bytes.len() > max {
             return Err(TooLarge { len: bytes.len(), max });
@@ -220,12 +221,17 @@ impl BroadcastQueue {
         let node = &self.node;
         if pruned > 0 {
             node.counters.drop_many(DropReason::Pruned, pruned);
-            log!(node, LogLine::Pruned, warn, "too much is to be gossiped: what was sent the most gives way");
+            log!(
+                node,
+                LogLine::Pruned,
+                warn,
+                "gossip queue is full; dropped the most often transmitted messages"
+            );
         }
     }
 
-    /// Sends the leave message to random members at once, since the node may stop before the next
-    /// round. Returns their number.
+    /// Sends the leave message to random members immediately, because the node may stop before the next
+    /// round. Returns the number of recipients.
     fn send_leave(&self, bytes: &[u8]) -> usize {
         let (node, limit) = (&self.node, self.node.retransmit_limit());
         let members = node.some_others((limit as usize).max(LEAVE_RECIPIENTS), &mut node.rng.borrow_mut());
@@ -238,8 +244,8 @@ impl BroadcastQueue {
         members.iter().filter(|member| send(member)).count()
     }
 
-    /// A round of gossip: each of some random members gets a packet of its own, or several if the
-    /// node leaves.
+    /// Runs a gossip round if one is due. Each randomly chosen target gets one packet, or several packets if
+    /// the node is leaving.
     fn on_timer(&self) {
         let (node, now) = (&self.node, now());
         node.stream_fallback.borrow_mut().expire(now);
@@ -252,14 +258,14 @@ impl BroadcastQueue {
         }
         let view = node.view.borrow().clone();
         let limit = node.retransmit_limit();
-        let packets = if self.state.borrow().flushing.is_some() { FLUSHED } else { 1 };
+        let packets = if self.state.borrow().flushing.is_some() { PACKETS_PER_FLUSH_ROUND } else { 1 };
         let targets = gossip::targets(&view, &node.config, now, &mut *node.rng.borrow_mut());
         if targets.is_empty() {
-            // Nodes that join later get the full state.
+            // Nodes that join later receive the full state instead.
             node.gossip.borrow_mut().finish(QueuedBroadcast::ended);
         }
-        // If a round reaches all members, all get the same packet. With different ones, a long
-        // queue would reach some members only by chance: in a small cluster few others pass it on.
+        // If a round reaches all members, send them all the same packet. With different packets, parts of a
+        // long queue could miss some members, because a small cluster has few nodes to forward them.
         let (to_each, limit) = match targets.len() {
             several @ 2.. if view.alive_count() <= several + 1 => (several, limit.div_ceil(several as u32)),
             _ => (1, limit),
@@ -273,11 +279,11 @@ impl BroadcastQueue {
             }
         }
         node.counters.gossip.observe(self::now().saturating_duration_since(now));
-        // Rounds follow each change of the members.
+        // Update the relay ring here, because every membership change is followed by gossip rounds.
         node.relays.borrow_mut().keep_ready(&view, &node.config);
     }
 
-    /// Sets the time of the next round. Without broadcasts there is none.
+    /// Schedules the next round, unless the queue is empty.
     fn set_timer(&self) {
         let (mut state, mut gossip) = (self.state.borrow_mut(), self.node.gossip.borrow_mut());
         let interval = self.node.config.gossip_interval;
@@ -288,7 +294,7 @@ impl BroadcastQueue {
             let _ = reply.send(());
         }
         if off && self.node.view.borrow().alive_count() == 1 {
-            // Nodes that join later get the full state.
+            // Nodes that join later receive the full state instead.
             gossip.finish(QueuedBroadcast::ended);
         }
         state.next_tick = match state.next_tick {
@@ -300,7 +306,7 @@ impl BroadcastQueue {
             let soon = now().max(state.last_round + interval / 8);
             state.next_tick = state.next_tick.map(|at| at.min(soon));
         }
-        // If round trips take longer than a round, the other nodes are overloaded already.
+        // Slow down if round trips take longer than a round, because the peers are already overloaded.
         let usual = self.node.detector.borrow().usual_round_trip();
         if usual > interval && state.flushing.is_none() {
             state.next_tick = state.next_tick.map(|at| at.max(state.last_round + usual));

@@ -1,7 +1,8 @@
-//! **Delegates** connects the node to the actors of the application. It owns their subscriptions;
-//! it receives membership events from NodeState and users' messages from Transport and streams, and
-//! puts them into a bounded queue for each subscriber, so that no application code runs here. It
-//! asks the application for verdicts and shared states.
+//! The **Delegates** actor connects the node to the application's actors.
+//!
+//! It owns the subscriptions. It receives membership events from NodeState and user messages from Transport
+//! and streams, and puts them into a bounded queue per subscriber, so that no application code runs in this
+//! actor. It also asks the application for admission decisions and shared states.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -31,23 +32,23 @@ mod admission;
 mod questions;
 mod shared_states;
 
-/// The former instances of this node that are remembered. Broadcasts of older ones are no longer
-/// gossiped.
-const FORMER: usize = 16;
+/// Number of this node's previous instances to remember. Broadcasts from older instances have stopped
+/// circulating.
+const MAX_FORMER_INSTANCES: usize = 16;
 
 /// The state of Delegates, which survives a restart of the actor.
 pub(crate) struct DelegatesState {
     subscribers: Vec<(u64, Arc<SubscriberQueue<MemberEvent>>)>,
-    /// The actor of the application that decides on newcomers.
+    /// The application's actor that admits or refuses joining nodes.
     gate: Option<Recipient<Admit>>,
-    /// A reference count: each open admission request holds one more.
-    asking: Rc<()>,
+    /// A reference count. Each pending admission request holds a clone.
+    pending_admissions: Rc<()>,
     shares: Vec<Sharing>,
-    /// Whether a state was shared only after the join, so that those of other nodes are missing.
-    late: bool,
+    /// Whether a state was registered after the join, so that this node still lacks its peers' copies.
+    needs_catch_up: bool,
     /// The view after the last published event.
     view: View,
-    /// The instances of this node before it left and came back. Their broadcasts are still its own.
+    /// This node's instances from before a leave and rejoin. Their broadcasts still count as this node's own.
     former_instances: VecDeque<NodeId>,
 }
 
@@ -56,15 +57,15 @@ impl DelegatesState {
         Self {
             subscribers: Vec::new(),
             gate,
-            asking: Rc::default(),
+            pending_admissions: Rc::default(),
             shares: Vec::new(),
-            late: false,
+            needs_catch_up: false,
             view,
             former_instances: VecDeque::new(),
         }
     }
 
-    /// Closes all queues. Subscribers still get the events that wait in them.
+    /// Closes all queues. Subscribers still receive the queued events.
     pub(crate) fn close(&mut self) {
         for (_, queue) in self.subscribers.drain(..) {
             queue.close();
@@ -73,10 +74,10 @@ impl DelegatesState {
     }
 
     /// Records the view that subscribers have been sent.
-    fn see(&mut self, view: View) {
+    fn record_view(&mut self, view: View) {
         let before = std::mem::replace(&mut self.view, view);
         if before.local().id != self.view.local().id {
-            if self.former_instances.len() == FORMER {
+            if self.former_instances.len() == MAX_FORMER_INSTANCES {
                 self.former_instances.pop_front();
             }
             self.former_instances.push_back(before.local().id.clone());
@@ -93,14 +94,14 @@ pub(crate) struct DelegatesNode {
     pub(crate) node: Rc<NodeLocal>,
     pub(crate) handlers: Rc<Handlers>,
     pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
-    /// The number of states that the application shares. If there are any, a leave begins with a
-    /// last push/pull.
+    /// The number of states that the application shares. If it is not zero, a leave starts with a final
+    /// push/pull.
     pub(crate) shares: Arc<AtomicUsize>,
 }
 
 deref_to!(DelegatesNode.node: Rc<NodeLocal>);
 
-/// The actor.
+/// The actor that connects the node to the application's actors.
 pub(crate) struct Delegates {
     node: Rc<DelegatesNode>,
     state: Rc<RefCell<DelegatesState>>,
@@ -120,7 +121,7 @@ impl Delegates {
                     self.broadcast(&message, None);
                 }
                 match handover {
-                    // Its sender waits for an acknowledgment in any case.
+                    // Pass on duplicates too, because the sender expects an acknowledgement.
                     Some(handover) => {
                         self.node.news(ToQueue::Relay { relayed: Box::new((message, handover)), is_new });
                     }
@@ -154,16 +155,21 @@ impl Delegates {
     /// Queues the events of one turn for each subscriber.
     fn publish(&self, changes: &[(u64, Change)], view: View) {
         let (node, mut state) = (&self.node, self.state.borrow_mut());
-        // Subscribers have got a snapshot with these changes.
+        // Subscribers have already received a snapshot that includes these changes.
         if view.rev() <= state.view.rev() {
             return;
         }
         state.subscribers.retain(|(_, queue)| !queue.is_closed());
-        // If events were lost on the way, each subscriber gets a snapshot in their place.
+        // If events were lost, send each subscriber a snapshot instead.
         let complete = changes.first().is_some_and(|(rev, _)| *rev == state.view.rev() + 1);
         let lagged = || {
             node.counters.drop(DropReason::SubscriberLagged);
-            log!(node, LogLine::Lagged, warn, "a subscriber is slow: it gets a snapshot in place of events");
+            log!(
+                node,
+                LogLine::Lagged,
+                warn,
+                "subscriber is too slow; replacing its queued events with a snapshot"
+            );
         };
         for (_, queue) in &state.subscribers {
             if !complete {
@@ -176,10 +182,10 @@ impl Delegates {
                 }
             }
         }
-        state.see(view);
+        state.record_view(view);
     }
 
-    /// Adds a subscriber, which first gets the current members in the form that it wants.
+    /// Adds a subscriber, and replays the current members in the requested form.
     fn subscribe(&self, mut subscribing: Subscribing<MemberEvent>) {
         let Some(queue) = subscribing.queue.take() else { return };
         let mut state = self.state.borrow_mut();
@@ -204,7 +210,7 @@ impl Delegates {
         }
     }
 
-    /// Filters out duplicates, and broadcasts of this node itself.
+    /// Returns false for duplicates and for this node's own broadcasts.
     fn is_new(&self, message: &UserBroadcast) -> bool {
         let is_own = self.state.borrow().is_own(&message.origin);
         let is_new = !is_own && self.node.seen_broadcasts.is_new(&self.node, message);
@@ -214,8 +220,8 @@ impl Delegates {
         is_new
     }
 
-    /// Delivers a broadcast to its handlers. Its sender is its origin, although other nodes may
-    /// have forwarded it. Only a broadcast that came over a link has a `reply`.
+    /// Delivers a broadcast to its handlers. The reported sender is the origin, even if other nodes forwarded
+    /// the broadcast. `reply` is set only for a broadcast that arrived over a link.
     fn broadcast(&self, message: &UserBroadcast, reply: Option<Reply<Receipt>>) {
         let origin = message.origin.clone();
         let member = self.node.view.borrow().get(origin.name()).is_some_and(|member| member.id == origin);
@@ -224,15 +230,15 @@ impl Delegates {
         self.node.handlers.deliver_unlinked(&self.node, &from, &message.kind, arrived);
     }
 
-    /// Handles a broadcast that came over a link.
+    /// Handles a broadcast that arrived over a link.
     fn deliver(&self, message: UserBroadcast, reply: Reply<Receipt>) {
         if !self.is_new(&message) {
             let _ = reply.send(Receipt::Taken);
             return;
         }
         self.broadcast(&message, Some(reply));
-        // A large broadcast is sent to each member by its origin. A short one comes over a stream
-        // if no datagram gets through: all others may then get it from this node alone.
+        // The origin sends a large broadcast to every member itself. A small broadcast arrives over a stream
+        // only if datagrams do not get through, so other members may depend on this node to spread it.
         if is_gossiped(&self.node, &message) {
             self.node.news(ToQueue::Adopt(Box::new(message)));
         }
@@ -247,7 +253,7 @@ impl actix::Supervised for Delegates {}
 
 impl Child for Delegates {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        // A snapshot, in place of the events that an earlier instance of this actor has lost.
+        // Send a snapshot to replace any events that were lost when this actor restarted.
         self.publish(&[], self.node.view());
         Self::add_stream(Wakeups::new(self.node.mailboxes.delegates.clone(), Timer::default(), None), ctx);
     }

@@ -1,5 +1,7 @@
-//! **FailureDetector** owns the probe rounds. It receives acks, nacks and requests for indirect
-//! pings from Transport; it sends pings, and accuses members that do not answer to NodeState.
+//! The **FailureDetector** actor runs the probe rounds.
+//!
+//! It sends pings, and receives acks, nacks and indirect ping requests from Transport. It reports members
+//! that do not answer to NodeState.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,24 +29,25 @@ use crate::supervisor::Child;
 /// The parts of the node that FailureDetector uses. They survive a restart of the actor.
 pub(crate) struct DetectorNode {
     pub(crate) node: Rc<NodeLocal>,
-    /// The rules. Transport asks them whether an ack is expected before it queues one, and
-    /// BroadcastQueue how long answers take.
+    /// The probe state machine. Transport uses it to check whether an ack is expected, and BroadcastQueue
+    /// reads round-trip times from it.
     pub(crate) detector: Rc<RefCell<Detector>>,
-    /// The actions that follow pings outside of the probe rounds, by the sequence numbers of those.
+    /// The follow-up actions for pings outside the probe rounds, by sequence number.
     pub(crate) pings: RefCell<BTreeMap<u32, AfterPing>>,
 }
 
 deref_to!(DetectorNode.node: Rc<NodeLocal>);
 
-/// The actor.
+/// The actor that probes members.
 pub(crate) struct FailureDetector {
     node: Rc<DetectorNode>,
     timer: Timer,
-    /// The stalls of this node that its health score takes into account.
+    /// The number of this node's stalls that the health score already reflects.
     stalls: u64,
-    /// The start of the probe round that ran at the end of the last turn.
+    /// The start time of the probe round that was running at the end of the last turn.
     probing: Option<Instant>,
-    /// The time of the last answered ping that [`Core::contact`](crate::runtime::Core::contact) knows of.
+    /// The send time of the last answered ping that was reported to
+    /// [`Core::contact`](crate::runtime::Core::contact).
     answered: Option<Instant>,
 }
 
@@ -114,7 +117,7 @@ impl FailureDetector {
         }
     }
 
-    /// Carries out the action that a rule returned, or counts a message that it did not accept.
+    /// Performs the action that the detector returned, or counts the message that it rejected.
     fn apply(&self, result: Result<Option<Action>, ProbeDropReason>) {
         match result {
             Ok(Some(action)) => self.carry_out(action),
@@ -172,7 +175,7 @@ impl FailureDetector {
         }
     }
 
-    /// Reports a member that answers over a stream, but not by datagram.
+    /// Reports a member that answers pings over a stream but not by datagram.
     fn report_udp_loss(&self, id: &NodeId) {
         let node = &self.node;
         up(&node.counters.udp_lost);
@@ -182,19 +185,19 @@ impl FailureDetector {
         let (who, member) = (Subject::node(id, addr), logs::node(id));
         log!(
             node, LogLine::UdpLost.of(who), warn[UdpBlocked], %member, %addr,
-            "answers over a stream only: check that UDP gets through"
+            "member answers pings only over TCP; check that UDP is not blocked"
         );
     }
 
-    /// Pings a member by datagram once more, after one of the two nodes got an answer only over a
-    /// stream: a single lost datagram may be chance.
+    /// Pings a member by datagram again, after a ping in either direction succeeded only over a stream. A
+    /// single lost datagram does not prove that UDP is blocked.
     fn check_datagrams(&self, member: &NodeId) {
         if let Some(present) = self.node.present(member) {
             self.ping(member.clone(), present.addr, AfterPing::FallBackToStreams(member.clone()));
         }
     }
 
-    /// Pings a node outside of the probe rounds.
+    /// Pings a node outside the probe rounds.
     fn ping(&self, target: NodeId, addr: SocketAddr, then: AfterPing) {
         let node = &self.node;
         let mut rng = node.rng.borrow_mut();
@@ -209,7 +212,7 @@ impl FailureDetector {
         }
     }
 
-    /// Ends a ping outside of the probe rounds.
+    /// Completes a ping that was sent outside the probe rounds.
     fn end_ping(&self, seq: u32, answer: Result<(Duration, u64), AskError>) {
         let then = self.node.pings.borrow_mut().remove(&seq);
         if let Some(then) = then {
@@ -217,8 +220,8 @@ impl FailureDetector {
         }
     }
 
-    /// Takes the action that follows a ping. An answer is its round-trip time and the instance that
-    /// sent it.
+    /// Performs a ping's follow-up action. A successful `answer` holds the round-trip time and the instance
+    /// that answered.
     fn follow_up(&self, then: AfterPing, answer: Result<(Duration, u64), AskError>) {
         match then {
             AfterPing::Report(reply) => drop(reply.send(answer.map(|(rtt, _)| rtt))),
@@ -271,8 +274,8 @@ impl FailureDetector {
                     LogLine::Silent,
                     warn[Reconnected],
                     seconds,
-                    "nobody had answered this node for {seconds} s, and now somebody does: the process or its host was \
-                     paused or overloaded, or the network was cut. The others may hold it for dead until they hear of it"
+                    "contact with peers restored after {seconds} s; they may have declared this node \
+                        dead (possible causes: process or host pause, overload, partition)"
                 );
             }
         }
@@ -285,7 +288,7 @@ impl FailureDetector {
 impl Actor for FailureDetector {
     type Context = Context<Self>;
 
-    /// Callers that wait for an answer get an error.
+    /// Fails the pending pings, so that their callers get an error.
     fn stopped(&mut self, _: &mut Context<Self>) {
         self.node.pings.take();
     }
@@ -302,7 +305,7 @@ impl Child for FailureDetector {
 
 impl StreamHandler<Wakeup> for FailureDetector {
     fn handle(&mut self, _: Wakeup, _: &mut Context<Self>) {
-        // Acks before time-outs: a probe must not fail while its ack waits in the inbox.
+        // Handle acks before timeouts, so that a probe cannot fail while its ack is in the inbox.
         self.node.turn(DETECTOR, &self.node.mailboxes.detector, |item| self.on_message(item));
         self.node.hooks.fail_point(DETECTOR, "tick");
         self.on_timer();

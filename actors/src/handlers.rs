@@ -1,5 +1,7 @@
-//! The handlers of users' messages. Each has a queue, which is filled on the node's thread as
-//! messages arrive, and emptied by a pump into the handler's mailbox.
+//! The handlers for user messages.
+//!
+//! Each handler has a queue, which is filled on the node's thread as messages arrive. A task called the pump
+//! moves the messages from the queue into the handler's mailbox.
 //!
 //! ```text
 //!   deliver ──► table: KIND ──► read ──► queue ──► pump ──► at most 64 requests to the actor
@@ -7,8 +9,9 @@
 //!      └─► receipt                                   └──────────┴─► answer, if it was a request
 //! ```
 //!
-//! The table lies outside of Delegates, which fills it, so queues outlive its restarts. The only
-//! user code that runs here is the trace hook, and what serde and a message's `Drop` call. A panic there is caught.
+//! Delegates fills the handler table, but the table is stored outside that actor, so queues survive its
+//! restarts. The only application code that runs here is the trace hook, serde implementations, and the
+//! messages' `Drop`. Panics in that code are caught.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -38,8 +41,8 @@ use crate::send_queues::link::types::LoggedMismatches;
 mod blocked;
 mod deadline;
 mod flow_control;
-mod handover;
 mod pump;
+mod pump_channel;
 mod queue;
 mod registration;
 mod remote_types;
@@ -57,17 +60,17 @@ pub(crate) use self::window::without_arbiter;
 
 use queue::{ExcessBytes, HandlerItem, HandlerQueue, MessageQueue};
 use remote_types::RemoteTypes;
-use route::{Route, busy, is_alike, pause_if, refused, unserved};
+use route::{Route, busy, check_same_type, pause_if, refused, unserved};
 use uploads::UploadRoute;
 
-/// The bytes of a message: a part of the buffer into which they were read, or memory of their own.
+/// The bytes of a message, either borrowed from the read buffer or owned.
 pub(crate) enum Payload<'a> {
     Read(&'a [u8]),
     Own(Bytes),
 }
 
 impl Payload<'_> {
-    /// A copy of the bytes that outlives the buffer.
+    /// Returns the bytes in owned form, copying them if they are borrowed.
     fn to_bytes(&self) -> Bytes {
         match self {
             Self::Read(bytes) => Bytes::copy_from_slice(bytes),
@@ -90,16 +93,16 @@ impl Deref for Payload<'_> {
 /// A message that has arrived for a handler.
 pub(crate) struct IncomingMessage<'a> {
     pub(crate) from: &'a Sender,
-    /// The handler that it is for.
+    /// The name of the target handler.
     pub(crate) name: HandlerName<'a>,
     pub(crate) bytes: Payload<'a>,
-    /// Whether it came over a stream.
+    /// Whether the message arrived over a stream.
     pub(crate) reliable: bool,
-    /// The pending answer, if it is a request.
+    /// The pending answer, if the message is a request.
     pub(crate) answer: Option<Answer>,
-    /// The time until which the sender waits for the answer.
+    /// The request's deadline.
     pub(crate) until: Option<Instant>,
-    /// The kinds of messages that the sender has to pause, if it understands flow control.
+    /// The kinds that the sender must pause. `None` if the sender does not support flow control.
     pub(crate) paused: Option<&'a PausedKinds>,
     /// The types that the sender has described.
     pub(crate) types: Option<&'a ReceivedTypes>,
@@ -107,7 +110,7 @@ pub(crate) struct IncomingMessage<'a> {
 }
 
 impl<'a> IncomingMessage<'a> {
-    /// A message that has come over a stream, and is no request.
+    /// Creates a one-way message that arrived over a stream.
     pub(crate) fn new(from: &'a Sender, kind: &'a str, bytes: Payload<'a>) -> Self {
         Self {
             from,
@@ -134,27 +137,28 @@ impl<'a> IncomingMessage<'a> {
 #[derive(Default)]
 pub(crate) struct Handlers {
     table: RefCell<HandlerTable>,
-    /// The number of handlers that were ever registered.
+    /// The total number of registrations so far.
     registrations: Cell<u64>,
-    /// The mismatches between peers' types and those of this node that were logged.
+    /// The type mismatches that have already been logged.
     mismatches: LoggedMismatches,
     pub(crate) remote_types: RemoteTypes,
-    /// The queued bytes of all handlers beyond the usual limit of each.
+    /// The bytes by which all handler queues together exceed their normal limits.
     excess: OnceCell<Rc<ExcessBytes>>,
 }
 
 #[derive(Default)]
 struct HandlerTable {
-    /// Handlers by KIND and number: those of this program, never a peer's.
+    /// The typed handlers, by KIND and number. The keys come only from the local application, never from a
+    /// peer.
     typed: BTreeMap<HandlerName<'static>, Rc<Route>>,
-    /// Their names by the numbers of their subscriptions.
+    /// The names of the typed handlers, by subscription number.
     names: BTreeMap<u64, HandlerName<'static>>,
     bytes: Vec<(u64, Rc<HandlerQueue<UserBytes>>)>,
     uploads: BTreeMap<HandlerName<'static>, Rc<UploadRoute>>,
 }
 
 impl HandlerTable {
-    /// Adds a handler, and returns the one of that name before it.
+    /// Adds a handler, and returns the previous handler with the same name.
     fn insert(&mut self, route: Route) -> Option<Rc<Route>> {
         self.names.insert(route.number, route.name);
         let before = self.typed.insert(route.name, Rc::new(route))?;
@@ -168,13 +172,12 @@ impl HandlerTable {
         Some(route)
     }
 
-    /// The handler of that name.
     fn find<'a>(&'a self, name: HandlerName<'a>) -> Option<&'a Rc<Route>> {
         let typed: &BTreeMap<HandlerName<'a>, _> = &self.typed;
         typed.get(&name)
     }
 
-    /// The queues of all handlers of that name.
+    /// Returns the queues of all handlers with this name.
     fn queues<'a>(&'a self, name: HandlerName<'a>) -> impl Iterator<Item = &'a dyn MessageQueue> {
         let bytes = if name.kind.is_empty() { &self.bytes[..] } else { &[] };
         let typed = self.find(name).and_then(|route| route.queue.as_deref());
@@ -187,11 +190,11 @@ impl Handlers {
         self.excess.get_or_init(|| Rc::new(ExcessBytes::new(core.config.total_queue_bytes))).clone()
     }
 
-    /// Adds the route of a handler. Returns false if its name belongs to another type: the first
-    /// one that is served keeps it for as long as its actor runs.
+    /// Adds a handler's route. Returns false if a running handler already serves a different type under the
+    /// same name.
     fn add(&self, core: &Core, route: Route) -> bool {
         let first = self.table.borrow().find(route.name).filter(|first| first.is_open()).cloned();
-        if !is_alike(core, first.as_ref().map(|first| &first.of), &route.of) {
+        if !check_same_type(core, first.as_ref().map(|first| &first.of), &route.of) {
             return false;
         }
         let kind = route.name.kind;
@@ -201,14 +204,15 @@ impl Handlers {
             tracing::info!(
                 node = %core.logs.node(),
                 kind,
-                "served by another actor before: that one gets what waits for it, and no more"
+                "replacing the handler for this KIND; the previous handler still receives its queued \
+                    messages"
             );
         }
         true
     }
 
-    /// Whether the queues of all handlers of that name are half free. If not, the waker is called
-    /// when that may have changed.
+    /// Returns whether all queues for this name are at most half full. If not, `waker` is woken when that may
+    /// have changed.
     pub(crate) fn is_half_free(&self, name: HandlerName<'static>, waker: &Waker) -> bool {
         self.table.borrow().queues(name).all(|queue| queue.is_half_free(waker))
     }
@@ -217,7 +221,8 @@ impl Handlers {
         self.table.borrow().uploads.contains_key(&name)
     }
 
-    /// Hands a new upload to its handler. The answer comes later. Released nodes send no schema.
+    /// Passes a new upload to its handler, which answers later. Nodes without version 4 of the wire protocol
+    /// send no schema.
     pub(crate) fn begin_upload(
         &self,
         node: &Core,
@@ -228,7 +233,7 @@ impl Handlers {
     ) -> BegunUpload {
         let route = self.table.borrow().uploads.get(&name).cloned();
         if let (Some(route), Some(schema)) = (&route, schema) {
-            // An upload has a connection of its own, on which it is the only request.
+            // Each upload has a dedicated connection, so it needs its own set of described types.
             let (types, sender) = (ReceivedTypes::default(), Sender::Member(from.clone()));
             let described = types.describe(name.write(&mut [0; MAX_KIND]), schema);
             if described.is_err() || !types.fit(node, &self.mismatches, 0, (&sender, name), &route.of, true) {
@@ -258,7 +263,7 @@ impl Handlers {
             }
             Some(route) => (route.deliver)(&route, node, arrived),
             None => {
-                // It may have stopped.
+                // Remove the route if its handler has stopped.
                 let stopped = self.table.borrow().find(name).map(|route| route.name);
                 stopped.and_then(|name| self.table.borrow_mut().remove(name));
                 unserved(node, arrived)
@@ -266,12 +271,12 @@ impl Handlers {
         }
     }
 
-    /// Returns the route to the handler of that name, if its actor is running.
+    /// Returns the route to the named handler, if its actor is running.
     pub(crate) fn open_route(&self, name: HandlerName<'_>) -> Option<Rc<Route>> {
         self.table.borrow().find(name).filter(|route| route.is_open()).cloned()
     }
 
-    /// Whether the type of a message, as its sender has described it, is the one that is served.
+    /// Returns whether the type that the sender described is compatible with the served type.
     fn fits(&self, node: &Core, arrived: &IncomingMessage<'_>, served: &MessageType) -> bool {
         let Some(types) = arrived.types else { return true };
         let (logged, registrations) = (&self.mismatches, self.registrations.get());
@@ -279,21 +284,21 @@ impl Handlers {
         types.fit(node, logged, registrations, message, served, arrived.answer.is_some())
     }
 
-    /// Whether there is a handler of bytes without a type. Those that have stopped are removed.
+    /// Removes stopped handlers for untyped bytes, and returns whether any remain.
     pub(crate) fn takes_bytes(&self) -> bool {
         let mut table = self.table.borrow_mut();
         table.bytes.retain(|(_, queue)| queue.is_open());
         !table.bytes.is_empty()
     }
 
-    /// Whether the handlers of that KIND have room for `more` messages, or are too slow to wait
-    /// for. If not, the waker is called once they may have room.
+    /// Returns whether the handlers for `kind` have capacity for `more` messages, or are too slow to wait
+    /// for. If not, `waker` is woken when they may have capacity.
     pub(crate) fn takes(&self, kind: &str, more: usize, waker: &Waker) -> bool {
         self.table.borrow().queues(HandlerName::of(untag(kind))).all(|queue| queue.takes(more, waker))
     }
 
-    /// Stops waiting for the handlers of that KIND that have no room for `more` messages, until
-    /// they have taken half a queue.
+    /// Stops waiting for the handlers for `kind` that lack capacity for `more` messages. Waiting resumes
+    /// after such a handler has processed half a queue.
     pub(crate) fn stop_waiting(&self, kind: &str, more: usize) {
         let table = self.table.borrow();
         let full =
@@ -301,10 +306,10 @@ impl Handlers {
         full.for_each(MessageQueue::stop_waiting);
     }
 
-    /// Puts bytes without a type into the queues of all their handlers.
+    /// Queues untyped bytes for every handler of untyped bytes.
     pub(crate) fn deliver_bytes(&self, core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
         let table = self.table.borrow();
-        // Bytes without a type cannot be a request.
+        // Requests must be typed.
         if table.bytes.is_empty() || arrived.answer.is_some() {
             return unserved(core, arrived);
         }
@@ -327,7 +332,7 @@ impl Handlers {
         receipt
     }
 
-    /// Removes one handler at once.
+    /// Removes a handler immediately, and fails its queued messages.
     pub(crate) fn remove(&self, number: u64) {
         let mut table = self.table.borrow_mut();
         table.uploads.retain(|_, route| route.number != number);
@@ -343,7 +348,7 @@ impl Handlers {
         }
     }
 
-    /// Removes all handlers once they have taken what waits for them.
+    /// Removes all handlers. They still receive their queued messages.
     pub(crate) fn close(&self) {
         let table = self.table.take();
         table.typed.values().filter_map(|route| route.queue.as_ref()).for_each(|queue| queue.close());

@@ -1,8 +1,10 @@
-//! The context of one node, which its actors and its callers share. [`shared::NodeShared`] holds
-//! the parts that any thread may use, [`local::NodeLocal`] those that stay on the node's thread, so
-//! that they need no locks.
+//! The per-node state that actors and callers share.
+//!
+//! [`shared::NodeShared`] holds the parts that any thread may use. [`local::NodeLocal`] holds the parts that
+//! stay on the node's thread and therefore need no locks. [`packets`] and [`held_packets`] send and retry
+//! packets.
 
-/// Makes all that a part of a node has available through the struct that holds it in a field.
+/// Implements `Deref` from a struct to the node context in one of its fields.
 macro_rules! deref_to {
     ($holder:ident . $field:ident: $part:ty) => {
         impl std::ops::Deref for $holder {

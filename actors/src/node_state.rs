@@ -279,7 +279,7 @@ impl NodeState {
             MembershipAction::ProbeOnProbation(name) => {
                 up(&node.counters.probations);
                 let member = logs::name(&name);
-                log!(node, LogLine::Change, info, %member, "flapping member is back; delaying its return (probation)");
+                log!(node, LogLine::Change, info, %member, "flapping member is responding again; putting it on probation");
                 node.news(ToDetector::Newcomer { name, members });
             }
             MembershipAction::ProbeHolder(id) => node.news(ToDetector::ProbeHolder(Box::new(id))),

@@ -11,6 +11,7 @@ pub(crate) mod latest;
 pub(crate) mod logs;
 pub(crate) mod refused_peers;
 pub(crate) mod restarts;
+#[doc(alias = "snapshot")]
 pub mod store;
 pub(crate) mod subscribers;
 pub(crate) mod tasks;

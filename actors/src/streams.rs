@@ -1,7 +1,9 @@
-//! Streams to and from peers. [`FramedStream`] carries their messages: push/pull is in
-//! [`exchange`](crate::transport::push_pull), users' messages are in [`link`](crate::send_queues::link), and pings of members that
-//! do not answer datagrams are here. Each stream is a task of its own, so that a restart of Transport cuts none, and each
-//! phase has a time limit.
+//! Streams to and from peers: framing, limits, errors, and the fallback ping for members that do not answer
+//! datagrams.
+//!
+//! [`FramedStream`] carries a stream's messages. Push/pull is implemented in [`transport`](crate::transport),
+//! and user messages in [`peer_link`](crate::peer_link). Each stream runs as a separate task, so a restart of
+//! Transport does not interrupt it. Each phase of a stream has a timeout.
 
 use std::io;
 use std::net::SocketAddr;
@@ -34,10 +36,10 @@ use crate::node_context::NodeLocal;
 use crate::runtime::{LogLine, Subject, log};
 use crate::streams::limits::StreamPermit;
 
-/// The largest ping over a stream, and the largest answer to one, in bytes.
+/// Maximum size of a stream ping or its answer, in bytes.
 pub(crate) const MAX_PING: usize = 2048;
 
-/// Counts a failed stream by its reason, and logs it if TLS has ended it.
+/// Counts a failed stream by its reason. TLS failures are also logged.
 pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
     match failure {
         StreamError::Timeout => node.counters.drop(DropReason::StreamTimeout),
@@ -51,16 +53,16 @@ pub(crate) fn count(node: &Rc<NodeLocal>, failure: &StreamError) {
             let (with, who) = (fault.with, Subject::Host(fault.with.ip()));
             let line = line.of(who.clone());
             if fault.kind == TlsFaultKind::Cut {
-                log!(node, line, debug, %with, member = node.logs.member(&who), "a stream has ended: {fault}");
+                log!(node, line, debug, %with, member = node.logs.member(&who), "stream closed: {fault}");
             } else {
-                log!(node, line, warn, %with, member = node.logs.member(&who), "a stream has ended: {fault}");
+                log!(node, line, warn, %with, member = node.logs.member(&who), "stream closed: {fault}");
             }
         }
         StreamError::Unserved => {}
     }
 }
 
-/// The drop reason and the kind of log line of a TLS failure.
+/// Returns the drop reason and log line kind for a TLS failure.
 fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
     match kind {
         TlsFaultKind::NoTls => (DropReason::NoTls, LogLine::NoTls),
@@ -71,7 +73,7 @@ fn tls_reason(kind: &TlsFaultKind) -> (DropReason, LogLine) {
     }
 }
 
-/// Dials a peer within a time limit.
+/// Dials a peer with a timeout.
 pub(crate) async fn dial(
     node: &Rc<NodeLocal>,
     addr: SocketAddr,
@@ -81,7 +83,7 @@ pub(crate) async fn dial(
     FramedStream::within(limit, node.endpoint.dial(addr)).await
 }
 
-/// Pings a member over a stream, since perhaps only datagrams are lost.
+/// Pings a member over a stream, in case only datagrams are being lost.
 pub(crate) async fn ping(
     node: &Rc<NodeLocal>,
     _permit: &StreamPermit,
@@ -99,7 +101,7 @@ pub(crate) async fn ping(
         stream.open(StreamKind::Ping).await?;
         answers_ping(&mut stream, seq, target).await
     };
-    // FailureDetector learns of the connection before there is an answer.
+    // Notify FailureDetector as soon as the connection is established, before the answer arrives.
     let report = async {
         if connected.await.is_ok() {
             node.command(ToDetector::StreamConnected { seq });
@@ -118,7 +120,7 @@ pub(crate) async fn ping(
     }
 }
 
-/// Sends a ping over a stream that is open for one. Returns true if the answer is its ack.
+/// Sends a ping over a stream that was opened for pings. Returns true if the answer is the matching ack.
 pub(crate) async fn answers_ping(
     stream: &mut FramedStream<'_>,
     seq: u32,

@@ -1,6 +1,7 @@
-//! **Transport** connects the node to the network. It receives datagrams and sends each of their
-//! messages to the actor that handles it; it sends users' datagrams; it opens and accepts streams,
-//! each of which is a task of its own (see [`streams`](crate::streams)).
+//! The **Transport** actor connects the node to the network.
+//!
+//! It receives datagrams, dispatches their messages to the responsible actors, and sends user datagrams. It
+//! also opens and accepts streams, each of which runs as a separate task (see [`streams`](crate::streams)).
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -57,17 +58,17 @@ use former_instances::FormerInstances;
 
 /// The state of Transport, which survives a restart of the actor.
 pub(crate) struct TransportState {
-    /// The accepted streams that are not served yet.
+    /// Accepted streams that are not being served yet.
     accepted: VecDeque<Accepted>,
-    /// The number of open streams, and its limits.
+    /// The number of open streams, and the limits.
     open: Rc<StreamLimits>,
     backlog: Backlog,
-    /// The back-off after errors of reading datagrams.
+    /// The backoff after errors in reading datagrams.
     reading: ErrorBackoff,
-    /// The back-off after errors of accepting streams. Datagrams are still read meanwhile.
+    /// The backoff after errors in accepting streams. Datagrams are still read during this backoff.
     accepting: ErrorBackoff,
-    /// The rate limit of answers to nodes that are not members.
-    strangers: TokenBucket,
+    /// The rate limit for answers to non-members.
+    non_member_limit: TokenBucket,
 }
 
 impl TransportState {
@@ -78,7 +79,7 @@ impl TransportState {
             backlog: Backlog::default(),
             reading: ErrorBackoff::default(),
             accepting: ErrorBackoff::default(),
-            strangers: TokenBucket::new(node.config.max_stranger_answers),
+            non_member_limit: TokenBucket::new(node.config.max_stranger_answers),
         }
     }
 }
@@ -88,22 +89,22 @@ pub(crate) struct TransportNode {
     pub(crate) node: Rc<NodeLocal>,
     pub(crate) link_service: Rc<dyn LinkService>,
     pub(crate) joining: Arc<JoiningNode>,
-    /// The number of states that the application shares: without any, Delegates is not asked for them.
+    /// The number of states that the application shares. If it is zero, push/pulls do not query Delegates.
     pub(crate) shares: Arc<AtomicUsize>,
     pub(crate) handlers: Rc<Handlers>,
     pub(crate) senders: Rc<Senders>,
     pub(crate) detector: Rc<RefCell<Detector>>,
     pub(crate) seen_broadcasts: Rc<SeenBroadcasts>,
     pub(crate) relays: Rc<RefCell<Relays<QueuedBroadcast>>>,
-    /// Former instances of this node.
+    /// This node's previous instances.
     pub(crate) former_instances: RefCell<FormerInstances>,
-    /// The memory that is free for answers in push/pulls, in KiB.
+    /// The memory budget for push/pull replies, in KiB.
     pub(crate) room_for_states: Semaphore,
 }
 
 deref_to!(TransportNode.node: Rc<NodeLocal>);
 
-/// The actor.
+/// The actor that owns the node's network I/O.
 pub(crate) struct Transport {
     node: Rc<TransportNode>,
     state: Rc<RefCell<TransportState>>,
@@ -135,7 +136,7 @@ impl Transport {
                 self.node.spawn("push/pull", async move {
                     if let Err(error) = push_pull::push_pull(&node, permit, addr, why).await {
                         let error = logs::text(error);
-                        log!(node, LogLine::NoExchange.of(Subject::At(addr)), debug, %addr, %error, "no exchange of states");
+                        log!(node, LogLine::NoExchange.of(Subject::At(addr)), debug, %addr, %error, "push/pull failed");
                     }
                 });
             }
@@ -144,7 +145,7 @@ impl Transport {
                 Some(permit) => {
                     self.node.spawn("order", key_commands::run(self.node.clone(), permit, member, command));
                 }
-                None => command.fail("there is no room for another stream here"),
+                None => command.fail("this node has reached max_streams"),
             },
             ToTransport::Join { addr, whom, why, reply } => {
                 let Some(permit) = self.permit() else {
@@ -158,8 +159,8 @@ impl Transport {
         }
     }
 
-    /// Pings over a stream. Without room for one, FailureDetector learns at once that there is no
-    /// answer.
+    /// Pings a node over a stream. At the stream limit, immediately reports the ping to FailureDetector as
+    /// unanswered.
     fn stream_ping(&self, seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant) {
         let report = move |node: &TransportNode, outcome| {
             node.command(ToDetector::StreamPinged { seq, outcome });
@@ -174,13 +175,13 @@ impl Transport {
         });
     }
 
-    /// The permit for a stream that this node opens, if there is room.
+    /// Returns a permit for an outbound stream. At the limit, counts and logs the failure.
     fn permit(&self) -> Option<StreamPermit> {
         let (node, permit) = (&self.node, self.state.borrow().open.permit(StreamUse::Own, None));
         if permit.is_none() {
             node.counters.drop(DropReason::TooManyStreams);
             let max = node.config.max_streams;
-            log!(node, LogLine::TooManyStreams, warn, max, "no room for another stream: see max_streams");
+            log!(node, LogLine::TooManyStreams, warn, max, "cannot open a stream: max_streams reached");
         }
         permit
     }
@@ -194,7 +195,7 @@ impl Transport {
         self.timer.set(until.into_iter().chain(self.node.datagrams.held_until()).min());
     }
 
-    /// The check whether the network has input that there is room for, or takes output again.
+    /// Returns the check for whether the network has input that can be handled, or can accept pending output.
     fn readiness(&self) -> ReadyCheck {
         let (endpoint, state, node) = (self.node.endpoint.clone(), self.state.clone(), self.node.clone());
         Box::new(move |cx: &mut Cx<'_>| {
@@ -217,8 +218,7 @@ impl Transport {
     }
 }
 
-/// Sends the result of a request to its caller. The work ends early if the caller does not wait any
-/// more.
+/// Runs `work` and sends its result to the caller. The work is cancelled if the caller stops waiting.
 async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
     tokio::select! {
         biased;
@@ -227,10 +227,11 @@ async fn answer<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
     }
 }
 
-/// Does a push/pull with the node at `addr`. If it has to be the member `whom`, it is pinged by
-/// name first, since the address of a dead member may belong to another cluster by now. A rejoin
-/// does without: any node of the former cluster will do, and its state shows whether it is one
-/// before the join is final.
+/// Runs a push/pull with the node at `addr`.
+///
+/// If `whom` is given, that member is first pinged by name, because another cluster may have reused a dead
+/// member's address. A rejoin skips the ping. Any node of the previous cluster is acceptable there, and its
+/// state is checked before the join is confirmed.
 async fn join(
     node: &Rc<TransportNode>,
     permit: StreamPermit,
@@ -246,7 +247,7 @@ async fn join(
         let (target, seq) = (NodeId::new(name.clone(), NodeId::ANY_RUN), node.rng.borrow_mut().random());
         let deadline = Instant::now() + node.config.tcp_timeout;
         if streams::ping(node, &permit, seq, target, addr, deadline).await != StreamPingOutcome::Answered {
-            return Err(JoinError::Unreachable(addr, format!("{name} does not answer there")));
+            return Err(JoinError::Unreachable(addr, format!("{name} does not answer at this address")));
         }
     }
     push_pull::push_pull(node, permit, addr, why).await
@@ -260,7 +261,7 @@ impl actix::Supervised for Transport {}
 
 impl Child for Transport {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        // The instance before this one may have panicked before it started the actor of a new link.
+        // Before a restart, this actor may have panicked without starting the actor for a new link.
         for link in self.node.links.all() {
             self.node.link_service.clone().start(link);
         }
@@ -279,8 +280,8 @@ impl StreamHandler<Wakeup> for Transport {
         self.send_user_datagrams();
         self.serve_accepted();
         let mut state = self.state.borrow_mut();
-        state.reading.lapse();
-        state.accepting.lapse();
+        state.reading.clear_expired();
+        state.accepting.clear_expired();
         let readable = state.reading.until.is_none();
         drop(state);
         if readable {

@@ -1,4 +1,4 @@
-//! The messages to BroadcastQueue.
+//! Messages for the BroadcastQueue actor.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,56 +21,55 @@ messages! {
     /// A message to BroadcastQueue.
     ToQueue => queue;
 
-    /// From NodeState: a member's last alive message, to be gossiped. It replaces older updates
-    /// about that instance.
+    /// From NodeState: a member's latest alive message, to be gossiped. It replaces older updates about the
+    /// same instance.
     "record" Record(Arc<Member>),
-    /// From NodeState: another update about an instance of a member, encoded. It replaces older
-    /// ones too.
+    /// From NodeState: any other update about a member, already encoded. It replaces older updates about the
+    /// same instance.
     "written" Written(Box<(NodeId, Box<[u8]>)>),
-    /// From the handle: a user's broadcast.
+    /// From the handle: a user broadcast.
     "broadcast" Broadcast(Box<Broadcasting>),
-    /// From Delegates: another node's broadcast, to be passed on.
+    /// From Delegates: another node's broadcast, to be forwarded.
     "forward" Forward(Box<UserBroadcast>),
-    /// From Delegates: a relayed broadcast, which this node has to relay to a segment of the ring.
-    /// `is_new`: the node has not received it before.
+    /// From Delegates: a broadcast that this node must relay to a segment of the ring. `is_new` is false for
+    /// a duplicate.
     "relay" Relay { relayed: Box<(UserBroadcast, Handover)>, is_new: bool },
-    /// From Delegates: another node's broadcast, which has come over a stream.
+    /// From Delegates: another node's broadcast that arrived over a stream.
     "adopt" Adopt(Box<UserBroadcast>),
-    /// From Transport: all relays of a broadcast of this node are acknowledged.
+    /// From Transport: all relays of one of this node's broadcasts have been acknowledged.
     "relayed" Relayed(Box<QueuedBroadcast>),
-    /// From FailureDetector: no datagram gets through to this member, or back.
+    /// From FailureDetector: datagrams to or from this member are not getting through.
     "stream_only" StreamOnly(Box<NodeId>),
     /// From Transport: a member has broadcasts that this node lacks.
     "missing" Missing(Box<(NodeId, Vec<BroadcastId>)>),
-    /// From Transport: a member lacks broadcasts.
+    /// From Transport: a member requests broadcasts that it lacks.
     "graft" Graft(Box<(Arc<Member>, Vec<BroadcastId>)>),
-    /// From a leave: gossip without long pauses, and reply when no broadcast of this node itself
-    /// waits any more.
+    /// From a leave: gossip at a faster rate, and reply when all of this node's broadcasts have been sent.
     "flush" Flush(Reply<()>),
-    /// From the handle: send this leave message at once, to as many members as the retransmit limit
-    /// allows. The reply is their number.
+    /// From the handle: send this leave message directly to random members. The reply is the number of
+    /// recipients.
     "farewell" SendLeave(Box<(Bytes, Reply<usize>)>),
 }
 
-/// The header of a relay, which comes with its broadcast.
+/// The relay header that accompanies a relayed broadcast.
 #[derive(Clone, Copy)]
 pub(crate) struct Handover {
-    /// The number to be acknowledged, or 0.
+    /// The sequence number to acknowledge, or 0 if no acknowledgement is expected.
     pub(crate) seq: u32,
     pub(crate) segment: Segment,
-    /// The address that the relay came from, and the run that has encrypted it.
+    /// The source address of the relay, and the instance that encrypted it.
     pub(crate) sender: (SocketAddr, u64),
 }
 
-/// A user's broadcast on its way to the queue.
+/// A request to queue a user broadcast.
 pub(crate) struct Broadcasting {
     pub(crate) name: Option<Arc<str>>,
     pub(crate) replaces: Vec<String>,
     pub(crate) message: UserBroadcast,
-    /// Whether it is short enough for gossip. Longer ones go over streams.
+    /// Whether the broadcast is small enough for gossip. Larger broadcasts are sent over streams.
     pub(crate) gossiped: bool,
     pub(crate) spread: Reply<Result<(), NotSent>>,
-    /// A reference that a leave counts, to wait until no broadcast of this node is left.
+    /// A reference count that lets a leave wait until all of this node's broadcasts are sent.
     pub(crate) own: Arc<()>,
 }
 

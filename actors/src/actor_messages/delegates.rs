@@ -1,4 +1,4 @@
-//! The messages to Delegates.
+//! Messages for the Delegates actor.
 
 use std::sync::Arc;
 
@@ -16,15 +16,15 @@ use crate::runtime::{Inbox, Pump, Reply, SubscriberQueue, Subscribing};
 
 use super::{Addressed, Handover, Mailboxes};
 
-/// The origin of an admission request, which gets the application's verdict.
+/// The origin of an admission request, which receives the application's decision.
 pub(crate) enum Asker {
-    /// NodeState, about a newcomer of that name.
+    /// NodeState, asking about the new member with this name.
     State { name: Name, number: u64 },
-    /// A stream.
+    /// The task that handles a push/pull stream.
     Stream(Reply<Result<(), String>>),
 }
 
-/// The registration of a shared state of this node's application.
+/// The registration of a state that the application shares.
 pub(crate) struct Sharing {
     pub(crate) number: u64,
     pub(crate) key: &'static str,
@@ -33,7 +33,7 @@ pub(crate) struct Sharing {
     pub(crate) export: Recipient<Export>,
     pub(crate) merges: Arc<SubscriberQueue<Merge>>,
     pub(crate) pump: Option<Pump>,
-    /// Whether it had no room in the last push/pull.
+    /// Whether the state was omitted from the last push/pull because of the size limit.
     pub(crate) left_out: bool,
 }
 
@@ -50,28 +50,27 @@ messages! {
 
     /// From NodeState: the changes of one turn, and the view after them.
     "events" Events { changes: Vec<(u64, Change)>, view: View },
-    /// From Transport: a user's broadcast. One that was relayed comes with the header of its relay.
+    /// From Transport: a user broadcast, with its relay header if it was relayed.
     "user" User { message: UserBroadcast, handover: Option<Handover> },
-    /// From a link: a broadcast that is too large for gossip, or one for a member that no datagram
-    /// reaches.
+    /// From a link: a broadcast that is too large for gossip, or that cannot reach this node by datagram.
     "deliver" Deliver { broadcast: UserBroadcast, reply: Reply<Receipt> },
     /// From NodeState and streams: ask the application to admit a node.
     "admit" Admit { question: Admit, asker: Asker },
     /// From a stream: collect the states that the application shares.
     "export" Export { joining: bool, reply: Reply<Bytes> },
-    /// From a stream: the states that another node's application shares.
+    /// From a stream: merge the states that a peer's application shares.
     "merge_shared" MergeShared { from: NodeId, joining: bool, shared: Bytes },
-    /// From the handle: an actor that shares a state.
+    /// From the handle: register an actor that shares a state.
     "share" Share(Sharing),
     /// From the handle: a new subscriber to membership events.
     "subscribe" Subscribe(Subscribing<MemberEvent>),
-    /// From the handle: a new handler of users' messages.
+    /// From the handle: register a handler for user messages.
     "serve" Serve(HandlerRegistration),
-    /// From the handle: a task that forwards events about the node or its links to a subscriber.
+    /// From the handle: run a task that forwards node or link events to a subscriber.
     "run" Run(Pump),
-    /// From the handle: a task to be run on the node's thread, which ends with the node.
+    /// From the handle: run a task on the node's thread until it completes or the node stops.
     "work" Work(Pump),
-    /// From a subscription that was dropped: remove it.
+    /// From a dropped subscription: remove the subscription.
     "unsubscribe" Unsubscribe { number: u64 },
 }
 

@@ -1,4 +1,4 @@
-//! The messages to FailureDetector.
+//! Messages for the FailureDetector actor.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,13 +19,13 @@ use crate::send_queues::datagrams::UntypedDatagram;
 
 use super::{Addressed, Mailboxes};
 
-/// The action that follows a ping outside of the probe rounds.
+/// What to do after a ping that is not part of a probe round.
 pub(crate) enum AfterPing {
     /// Report the round-trip time.
     Report(Reply<Result<Duration, AskError>>),
     /// Send this datagram to the instance that answered.
     Send(UntypedDatagram),
-    /// If there is no answer, send broadcasts to this member over its link from now on.
+    /// If the ping is not answered, start sending broadcasts to this member over its link.
     FallBackToStreams(NodeId),
 }
 
@@ -33,34 +33,33 @@ messages! {
     /// A message to FailureDetector.
     ToDetector => detector;
 
-    /// From Transport: another node's request to ping a third one for it.
+    /// From Transport: a peer asks this node to ping a third node on its behalf.
     "indirect_ping" IndirectPing(Box<(IndirectPing, SocketAddr)>),
-    /// From Transport: an ack, by the instance that encrypted it, if it is known.
+    /// From Transport: an ack. `by` is the instance that encrypted the ack, if known.
     "ack" Ack { seq: u32, payload: Rare<Bytes>, digest: Option<u32>, by: u64 },
-    /// From Transport: a helper of an indirect ping got no ack.
+    /// From Transport: a peer that performed an indirect ping received no ack.
     "nack" Nack(Nack),
-    /// From Transport: a helper of an indirect ping found that the host is silent.
+    /// From Transport: a peer that performed an indirect ping found the target's host unresponsive.
     "silent_host" SilentHost(Box<(Suspect, SocketAddr)>),
-    /// From a stream: the connection for a ping over it has come about.
+    /// From a stream: the connection for a stream ping is established.
     "stream_connected" StreamConnected { seq: u32 },
-    /// From a stream: the outcome of a ping over it.
+    /// From a stream: the outcome of a stream ping.
     "stream_pinged" StreamPinged { seq: u32, outcome: StreamPingOutcome },
-    /// From the handle, and from parts that have to know whether a node answers: ping `target`.
+    /// From the handle or any other component: ping `target` to check whether it answers.
     "ask" Ping { target: Box<(NodeId, SocketAddr)>, then: Box<AfterPing> },
-    /// From Transport: a member has sent a ping over a stream, since its datagrams were not
-    /// answered.
+    /// From Transport: a member has pinged this node over a stream because its datagrams were not answered.
     "stream_only" StreamOnly(Box<NodeId>),
     /// From Transport: a ping could not be sent.
     "send_failed" SendFailed { seq: u32 },
-    /// From NodeState: a new member, to be probed in one of the next rounds.
+    /// From NodeState: probe this new member in one of the next rounds.
     "newcomer" Newcomer { name: Name, members: usize },
-    /// From NodeState: another node claims the name of this member, which is to be probed.
+    /// From NodeState: probe this member, because another node claims its name.
     "claimed" ProbeHolder(Box<NodeId>),
-    /// From NodeState: the node that claims the name of a member, to be probed.
+    /// From NodeState: probe this node, which claims a member's name.
     "claimant" ProbeClaimant(Arc<Member>),
-    /// From the handle: return the results of the probes of all members.
+    /// From the handle: return the probe statistics for all members.
     "stats" Stats { reply: Reply<BTreeMap<NodeId, ProbeStats>> },
-    /// From NodeState: this node had to refute a suspicion, so its own health (Lifeguard) is in doubt.
+    /// From NodeState: this node had to refute a suspicion, which degrades its local health (Lifeguard).
     "doubt" LowerHealth,
 }
 

@@ -1,4 +1,4 @@
-//! The messages to NodeState.
+//! Messages for the NodeState actor.
 
 use std::net::IpAddr;
 
@@ -17,24 +17,24 @@ messages! {
     /// A message to NodeState.
     ToState => state;
 
-    /// From Transport: an alive message. From FailureDetector: the node that claims a member's name
-    /// has `answered` a probe.
+    /// From Transport: an alive message. FailureDetector also sends this message, with `answered` set, when a
+    /// node that claims a member's name has answered a probe.
     "alive" Alive { alive: Box<Alive>, answered: bool },
-    /// From Transport: a suspicion.
+    /// From Transport: a suspect message.
     "suspect" Suspect(Box<Suspect>),
-    /// From Transport: a declaration that a member is dead, or a leave message.
+    /// From Transport: a dead message or a leave message.
     "dead" Dead(Box<Dead>),
     /// From FailureDetector: a member did not answer a probe.
     "accuse" Accuse(Box<FailedProbe>),
-    /// From FailureDetector: this member's digest of the present members differs from this node's,
-    /// as did that of the member probed before, and none of the three has received an update for a
-    /// while. This starts anti-entropy.
+    /// From FailureDetector: start anti-entropy with this member. Its membership digest differs from this
+    /// node's, as did the digest of the previously probed member, although none of the three nodes has
+    /// received a recent update.
     "differs" DigestDiffers(Name),
     /// From a stream: return the node's own full state.
     "give" OwnState { join: bool, reply: Reply<OwnBytes> },
-    /// From a stream that this node dialled: merge the peer's state, then reply with the peer's
-    /// identity. `admitted`: the application has admitted the peer itself. `millis`: the time that
-    /// the answer has taken.
+    /// From a stream that this node dialled: merge the peer's state, then reply with the peer's identity.
+    /// `admitted` is set if the application has admitted the peer. `millis` is how long the peer took to
+    /// answer.
     "merge" Merge {
         peer: Box<State>,
         admitted: bool,
@@ -42,26 +42,24 @@ messages! {
         millis: u32,
         reply: Reply<Result<NodeId, Refusal>>
     },
-    /// From a stream that a peer dialled: return the node's own state, and merge the peer's, unless
-    /// the peer's join is tentative: then it follows as `MergeJoiner`.
+    /// From a stream that a peer dialled: return this node's state and merge the peer's state. For a
+    /// tentative join, the merge is deferred until `MergeJoiner`.
     "exchange" PushPull { peer: Box<State>, admitted: bool, reply: Reply<Result<OwnBytes, Refusal>> },
-    /// From a stream that a joiner dialled: it has merged this node's state, and its own is now to
-    /// be merged here.
+    /// From a stream that a joining node dialled: merge that node's state, because it has confirmed the join.
     "welcome" MergeJoiner { peer: Box<State>, admitted: bool },
-    /// From Delegates: the application's verdict on a newcomer.
+    /// From Delegates: the application's decision about a new member.
     "admitted" Admitted { newcomer: Box<(Name, u64)>, verdict: Result<(), String> },
-    /// From the handle, or from the watch on the host's addresses: change this node's tags,
-    /// metadata or address.
+    /// From the handle or the address watcher: change this node's tags, metadata or address.
     "update" Update { update: Box<OwnUpdate>, reply: Reply<Result<(), UpdateError>> },
-    /// From the handle: declare that a dead member has left.
+    /// From the handle: mark a dead member as having left.
     "force_leave" ForceLeave { name: Box<str>, reply: Reply<Result<(), UpdateError>> },
-    /// From a join: if this node has left, it comes back as a new instance.
+    /// From a join: if this node has left, rejoin as a new instance.
     "rejoin" Rejoin { reply: Reply<()> },
     /// From the handle: leave the cluster. The reply is the encoded leave message.
     "leave" Leave { reply: Reply<Bytes> },
 }
 
-/// A change of this node's own record. A field without a value stays as it is.
+/// A change to this node's member record. Fields that are `None` are left unchanged.
 #[derive(Default)]
 pub(crate) struct OwnUpdate {
     pub(crate) tags: Option<Tags>,
@@ -69,12 +67,12 @@ pub(crate) struct OwnUpdate {
     pub(crate) ip: Option<IpAddr>,
 }
 
-/// A probe that failed, by which this node accuses a member.
+/// A failed probe, which makes this node suspect a member.
 pub(crate) struct FailedProbe {
     pub(crate) id: NodeId,
     pub(crate) incarnation: u32,
     pub(crate) evidence: Evidence,
-    /// The start of the probe.
+    /// The start time of the probe.
     pub(crate) probed: std::time::Instant,
 }
 

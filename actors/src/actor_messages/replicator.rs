@@ -1,4 +1,5 @@
-//! The messages to Replicator. Each names a shared map by the number that it got when it was opened.
+//! Messages for the Replicator actor. A shared map is identified by the number that it was assigned when it
+//! was opened.
 
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ messages! {
 
     /// From a handle or a finished task: the map was opened or has changed, so work may be due.
     "advance" Advance { map: u64 },
-    /// From a handle: wait until the holders and the file have this node's writes.
+    /// From a handle: wait until this node's writes have reached the holders and the file.
     "flush" Flush { map: u64, within: Duration, reply: Reply<FlushReport> },
-    /// From a handle: read every reachable holder.
+    /// From a handle: read from every reachable holder.
     "refresh" Refresh { map: u64, within: Duration, reply: Reply<FlushReport> },
-    /// From a handle: hand the map over, and free it.
+    /// From a handle: hand off the map and release it.
     "close" Close { map: u64, within: Duration, reply: Reply<FlushReport> },
-    /// From a leave: hand all maps over. The reply names those that are lost.
+    /// From a leave: hand off all maps. The reply names the maps that are lost.
     "hand_over" HandOver { within: Duration, reply: Reply<Vec<String>> },
 }
 

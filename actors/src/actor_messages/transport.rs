@@ -1,4 +1,4 @@
-//! The messages to Transport.
+//! Messages for the Transport actor.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -27,41 +27,41 @@ pub(crate) enum PushPull {
     Periodic,
     /// A join.
     Join,
-    /// A join on condition that the peer belongs to the cluster of this node's last instance.
+    /// A join that succeeds only if the peer belongs to the cluster of this node's previous instance.
     Rejoin,
-    /// One of the push/pulls shortly after a join, which find others that joined at the same time.
+    /// A push/pull shortly after a join, which finds the nodes that joined at the same time.
     FollowUp {
-        /// Whether the peer understands a list of what this node knows already.
+        /// Whether the peer supports a list of the records that this node already knows.
         lists: bool,
     },
-    /// A reconnect with a member that was missing, and answers again.
+    /// A reconnection to a missing member that answers again.
     Heal,
-    /// Anti-entropy, with a member whose digest of the present members differs from this node's.
+    /// Anti-entropy with a member whose membership digest differs from this node's.
     AntiEntropy,
-    /// The periodic push/pull or anti-entropy in a large cluster, where only the differences are exchanged.
+    /// A periodic or anti-entropy push/pull in a large cluster, which exchanges only the differences.
     Differences,
 }
 
 impl PushPull {
-    /// This reason, unless only the differences are exchanged with that member.
+    /// Returns [`Self::Differences`] if only differences are exchanged with `partner`, and `self` otherwise.
     pub(crate) fn or_differences(self, view: &View, partner: &Member, wire: Wire) -> Self {
         if differences::are_exchanged(view, partner, wire) { Self::Differences } else { self }
     }
 }
 
-/// The answer to a [`MemberCommand`], or the reason why there is none.
+/// The answer to a [`MemberCommand`], or an error message.
 pub(crate) type Answer<T> = Result<T, String>;
 
-/// A command to one member, as a part of a change of the whole cluster such as a key rotation.
+/// A command for one member, sent as part of a cluster-wide operation such as a key rotation.
 pub(crate) enum MemberCommand {
     /// Change keys, labels or encryption, and return the member's status.
     Rotation(RotationCommand, Reply<Answer<RotationStatus>>),
-    /// Return the dead members that the other node lists and this node's table does not.
+    /// Return the dead members that the peer lists but that are missing from this node's table.
     Dead(Reply<Answer<Vec<Arc<Member>>>>),
 }
 
 impl MemberCommand {
-    /// Replies that the command was not sent.
+    /// Replies with an error because the command could not be sent.
     pub(crate) fn fail(self, why: &str) {
         match self {
             Self::Rotation(_, reply) => drop(reply.send(Err(why.into()))),
@@ -70,7 +70,7 @@ impl MemberCommand {
     }
 }
 
-/// An upload to a peer, and the reply to its sender.
+/// An upload to a peer, with the reply channel for its result.
 pub(crate) struct OutboundUpload {
     pub(crate) to: NodeId,
     pub(crate) handler: HandlerName<'static>,
@@ -84,21 +84,21 @@ messages! {
     /// A message to Transport.
     ToTransport => transport;
 
-    /// From FailureDetector: ping over a stream, since no datagram was answered.
+    /// From FailureDetector: ping over a stream, because datagram pings were not answered.
     "stream_ping" StreamPing { seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant },
     /// From the handle: start the PeerLink of a new link.
     "link" Link { peer: NodeId },
     /// From the handle: send an upload to a peer.
     "upload" Upload(OutboundUpload),
-    /// From NodeState: do a push/pull with a member.
+    /// From NodeState: start a push/pull with a member.
     "push_pull" PushPull { addr: SocketAddr, why: PushPull },
-    /// From NodeState: this node comes back as another instance. For a while others still send
-    /// packets to the former one.
+    /// From NodeState: this node is rejoining as a new instance. Peers will briefly keep sending packets to
+    /// this previous instance.
     "former_run" FormerRun(u64),
-    /// From a change of the whole cluster: send a command to a member.
+    /// From a cluster-wide operation: send a command to a member.
     "order" Command { member: Arc<Member>, command: MemberCommand },
-    /// From a join or a reconnect: do a push/pull with the node at `addr`, on condition that it is
-    /// `whom`, if given.
+    /// From a join or a reconnect: start a push/pull with the node at `addr`. If `whom` is given, the node
+    /// must have that name.
     "join" Join { addr: SocketAddr, whom: Option<Name>, why: PushPull, reply: Reply<Result<NodeId, JoinError>> },
 }
 

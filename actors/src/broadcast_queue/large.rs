@@ -1,4 +1,4 @@
-//! Broadcasts that are too large for gossip. Each goes to all members over their links.
+//! Broadcasts that are too large for gossip, and are sent over the link to each member instead.
 
 use std::sync::Arc;
 
@@ -13,11 +13,11 @@ use crate::send_queues::delivery::{BroadcastFanout, DeliveryReport, QueuedBroadc
 use crate::send_queues::link::{MessageKind, OutboundMessage, losses};
 use crate::user_messages::broadcasts::addressed;
 
-/// The broadcasts that may be on their way over streams at once.
-const MAX_LARGE: usize = 256;
+/// Maximum number of large broadcasts in flight.
+const MAX_LARGE_BROADCASTS: usize = 256;
 
 impl BroadcastQueue {
-    /// Stops sending broadcasts of these names over streams: a newer one replaces them.
+    /// Cancels the large broadcasts with these names, because a newer broadcast replaces them.
     pub(super) fn invalidate_large(&self, name: Option<&str>, replaces: &[String]) {
         let mut has_replaced = false;
         self.state.borrow_mut().large.retain(|(known, fanout)| {
@@ -45,14 +45,14 @@ impl BroadcastQueue {
         spread: Reply<Result<(), NotSent>>,
     ) {
         let (node, len) = (&self.node, message.bytes.len());
-        // First, since the broadcasts that this one replaces make room for it.
+        // Invalidate first, because the replaced broadcasts free capacity for this broadcast.
         self.invalidate_large(name.as_deref(), replaces);
         node.gossip.borrow_mut().invalidate(name.as_deref(), replaces, QueuedBroadcast::ended);
         let waiting: Vec<_> =
             self.state.borrow().large.iter().filter_map(|(_, fanout)| fanout.upgrade()).collect();
         let bytes: usize = waiting.iter().map(|fanout| fanout.len).sum();
         let room = waiting.is_empty() || bytes + len <= node.config.peer_queue_bytes;
-        if waiting.len() >= MAX_LARGE || !room {
+        if waiting.len() >= MAX_LARGE_BROADCASTS || !room {
             node.counters.drop(DropReason::NoRoom);
             let _ = spread.send(Err(NotSent::Never(Cause::Busy)));
             return;

@@ -1,5 +1,5 @@
-//! Relayed broadcasts: each goes at once to a few members, which relay it further. The rules are in
-//! [`memberlist_protocol::gossip::relay`].
+//! Relayed broadcasts. A broadcast is sent immediately to a few members, which relay it further. The rules
+//! are in [`memberlist_protocol::gossip::relay`].
 
 use std::sync::Arc;
 
@@ -19,19 +19,20 @@ use crate::runtime::now;
 use crate::send_queues::delivery::QueuedBroadcast;
 
 impl BroadcastQueue {
-    /// Whether a broadcast of this node is to be relayed. If not, it goes by gossip.
+    /// Returns whether one of this node's broadcasts should be relayed rather than gossiped.
     pub(super) fn relays(&self, message: &UserBroadcast) -> bool {
-        self.takes_relay(message) && self.has_room()
+        self.can_relay(message) && self.has_room()
     }
 
-    /// Whether a broadcast can be relayed: all members understand that, and it fits into a packet.
-    fn takes_relay(&self, message: &UserBroadcast) -> bool {
+    /// Returns whether a broadcast can be relayed, which requires that all members support relays and that it
+    /// fits into a packet.
+    fn can_relay(&self, message: &UserBroadcast) -> bool {
         let (node, max) = (&self.node, self.node.gossip.borrow().max_len().saturating_sub(RELAY_OVERHEAD));
         node.relays.borrow_mut().are_on(&node.view(), &node.config)
             && node.config.wire.encoded(&Message::User(message.clone()), max).is_ok()
     }
 
-    /// Whether this node may relay one more broadcast in this second.
+    /// Returns whether the per-second rate limit allows another relay.
     fn has_room(&self) -> bool {
         let has_room = self.node.relays.borrow_mut().has_room(now());
         if !has_room {
@@ -40,7 +41,7 @@ impl BroadcastQueue {
         has_room
     }
 
-    /// Relays a broadcast of this node.
+    /// Relays one of this node's broadcasts.
     pub(super) fn relay_own(&self, name: Option<Arc<str>>, message: UserBroadcast, waiting: QueuedBroadcast) {
         let id = BroadcastId::of(&message);
         stream_fallback::keep(&self.node, name, message);
@@ -49,21 +50,20 @@ impl BroadcastQueue {
         self.announce(id);
     }
 
-    /// Relays a broadcast to the segment of the ring that came with it. `is_new`: it was not
-    /// received before.
+    /// Relays a received broadcast to the ring segment in its header. `is_new` is false for a duplicate.
     pub(super) fn on_relay(&self, broadcast: UserBroadcast, handover: Handover, is_new: bool) {
         let (node, id, Handover { seq, segment, sender }) =
             (&self.node, BroadcastId::of(&broadcast), handover);
         node.relays.borrow_mut().acknowledge(seq, sender);
-        let takes_relay = self.takes_relay(&broadcast);
-        let has_others = takes_relay && node.relays.borrow().has_members(segment);
-        let is_relayed = takes_relay && (!has_others || self.has_room());
+        let can_relay = self.can_relay(&broadcast);
+        let has_others = can_relay && node.relays.borrow().has_members(segment);
+        let is_relayed = can_relay && (!has_others || self.has_room());
         if is_new {
-            // A broadcast without a number to acknowledge is one that this node has requested.
+            // Sequence number 0 means that this node requested the broadcast.
             if is_relayed && seq == 0 {
                 node.relays.borrow_mut().adopt(id.clone(), now(), &mut *node.rng.borrow_mut());
             }
-            self.take_in(broadcast, is_relayed);
+            self.store_and_announce(broadcast, is_relayed);
         }
         let takes_on = is_relayed && seq != 0 && node.stream_fallback.borrow_mut().take_on(&id);
         if takes_on && has_others {
@@ -72,21 +72,22 @@ impl BroadcastQueue {
         }
     }
 
-    /// Spreads a broadcast that has come over a stream, since its origin may reach nobody by
-    /// datagrams.
+    /// Spreads a broadcast that arrived over a stream, because its origin may be unable to reach any member
+    /// by datagram.
     pub(super) fn adopt(&self, broadcast: UserBroadcast) {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
-        let is_relayed = self.takes_relay(&broadcast);
+        let is_relayed = self.can_relay(&broadcast);
         if is_relayed {
             node.relays.borrow_mut().adopt(id, now(), &mut *node.rng.borrow_mut());
         }
-        self.take_in(broadcast, is_relayed);
+        self.store_and_announce(broadcast, is_relayed);
     }
 
-    /// Stores a received broadcast, and announces to others that this node has it. One that is not
-    /// relayed is gossiped: some member does not understand relays, or there are too many
-    /// broadcasts.
-    fn take_in(&self, broadcast: UserBroadcast, is_relayed: bool) {
+    /// Stores a received broadcast and announces it to peers.
+    ///
+    /// A broadcast that is not relayed is gossiped instead. That happens if a member does not support relays
+    /// or the rate limit is reached.
+    fn store_and_announce(&self, broadcast: UserBroadcast, is_relayed: bool) {
         let (node, id) = (&self.node, BroadcastId::of(&broadcast));
         if is_relayed {
             stream_fallback::keep(node, None, broadcast);
@@ -97,7 +98,7 @@ impl BroadcastQueue {
         self.announce(id);
     }
 
-    /// Announces a broadcast in packets that go anyway, if all members understand that.
+    /// Announces a broadcast by piggybacking its ID on other packets, if all members support announcements.
     fn announce(&self, id: BroadcastId) {
         let (node, view) = (&self.node, self.node.view());
         let mut gossip = node.gossip.borrow_mut();
@@ -108,16 +109,16 @@ impl BroadcastQueue {
         }
     }
 
-    /// Answers a member that lacks broadcasts.
+    /// Answers a member's request for missing broadcasts.
     pub(super) fn on_graft(&self, asker: &Member, ids: Vec<BroadcastId>) {
         let size = self.packet_size();
-        self.node.surrounded(|around| self.node.relays.borrow_mut().answer(asker, ids, size, around));
+        self.node.with_surroundings(|around| self.node.relays.borrow_mut().answer(asker, ids, size, around));
     }
 
-    /// Sends the relays, acknowledgements, announcements and requests of this turn.
+    /// Sends the relays, acknowledgements, announcements and requests that were queued in this turn.
     pub(super) fn send_relays(&self) {
         let (node, size) = (&self.node, self.packet_size());
-        node.surrounded(|around| {
+        node.with_surroundings(|around| {
             node.relays.borrow_mut().send(
                 size,
                 around,
@@ -135,7 +136,7 @@ impl BroadcastQueue {
 }
 
 impl QueueNode {
-    fn surrounded(&self, relay: impl FnOnce(&mut Surroundings<'_, rand::rngs::Xoshiro256PlusPlus>)) {
+    fn with_surroundings(&self, relay: impl FnOnce(&mut Surroundings<'_, rand::rngs::Xoshiro256PlusPlus>)) {
         relay(&mut Surroundings {
             view: &self.view(),
             config: &self.config,

@@ -1,6 +1,5 @@
-//! The fallback for members that gossip does not reach, since no datagram gets through: they get
-//! users' broadcasts over their links. The rules are in
-//! [`memberlist_protocol::gossip::stream_fallback`].
+//! The fallback for members that datagrams, and therefore gossip, do not reach. These members receive user
+//! broadcasts over their links. The rules are in [`memberlist_protocol::gossip::stream_fallback`].
 
 use std::sync::Arc;
 
@@ -15,13 +14,13 @@ use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{MessageKind, OutboundMessage, losses};
 use crate::user_messages::broadcasts::addressed;
 
-/// Adds a member that no datagram reaches.
+/// Adds a member that datagrams do not reach.
 pub(super) fn add_member(node: &QueueNode, member: NodeId) {
     node.stream_fallback.borrow_mut().add_member(member, now());
     send_missing(node);
 }
 
-/// Keeps a broadcast that is gossiped, for the members that it will not reach.
+/// Keeps a copy of a gossiped broadcast for the members that gossip does not reach.
 pub(super) fn keep(node: &QueueNode, name: Option<Arc<str>>, message: UserBroadcast) {
     let len = message.kind.len() + message.bytes.len();
     let id = BroadcastId::of(&message);
@@ -29,13 +28,13 @@ pub(super) fn keep(node: &QueueNode, name: Option<Arc<str>>, message: UserBroadc
     send_missing(node);
 }
 
-/// Sends each of those members the broadcasts that it has not got yet.
+/// Sends each fallback member the broadcasts that it has not received yet.
 fn send_missing(node: &QueueNode) {
     node.stream_fallback.borrow_mut().send_missing(now(), |to, message| {
         if message.origin == *to {
             return;
         }
-        // The sender of the broadcast gets the result of gossip.
+        // Only log a failure, because the broadcast's sender receives the outcome of gossip.
         let outbound = OutboundMessage::new(MessageKind::Broadcast, addressed(message), DeliveryReport::Log);
         let link = node.link_to(to);
         let sent = link.and_then(|link| link.send(node, Lane::Bulk, outbound).map_err(|(error, _)| error));

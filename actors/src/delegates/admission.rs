@@ -1,5 +1,4 @@
-//! Admission control by the application: its verdicts on newcomers and on joins. The node does not
-//! wait for them.
+//! Admission control. The application decides about new members and joins, without blocking the node.
 
 use std::rc::Rc;
 
@@ -12,17 +11,18 @@ use crate::node_context::NodeLocal;
 use crate::public_types::Admit;
 use crate::runtime::logs;
 
-/// The longest reason for a refusal that is passed on, in characters.
+/// Maximum length of a refusal reason, in characters.
 const MAX_REASON: usize = 200;
 
 impl Delegates {
-    /// Asks the application to admit a node. Without a gate all are admitted; no answer is a refusal.
+    /// Asks the application to admit a node. Without an admission handler, every node is admitted. A missing
+    /// answer counts as a refusal.
     pub(super) fn admit(&self, question: Admit, asker: Asker) {
         let Some(gate) = self.state.borrow().gate.clone() else { return answer(&self.node, asker, Ok(())) };
-        let asking = self.state.borrow().asking.clone();
-        if Rc::strong_count(&asking) > self.node.config.admit_queue_depth + 2 {
+        let pending_admissions = self.state.borrow().pending_admissions.clone();
+        if Rc::strong_count(&pending_admissions) > self.node.config.admit_queue_depth + 2 {
             self.node.counters.drop(UpdateDropReason::GateCrowded);
-            return answer(&self.node, asker, Err("too many ask to be let in".to_owned()));
+            return answer(&self.node, asker, Err("too many pending admission requests".to_owned()));
         }
         let what = match &question {
             Admit::Member(member) => {
@@ -33,7 +33,7 @@ impl Delegates {
         let node = self.node.clone();
         self.node.spawn("question", async move {
             let verdict = questions::ask(&node, what, &gate, question).await;
-            drop(asking);
+            drop(pending_admissions);
             let none = || Err("the application did not answer".to_owned());
             answer(&node, asker, verdict.unwrap_or_else(none).map_err(|reason| shortened(&reason)));
         });
@@ -44,7 +44,7 @@ fn shortened(reason: &str) -> String {
     reason.chars().filter(|c| !c.is_control()).take(MAX_REASON).collect()
 }
 
-/// Sends a verdict to the part of the node that has asked.
+/// Sends the application's decision to the component that requested it.
 fn answer(node: &Rc<NodeLocal>, asker: Asker, verdict: Result<(), String>) {
     match asker {
         Asker::State { name, number } => {

@@ -1,4 +1,4 @@
-//! The questions to the program's actors, each with a deadline.
+//! Requests to the application's actors, with a timeout.
 
 use actix::{Message, Recipient};
 use tokio::time::timeout;
@@ -6,8 +6,8 @@ use tokio::time::timeout;
 use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, log};
 
-/// Asks an actor of the program. Returns `None` if there is no answer in time; that is counted, and
-/// logged with `what`.
+/// Sends a request to an application actor. Returns `None` if the actor fails or times out, which is counted
+/// and logged with `what`.
 pub(super) async fn ask<M>(
     core: &Core,
     what: impl std::fmt::Display,
@@ -22,9 +22,9 @@ where
     let (reason, why) = match timeout(limit, to.send(question)).await {
         Ok(Ok(answer)) => return Some(answer),
         Ok(Err(_)) => {
-            (DropReason::QuestionFailed, "the actor that was asked has stopped or panicked".to_owned())
+            (DropReason::QuestionFailed, "the application's actor has stopped or panicked".to_owned())
         }
-        Err(_) => (DropReason::QuestionLate, format!("no answer within {limit:?}")),
+        Err(_) => (DropReason::QuestionLate, format!("timed out after {limit:?}")),
     };
     core.counters.drop(reason);
     log!(core, LogLine::Unanswered, warn, "{what}: {why}");

@@ -1,5 +1,4 @@
-//! The states that the application shares with those of other nodes: they are sent with every
-//! push/pull.
+//! The states that the application shares with its peers in every push/pull.
 
 use bytes::Bytes;
 use memberlist_protocol::membership::NodeId;
@@ -15,17 +14,17 @@ use crate::node_context::NodeShared;
 use crate::public_types::{Export, Merge, NodeEvent};
 use crate::runtime::{LogLine, Reply, Subject, join_all, log, logs};
 
-/// The key of an extra state, which has the schemas of the typed states under their keys.
+/// The key of an extra state that maps the key of each typed state to its schema.
 const SCHEMAS: &str = "memberlist.schemas/1";
 
 impl Delegates {
-    /// Collects all shared states from the application, which is asked for them at the same time.
+    /// Collects all shared states from the application, concurrently.
     pub(super) fn export(&self, joining: bool, reply: Reply<Bytes>) {
         let mut asked: Vec<_> =
             self.state.borrow().shares.iter().map(|share| (share.key, share.export.clone())).collect();
         let wire = self.node.config.wire;
         if !wire.has_keyed_states() {
-            // Such a wire has room for one state, without a key.
+            // This wire protocol carries only one state, without a key.
             asked.truncate(1);
         }
         if asked.is_empty() {
@@ -65,7 +64,7 @@ impl Delegates {
                         key,
                         len,
                         max,
-                        "a shared state has no room and is not sent"
+                        "shared state not sent: size limit exceeded"
                     );
                 }
                 if is_left && !was_left {
@@ -76,11 +75,11 @@ impl Delegates {
         });
     }
 
-    /// Gives the states that another node shares to the actors that share the same ones here.
+    /// Passes a peer's shared states to the local actors that share the same keys.
     pub(super) fn merge(&self, from: &NodeId, joining: bool, shared: Bytes) {
         if !self.node.config.wire.has_keyed_states() {
             if let Some(share) = self.state.borrow().shares.first() {
-                self.give(share, from, joining, shared);
+                self.queue_merge(share, from, joining, shared);
             }
             return;
         }
@@ -98,10 +97,10 @@ impl Delegates {
                 self.node.counters.drop(DropReason::Unshared);
                 continue;
             };
-            // Released nodes send no schemas.
+            // Nodes without version 4 of the wire protocol send no schemas.
             let schema = schemas.iter().find(|(described, _)| *described == key);
             if schema.is_none_or(|(_, schema)| self.accepts_type(share, from, schema)) {
-                self.give(share, from, joining, bytes);
+                self.queue_merge(share, from, joining, bytes);
             }
         }
     }
@@ -123,54 +122,52 @@ impl Delegates {
     }
 
     /// Queues a state for the actor that merges it.
-    fn give(&self, share: &Sharing, from: &NodeId, joining: bool, state: Bytes) {
+    fn queue_merge(&self, share: &Sharing, from: &NodeId, joining: bool, state: Bytes) {
         let len = state.len();
         if !share.merges.push(Merge { from: from.clone(), joining, state }, len) {
             self.node.counters.drop(DropReason::HandlerBusy);
         }
     }
 
-    /// Adds an actor that shares a state. It replaces an earlier one with the same key.
+    /// Adds an actor that shares a state, replacing any earlier actor with the same key.
     pub(super) fn share(&self, mut sharing: Sharing) {
         let mut state = self.state.borrow_mut();
         state.shares.retain(|share| !share.merges.is_closed());
         if state.shares.iter().any(|share| share.key == sharing.key) {
-            tracing::info!(
-                key = sharing.key,
-                "shared by another actor before: that one is not asked any more"
-            );
+            tracing::info!(key = sharing.key, "replacing the actor that previously shared this state");
             state.shares.retain(|share| share.key != sharing.key);
         }
         let pump = sharing.pump.take();
         state.shares.push(sharing);
         self.node.shares.store(state.shares.len(), Relaxed);
-        state.late = state.view.alive_count() > 1;
+        state.needs_catch_up = state.view.alive_count() > 1;
         drop(state);
         self.run(pump);
     }
 
-    /// Starts one push/pull for all states that were first shared in this turn, after the node had
+    /// Starts a single push/pull for all states that were registered in this turn, if the node had already
     /// joined.
     pub(super) fn catch_up_on_shares(&self) {
-        if std::mem::take(&mut self.state.borrow_mut().late) {
+        if std::mem::take(&mut self.state.borrow_mut().needs_catch_up) {
             let node = self.node.shared.clone();
             self.node.spawn("states", async move { push_pull_now(&node).await });
         }
     }
 }
 
-/// Appends the schemas of the typed states. They do not count towards `max_shared_state`, so that they displace no state.
+/// Appends the schemas of the typed states. The schemas do not count towards `max_shared_state`, so they
+/// never displace a state.
 fn with_schemas(node: &NodeShared, states: Bytes, shares: &[Sharing]) -> Bytes {
     let schema =
         |share: &Sharing| Some((share.key, Bytes::copy_from_slice(share.of.as_ref()?.description())));
     let schemas: Vec<_> = shares.iter().filter_map(schema).collect();
-    // A released node would count the unknown key as a dropped state in every push/pull.
+    // A node without version 4 would count the unknown key as a dropped state in every push/pull.
     if schemas.is_empty() || !node.all_have_version_4() {
         return states;
     }
     let (schemas, _) = shared_state::encode(&schemas, node.config.max_state_size / 8);
     let (entry, _) = shared_state::encode(&[(SCHEMAS, schemas)], usize::MAX);
-    // This reuses the buffer of the states, which can be megabytes long.
+    // Reuse the states' buffer, which can be several megabytes.
     let mut all = Vec::from(states);
     all.extend_from_slice(&entry);
     all.into()

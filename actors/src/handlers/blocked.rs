@@ -1,5 +1,7 @@
-//! The watch over the thread of a handler, if that is not the node's own: no actor on it runs while
-//! it is blocked. The watch begins when the thread is known, which is after the first request.
+//! A watchdog for handlers that run on a thread other than the node's.
+//!
+//! A blocked thread stalls all of its actors. The watchdog starts after the first request, which reveals the
+//! handler's thread.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +13,18 @@ use tokio::time::{sleep, timeout};
 use super::pump::HandlerLabel;
 use crate::runtime::{Core, LogLine};
 
-/// The time for which a thread may be blocked, and that between two looks.
-const LONGEST: Duration = Duration::from_secs(3);
+/// How long a thread may be blocked before a warning is logged. This is also the interval between checks.
+const BLOCKED_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// The number of timers that measure that time one after the other, so that a time in which the
-/// machine was suspended counts as one of them at most.
+/// The threshold is measured with this many consecutive timers, so that a suspension of the host expires at
+/// most one timer.
 const SLICES: u32 = 10;
 
-/// Logs once when the thread of a handler is blocked while requests are under way. It runs on the
-/// timer thread, and never ends before that of the handler.
+/// Logs a warning each time the handler's thread becomes blocked while requests are in flight. Runs on the
+/// timer thread for as long as the handler's thread exists.
 ///
-/// A handler that only takes long, for example with an `AtomicResponse`, does not block its thread,
-/// and is not logged.
+/// A handler that is merely slow, for example with an `AtomicResponse`, does not block its thread and is not
+/// reported.
 pub(super) async fn warn(
     about: HandlerLabel,
     core: Arc<Core>,
@@ -30,7 +32,7 @@ pub(super) async fn warn(
     is_busy: Box<dyn Fn() -> bool + Send>,
 ) {
     loop {
-        sleep(LONGEST).await;
+        sleep(BLOCKED_THRESHOLD).await;
         if !is_busy() {
             continue;
         }
@@ -39,7 +41,7 @@ pub(super) async fn warn(
             return;
         }
         let mut slices = 0;
-        while slices < SLICES && timeout(LONGEST / SLICES, &mut had_turn).await.is_err() {
+        while slices < SLICES && timeout(BLOCKED_THRESHOLD / SLICES, &mut had_turn).await.is_err() {
             slices += 1;
         }
         if slices == SLICES {
@@ -47,8 +49,8 @@ pub(super) async fn warn(
                 &core,
                 LogLine::HandlerBlocks,
                 format_args!(
-                    "the thread of the actor that handles these messages has been blocked for {LONGEST:?}, by it or \
-                     by another one there"
+                    "handler's thread has been blocked for {BLOCKED_THRESHOLD:?}; check for blocking calls in \
+                        this actor and in other actors on the thread"
                 ),
             );
             let _ = had_turn.await;

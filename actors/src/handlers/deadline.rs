@@ -1,8 +1,8 @@
-//! Passes the deadline of a request to the library's own handlers, which check it immediately before the call.
+//! Passes a request's deadline to the library's own handlers, which check it immediately before the call.
 //!
-//! A timer cancels expired requests, but after a pause of the process the handler may run before that timer.
-//! `Recipient::send` has no parameter for a deadline. It does pack the envelope on the calling thread, so the deadline
-//! travels in a thread-local.
+//! A timer cancels expired requests, but after a process pause the handler may run before that timer fires.
+//! `Recipient::send` has no deadline parameter, but it packs the envelope on the calling thread, so the
+//! deadline is passed in a thread-local.
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -29,16 +29,16 @@ impl Deadline {
     }
 }
 
-/// Offers a deadline to [`Deadline::take`] until the result is dropped.
-pub(super) fn announce(until: Option<Instant>) -> Announcement {
+/// Makes a deadline available to [`Deadline::take`] until the returned guard is dropped.
+pub(super) fn announce(until: Option<Instant>) -> DeadlineGuard {
     SENDING.set(until.map(Deadline));
-    Announcement
+    DeadlineGuard
 }
 
-/// Withdraws a deadline that an actor's envelope has not taken, so that no other message gets it.
-pub(super) struct Announcement;
+/// A guard that clears an unclaimed deadline, so that no other message inherits it.
+pub(super) struct DeadlineGuard;
 
-impl Drop for Announcement {
+impl Drop for DeadlineGuard {
     fn drop(&mut self) {
         SENDING.set(None);
     }

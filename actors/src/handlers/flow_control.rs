@@ -1,5 +1,5 @@
-//! Flow control for each kind of message: a peer whose messages come faster than their handler
-//! takes them is told to pause that kind. Its other kinds go on.
+//! Per-kind flow control on the receiving side. A peer that sends faster than a handler can process is asked
+//! to pause that kind of message. Other kinds are unaffected.
 
 use std::cell::RefCell;
 use std::task::Waker;
@@ -11,17 +11,18 @@ use memberlist_protocol::wire::message::MAX_KIND;
 use crate::handlers::Handlers;
 use crate::runtime::inbox::keep_waker;
 
-/// The kinds that one peer has to pause.
+/// The message kinds that one peer must pause.
 #[derive(Default)]
 pub(crate) struct PausedKinds {
-    /// Each with a flag that the pause was sent over the present connection.
+    /// The paused kinds, each with a flag that is set once the pause has been sent over the current
+    /// connection.
     paused: RefCell<Vec<(HandlerName<'static>, bool)>>,
-    /// Wakes the task of the main connection, which sends pauses and their ends.
+    /// Wakes the main connection's task, which sends the pause and resume frames.
     task: RefCell<Option<Waker>>,
 }
 
 impl PausedKinds {
-    /// Adds a kind whose handler has a full queue.
+    /// Pauses a kind whose handler's queue is full.
     pub(crate) fn add(&self, kind: HandlerName<'static>) {
         let mut paused = self.paused.borrow_mut();
         if paused.iter().all(|(known, _)| *known != kind) {
@@ -31,12 +32,12 @@ impl PausedKinds {
         }
     }
 
-    /// Marks all pauses as not sent, since those before have ended with the last main connection.
+    /// Marks all pauses as unsent, because earlier pauses ended with the previous main connection.
     pub(crate) fn begin(&self) {
         self.paused.borrow_mut().iter_mut().for_each(|(_, sent)| *sent = false);
     }
 
-    /// The kinds whose pause was not sent yet. It counts as sent from then on.
+    /// Returns the kinds whose pause has not been sent yet, and marks them as sent.
     pub(crate) fn unsent(&self) -> Vec<HandlerName<'static>> {
         let mut paused = self.paused.borrow_mut();
         paused
@@ -45,8 +46,7 @@ impl PausedKinds {
             .collect()
     }
 
-    /// Passes new pauses, and ends of pauses, to `send`. `waker` is woken when a handler has room
-    /// again.
+    /// Passes new pause and resume frames to `send`. `waker` is woken when a handler has capacity again.
     pub(crate) fn send_changes(
         &self,
         handlers: &Handlers,

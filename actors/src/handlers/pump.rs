@@ -1,5 +1,4 @@
-//! The task that moves messages from a handler's queue into its mailbox, and results back to their
-//! senders.
+//! The pump, a task that moves messages from a handler's queue into its mailbox and sends the results back.
 
 use std::collections::VecDeque;
 use std::fmt::Display;
@@ -19,7 +18,7 @@ use serde::de::DeserializeOwned;
 use tokio::task::unconstrained;
 
 use super::blocked;
-use super::handover::{Feeder, Handover};
+use super::pump_channel::{Feeder, PumpChannel};
 use super::queue::{Handled, HandlerItem, HandlerQueue, PumpSource, drop_all};
 use super::window::{RequestWindow, is_late};
 use crate::metrics::DropReason;
@@ -30,10 +29,10 @@ use crate::runtime::{Core, LogLine, Subject, log, now};
 use crate::send_queues::answers::{Answer, HandlerResult};
 use crate::supervisor::catch;
 
-/// The words of the log for a handler.
+/// Identifies a handler in log lines.
 #[derive(Clone)]
 pub(super) struct HandlerLabel {
-    /// The KIND of its messages.
+    /// The KIND of the handler's messages.
     pub(super) kind: &'static str,
     pub(super) name: Option<Arc<str>>,
 }
@@ -47,7 +46,7 @@ impl HandlerLabel {
     }
 }
 
-/// A request that is under way.
+/// A request in flight.
 struct Request {
     len: usize,
     answer: Option<Answer>,
@@ -62,45 +61,48 @@ struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
     to: Recipient<T>,
     source: S,
     core: Arc<Core>,
-    /// The messages that go to the actor next.
+    /// Messages that have been taken from the queue but not yet sent to the actor.
     taken: VecDeque<HandlerItem<T>>,
     window: RequestWindow<T, Request>,
-    /// Bytes of those messages, and of the requests that are under way.
+    /// Total size of `taken` and of the requests in flight, in bytes.
     bytes: usize,
-    /// Whether the actor has panicked and handled nothing since: that ends all requests in its mailbox.
+    /// Whether the actor has panicked and not handled a message since. A panic fails all requests in the
+    /// mailbox.
     panicked: bool,
 }
 
-/// Runs the pump of one handler. It begins on the node's thread, and goes to that of the handler as
-/// soon as this is known: a request to an actor on the same thread costs a third.
+/// Runs the pump for one handler.
+///
+/// The pump starts on the node's thread, and moves to the handler's thread once that is known. A request to
+/// an actor on the same thread costs about a third as much.
 pub(super) async fn run<T: Handled>(about: HandlerLabel, queue: Rc<HandlerQueue<T>>, core: Arc<Core>) {
     let mut pump = HandlerPump::new(about.clone(), &queue.to, queue.clone(), core.clone());
-    let mut give_up_late = pin!(pump.give_up_late());
+    let mut expiry_task = pin!(pump.expiry_task());
     let arbiter = poll_fn(|cx| {
         let polled = pump.poll(cx);
         if pump.window.has_deadlines() {
-            let _ = give_up_late.as_mut().poll(cx);
+            let _ = expiry_task.as_mut().poll(cx);
         }
         polled
     });
-    // Without tokio's limit on the work of one turn, which would make a request that has ended seem
-    // to go on.
+    // Disable tokio's cooperative budget, which would make completed requests appear to be pending.
     let Some(arbiter) = unconstrained(arbiter).await else { return };
-    let handover = Handover::new();
-    let mut elsewhere = HandlerPump::new(about.clone(), &queue.to, handover.clone(), core.clone());
-    // On a thread of its own: the handler may block the one that it shares with its pump.
-    let give_up_late = report_panic(core.clone(), "deadlines", elsewhere.give_up_late());
-    let give_up_late = core.timers.spawn(Box::pin(give_up_late));
+    let channel = PumpChannel::new();
+    let mut elsewhere = HandlerPump::new(about.clone(), &queue.to, channel.clone(), core.clone());
+    // Expire requests on the timer thread, because the handler may block the thread that it shares with the
+    // pump.
+    let expiry_task = report_panic(core.clone(), "deadlines", elsewhere.expiry_task());
+    let expiry_task = core.timers.spawn(Box::pin(expiry_task));
     let is_busy = Box::new(elsewhere.window.is_busy());
     let warn_if_blocked = blocked::warn(about, core.clone(), arbiter.clone(), is_busy);
     let warn_if_blocked = core.timers.spawn(Box::pin(report_panic(core.clone(), "blocked", warn_if_blocked)));
     let task: SendTask = Box::pin(report_panic(core, "pump", async move {
-        let _until_then = (give_up_late, warn_if_blocked);
+        let _watchdogs = (expiry_task, warn_if_blocked);
         unconstrained(poll_fn(|cx| elsewhere.poll(cx))).await;
     }));
-    // If the arbiter has ended, so has the pump.
+    // If the arbiter has stopped, the task is dropped, which ends the pump.
     arbiter.spawn(task);
-    let feeder = Feeder { queue, handover };
+    let feeder = Feeder { queue, channel };
     poll_fn(|cx| feeder.poll(cx)).await;
 }
 
@@ -110,10 +112,10 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
         Self { about, to: to.clone(), source, core, taken, window, bytes: 0, panicked: false }
     }
 
-    /// The task that gives up requests whose senders do not wait any more.
-    fn give_up_late(&self) -> impl Future<Output = ()> + Send + use<T, S> {
+    /// Returns the task that cancels requests whose deadline has passed.
+    fn expiry_task(&self) -> impl Future<Output = ()> + Send + use<T, S> {
         let core = self.core.clone();
-        self.window.give_up_late(move |request| {
+        self.window.expiry_task(move |request| {
             core.counters.drop(DropReason::Expired);
             if let Some(answer) = request.answer.take() {
                 answer.discard();
@@ -121,7 +123,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
         })
     }
 
-    /// The next message for the handler, if there is room for one more request.
+    /// Takes the next message, if the window has capacity for another request.
     fn next(&mut self) -> Option<HandlerItem<T>> {
         let free = self.window.free();
         if self.taken.is_empty() && free > 0 {
@@ -130,15 +132,17 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
         self.taken.pop_front()
     }
 
-    /// Fails the messages that wait. The senders of requests get an error.
+    /// Drops the queued messages. Senders of requests get an error.
     fn abandon(&mut self) {
         self.bytes -= self.taken.iter().map(|item| item.len).sum::<usize>();
         let lost = self.source.abandon() + drop_all(self.taken.drain(..));
         self.core.counters.drop_many(DropReason::HandlerGone, lost);
     }
 
-    /// Moves messages and results. Ready once the queue is closed and its messages are handled, or
-    /// with the arbiter of another thread, to which the pump has to move.
+    /// Forwards messages and results.
+    ///
+    /// Returns `Ready(None)` once the queue is closed and its messages are handled, or `Ready(Some(arbiter))`
+    /// if the pump must move to another thread.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<ArbiterHandle>> {
         let Self { core, window, bytes, .. } = self;
         let (mut failed, mut handled) = (false, false);
@@ -150,17 +154,18 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
         });
         self.panicked &= !handled;
         if window.take_panicked() && failed && !std::mem::replace(&mut self.panicked, true) {
-            let warning = "the actor that handles these messages panicked, and has lost some";
+            let warning = "message handler panicked; some messages were lost";
             self.about.warn(core, LogLine::HandlerPanicked, warning);
         }
         let (elsewhere, shared) = (window.elsewhere().cloned(), window.shared());
-        // Locked until user code runs: the task that gives up requests must not wait for that.
+        // Release this lock before application code runs, so that the application cannot block the expiry
+        // task.
         let mut slots = None;
-        // One round in each turn: a request that is woken meanwhile wakes this task again.
+        // Make a single pass. A request that completes in the meantime wakes this task again.
         while elsewhere.is_none()
             && let Some(item) = self.next()
         {
-            // The sender does not wait for the result any more.
+            // The request has expired.
             if item.until.is_some_and(|until| is_late(until, now())) {
                 slots = None;
                 self.core.counters.drop(DropReason::Expired);
@@ -168,7 +173,7 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
                 if let Some(answer) = item.answer {
                     answer.discard();
                 }
-                // A message's `Drop` is the user's.
+                // The message's `Drop` is application code, which may panic.
                 let _ = catch(|| drop(item.msg));
                 continue;
             }
@@ -186,11 +191,11 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
             }
         }
         drop(slots);
-        // A handler that has panicked may run again, under a supervisor; one that has stopped does not.
+        // A supervised handler may restart after a panic, but a stopped handler never runs again.
         if failed && !self.to.connected() {
             self.abandon();
         }
-        // A request that is under way wakes the pump when it ends.
+        // A request in flight wakes the pump when it completes.
         let goes_on =
             elsewhere.is_none() && (self.window.free() == 0 || !self.source.is_done(self.bytes, cx));
         if goes_on || !self.window.is_idle() { Poll::Pending } else { Poll::Ready(elsewhere) }
@@ -198,13 +203,13 @@ impl<T: Handled, S: Deref<Target: PumpSource<T>>> HandlerPump<T, S> {
 }
 
 impl<T: Handled, S: Deref<Target: PumpSource<T>>> Drop for HandlerPump<T, S> {
-    /// Fails the messages that wait, whatever ends the pump.
+    /// Fails the queued messages, however the pump ends.
     fn drop(&mut self) {
         self.abandon();
     }
 }
 
-/// Sends the result of a request back, if its sender waits for it.
+/// Sends a request's result back, if the sender is waiting for it.
 #[inline]
 fn end<R: Serialize + DeserializeOwned + 'static>(
     core: &Core,
@@ -213,14 +218,14 @@ fn end<R: Serialize + DeserializeOwned + 'static>(
 ) {
     match (result, request.answer) {
         (Ok(_), None) if !needs_drop::<R>() => {}
-        // A result's `Drop` is the user's.
+        // The result's `Drop` is application code, which may panic.
         (Ok(result), None) => drop(catch(|| drop(result))),
         (Ok(result), Some(answer)) => {
             answer.send(HandlerResult::encode(result, core.config.max_message_size))
         }
-        // It was given up before.
+        // The request has already been cancelled and counted.
         (Err(MailboxError::Timeout), _) => {}
-        // The handler has skipped it, before the task that gives up requests had its turn.
+        // The handler skipped the expired request before the expiry task ran.
         (Err(MailboxError::Closed), answer) if request.until.is_some_and(|until| is_late(until, now())) => {
             core.counters.drop(DropReason::Expired);
             if let Some(answer) = answer {

@@ -1,4 +1,4 @@
-//! The queue of messages for one handler, on the node's thread, and its backpressure.
+//! The message queue of one handler, with its backpressure. The queue lives on the node's thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -16,19 +16,19 @@ use crate::runtime::inbox::keep_waker;
 use crate::send_queues::answers::Answer;
 use crate::supervisor::catch;
 
-/// The messages that wait for one handler before its senders have to pause, or are refused if they
-/// cannot.
-const DEPTH: usize = 1024;
+/// Number of queued messages at which senders must pause. Messages from senders that cannot pause are
+/// refused.
+const PAUSE_DEPTH: usize = 1024;
 
-/// The encoded bytes that wait for one handler before the same, and the most in its mailbox. A
-/// single message may have more.
-pub(super) const BYTES: usize = 4 << 20;
+/// Number of queued bytes at which senders must pause. This is also the limit for the bytes in the handler's
+/// mailbox. A single message may exceed it.
+pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
-/// The most messages that wait for one handler. Those above [`DEPTH`] were on their way when their
-/// senders were told to pause.
-const MAX_DEPTH: usize = 64 * DEPTH;
+/// Hard limit on the queued messages per handler. The margin above [`PAUSE_DEPTH`] absorbs messages that were in
+/// flight when their senders were asked to pause.
+const MAX_DEPTH: usize = 64 * PAUSE_DEPTH;
 
-/// The bytes above [`BYTES`] that wait for all handlers of a node, and their limit.
+/// The total number of bytes by which a node's handler queues exceed [`PAUSE_BYTES`], and the limit on that total.
 pub(super) struct ExcessBytes {
     used: Cell<usize>,
     max: usize,
@@ -39,20 +39,20 @@ impl ExcessBytes {
         Self { used: Cell::new(0), max }
     }
 
-    /// Notes that the bytes in a queue have changed.
+    /// Records a change in the size of one queue.
     fn note(&self, before: usize, after: usize) {
-        let (before, after) = (before.saturating_sub(BYTES), after.saturating_sub(BYTES));
+        let (before, after) = (before.saturating_sub(PAUSE_BYTES), after.saturating_sub(PAUSE_BYTES));
         self.used.set(self.used.get() + after - before);
     }
 
-    /// Whether a queue with so many bytes may have `more`.
+    /// Returns whether a queue that holds `bytes` may grow by `more` bytes.
     fn has_room(&self, bytes: usize, more: usize) -> bool {
-        let excess = (bytes + more).saturating_sub(BYTES) - bytes.saturating_sub(BYTES);
+        let excess = (bytes + more).saturating_sub(PAUSE_BYTES) - bytes.saturating_sub(PAUSE_BYTES);
         self.used.get() + excess <= self.max
     }
 }
 
-/// A message that a pump can send to a handler, and whose result it can send back.
+/// A message that a pump can send to a handler, and whose result can be sent to a peer.
 pub(super) trait Handled:
     Message<Result: Serialize + DeserializeOwned + Send> + Send + 'static
 {
@@ -60,52 +60,55 @@ pub(super) trait Handled:
 
 impl<T: Message<Result: Serialize + DeserializeOwned + Send> + Send + 'static> Handled for T {}
 
-/// The queue of a handler, whatever type that takes.
+/// A handler's queue, with the message type erased.
 pub(super) trait MessageQueue {
-    /// Whether the handler is there, as far as can be known.
+    /// Returns whether the handler appears to be running.
     fn is_open(&self) -> bool;
 
-    /// Whether half of the queue is free, or the handler is gone. If not, the waker is called once
-    /// it is so.
+    /// Returns whether the queue is at most half full or is closed. If not, `waker` is woken when that
+    /// changes.
     fn is_half_free(&self, waker: &Waker) -> bool;
 
-    /// Whether there is room for `more` messages, or the handler is too slow to wait for. If not,
-    /// the waker is called when half of the queue is free, or the handler is gone.
+    /// Returns whether the queue has capacity for `more` messages, or the handler is too slow to wait for. If
+    /// not, `waker` is woken when the queue is at most half full or is closed.
     fn takes(&self, more: usize, waker: &Waker) -> bool;
 
-    /// Lets receivers wait for room no longer, until the handler has taken half a queue.
+    /// Stops receivers from waiting for capacity until the handler has processed half a queue.
     fn stop_waiting(&self);
 
-    /// Closes the queue once the handler has taken what waits.
+    /// Closes the queue. The handler still receives the queued messages.
     fn close(&self);
 
-    /// Closes the queue at once, and fails the messages that wait.
+    /// Closes the queue immediately, and fails the queued messages.
     fn cancel(&self);
 }
 
 /// A queue from which a pump takes messages for a handler.
 pub(super) trait PumpSource<T: Handled> {
-    /// Moves messages to `taken`, at most `max` of them, and as long as no more than [`BYTES`] are
-    /// under way: `bytes` are already. A single message may have more. Returns the bytes that are
-    /// under way then.
+    /// Moves up to `max` messages to `taken`, while at most [`PAUSE_BYTES`] bytes are in flight. A single message
+    /// may exceed that limit.
+    ///
+    /// `bytes` is the number of bytes already in flight. Returns the new number.
     fn take(&self, taken: &mut VecDeque<HandlerItem<T>>, max: usize, bytes: usize) -> usize;
 
-    /// Whether the queue is closed and empty. If not, the pump, which has room for more and `bytes`
-    /// under way, is woken when there is a message for it.
+    /// Returns whether the queue is closed and empty. Otherwise, the pump is woken when a message is
+    /// available.
+    ///
+    /// The pump must have capacity for another request. `bytes` is the number of bytes in flight.
     fn is_done(&self, bytes: usize, cx: &Context<'_>) -> bool;
 
-    /// Closes the queue at once. Returns the number of messages that are lost; the senders of
-    /// requests get an error.
+    /// Closes the queue immediately, and returns the number of dropped messages. Senders of requests get an
+    /// error.
     fn abandon(&self) -> usize;
 }
 
-/// A message that waits for its handler.
+/// A message that is queued for its handler.
 pub(super) struct HandlerItem<T> {
     pub(super) msg: T,
     /// The length of the encoded message.
     pub(super) len: usize,
     pub(super) answer: Option<Answer>,
-    /// The time until which the sender waits for the result.
+    /// The request's deadline.
     pub(super) until: Option<Instant>,
     pub(super) span: HandlerSpan,
 }
@@ -114,21 +117,21 @@ struct HandlerQueueState<T> {
     items: BoundedQueue<HandlerItem<T>>,
     closed: bool,
     pump: Option<Waker>,
-    /// The receivers that have more messages, and wait for room.
-    room_wakers: Vec<Waker>,
-    /// Messages that the handler has to take before a receiver waits for room again. It is set when
-    /// one has waited for too long.
+    /// Wakes the receivers that are waiting for capacity.
+    capacity_wakers: Vec<Waker>,
+    /// Number of messages that the handler must process before receivers wait for capacity again. Set when a
+    /// receiver has waited too long.
     no_wait: usize,
 }
 
 impl<T> HandlerQueueState<T> {
     fn is_half_free(&self) -> bool {
-        self.items.len() <= DEPTH / 2 && self.items.bytes() <= BYTES / 2
+        self.items.len() <= PAUSE_DEPTH / 2 && self.items.bytes() <= PAUSE_BYTES / 2
     }
 
-    fn wake_for_room(&mut self, waker: &Waker) {
-        if !self.room_wakers.iter().any(|known| known.will_wake(waker)) {
-            self.room_wakers.push(waker.clone());
+    fn register_capacity_waker(&mut self, waker: &Waker) {
+        if !self.capacity_wakers.iter().any(|known| known.will_wake(waker)) {
+            self.capacity_wakers.push(waker.clone());
         }
     }
 }
@@ -143,24 +146,24 @@ pub(super) struct HandlerQueue<T: Handled> {
 impl<T: Handled> HandlerQueue<T> {
     pub(super) fn new(to: Recipient<T>, excess: Rc<ExcessBytes>) -> Rc<Self> {
         let waiting = HandlerQueueState {
-            items: BoundedQueue::new(DEPTH, BYTES),
+            items: BoundedQueue::new(PAUSE_DEPTH, PAUSE_BYTES),
             closed: false,
             pump: None,
-            room_wakers: Vec::new(),
+            capacity_wakers: Vec::new(),
             no_wait: 0,
         };
         Rc::new(Self { to, waiting: RefCell::new(waiting), excess })
     }
 
-    /// Whether there is room for a message of `len` bytes. For a sender that can pause there is
-    /// more room, since messages are on their way when it learns that it has to.
+    /// Returns whether the queue can accept a message of `len` bytes. A sender that can pause gets a higher
+    /// limit, because it has messages in flight when the pause arrives.
     pub(super) fn has_room(&self, len: usize, can_pause: bool) -> bool {
         let items = &self.waiting.borrow().items;
         let has_more = || items.len() < MAX_DEPTH && self.excess.has_room(items.bytes(), len);
         items.has_room(len) || can_pause && has_more()
     }
 
-    /// Whether senders have to pause.
+    /// Returns whether senders must pause.
     pub(super) fn is_full(&self) -> bool {
         !self.waiting.borrow().items.has_room(1)
     }
@@ -185,30 +188,31 @@ impl<T: Handled> MessageQueue for HandlerQueue<T> {
         let mut waiting = self.waiting.borrow_mut();
         let is_half_free = waiting.closed || waiting.is_half_free();
         if !is_half_free {
-            waiting.wake_for_room(waker);
+            waiting.register_capacity_waker(waker);
         }
         is_half_free
     }
 
     fn takes(&self, more: usize, waker: &Waker) -> bool {
         let mut waiting = self.waiting.borrow_mut();
-        let takes =
-            waiting.closed || waiting.no_wait > 0 || waiting.items.len() + more.min(DEPTH / 2) <= DEPTH;
+        let takes = waiting.closed
+            || waiting.no_wait > 0
+            || waiting.items.len() + more.min(PAUSE_DEPTH / 2) <= PAUSE_DEPTH;
         if !takes {
-            waiting.wake_for_room(waker);
+            waiting.register_capacity_waker(waker);
         }
         takes
     }
 
     fn stop_waiting(&self) {
-        self.waiting.borrow_mut().no_wait = DEPTH / 2;
+        self.waiting.borrow_mut().no_wait = PAUSE_DEPTH / 2;
     }
 
     fn close(&self) {
         let mut waiting = self.waiting.borrow_mut();
         waiting.closed = true;
-        let room_wakers = std::mem::take(&mut waiting.room_wakers);
-        let wakers = waiting.pump.take().into_iter().chain(room_wakers);
+        let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
+        let wakers = waiting.pump.take().into_iter().chain(capacity_wakers);
         drop(waiting);
         wakers.for_each(Waker::wake);
     }
@@ -224,7 +228,7 @@ impl<T: Handled> PumpSource<T> for HandlerQueue<T> {
         let (count, before) = (taken.len(), waiting.items.bytes());
         while taken.len() < count + max
             && let Some((_, len)) = waiting.items.front()
-            && (bytes == 0 || bytes + len <= BYTES)
+            && (bytes == 0 || bytes + len <= PAUSE_BYTES)
             && let Some(item) = waiting.items.pop()
         {
             bytes += len;
@@ -232,10 +236,10 @@ impl<T: Handled> PumpSource<T> for HandlerQueue<T> {
         }
         self.excess.note(before, waiting.items.bytes());
         waiting.no_wait = waiting.no_wait.saturating_sub(taken.len() - count);
-        if !waiting.room_wakers.is_empty() && waiting.is_half_free() {
-            let room_wakers = std::mem::take(&mut waiting.room_wakers);
+        if !waiting.capacity_wakers.is_empty() && waiting.is_half_free() {
+            let capacity_wakers = std::mem::take(&mut waiting.capacity_wakers);
             drop(waiting);
-            room_wakers.into_iter().for_each(Waker::wake);
+            capacity_wakers.into_iter().for_each(Waker::wake);
         }
         bytes
     }
@@ -259,7 +263,7 @@ impl<T: Handled> PumpSource<T> for HandlerQueue<T> {
     }
 }
 
-/// Drops messages, and returns their number. Their `Drop` is the user's, and may panic.
+/// Drops messages and returns their number. Their `Drop` is application code, so panics are caught.
 pub(super) fn drop_all<T>(items: impl ExactSizeIterator<Item = T>) -> usize {
     let count = items.len();
     for item in items {

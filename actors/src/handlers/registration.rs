@@ -1,4 +1,4 @@
-//! The registration of a handler: its route, its queue, and the pump that empties that.
+//! Registers handlers by creating their routes, queues and pumps.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use memberlist_protocol::wire::handler_name::HandlerName;
 
 use super::pump::{self, HandlerLabel};
 use super::queue::{Handled, HandlerQueue};
-use super::route::{Route, is_alike, to_function, to_queue};
+use super::route::{Route, check_same_type, to_function, to_queue};
 use super::{Handlers, UploadRoute};
 use crate::public_types::handler_span::HandlerSpan;
 use crate::public_types::message_type::MessageType;
@@ -21,28 +21,29 @@ use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
 use crate::runtime::trace_hook::SpanLabel;
 
-/// A handler that is to be registered.
+/// A handler that is waiting to be registered.
 pub(crate) struct HandlerRegistration(Box<Register>);
 
 /// Adds a handler, and returns its pump, if it has one.
 type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
 
-/// Makes the function that wraps a message, for example as [`FromPeer`], from its sender and its
-/// deadline. There is none for a sender without a name.
+/// Creates a function that wraps a message with its sender and deadline, for example in [`FromPeer`]. Returns
+/// `None` if the wrapper requires a sender name and the sender has none.
 pub(super) type Wrap<W> = fn(&Sender, Option<Instant>) -> Option<W>;
 
 impl HandlerRegistration {
-    /// A handler of all users' bytes without a type.
+    /// Creates a registration for a handler of all untyped messages.
     pub(crate) fn bytes(number: u64, to: Recipient<UserBytes>) -> Self {
         Self(Box::new(move |handlers, core| {
             let queue = HandlerQueue::new(to, handlers.excess(core));
             handlers.table.borrow_mut().bytes.push((number, queue.clone()));
-            let label = HandlerLabel { kind: "bytes without a type", name: None };
+            let label = HandlerLabel { kind: "untyped bytes", name: None };
             Some(Box::pin(pump::run(label, queue, core.clone())))
         }))
     }
 
-    /// A handler of messages of one type that name the handler number `at`, or none if that is 0.
+    /// Creates a registration for messages of type `M` that are addressed to handler number `at`. Number 0 is
+    /// the default handler.
     pub(crate) fn typed<M: PeerMessage>(
         number: u64,
         at: u64,
@@ -52,7 +53,7 @@ impl HandlerRegistration {
         Self::queued(number, at, name, to, |_, _| Some(|msg, _: &HandlerSpan| msg))
     }
 
-    /// The same, which gets the messages with their senders.
+    /// Creates a registration for messages of type `M`, wrapped with their sender.
     pub(crate) fn from_peer<M: PeerMessage>(number: u64, at: u64, to: Recipient<FromPeer<M>>) -> Self {
         Self::queued(number, at, None, to, |from, _| {
             let from = from.id()?.clone();
@@ -60,7 +61,8 @@ impl HandlerRegistration {
         })
     }
 
-    /// The same, which also gets the messages of unverified senders.
+    /// Creates a registration for messages of type `M`, wrapped with their sender if it is known. The handler
+    /// also receives messages from unverified senders.
     pub(crate) fn maybe_from_peer<M: PeerMessage>(number: u64, to: Recipient<MaybeFromPeer<M>>) -> Self {
         Self::queued(number, 0, None, to, |from, _| {
             let from = from.id().cloned();
@@ -68,7 +70,7 @@ impl HandlerRegistration {
         })
     }
 
-    /// Like [`from_peer`](Self::from_peer), but also gets the deadlines of requests.
+    /// Creates a registration for messages of type `M`, wrapped with their sender and deadline.
     pub(crate) fn requests<M: PeerMessage>(number: u64, at: u64, to: Recipient<Request<M>>) -> Self {
         Self::queued(number, at, None, to, |from, deadline| {
             let from = from.id()?.clone();
@@ -95,7 +97,8 @@ impl HandlerRegistration {
         }))
     }
 
-    /// A function that is called with the messages of one type that name the handler number `at`.
+    /// Creates a registration for a function that is called directly with messages of type `M` for handler
+    /// number `at`.
     pub(crate) fn in_place<M: PeerMessage<Result = ()>>(
         number: u64,
         at: u64,
@@ -111,13 +114,13 @@ impl HandlerRegistration {
         }))
     }
 
-    /// A handler of messages of one type with bodies.
+    /// Creates a registration for uploads whose head has type `M`.
     pub(crate) fn upload<M: PeerMessage>(number: u64, at: u64, to: Recipient<Upload<M>>) -> Self {
         let (of, name) = (MessageType::of::<M>(), HandlerName { kind: M::KIND, number: at });
         Self(Box::new(move |handlers, core| {
             let uploads = &mut handlers.table.borrow_mut().uploads;
             let first = uploads.get(&name).filter(|first| (first.is_open)());
-            if is_alike(core, first.map(|first| &first.of), &of) {
+            if check_same_type(core, first.map(|first| &first.of), &of) {
                 uploads.insert(name, Rc::new(UploadRoute::new(number, of, to)));
             }
             None

@@ -1,4 +1,4 @@
-//! The cache of peers' schemas, and the datagrams and broadcasts that wait for a schema.
+//! The cache of peers' schemas, and the datagrams and broadcasts that are waiting for a schema.
 
 use std::any::TypeId;
 use std::cell::{Cell, RefCell};
@@ -17,11 +17,11 @@ const MAX_LOOKUPS: usize = 256;
 
 const MAX_SCHEMAS: usize = 256;
 
-/// No further message is held once this many bytes are. The last one may exceed the limit, so that a broadcast of
-/// any size can be held.
+/// Once this many bytes are held, further messages are refused. The last message may exceed the limit, so
+/// that a broadcast of any size can be held.
 const MAX_HELD_BYTES: usize = 4 << 20;
 
-/// The bytes that count for a held message besides its payload.
+/// Bytes counted for each held message in addition to its payload.
 const HELD_OVERHEAD: usize = 128;
 
 /// The sender and the tagged KIND.
@@ -30,9 +30,9 @@ type LookupKey = (NodeId, Box<str>);
 /// A datagram or a broadcast.
 pub(crate) struct UnlinkedMessage {
     pub(crate) bytes: Bytes,
-    /// Whether it arrived over a stream.
+    /// Whether the message arrived over a stream.
     pub(crate) reliable: bool,
-    /// Receives the outcome, if the sender waits for one.
+    /// Receives the outcome, if the sender is waiting for it.
     pub(crate) reply: Option<Reply<Receipt>>,
 }
 
@@ -42,12 +42,12 @@ impl UnlinkedMessage {
     }
 }
 
-/// The schemas behind other nodes' fingerprints.
+/// The schemas that correspond to peers' fingerprints.
 #[derive(Default)]
 pub(crate) struct RemoteTypes {
-    /// By tagged KIND. All senders with one fingerprint share an entry.
+    /// Schemas by tagged KIND. All senders with the same fingerprint share an entry.
     schemas: RefCell<BTreeMap<Box<str>, RemoteType>>,
-    /// The messages that wait for a schema. Each entry has one lookup in flight.
+    /// The messages that are waiting for a schema. Each entry has one lookup in flight.
     held: RefCell<BTreeMap<LookupKey, Vec<UnlinkedMessage>>>,
     held_bytes: Cell<usize>,
 }
@@ -59,7 +59,7 @@ struct RemoteType {
 }
 
 impl RemoteTypes {
-    /// Compares the sender's type with the served one. Returns `None` if the sender's schema is unknown.
+    /// Compares the sender's type with the served type. Returns `None` if the sender's schema is unknown.
     pub(crate) fn compare(&self, tagged: &str, served: &MessageType) -> Option<Result<(), Rc<str>>> {
         if served.tagged_kind() == Some(tagged) {
             return Some(Ok(()));
@@ -76,12 +76,13 @@ impl RemoteTypes {
         if schemas.len() >= MAX_SCHEMAS {
             schemas.clear();
         }
-        // An overlong schema is unreadable either way, and must not take memory.
+        // An oversized schema cannot be parsed anyway, so do not store it.
         let schema = Bytes::copy_from_slice(if schema.len() > MAX_SCHEMA { &[] } else { schema });
         schemas.insert(tagged.into(), RemoteType { schema, compared: None });
     }
 
-    /// Holds a message. Returns whether it is the first one for its key, or the message if there is no capacity.
+    /// Holds a message, and returns whether it is the first for its key. If there is no capacity, returns the
+    /// message as the error.
     pub(crate) fn hold(
         &self,
         key: &LookupKey,

@@ -1,4 +1,4 @@
-//! The route of messages of one type to their handler: they are decoded here, on the node's thread.
+//! Routes typed messages to their handlers. Messages are decoded here, on the node's thread.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -24,28 +24,28 @@ use crate::runtime::{Core, LogLine, log, logs, now};
 use crate::send_queues::answers::{Answer, HandlerResult};
 use crate::supervisor::catch;
 
-/// The route to the handler of one type of messages.
+/// The route to the handler for one message type.
 pub(crate) struct Route {
     /// The number of the subscription.
     pub(super) number: u64,
     pub(super) name: HandlerName<'static>,
     pub(crate) of: MessageType,
-    /// The handler's queue. A function of a library has none, and never waits.
+    /// The handler's queue. `None` for a library function, which is called directly.
     pub(super) queue: Option<Rc<dyn MessageQueue>>,
     pub(crate) deliver: Box<Deliver>,
 }
 
-/// Decodes a message and hands it over.
+/// Decodes a message and passes it to the handler.
 type Deliver = dyn Fn(&Route, &Core, IncomingMessage<'_>) -> Receipt;
 
 impl Route {
-    /// Whether the handler is there, as far as can be known.
+    /// Returns whether the handler appears to be running.
     pub(super) fn is_open(&self) -> bool {
         self.queue.as_ref().is_none_or(|queue| queue.is_open())
     }
 }
 
-/// The way into the queue of a handler that takes `M` as `wrap` wraps it.
+/// Returns a function that decodes an `M`, wraps it with `wrap`, and queues it for the handler.
 pub(super) fn to_queue<M, T, W>(queue: Rc<HandlerQueue<T>>, wrap: Wrap<W>, label: SpanLabel) -> Box<Deliver>
 where
     M: PeerMessage,
@@ -55,7 +55,7 @@ where
     Box::new(move |route, core, arrived| {
         let Some(wrap) = wrap(arrived.from, arrived.until) else { return unserved(core, arrived) };
         let len = arrived.bytes.len();
-        // A message without room is not even decoded.
+        // Check the capacity first, to avoid decoding a message that will be refused.
         if !queue.has_room(len, arrived.paused.is_some()) {
             busy(core);
             return refused(arrived.answer, Receipt::Busy);
@@ -73,7 +73,7 @@ where
     })
 }
 
-/// The way to a function of a library that passes messages on.
+/// Returns a function that decodes an `M` and passes it directly to a library function.
 pub(super) fn to_function<M: PeerMessage<Result = ()>>(
     call: RefCell<Box<dyn FnMut(FromPeer<M>) + Send>>,
     label: SpanLabel,
@@ -84,7 +84,7 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
             core.counters.drop(DropReason::Expired);
             return refused(arrived.answer, Receipt::Taken);
         }
-        // Nothing that it calls delivers another message before it returns.
+        // The borrow cannot fail, because `call` never delivers another message re-entrantly.
         let call = |msg| {
             let span = arrived.span(core, &label);
             let _guards = (span.get().map(tracing::Span::enter), span.offer());
@@ -100,7 +100,7 @@ pub(super) fn to_function<M: PeerMessage<Result = ()>>(
     })
 }
 
-/// Decodes a message and passes it to `then`. One that cannot be read is counted and logged.
+/// Decodes a message and passes it to `then`. A message that cannot be decoded is counted and logged.
 pub(crate) fn read<M: PeerMessage, R>(
     core: &Core,
     of: &MessageType,
@@ -122,12 +122,12 @@ pub(crate) fn read<M: PeerMessage, R>(
         served = of.name(),
         from,
         why = readable::why_not::<M>(bytes),
-        "a message is none of the type that is served here"
+        "cannot decode message as the served type"
     );
     None
 }
 
-/// Returns a sender as the subject of a log line, and as its field.
+/// Returns a sender's name for a log subject, and its description for a log field.
 pub(crate) fn name_of(from: &Sender) -> (Name, String) {
     match from {
         Sender::Member(id) | Sender::Stranger(id) => (id.shared_name().clone(), logs::node(id).to_string()),
@@ -135,20 +135,21 @@ pub(crate) fn name_of(from: &Sender) -> (Name, String) {
     }
 }
 
-/// Whether there is no type before this one, or one with the same fields. If not, both are logged.
-pub(super) fn is_alike(core: &Core, first: Option<&MessageType>, of: &MessageType) -> bool {
+/// Returns whether `first` is absent or has the same fields as `of`. Otherwise, logs both types.
+pub(super) fn check_same_type(core: &Core, first: Option<&MessageType>, of: &MessageType) -> bool {
     let Some(first) = first.filter(|first| !first.is_like(of)) else { return true };
     tracing::error!(
         node = %core.logs.node(),
         kind = of.kind(),
         served = first.name(),
         refused = of.name(),
-        "two types have one KIND: the first one is served, and the other one is not. Give it a KIND of its own"
+        "handler not registered: another type is already served under this KIND; give each type a \
+            unique KIND"
     );
     false
 }
 
-/// Lets the sender of a message pause its kind, if it can and the handler's queue is full.
+/// Asks the sender to pause this kind, if the handler's queue is full and the sender supports flow control.
 pub(super) fn pause_if(is_full: bool, paused: Option<&PausedKinds>, name: HandlerName<'static>) {
     if let Some(paused) = paused.filter(|_| is_full) {
         paused.add(name);
@@ -161,13 +162,13 @@ pub(super) fn unserved(core: &Core, arrived: IncomingMessage<'_>) -> Receipt {
     refused(arrived.answer, Receipt::NoHandler)
 }
 
-/// Counts and logs a message that a full queue has no room for.
+/// Counts and logs a message that was refused because its handler's queue is full.
 pub(crate) fn busy(core: &Core) {
     core.counters.drop(DropReason::HandlerBusy);
-    log!(core, LogLine::HandlerBusy, warn, "a handler of users' messages is slow: it misses some");
+    log!(core, LogLine::HandlerBusy, warn, "message dropped: handler queue is full");
 }
 
-/// Refuses a message: the receipt is all that the sender of a request gets.
+/// Refuses a message. The sender of a request receives only the receipt.
 pub(crate) fn refused(answer: Option<Answer>, receipt: Receipt) -> Receipt {
     if let Some(answer) = answer {
         answer.discard();

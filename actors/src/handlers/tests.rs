@@ -79,15 +79,15 @@ fn open(node: &TestNode, registration: HandlerRegistration) {
 
 /// Records the answers of handlers.
 #[derive(Default)]
-struct Said(Mutex<Vec<(u64, HandlerResult)>>);
+struct RecordedAnswers(Mutex<Vec<(u64, HandlerResult)>>);
 
-impl AnswerSink for Said {
+impl AnswerSink for RecordedAnswers {
     fn answer(&self, question: u64, answered: HandlerResult) {
         self.0.lock().unwrap().push((question, answered));
     }
 }
 
-impl Said {
+impl RecordedAnswers {
     fn all(&self) -> Vec<(u64, HandlerResult)> {
         std::mem::take(&mut self.0.lock().unwrap())
     }
@@ -117,15 +117,15 @@ fn tell<M: PeerMessage>(node: &TestNode, msg: &M) -> Receipt {
     deliver_from(node, &peer(), msg, None)
 }
 
-fn ask<M: PeerMessage>(node: &TestNode, msg: &M, said: &Arc<Said>, number: u64) -> Receipt {
-    deliver_from(node, &peer(), msg, Some(Answer::new(said.clone(), number)))
+fn ask<M: PeerMessage>(node: &TestNode, msg: &M, answers: &Arc<RecordedAnswers>, number: u64) -> Receipt {
+    deliver_from(node, &peer(), msg, Some(Answer::new(answers.clone(), number)))
 }
 
 fn dropped(node: &TestNode, reason: &str) -> u64 {
     node.counters.read().dropped[reason]
 }
 
-/// A number, which the handler keeps.
+/// A number that the handler records.
 #[derive(Message, Serialize, Deserialize, Debug, PartialEq)]
 #[rtype(result = "u32")]
 struct Number(u32);
@@ -134,7 +134,6 @@ impl PeerMessage for Number {
     const KIND: &'static str = "number/1";
 }
 
-/// Bytes.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Blob(Bytes);
@@ -143,7 +142,7 @@ impl PeerMessage for Blob {
     const KIND: &'static str = "blob/1";
 }
 
-/// An answer after so many seconds.
+/// A request that is answered after this many seconds.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "u64")]
 struct After(u64);
@@ -192,7 +191,7 @@ impl Serialize for Outcome {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             Trouble::Write => panic!("trouble in Serialize"),
-            Trouble::Refuse => Err(serde::ser::Error::custom("it will not do")),
+            Trouble::Refuse => Err(serde::ser::Error::custom("refused by Serialize")),
             Trouble::Lengthen => serializer.serialize_bytes(&[0; 1024]),
             trouble => trouble.serialize(serializer),
         }
@@ -211,23 +210,23 @@ impl Drop for Outcome {
     }
 }
 
-/// The actor that handles all of these messages.
+/// The actor that handles all test messages.
 #[derive(Default)]
-struct Desk {
+struct TestActor {
     seen: Rc<RefCell<Vec<u32>>>,
     senders: Rc<RefCell<Vec<NodeId>>>,
     pause: Duration,
 }
 
-impl Actor for Desk {
+impl Actor for TestActor {
     type Context = Context<Self>;
 }
 
-impl actix::Supervised for Desk {}
+impl actix::Supervised for TestActor {}
 
-impl crate::supervisor::Child for Desk {}
+impl crate::supervisor::Child for TestActor {}
 
-impl Handler<Number> for Desk {
+impl Handler<Number> for TestActor {
     type Result = u32;
     fn handle(&mut self, Number(n): Number, ctx: &mut Context<Self>) -> u32 {
         self.seen.borrow_mut().push(n);
@@ -238,7 +237,7 @@ impl Handler<Number> for Desk {
     }
 }
 
-impl Handler<FromPeer<Number>> for Desk {
+impl Handler<FromPeer<Number>> for TestActor {
     type Result = u32;
     fn handle(&mut self, m: FromPeer<Number>, _: &mut Context<Self>) -> u32 {
         self.senders.borrow_mut().push(m.from);
@@ -246,7 +245,7 @@ impl Handler<FromPeer<Number>> for Desk {
     }
 }
 
-impl Handler<Blob> for Desk {
+impl Handler<Blob> for TestActor {
     type Result = ();
     fn handle(&mut self, Blob(bytes): Blob, ctx: &mut Context<Self>) {
         self.seen.borrow_mut().push(bytes.len() as u32);
@@ -256,7 +255,7 @@ impl Handler<Blob> for Desk {
     }
 }
 
-impl Handler<After> for Desk {
+impl Handler<After> for TestActor {
     type Result = ResponseFuture<u64>;
     fn handle(&mut self, After(seconds): After, _: &mut Context<Self>) -> Self::Result {
         Box::pin(async move {
@@ -266,7 +265,7 @@ impl Handler<After> for Desk {
     }
 }
 
-impl Handler<Trouble> for Desk {
+impl Handler<Trouble> for TestActor {
     type Result = MessageResult<Trouble>;
     fn handle(&mut self, trouble: Trouble, _: &mut Context<Self>) -> Self::Result {
         assert_ne!(trouble, Trouble::Handle, "trouble in a handler");
@@ -279,55 +278,55 @@ impl Handler<Trouble> for Desk {
 #[rtype(result = "()")]
 struct Stop;
 
-impl Handler<Stop> for Desk {
+impl Handler<Stop> for TestActor {
     type Result = ();
     fn handle(&mut self, _: Stop, ctx: &mut Context<Self>) {
         ctx.stop();
     }
 }
 
-/// Waits until all that can happen now has happened.
+/// Waits until all tasks are idle.
 async fn settle() {
     sleep(Duration::from_millis(1)).await;
 }
 
-fn seen(desk: &Rc<RefCell<Vec<u32>>>) -> Vec<u32> {
-    std::mem::take(&mut *desk.borrow_mut())
+fn seen(actor: &Rc<RefCell<Vec<u32>>>) -> Vec<u32> {
+    std::mem::take(&mut *actor.borrow_mut())
 }
 
-/// Adds a handler of numbers that pauses after each one.
+/// Adds a [`Number`] handler that pauses after each message.
 fn slow(node: &TestNode, number: u64, pause: Duration) -> Rc<RefCell<Vec<u32>>> {
-    let desk = Desk { pause, ..Desk::default() };
-    let heard = desk.seen.clone();
-    open(node, HandlerRegistration::typed::<Number>(number, 0, None, desk.start().recipient()));
-    heard
+    let actor = TestActor { pause, ..TestActor::default() };
+    let received = actor.seen.clone();
+    open(node, HandlerRegistration::typed::<Number>(number, 0, None, actor.start().recipient()));
+    received
 }
 
 #[test]
 fn request_is_answered_with_the_result_and_a_message_is_not_answered() {
     simulate(async {
-        let (node, said) = (self::node().await, Arc::<Said>::default());
-        let heard = slow(&node, 1, Duration::ZERO);
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let received = slow(&node, 1, Duration::ZERO);
         assert_eq!(tell(&node, &Number(1)), Receipt::Taken);
-        assert_eq!(ask(&node, &Number(2), &said, 20), Receipt::Taken);
-        assert_eq!(said.all(), [], "nothing is said before the receipt");
+        assert_eq!(ask(&node, &Number(2), &answers, 20), Receipt::Taken);
+        assert_eq!(answers.all(), [], "no answer should precede the receipt");
         settle().await;
-        assert_eq!((said.all(), seen(&heard)), (vec![(20, reply(3u32))], vec![1, 2]));
+        assert_eq!((answers.all(), seen(&received)), (vec![(20, reply(3u32))], vec![1, 2]));
     });
 }
 
 #[test]
-fn handler_takes_messages_once_registered_before_delegates_has_a_turn() {
+fn handler_receives_messages_before_delegates_processes_its_registration() {
     simulate(async {
-        let (node, desk) = (self::node().await, Desk::default());
-        let (seen, addr) = (desk.seen.clone(), desk.start());
+        let (node, actor) = (self::node().await, TestActor::default());
+        let (seen, addr) = (actor.seen.clone(), actor.start());
         assert_eq!(tell(&node, &Number(1)), Receipt::NoHandler);
         let registered = HandlerRegistration::typed::<Number>(1, 0, None, addr.recipient());
         let delegates = &node.mailboxes.delegates;
         assert!(delegates.command(ToDelegates::Serve(registered)).is_ok());
         assert!(delegates.command(ToDelegates::Unsubscribe { number: 2 }).is_ok());
         assert_eq!(tell(&node, &Number(2)), Receipt::Taken);
-        assert_eq!(delegates.len(), 1, "the rest waits for its turn");
+        assert_eq!(delegates.len(), 1, "other messages should stay in the inbox");
         settle().await;
         assert_eq!(*seen.borrow(), [2]);
     });
@@ -337,9 +336,9 @@ fn handler_takes_messages_once_registered_before_delegates_has_a_turn() {
 fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
     simulate(async {
         let node = self::node().await;
-        // Its mailbox has room for 16 alone.
-        let heard = slow(&node, 1, Duration::from_secs(10));
-        let other = Desk::default();
+        // The actor's mailbox has a capacity of only 16.
+        let received = slow(&node, 1, Duration::from_secs(10));
+        let other = TestActor::default();
         let blobs = other.seen.clone();
         open(&node, HandlerRegistration::typed::<Blob>(2, 0, None, other.start().recipient()));
         let taken = |from: u32| {
@@ -348,18 +347,18 @@ fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
         };
         assert_eq!(taken(0), 1024);
         settle().await;
-        assert_eq!(taken(1024), 65, "one is done, and 64 are on their way");
+        assert_eq!(taken(1024), 65, "1 message should be handled and 64 in flight");
         settle().await;
         assert_eq!(taken(1089), 0);
         assert_eq!(tell(&node, &Number(0)), Receipt::Busy);
-        assert_eq!(dropped(&node, "handler_busy"), 4, "each of the three that were too many, and this one");
-        assert_eq!(tell(&node, &Blob(Bytes::new())), Receipt::Taken, "another KIND flows");
+        assert_eq!(dropped(&node, "handler_busy"), 4, "three refusals from `taken`, and one from `tell`");
+        assert_eq!(tell(&node, &Blob(Bytes::new())), Receipt::Taken, "other KINDs should not be blocked");
         settle().await;
         assert_eq!(seen(&blobs), [0]);
         sleep(Duration::from_secs(100)).await;
-        assert_eq!(taken(1089), 10, "ten more are done");
+        assert_eq!(taken(1089), 10, "ten more messages should be handled");
         sleep(Duration::from_secs(20_000)).await;
-        assert_eq!(seen(&heard), (0..1099).collect::<Vec<_>>());
+        assert_eq!(seen(&received), (0..1099).collect::<Vec<_>>());
     });
 }
 
@@ -367,9 +366,9 @@ fn handler_queue_holds_1024_messages_besides_64_in_the_mailbox() {
 fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
     simulate(async {
         let node = self::node().await;
-        let desk = Desk { pause: Duration::from_secs(10), ..Desk::default() };
-        let heard = desk.seen.clone();
-        open(&node, HandlerRegistration::typed::<Blob>(1, 0, None, desk.start().recipient()));
+        let actor = TestActor { pause: Duration::from_secs(10), ..TestActor::default() };
+        let received = actor.seen.clone();
+        open(&node, HandlerRegistration::typed::<Blob>(1, 0, None, actor.start().recipient()));
         let taken = |len: usize| {
             let receipts = (0..10).map(|_| tell(&node, &Blob(vec![0; len].into())));
             receipts.take_while(|receipt| *receipt == Receipt::Taken).count()
@@ -380,9 +379,9 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
             all.push(taken(MIB));
             settle().await;
         }
-        assert_eq!(all, [4, 4, 1, 0], "one is done, four are on their way, four wait");
+        assert_eq!(all, [4, 4, 1, 0], "expected 1 handled, 4 in flight and 4 queued");
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(seen(&heard), [MIB as u32; 9]);
+        assert_eq!(seen(&received), [MIB as u32; 9]);
         let mut all = Vec::new();
         for _ in 0..4 {
             all.push(taken(8 * MIB));
@@ -391,38 +390,41 @@ fn handler_queue_holds_4_mib_besides_4_mib_in_the_mailbox() {
         assert_eq!(all, [1, 1, 1, 0]);
         assert_eq!(taken(1), 0);
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(seen(&heard), [8 * MIB as u32; 3]);
+        assert_eq!(seen(&received), [8 * MIB as u32; 3]);
     });
 }
 
 #[test]
-fn slow_answer_delays_no_other() {
+fn slow_request_does_not_delay_other_requests() {
     simulate(async {
-        let (node, said) = (self::node().await, Arc::<Said>::default());
-        open(&node, HandlerRegistration::typed::<After>(1, 0, None, Desk::default().start().recipient()));
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        open(
+            &node,
+            HandlerRegistration::typed::<After>(1, 0, None, TestActor::default().start().recipient()),
+        );
         for seconds in [1000, 3, 2] {
-            assert_eq!(ask(&node, &After(seconds), &said, seconds), Receipt::Taken);
+            assert_eq!(ask(&node, &After(seconds), &answers, seconds), Receipt::Taken);
         }
         sleep(Duration::from_secs(5)).await;
-        assert_eq!(said.all(), [(2, reply(2u64)), (3, reply(3u64))]);
+        assert_eq!(answers.all(), [(2, reply(2u64)), (3, reply(3u64))]);
         for n in 0..200 {
-            assert_eq!(ask(&node, &After(0), &said, n), Receipt::Taken);
+            assert_eq!(ask(&node, &After(0), &answers, n), Receipt::Taken);
         }
         settle().await;
-        assert_eq!(said.all().len(), 200, "one long one leaves room for 63");
+        assert_eq!(answers.all().len(), 200, "one slow request should leave 63 slots free");
         sleep(Duration::from_secs(1000)).await;
-        assert_eq!(said.all(), [(1000, reply(1000u64))]);
+        assert_eq!(answers.all(), [(1000, reply(1000u64))]);
     });
 }
 
 #[test]
 fn expired_request_is_not_handled() {
     simulate(async {
-        let (node, said) = (self::node().await, Arc::<Said>::default());
-        let heard = slow(&node, 1, Duration::from_secs(10));
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let received = slow(&node, 1, Duration::from_secs(10));
         let ask = |n: u32, within: Option<u64>| {
             let until = within.map(|within| crate::runtime::clock::now() + Duration::from_secs(within));
-            let (bytes, answer) = (encoded(&Number(n)), Some(Answer::new(said.clone(), n.into())));
+            let (bytes, answer) = (encoded(&Number(n)), Some(Answer::new(answers.clone(), n.into())));
             let from = peer();
             let arrived = IncomingMessage {
                 answer,
@@ -431,13 +433,13 @@ fn expired_request_is_not_handled() {
             };
             assert_eq!(node.handlers.deliver(&node, arrived), Receipt::Taken);
         };
-        // One is handled, and 64 are in the mailbox: the next ones wait in the queue.
+        // One request is being handled and 64 are in the mailbox, so the next requests stay in the queue.
         (0..65).for_each(|n| ask(n, None));
         settle().await;
         ask(65, Some(5));
         ask(66, Some(5000));
         sleep(Duration::from_secs(2000)).await;
-        assert_eq!(seen(&heard), (0..65).chain([66]).collect::<Vec<_>>());
+        assert_eq!(seen(&received), (0..65).chain([66]).collect::<Vec<_>>());
         assert_eq!(dropped(&node, "expired"), 1);
     });
 }
@@ -445,11 +447,11 @@ fn expired_request_is_not_handled() {
 #[test]
 fn message_without_handler_or_unreadable_is_refused_and_counted() {
     simulate(async {
-        let (node, said) = (self::node().await, Arc::<Said>::default());
-        assert_eq!(ask(&node, &Number(1), &said, 1), Receipt::NoHandler);
-        let heard = slow(&node, 1, Duration::ZERO);
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
+        let received = slow(&node, 1, Duration::ZERO);
         let give = |bytes: &'static [u8]| {
-            let (bytes, answer) = (Bytes::from_static(bytes), Some(Answer::new(said.clone(), 2)));
+            let (bytes, answer) = (Bytes::from_static(bytes), Some(Answer::new(answers.clone(), 2)));
             let from = &peer();
             let arrived =
                 IncomingMessage { answer, ..IncomingMessage::new(from, Number::KIND, Payload::Own(bytes)) };
@@ -458,7 +460,7 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
         assert_eq!([give(b""), give(b"\x01\x02"), give(b"\xfb")], [Receipt::Undecodable; 3]);
         let from = &peer();
         for kind in ["", "number/2", "numbe"] {
-            let answer = Some(Answer::new(said.clone(), 3));
+            let answer = Some(Answer::new(answers.clone(), 3));
             let arrived = IncomingMessage {
                 reliable: false,
                 answer,
@@ -469,38 +471,39 @@ fn message_without_handler_or_unreadable_is_refused_and_counted() {
         assert_eq!((dropped(&node, "undecodable"), dropped(&node, "no_handler")), (3, 4));
         assert_eq!(give(b"\x05"), Receipt::Taken);
         settle().await;
-        assert_eq!((seen(&heard), said.all()), (vec![5], vec![(2, reply(6u32))]));
+        assert_eq!((seen(&received), answers.all()), (vec![5], vec![(2, reply(6u32))]));
     });
 }
 
 #[test]
-fn panicking_message_is_the_only_one_that_is_lost() {
+fn panic_loses_only_the_message_that_caused_it() {
     simulate(async {
-        let (node, said) = (self::node().await, Arc::<Said>::default());
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
         let supervisor = node.supervisor.get().unwrap();
-        let heard = Rc::new(RefCell::new(Vec::new()));
-        let kept = heard.clone();
-        let desk = supervisor.supervise("desk", 16, move || Desk { seen: kept.clone(), ..Desk::default() });
-        open(&node, HandlerRegistration::typed::<Trouble>(1, 0, None, desk.recipient()));
+        let received = Rc::new(RefCell::new(Vec::new()));
+        let kept = received.clone();
+        let actor = supervisor
+            .supervise("desk", 16, move || TestActor { seen: kept.clone(), ..TestActor::default() });
+        open(&node, HandlerRegistration::typed::<Trouble>(1, 0, None, actor.recipient()));
         use Trouble::*;
         for trouble in [Read, Handle, Write, Refuse, Lengthen, Drop] {
             let receipt = if trouble == Read { Receipt::Undecodable } else { Receipt::Taken };
-            assert_eq!(ask(&node, &trouble, &said, 1), receipt);
+            assert_eq!(ask(&node, &trouble, &answers, 1), receipt);
             assert_eq!(tell(&node, &trouble), receipt);
-            assert_eq!(ask(&node, &Nowhere, &said, 2), Receipt::Taken);
+            assert_eq!(ask(&node, &Nowhere, &answers, 2), Receipt::Taken);
             settle().await;
-            let mut all = said.all();
+            let mut all = answers.all();
             assert_eq!(all.pop(), Some((2, reply(Nowhere))), "{trouble:?}");
             let report = all.pop().map(|(_, report)| report);
             match trouble {
                 Read => assert_eq!(report, None),
                 Handle => assert_eq!(report, Some(HandlerResult::HandlerGone)),
-                Refuse => assert_eq!(report, Some(HandlerResult::Unfit("it will not do".into()))),
+                Refuse => assert_eq!(report, Some(HandlerResult::Unfit("refused by Serialize".into()))),
                 _ => assert!(matches!(report, Some(HandlerResult::Unfit(_))), "{trouble:?}: {report:?}"),
             }
             assert_eq!(all, []);
         }
-        assert_eq!(heard.borrow().len(), 4 * 2 + 6);
+        assert_eq!(received.borrow().len(), 4 * 2 + 6);
         assert_eq!(dropped(&node, "handler_gone"), 2);
     });
 }
@@ -508,52 +511,56 @@ fn panicking_message_is_the_only_one_that_is_lost() {
 #[test]
 fn stopped_handler_fails_all_waiting_requests() {
     simulate(async {
-        let (node, said) = (self::node().await, Arc::<Said>::default());
-        let desk = Desk { pause: Duration::from_secs(1), ..Desk::default() }.start();
-        open(&node, HandlerRegistration::typed::<Number>(1, 0, None, desk.clone().recipient()));
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let actor = TestActor { pause: Duration::from_secs(1), ..TestActor::default() }.start();
+        open(&node, HandlerRegistration::typed::<Number>(1, 0, None, actor.clone().recipient()));
         for n in 0..100 {
-            assert_eq!(ask(&node, &Number(n), &said, u64::from(n)), Receipt::Taken);
+            assert_eq!(ask(&node, &Number(n), &answers, u64::from(n)), Receipt::Taken);
         }
         settle().await;
-        desk.do_send(Stop);
+        actor.do_send(Stop);
         sleep(Duration::from_secs(200)).await;
-        let all = said.all();
+        let all = answers.all();
         let answered = all.iter().filter(|(_, answered)| *answered != HandlerResult::HandlerGone).count();
         let mut questions: Vec<_> = all.iter().map(|(question, _)| *question).collect();
         questions.sort_unstable();
         assert_eq!(questions, (0..100).collect::<Vec<_>>());
         assert_eq!((answered, dropped(&node, "handler_gone")), (65, 35));
-        assert_eq!(ask(&node, &Number(1), &said, 1), Receipt::NoHandler);
-        assert!(node.handlers.table.borrow().typed.is_empty(), "its address is not kept");
+        assert_eq!(ask(&node, &Number(1), &answers, 1), Receipt::NoHandler);
+        assert!(node.handlers.table.borrow().typed.is_empty(), "the stopped handler should be removed");
         assert_eq!(*node.pumps.borrow(), 0);
-        assert_eq!(said.all(), []);
-        let idle = Desk::default().start();
+        assert_eq!(answers.all(), []);
+        let idle = TestActor::default().start();
         open(&node, HandlerRegistration::typed::<Number>(2, 0, None, idle.clone().recipient()));
         settle().await;
         idle.send(Stop).await.unwrap();
         settle().await;
-        assert_eq!(tell(&node, &Number(1)), Receipt::NoHandler, "nothing has come since it stopped");
+        assert_eq!(
+            tell(&node, &Number(1)),
+            Receipt::NoHandler,
+            "the first message after the stop should be refused"
+        );
     });
 }
 
 #[test]
-fn new_handler_of_a_kind_gets_new_messages_and_the_old_one_the_waiting() {
+fn replaced_handler_gets_only_its_queued_messages() {
     simulate(async {
         let node = self::node().await;
         let first = slow(&node, 1, Duration::from_millis(10));
         for n in 0..100 {
             tell(&node, &Number(n));
         }
-        let desk = Desk::default();
-        let senders = desk.senders.clone();
-        open(&node, HandlerRegistration::from_peer::<Number>(2, 0, desk.start().recipient()));
+        let actor = TestActor::default();
+        let senders = actor.senders.clone();
+        open(&node, HandlerRegistration::from_peer::<Number>(2, 0, actor.start().recipient()));
         assert_eq!(tell(&node, &Number(100)), Receipt::Taken);
         sleep(Duration::from_secs(10)).await;
         assert_eq!(seen(&first), (0..100).collect::<Vec<_>>());
         assert_eq!(*senders.borrow(), [NodeId::new("peer", 7)]);
-        assert_eq!(*node.pumps.borrow(), 1, "the pump of the first has ended");
+        assert_eq!(*node.pumps.borrow(), 1, "the first handler's pump should have ended");
         let third = slow(&node, 3, Duration::ZERO);
-        // The first two have no say any more.
+        // Removing the replaced handlers must not affect the third handler.
         node.handlers.remove(1);
         node.handlers.remove(2);
         assert_eq!(tell(&node, &Number(101)), Receipt::Taken);
@@ -567,42 +574,42 @@ fn new_handler_of_a_kind_gets_new_messages_and_the_old_one_the_waiting() {
 #[test]
 fn removed_handler_still_gets_the_messages_in_its_mailbox() {
     simulate(async {
-        let (node, said) = (self::node().await, Arc::<Said>::default());
-        let heard = slow(&node, 1, Duration::from_millis(10));
+        let (node, answers) = (self::node().await, Arc::<RecordedAnswers>::default());
+        let received = slow(&node, 1, Duration::from_millis(10));
         for n in 0..100 {
-            ask(&node, &Number(n), &said, u64::from(n));
+            ask(&node, &Number(n), &answers, u64::from(n));
         }
         settle().await;
         node.handlers.remove(1);
         let gone: Vec<_> = (65..100).map(|n| (n, HandlerResult::HandlerGone)).collect();
-        assert_eq!(said.all().split_off(1), gone);
+        assert_eq!(answers.all().split_off(1), gone);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((seen(&heard).len(), said.all().len(), *node.pumps.borrow()), (65, 64, 0));
+        assert_eq!((seen(&received).len(), answers.all().len(), *node.pumps.borrow()), (65, 64, 0));
     });
 }
 
 #[test]
-fn closed_node_leaves_waiting_messages_to_their_handlers() {
+fn queued_messages_are_delivered_after_close() {
     simulate(async {
         let node = self::node().await;
-        let heard = slow(&node, 1, Duration::from_millis(10));
+        let received = slow(&node, 1, Duration::from_millis(10));
         for n in 0..100 {
             tell(&node, &Number(n));
         }
         node.handlers.close();
         assert_eq!(tell(&node, &Number(100)), Receipt::NoHandler);
         sleep(Duration::from_secs(10)).await;
-        assert_eq!((seen(&heard).len(), *node.pumps.borrow()), (100, 0));
+        assert_eq!((seen(&received).len(), *node.pumps.borrow()), (100, 0));
     });
 }
 
 #[test]
-fn handler_with_senders_gets_no_message_from_an_unknown_one() {
+fn from_peer_handler_refuses_senders_without_a_name() {
     simulate(async {
         let node = self::node().await;
-        let desk = Desk::default();
-        let senders = desk.senders.clone();
-        open(&node, HandlerRegistration::from_peer::<Number>(1, 0, desk.start().recipient()));
+        let actor = TestActor::default();
+        let senders = actor.senders.clone();
+        open(&node, HandlerRegistration::from_peer::<Number>(1, 0, actor.start().recipient()));
         let nobody = Sender::Address(([127, 0, 0, 1], 9).into());
         let stranger = NodeId::new("stranger", 3);
         assert_eq!(deliver_from(&node, &nobody, &Number(1), None), Receipt::NoHandler);
@@ -612,14 +619,14 @@ fn handler_with_senders_gets_no_message_from_an_unknown_one() {
         );
         settle().await;
         assert_eq!(*senders.borrow(), [stranger]);
-        let heard = slow(&node, 2, Duration::ZERO);
+        let received = slow(&node, 2, Duration::ZERO);
         assert_eq!(deliver_from(&node, &nobody, &Number(7), None), Receipt::Taken);
         settle().await;
-        assert_eq!(seen(&heard), [7]);
+        assert_eq!(seen(&received), [7]);
     });
 }
 
-/// Counts messages, and notifies the test of the last one.
+/// Counts messages, and notifies the test after the last message.
 struct Counter {
     left: Arc<AtomicUsize>,
     done: Arc<Notify>,
@@ -638,16 +645,16 @@ impl Handler<Blob> for Counter {
     }
 }
 
-/// Processor time of this thread.
+/// Returns the CPU time of this thread.
 fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     Duration::from_nanos(text.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0))
 }
 
-/// The cost of a message, to be measured when something here changes:
-/// `cargo test --release -p actix-memberlist --lib -- --ignored --nocapture cost`.
+/// Measures the cost per message. Run it after changing this module: `cargo test --release -p
+/// actix-memberlist --lib -- --ignored --nocapture cost`.
 #[test]
-#[ignore = "a measurement: asked for by hand"]
+#[ignore = "benchmark; run manually"]
 fn cost_of_a_message_from_its_bytes_to_its_handler() {
     const ROUNDS: usize = 2000;
     let cases = [(16, 64), (16, 1000), (1024, 64), (1024, 1000)];
@@ -655,11 +662,15 @@ fn cost_of_a_message_from_its_bytes_to_its_handler() {
         actix_rt::System::new().block_on(async {
             let node = self::node().await;
             for kind in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j"] {
-                let desk = Desk::default().start().recipient();
-                let queue = HandlerQueue::new(desk, node.handlers.excess(&node));
+                let actor = TestActor::default().start().recipient();
+                let queue = HandlerQueue::new(actor, node.handlers.excess(&node));
                 let (of, name) = (MessageType::of::<Number>(), HandlerName::of(kind));
                 let label = SpanLabel::child("number", None);
-let deliver = route::to_queue::<Number, _, _>(queue.clone(), |_, _| Some(|msg, _: &HandlerSpan| msg), label);
+                let deliver = route::to_queue::<Number, _, _>(
+                    queue.clone(),
+                    |_, _| Some(|msg, _: &HandlerSpan| msg),
+                    label,
+                );
                 let route = Route { number: 1, name, of, queue: Some(queue), deliver };
                 node.handlers.table.borrow_mut().insert(route);
             }
@@ -691,7 +702,8 @@ let deliver = route::to_queue::<Number, _, _>(queue.clone(), |_, _| Some(|msg, _
             }
             let each = |time: Duration| time.as_nanos() / (ROUNDS * batch) as u128;
             println!(
-                "mailbox {capacity}, {batch} at once, another thread: {apart}: deliver {} ns, node's thread {} ns, handled after {} ns",
+                "mailbox {capacity}, batch {batch}, separate thread: {apart}: deliver {} ns, node's \
+                    thread {} ns, handled after {} ns",
                 each(delivering),
                 each(cpu() - busy),
                 each(start.elapsed())

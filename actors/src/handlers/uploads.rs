@@ -1,4 +1,4 @@
-//! The route of uploads of one type to their handler.
+//! Routes uploads to their handlers.
 
 use std::rc::Rc;
 
@@ -17,45 +17,44 @@ use crate::runtime::Core;
 use crate::runtime::tasks::LocalTask;
 use crate::send_queues::answers::HandlerResult;
 
-/// The most uploads that one handler has at once.
-const AT_ONCE: usize = 64;
+/// Maximum number of concurrent uploads per handler.
+const MAX_CONCURRENT_UPLOADS: usize = 64;
 
-/// An upload that has begun: its answer, and the task that waits for the handler. Else the receipt
-/// says why it has not.
+/// The answer channel and the task of a started upload, or the receipt that explains the refusal.
 pub(crate) type BegunUpload = Result<(oneshot::Receiver<HandlerResult>, LocalTask), Receipt>;
 
-/// The route of uploads of one type to their handler.
+/// The route to the handler for one upload type.
 pub(crate) struct UploadRoute {
     /// The number of the subscription.
     pub(crate) number: u64,
-    /// The type of the heads.
+    /// The type of the upload's head.
     pub(crate) of: MessageType,
-    /// Whether the handler runs.
+    /// Returns whether the handler is running.
     pub(crate) is_open: Box<dyn Fn() -> bool>,
     pub(crate) begin: Box<Begin>,
 }
 
-/// Hands a new upload to the handler: the sender, the encoded head and the body.
+/// Passes a new upload to the handler, given its sender, encoded head and body.
 type Begin = dyn Fn(&Core, NodeId, &[u8], Body) -> BegunUpload;
 
 impl UploadRoute {
-    /// The route to the handler of uploads with the head `M`.
+    /// Creates the route to a handler of uploads whose head has type `M`.
     pub(crate) fn new<M: PeerMessage>(number: u64, of: MessageType, to: Recipient<Upload<M>>) -> Self {
-        // Each upload that the handler has holds a clone.
-        let now = Rc::new(());
+        // A reference count. Each running upload holds a clone.
+        let running = Rc::new(());
         let (open, head_type) = (to.clone(), of.clone());
         let begin = move |core: &Core, from: NodeId, head: &[u8], body| {
             if !to.connected() {
                 return Err(Receipt::NoHandler);
             }
-            if Rc::strong_count(&now) > AT_ONCE {
+            if Rc::strong_count(&running) > MAX_CONCURRENT_UPLOADS {
                 core.counters.drop(DropReason::HandlerBusy);
                 return Err(Receipt::Busy);
             }
             let sender = Sender::Member(from.clone());
             let upload = |head| Upload { from, head, body };
             let upload = read(core, &head_type, &sender, head, upload).ok_or(Receipt::Undecodable)?;
-            let counted = now.clone();
+            let counted = running.clone();
             let (answer, answered) = oneshot::channel();
             let asked = to.send(upload);
             let max = core.config.max_message_size;

@@ -1,9 +1,12 @@
-//! The window of requests to one actor that are under way at once. Each is polled only when it was
-//! woken, so that the cost of a wake-up depends on what has ended and not on what waits.
+//! The window of in-flight requests to one actor.
 //!
-//! A request whose time ends is given up: actix skips a message whose answer nobody awaits. If it
-//! has begun it goes on, and nobody learns when it ends. So it keeps its place for a while, or a
-//! slow handler that works on many at once would get ever more.
+//! A request is polled only after it was woken, so the cost of a wakeup depends on the number of completed
+//! requests rather than pending requests.
+//!
+//! A request that reaches its deadline is cancelled by dropping its future, because actix skips a message
+//! whose result nobody awaits. If the handler has already started, it keeps running and its completion cannot
+//! be observed. A cancelled request therefore keeps its slot for a while. Otherwise, a slow concurrent
+//! handler would accumulate requests without limit.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -26,32 +29,32 @@ use crate::runtime::inbox::keep_waker;
 use crate::runtime::now;
 use crate::supervisor::catch;
 
-/// The most requests that are under way: as many as a word has bits.
-const WIDTH: usize = u64::BITS as usize;
+/// Maximum number of requests in flight, which is the number of bits in the slot masks.
+const WINDOW_SIZE: usize = u64::BITS as usize;
 
-/// The precision of timers. A request is given up so much earlier, and so never later than it has
-/// to be.
-const PRECISION: Duration = Duration::from_millis(1);
+/// The timer resolution. Requests are cancelled this much before their deadline, so that cancellation is
+/// never late.
+const TIMER_RESOLUTION: Duration = Duration::from_millis(1);
 
-/// The interval at which one place after the other is released, of requests that were given up and
-/// may still run.
-const RELEASE: Duration = Duration::from_millis(100);
+/// Interval at which the slots of cancelled requests are released, one at a time. The handler may still be
+/// running these requests.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 
 thread_local! {
-    /// Whether the handler that wakes requests on this thread may be on another one next time.
-    static IS_VISITING: Cell<bool> = const { Cell::new(false) };
+    /// Whether the handler that is waking requests on this thread may run on a different thread next time.
+    static IS_THREAD_UNBOUND: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs code that wakes requests for a handler that belongs to no thread. Its pump must not move to this
-/// thread's arbiter, which may end before the handler does.
+/// Runs code that wakes requests for a handler that is not tied to a thread. The handler's pump must not move
+/// to this thread's arbiter, which may stop before the handler does.
 pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
-    struct Visit(bool);
-    impl Drop for Visit {
+    struct RestoreGuard(bool);
+    impl Drop for RestoreGuard {
         fn drop(&mut self) {
-            IS_VISITING.set(self.0);
+            IS_THREAD_UNBOUND.set(self.0);
         }
     }
-    let _visit = Visit(IS_VISITING.replace(true));
+    let _guard = RestoreGuard(IS_THREAD_UNBOUND.replace(true));
     wake()
 }
 
@@ -60,9 +63,9 @@ pub(crate) fn without_arbiter<R>(wake: impl FnOnce() -> R) -> R {
 struct Woken {
     bits: AtomicU64,
     task: Mutex<Option<Waker>>,
-    /// The thread of the actor, which wakes the first request that has ended, and its arbiter.
-    home: OnceLock<(ThreadId, Option<ArbiterHandle>)>,
-    /// Whether a request has ended since the last look while its thread unwound.
+    /// The actor's thread and arbiter, as detected from the first wakeup.
+    actor_thread: OnceLock<(ThreadId, Option<ArbiterHandle>)>,
+    /// Whether a request was woken by a panicking thread since the last check.
     panicked: AtomicBool,
 }
 
@@ -72,7 +75,7 @@ impl Woken {
     }
 
     fn add(&self, bits: u64) {
-        // If others were woken before, the task is woken already.
+        // If any bit was already set, the task has already been woken.
         if bits != 0 && self.bits.fetch_or(bits, AcqRel) == 0 {
             let task = self.task().clone();
             if let Some(task) = task {
@@ -94,8 +97,8 @@ impl Wake for RequestWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let arbiter = || Arbiter::try_current().filter(|_| !IS_VISITING.get());
-        self.woken.home.get_or_init(|| (thread::current().id(), arbiter()));
+        let arbiter = || Arbiter::try_current().filter(|_| !IS_THREAD_UNBOUND.get());
+        self.woken.actor_thread.get_or_init(|| (thread::current().id(), arbiter()));
         if thread::panicking() {
             self.woken.panicked.store(true, Relaxed);
         }
@@ -103,42 +106,42 @@ impl Wake for RequestWaker {
     }
 }
 
-/// The state of a place.
+/// The state of a slot.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum SlotState {
     Free,
-    /// The answer is awaited.
-    Awaited,
-    /// The request was given up, and may go on.
-    GivenUp,
-    /// The request was given up, and no longer keeps the place.
-    Over,
+    /// The request is pending.
+    Pending,
+    /// The request was cancelled, but the handler may still be running it.
+    Cancelled,
+    /// The request was cancelled, and its slot can be reused.
+    Releasable,
 }
 
-/// The place of one request.
+/// The slot for one request.
 struct RequestSlot<T: Handled, C> {
-    /// The handler, for this place alone. A full mailbox still takes a message from each sender
-    /// that has none there, and it is a sender that counts: one for all places would be cloned for
-    /// most messages.
+    /// This slot's own sender. A full mailbox still accepts one message from each sender that has none
+    /// queued. A sender shared by all slots would have to be cloned for most messages.
     to: Recipient<T>,
-    place: Place,
+    state: SlotState,
     request: Pin<Box<Option<RecipientRequest<T>>>>,
-    /// The number of the request, in the order of the mailbox.
+    /// The request's sequence number, in mailbox order.
     number: u64,
-    /// The time until which it may begin.
+    /// The deadline for starting the request.
     until: Option<Instant>,
-    about: Option<C>,
+    context: Option<C>,
     waker: Waker,
 }
 
 impl<T: Handled, C> RequestSlot<T, C> {
-    /// The result of the request, if it has ended, or was given up and its place is released.
+    /// Returns the request's result if it has completed, or if it was cancelled and its slot has been
+    /// released.
     #[inline]
     fn poll(&mut self) -> Option<Ended<T, C>> {
-        let result = match self.place {
-            Place::Free | Place::GivenUp => return None,
-            Place::Over => Err(MailboxError::Timeout),
-            Place::Awaited => {
+        let result = match self.state {
+            SlotState::Free | SlotState::Cancelled => return None,
+            SlotState::Releasable => Err(MailboxError::Timeout),
+            SlotState::Pending => {
                 let request = self.request.as_mut().as_pin_mut()?;
                 let Poll::Ready(result) = request.poll(&mut Context::from_waker(&self.waker)) else {
                     return None;
@@ -147,194 +150,204 @@ impl<T: Handled, C> RequestSlot<T, C> {
                 result
             }
         };
-        self.place = Place::Free;
-        self.about.take().map(|about| (about, result))
+        self.state = SlotState::Free;
+        self.context.take().map(|context| (context, result))
     }
 }
 
-/// The places of a window.
+/// The slots of a window.
 pub(super) struct Slots<T: Handled, C> {
     all: Vec<RequestSlot<T, C>>,
     /// The number of the next request.
     next: u64,
-    /// The handler has begun the requests before this number, since the last one of them has ended.
-    turns: u64,
-    /// Whether the handler works on many at once, as far as is known.
-    at_once: bool,
-    /// The time of the next check for requests to give up, and for places to release.
-    look: Option<Instant>,
-    /// The time at which the next place is released, if some were given up.
+    /// The handler has started all requests below this number, because the last of them has completed.
+    started_below: u64,
+    /// Whether the handler has been seen to process requests concurrently.
+    is_concurrent: bool,
+    /// The time of the next check for expired requests and releasable slots.
+    next_check: Option<Instant>,
+    /// The time at which the next cancelled slot is released, if any.
     release: Option<Instant>,
 }
 
 impl<T: Handled, C> Slots<T, C> {
-    /// Records that the handler has begun the requests before number `turns`. If it works on one
-    /// after the other, those of them that were given up are over. Returns their places.
-    fn had_turns(&mut self, turns: u64) -> u64 {
-        self.turns = self.turns.max(turns);
+    /// Records that the handler has started all requests below number `started_below`. If the handler is sequential,
+    /// the cancelled requests among them have finished. Returns the releasable slots as a bit set.
+    fn mark_started(&mut self, started_below: u64) -> u64 {
+        self.started_below = self.started_below.max(started_below);
         if self.release.is_none() {
             return 0;
         }
-        let earlier = |slot: &&mut RequestSlot<T, C>| slot.number < turns;
-        self.at_once |= self.all.iter_mut().filter(earlier).any(|slot| slot.place == Place::Awaited);
-        if !self.at_once {
-            let given_up = self.all.iter_mut().filter(earlier).filter(|slot| slot.place == Place::GivenUp);
-            given_up.for_each(|slot| slot.place = Place::Over);
+        let earlier = |slot: &&mut RequestSlot<T, C>| slot.number < started_below;
+        self.is_concurrent |=
+            self.all.iter_mut().filter(earlier).any(|slot| slot.state == SlotState::Pending);
+        if !self.is_concurrent {
+            let cancelled =
+                self.all.iter_mut().filter(earlier).filter(|slot| slot.state == SlotState::Cancelled);
+            cancelled.for_each(|slot| slot.state = SlotState::Releasable);
         }
-        self.over()
+        self.releasable()
     }
 
-    /// Releases the place that was given up first, or all if the actor is gone.
+    /// Releases the oldest cancelled slot, or all cancelled slots if the actor has stopped.
     fn release(&mut self) {
-        let given_up = self.all.iter_mut().filter(|slot| slot.place == Place::GivenUp);
-        if let Some(first) = given_up.min_by_key(|slot| slot.number) {
-            first.place = Place::Over;
+        let cancelled = self.all.iter_mut().filter(|slot| slot.state == SlotState::Cancelled);
+        if let Some(first) = cancelled.min_by_key(|slot| slot.number) {
+            first.state = SlotState::Releasable;
             if !first.to.connected() {
                 self.all
                     .iter_mut()
-                    .filter(|slot| slot.place == Place::GivenUp)
-                    .for_each(|slot| slot.place = Place::Over);
+                    .filter(|slot| slot.state == SlotState::Cancelled)
+                    .for_each(|slot| slot.state = SlotState::Releasable);
             }
         }
     }
 
-    /// The places that can be released, as a set of bits.
-    fn over(&self) -> u64 {
-        let over = self.all.iter().enumerate().filter(|(_, slot)| slot.place == Place::Over);
-        over.fold(0, |bits, (at, _)| bits | 1 << at)
+    /// Returns the releasable slots as a bit set.
+    fn releasable(&self) -> u64 {
+        let releasable = self.all.iter().enumerate().filter(|(_, slot)| slot.state == SlotState::Releasable);
+        releasable.fold(0, |bits, (at, _)| bits | 1 << at)
     }
 }
 
-/// The state that a window shares with the task that gives up requests.
-pub(super) struct Shared<T: Handled, C> {
+/// The state that a window shares with its expiry task.
+pub(super) struct WindowShared<T: Handled, C> {
     slots: Mutex<Slots<T, C>>,
     woken: Arc<Woken>,
-    /// Notified when that task has to check earlier.
+    /// Notified when the expiry task must run earlier than scheduled.
     earlier: Notify,
 }
 
-impl<T: Handled, C> Shared<T, C> {
+impl<T: Handled, C> WindowShared<T, C> {
     pub(super) fn lock(&self) -> MutexGuard<'_, Slots<T, C>> {
         self.slots.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives up the requests whose time is over, and calls `late` for each. Returns the time of the
-    /// next check.
-    fn give_up(&self, late: &impl Fn(&mut C)) -> Option<Instant> {
+    /// Cancels expired requests and calls `late` for each. Returns the time of the next check.
+    fn cancel_expired(&self, late: &impl Fn(&mut C)) -> Option<Instant> {
         let (at, mut results) = (now(), Vec::new());
         let mut guard = self.lock();
         let slots = &mut *guard;
         if slots.release.take_if(|release| *release <= at).is_some() {
             slots.release();
         }
-        let mut look: Option<Instant> = None;
-        let mut next = |time: Instant| look = Some(look.map_or(time, |look| look.min(time)));
-        for slot in slots.all.iter_mut().filter(|slot| slot.place == Place::Awaited) {
+        let mut next_check: Option<Instant> = None;
+        let mut next =
+            |time: Instant| next_check = Some(next_check.map_or(time, |next_check| next_check.min(time)));
+        for slot in slots.all.iter_mut().filter(|slot| slot.state == SlotState::Pending) {
             match slot.until {
-                // It has begun.
-                Some(_) if slot.number < slots.turns => slot.until = None,
+                // The handler has started this request.
+                Some(_) if slot.number < slots.started_below => slot.until = None,
                 Some(until) if is_late(until, at) => {
                     results.push(std::mem::replace(&mut slot.request, Box::pin(None)));
-                    slot.place = Place::GivenUp;
-                    slot.about.as_mut().map(late);
+                    slot.state = SlotState::Cancelled;
+                    slot.context.as_mut().map(late);
                 }
-                Some(until) => next(until - PRECISION),
+                Some(until) => next(until - TIMER_RESOLUTION),
                 None => {}
             }
         }
-        if slots.all.iter().any(|slot| slot.place == Place::GivenUp) {
-            next(*slots.release.get_or_insert(at + RELEASE));
+        if slots.all.iter().any(|slot| slot.state == SlotState::Cancelled) {
+            next(*slots.release.get_or_insert(at + RELEASE_INTERVAL));
         }
-        slots.look = look;
-        let over = slots.over();
+        slots.next_check = next_check;
+        let releasable = slots.releasable();
         drop(guard);
-        self.woken.add(over);
-        // There may be a result, whose `Drop` is the user's.
+        self.woken.add(releasable);
+        // A future may hold a result, whose `Drop` is application code.
         let _ = catch(|| drop(results));
-        look
+        next_check
     }
 }
 
-/// Whether it is too late to begin a request.
+/// Returns whether it is too late to start a request with the deadline `until`.
 pub(super) fn is_late(until: Instant, at: Instant) -> bool {
-    until <= at + PRECISION
+    until <= at + TIMER_RESOLUTION
 }
 
-/// The requests of one pump, each with the data `C` that the pump needs when it ends.
+/// The in-flight requests of one pump, each with the context `C` that the pump needs on completion.
 pub(super) struct RequestWindow<T: Handled, C> {
-    shared: Arc<Shared<T, C>>,
+    shared: Arc<WindowShared<T, C>>,
     busy: u64,
     woken: Arc<Woken>,
-    /// Memory for the requests that have ended.
+    /// A reusable buffer for completed requests.
     ended: Vec<Ended<T, C>>,
-    /// Whether any request had a time until which it may begin.
+    /// Whether any request so far has had a deadline.
     has_deadlines: bool,
 }
 
-/// A request that has ended, and its result. [`MailboxError::Timeout`] is that of one that was
-/// given up.
+/// A completed request with its result. A cancelled request has the result [`MailboxError::Timeout`].
 pub(super) type Ended<T, C> = (C, Result<<T as Message>::Result, MailboxError>);
 
 impl<T: Handled, C> RequestWindow<T, C> {
     pub(super) fn new() -> Self {
-        let slots = Slots { all: Vec::new(), next: 0, turns: 0, at_once: false, look: None, release: None };
+        let slots = Slots {
+            all: Vec::new(),
+            next: 0,
+            started_below: 0,
+            is_concurrent: false,
+            next_check: None,
+            release: None,
+        };
         let woken = Arc::<Woken>::default();
-        let shared = Shared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
+        let shared = WindowShared { slots: Mutex::new(slots), woken: woken.clone(), earlier: Notify::new() };
         Self { shared: Arc::new(shared), busy: 0, woken, ended: Vec::new(), has_deadlines: false }
     }
 
-    /// The places, for [`push`](Self::push).
-    pub(super) fn shared(&self) -> Arc<Shared<T, C>> {
+    /// Returns the shared state, whose slots are needed for [`push`](Self::push).
+    pub(super) fn shared(&self) -> Arc<WindowShared<T, C>> {
         self.shared.clone()
     }
 
-    /// The number of requests for which there is room.
+    /// Returns the number of free slots.
     pub(super) fn free(&self) -> usize {
         self.busy.count_zeros() as usize
     }
 
-    /// Whether no answer is awaited.
+    /// Returns whether no request is pending.
     pub(super) fn is_idle(&self) -> bool {
-        self.busy == 0 || self.shared.lock().all.iter().all(|slot| slot.place != Place::Awaited)
+        self.busy == 0 || self.shared.lock().all.iter().all(|slot| slot.state != SlotState::Pending)
     }
 
-    /// Whether there may be requests to give up.
+    /// Returns whether any request may need to be expired.
     pub(super) fn has_deadlines(&self) -> bool {
         self.has_deadlines
     }
 
-    /// The arbiter of the actor, once it is known and if it is on another thread.
+    /// Returns the actor's arbiter, if it is known and runs on another thread.
     pub(super) fn elsewhere(&self) -> Option<&ArbiterHandle> {
-        let (thread, arbiter) = self.woken.home.get()?;
+        let (thread, arbiter) = self.woken.actor_thread.get()?;
         arbiter.as_ref().filter(|_| *thread != thread::current().id())
     }
 
-    /// Whether a request has ended by a panic of the actor since the last call.
+    /// Returns whether a panic in the actor has failed a request since the last call.
     pub(super) fn take_panicked(&self) -> bool {
         self.woken.panicked.load(Relaxed) && self.woken.panicked.swap(false, Relaxed)
     }
 
-    /// Sends a new request, if there is room, and polls it for the first time: one that found the
-    /// mailbox full gets into it only then, and must not be overtaken by the next. It does not
-    /// begin after `until`. `slots` are those of this window, locked once for many requests.
+    /// Sends a request if a slot is free. The request does not start after `until`.
+    ///
+    /// The request is polled immediately, because a request that found the mailbox full is queued only on its
+    /// first poll and must not be overtaken. `slots` must be this window's slots, which the caller locks once
+    /// per batch.
     pub(super) fn push(
         &mut self,
         slots: &mut Slots<T, C>,
         to: &Recipient<T>,
         message: T,
         until: Option<Instant>,
-        about: C,
+        context: C,
     ) -> Option<Ended<T, C>> {
         let at = (!self.busy).trailing_zeros() as usize;
-        if at == slots.all.len() && at < WIDTH {
+        if at == slots.all.len() && at < WINDOW_SIZE {
             let waker = Arc::new(RequestWaker { woken: self.woken.clone(), bit: 1 << at });
             slots.all.push(RequestSlot {
                 to: to.clone(),
-                place: Place::Free,
+                state: SlotState::Free,
                 request: Box::pin(None),
                 number: 0,
                 until: None,
-                about: None,
+                context: None,
                 waker: waker.into(),
             });
         }
@@ -342,7 +355,8 @@ impl<T: Handled, C> RequestWindow<T, C> {
         let sending = deadline::announce(until);
         let request = slot.to.send(message);
         slot.request.as_mut().set(Some(request));
-        (slot.place, slot.number, slot.until, slot.about) = (Place::Awaited, slots.next, until, Some(about));
+        (slot.state, slot.number, slot.until, slot.context) =
+            (SlotState::Pending, slots.next, until, Some(context));
         slots.next += 1;
         self.has_deadlines |= until.is_some();
         let ended = slot.poll();
@@ -350,21 +364,21 @@ impl<T: Handled, C> RequestWindow<T, C> {
         if ended.is_none() {
             self.busy |= 1 << at;
             if let Some(until) = until
-                && slots.look.is_none_or(|look| until < look)
+                && slots.next_check.is_none_or(|next_check| until < next_check)
             {
-                slots.look = Some(until);
+                slots.next_check = Some(until);
                 self.shared.earlier.notify_one();
             }
         }
         ended
     }
 
-    /// Passes each request that has ended since the last call to `ended`.
+    /// Passes each request that has completed since the last call to `ended`.
     pub(super) fn poll_woken(&mut self, cx: &Context<'_>, mut ended: impl FnMut(Ended<T, C>)) {
         let mut task = self.woken.task();
         keep_waker(&mut task, cx.waker());
         drop(task);
-        let (mut bits, mut turns) = (self.woken.bits.swap(0, AcqRel) & self.busy, 0);
+        let (mut bits, mut started_below) = (self.woken.bits.swap(0, AcqRel) & self.busy, 0);
         if bits == 0 {
             return;
         }
@@ -373,39 +387,39 @@ impl<T: Handled, C> RequestWindow<T, C> {
             let at = bits.trailing_zeros() as usize;
             bits &= bits - 1;
             let Some(slot) = slots.all.get_mut(at) else { continue };
-            let (was_awaited, number) = (slot.place == Place::Awaited, slot.number);
+            let (was_awaited, number) = (slot.state == SlotState::Pending, slot.number);
             let Some(end) = slot.poll() else { continue };
             if was_awaited {
-                turns = turns.max(number + 1);
+                started_below = started_below.max(number + 1);
             }
             self.busy &= !(1 << at);
             self.ended.push(end);
         }
-        // All that have ended by now are known.
-        let over = if turns > 0 { slots.had_turns(turns) } else { 0 };
+        // This must follow the loop, so that all completed requests have been accounted for.
+        let releasable = if started_below > 0 { slots.mark_started(started_below) } else { 0 };
         drop(slots);
-        self.woken.add(over);
+        self.woken.add(releasable);
         self.ended.drain(..).for_each(&mut ended);
     }
 
-    /// A function that tells whether requests are under way, for another thread.
+    /// Returns a function with which another thread can check whether requests are in flight.
     pub(super) fn is_busy(&self) -> impl Fn() -> bool + Send + use<T, C>
     where
         C: Send,
     {
         let shared = self.shared.clone();
-        move || shared.lock().all.iter().any(|slot| slot.place != Place::Free)
+        move || shared.lock().all.iter().any(|slot| slot.state != SlotState::Free)
     }
 
-    /// The task that gives up requests when their time ends, and calls `late` for each. It may run
-    /// on any thread, and never ends.
-    pub(super) fn give_up_late<F: Fn(&mut C)>(&self, late: F) -> impl Future<Output = ()> + use<T, C, F> {
+    /// Returns the task that cancels expired requests and calls `late` for each. The task may run on any
+    /// thread, and never completes.
+    pub(super) fn expiry_task<F: Fn(&mut C)>(&self, late: F) -> impl Future<Output = ()> + use<T, C, F> {
         let shared = self.shared.clone();
         async move {
             loop {
                 let earlier = shared.earlier.notified();
-                match shared.give_up(&late) {
-                    Some(look) => _ = timeout_at(look.into(), earlier).await,
+                match shared.cancel_expired(&late) {
+                    Some(next_check) => _ = timeout_at(next_check.into(), earlier).await,
                     None => earlier.await,
                 }
             }

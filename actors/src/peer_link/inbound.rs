@@ -276,7 +276,7 @@ impl AnswerSink for AnswerBox {
             // If the peer sends requests without reading the answers, reply with a short error instead, as
             // long as the queue has capacity for it.
             self.1.counters.drop(DropReason::AnswerUnfit);
-            let why = Bytes::from_static(b"too many bytes of answers wait to be read");
+            let why = Bytes::from_static(b"reply dropped: too many unread answers are queued");
             let _ =
                 now.out.push(Lane::Ordered, QueuedAnswer { how: AnswerKind::Unfit, bytes: why, ..given }, 0);
         }

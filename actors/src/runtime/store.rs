@@ -18,7 +18,7 @@
 //! let start = || {
 //!     Cluster::builder("a")
 //!         .config(Config::local())
-//!         .bind("127.0.0.1:0".parse().unwrap())
+//!         .bind_addr("127.0.0.1:0")
 //!         .rejoin_file(&file)
 //!         .start()
 //! };

@@ -1,4 +1,4 @@
-//! The ways in which a stream fails.
+//! Stream errors.
 
 use std::io;
 
@@ -13,19 +13,19 @@ use crate::network::fault::TlsFault;
 /// The reason why a stream has failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
-    #[error("no answer in time")]
+    #[error("timed out")]
     Timeout,
     #[error("{0}")]
     Broken(io::Error),
     #[error("{0}")]
     Wire(#[from] WireError),
-    #[error("it speaks another version of the wire")]
+    #[error("peer uses a different wire protocol version")]
     OtherWire,
     #[error("{0}")]
     Refused(Refusal),
     #[error("{0}")]
     Tls(Box<TlsFault>),
-    #[error("the node is busy, or stops")]
+    #[error("node is busy or stopping")]
     Unserved,
 }
 
@@ -45,7 +45,7 @@ impl From<io::Error> for StreamError {
     }
 }
 
-/// An ack for messages that were not sent over this connection.
+/// Converts the error for an ack of messages that were not sent over this connection.
 impl From<InvalidAck> for StreamError {
     fn from(_: InvalidAck) -> Self {
         Self::Refused(Refusal::Overtaken)

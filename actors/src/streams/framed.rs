@@ -1,4 +1,5 @@
-//! A stream in frames: its handshake, its encryption, and messages of any length within memory that all streams share.
+//! A framed stream, with its handshake and encryption. Frames are read within a memory budget that all
+//! streams share.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,42 +32,44 @@ use crate::node_context::NodeLocal;
 use crate::security::mismatch::PacketClaims;
 use crate::streams::limits::StreamPermit;
 
-/// The key and the label under which a command about keys goes to a peer.
+/// The key and label with which a key command is sent to a peer.
 #[derive(Clone, Debug)]
 pub(crate) struct StreamCredentials {
     pub(crate) key: KeyId,
     pub(crate) label: Option<Envelope>,
 }
 
-/// The fraction of a stream's time limit after which a silent stream is closed if others wait to be accepted.
-const SILENT: u32 = 40;
+/// While other streams are waiting to be accepted, a silent stream is closed after its timeout divided by
+/// this number.
+const IDLE_TIMEOUT_DIVISOR: u32 = 40;
 
 /// One stream to or from a peer.
 pub(crate) struct FramedStream<'a> {
     pub(crate) node: &'a Rc<NodeLocal>,
     channel: Channel,
-    /// The time limit of each phase.
+    /// The timeout for each phase.
     pub(crate) limit: Duration,
-    /// The least bytes a second of a long frame, which may take longer than one phase.
+    /// Minimum transfer rate, in bytes per second. If set, a large frame may take longer than `limit`.
     pub(crate) pace: Option<u32>,
-    /// Bytes that go in front of the first frame.
+    /// Bytes to write before the first frame.
     first: SmallVec<[u8; 16]>,
     /// Bytes read before the peer was admitted.
     received: usize,
     /// The key that the stream is encrypted with.
     key: Option<KeyId>,
-    /// The encryption of a stream under a key that this node does not use otherwise.
+    /// The encryption state, if the stream uses a key that this node does not normally use.
     other_key: Option<Encryption>,
-    /// The label that the dialling side has sent; empty for a plain stream that was dialled here.
+    /// The label that the dialling side sent. Empty for an unencrypted stream that this node dialled.
     label: SmallVec<[u8; 32]>,
-    /// Whether the peer has ended the stream in the middle of a frame.
+    /// Whether the peer closed the stream in the middle of a frame.
     pub(crate) ended: bool,
-    /// On HashiCorp's wire: the first byte of a message, and the message that was read to learn the stream's purpose.
+    /// For HashiCorp's protocol, the first byte of a message if it was read early. `next` is the message that
+    /// was read to determine the stream's purpose.
     early: Vec<u8>,
     next: Option<Bytes>,
     /// Memory reserved for the last frame.
     held: Option<SemaphorePermit<'a>>,
-    /// The same from the share of the peer's address, if the peer has dialled.
+    /// Memory reserved for the last frame from the budget of the peer's address. Only for accepted streams.
     held_of_source: Option<OwnedSemaphorePermit>,
     pub(crate) memory_of_source: Option<Arc<Semaphore>>,
 }
@@ -93,20 +96,20 @@ impl<'a> FramedStream<'a> {
         }
     }
 
-    /// The stream without frames, once it is open.
+    /// Returns the underlying byte stream, for use after the handshake.
     pub(crate) fn channel(&mut self) -> &mut Channel {
         &mut self.channel
     }
 
-    /// Passes the known address of a dialling peer to the injected faults of a test, and waits until
-    /// they let the peer through.
+    /// Reports a dialling peer's advertised address to the test's fault injector, and waits until the
+    /// injector lets the peer through.
     pub(crate) async fn met(&self, seen: SocketAddr, addr: SocketAddr) -> Result<(), StreamError> {
         timeout(self.limit, self.node.pass_injected_faults(seen, addr))
             .await
             .map_err(|_| StreamError::Timeout)
     }
 
-    /// [`met`](Self::met) for a peer that has sent its id.
+    /// Calls [`met`](Self::met) with the address of the member that `id` names, if known.
     pub(crate) async fn met_member(&self, seen: SocketAddr, id: &NodeId) -> Result<(), StreamError> {
         let addr = self.node.view.borrow().get(id.name()).map(|member| member.addr);
         match addr {
@@ -115,45 +118,45 @@ impl<'a> FramedStream<'a> {
         }
     }
 
-    /// The key that the stream is encrypted with.
+    /// Returns the key that the stream is encrypted with.
     pub(crate) fn key(&self) -> Option<KeyId> {
         self.key
     }
 
-    /// The label that the dialling side has sent.
+    /// Returns the label that the dialling side sent.
     pub(crate) fn label(&self) -> &[u8] {
         &self.label
     }
 
-    /// The label and the key of the dialling side, as far as they were read.
+    /// Returns the dialling side's label and key, as far as they have been read.
     pub(crate) fn claims(&self) -> PacketClaims<'_> {
         PacketClaims { label: Some(&self.label), key: self.key }
     }
 
-    /// The key and the label that the dialling side has used, under which it can be dialled in turn.
+    /// Returns the key and label that the dialling side used, which can be used to dial it back.
     pub(crate) fn credentials(&self) -> Option<StreamCredentials> {
         let label = std::str::from_utf8(&self.label).ok().and_then(|label| Envelope::new(label).ok());
         Some(StreamCredentials { key: self.key?, label: Some(label?) })
     }
 
-    /// Whether the stream carries HashiCorp's messages instead of frames.
+    /// Returns whether the stream uses HashiCorp's protocol instead of frames.
     pub(crate) fn is_hashicorp(&self) -> bool {
         !self.node.config.wire.has_framed_streams()
     }
 
-    /// Whether the other side has only checked that the port is open, as `nc -z`, load balancers and
-    /// other nodes do.
+    /// Returns whether the peer only checked that the port is open, as `nc -z`, load balancers and other
+    /// nodes do.
     pub(crate) fn was_port_check(&self) -> bool {
         self.ended && self.received == 0 && !self.is_hashicorp()
     }
 
-    /// Closes the sending direction.
+    /// Shuts down the write half of the stream.
     pub(crate) async fn end(&mut self) -> Result<(), StreamError> {
         let (limit, channel) = (self.limit, &mut self.channel);
         Self::within(limit, channel.shutdown()).await
     }
 
-    /// Runs one phase of input or output within a time limit.
+    /// Runs one I/O phase with a timeout.
     pub(crate) async fn within<T>(
         limit: Duration,
         io: impl Future<Output = io::Result<T>>,
@@ -161,18 +164,19 @@ impl<'a> FramedStream<'a> {
         timeout(limit, io).await.map_err(|_| StreamError::Timeout)?.map_err(StreamError::from)
     }
 
-    /// The next frame of at most `max` bytes.
+    /// Reads the next frame, which may have at most `max` bytes.
     pub(crate) async fn frame(&mut self, max: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
             return self.read_hashicorp(max).await;
         }
         match self.length().await? {
             Some(len) => self.body(len, max).await,
-            None => Err(self.cut_off(io::ErrorKind::UnexpectedEof.into())),
+            None => Err(self.map_read_error(io::ErrorKind::UnexpectedEof.into())),
         }
     }
 
-    /// The next frame, unless the peer has ended the stream, or is silent while others wait to be accepted.
+    /// Reads the next frame. Returns `None` if the peer has closed the stream, or is silent while other
+    /// streams are waiting to be accepted.
     pub(crate) async fn next_frame_unless_wanted(
         &mut self,
         max: usize,
@@ -182,7 +186,7 @@ impl<'a> FramedStream<'a> {
         let mut first = [0];
         let (limit, deadline) = (self.limit, Instant::now() + self.limit);
         let read = Self::within(limit, self.channel.read(&mut first));
-        match unless_wanted(limit, permit, read).await.transpose()? {
+        match unless_preempted(limit, permit, read).await.transpose()? {
             None | Some(0) => return Ok(None),
             Some(_) => {}
         }
@@ -191,7 +195,7 @@ impl<'a> FramedStream<'a> {
         self.body([first[0], rest[0], rest[1], rest[2]], max).await.map(Some)
     }
 
-    /// The answer of the peer that was dialled.
+    /// Reads the answer of the peer that this node dialled.
     pub(crate) async fn answer(&mut self, max: usize) -> Result<Bytes, StreamError> {
         if self.is_hashicorp() {
             return self.read_hashicorp(max).await;
@@ -200,7 +204,7 @@ impl<'a> FramedStream<'a> {
         self.answer_of(len, max).await
     }
 
-    /// The same when its first byte has been read already.
+    /// Reads the peer's answer when its first byte has already been read.
     pub(crate) async fn rest_of_answer(&mut self, first: u8, max: usize) -> Result<Bytes, StreamError> {
         let mut rest = [0; 3];
         self.read_exact(&mut rest, Instant::now() + self.limit).await?;
@@ -217,7 +221,7 @@ impl<'a> FramedStream<'a> {
             return Err(StreamError::refused(StreamRejection::read(why[0])?));
         }
         match self.body(len, max).await {
-            // These bytes were no frame, so they were a TLS alert.
+            // These bytes looked like a TLS alert, and did not turn out to be a valid frame.
             Err(StreamError::Wire(WireError::Truncated | WireError::TooLong) | StreamError::Broken(_))
                 if may_be_alert(len) =>
             {
@@ -227,7 +231,7 @@ impl<'a> FramedStream<'a> {
         }
     }
 
-    /// The length of the next frame, unless the peer has ended the stream.
+    /// Reads the length prefix of the next frame. Returns `None` if the peer has closed the stream.
     async fn length(&mut self) -> Result<Option<[u8; 4]>, StreamError> {
         let (mut len, deadline) = ([0; 4], Instant::now() + self.limit);
         let first = Self::within(self.limit, self.channel.read(&mut len)).await?;
@@ -238,14 +242,14 @@ impl<'a> FramedStream<'a> {
         Ok(Some(len))
     }
 
-    /// Fills `buf` until the deadline of the phase, however slowly the bytes come.
+    /// Fills `buf`, failing at `deadline` even if bytes are still trickling in.
     async fn read_exact(&mut self, buf: &mut [u8], deadline: Instant) -> Result<(), StreamError> {
         let read = timeout_at(deadline, self.channel.read_exact(buf)).await;
-        read.map_err(|_| StreamError::Timeout)?.map(drop).map_err(|error| self.cut_off(error))
+        read.map_err(|_| StreamError::Timeout)?.map(drop).map_err(|error| self.map_read_error(error))
     }
 
-    /// The error of a read: an end in the middle of a frame counts as bad bytes.
-    fn cut_off(&mut self, error: io::Error) -> StreamError {
+    /// Converts a read error. The end of the stream in the middle of a frame counts as truncated input.
+    fn map_read_error(&mut self, error: io::Error) -> StreamError {
         if error.kind() == io::ErrorKind::UnexpectedEof {
             self.ended = true;
             WireError::Truncated.into()
@@ -255,9 +259,14 @@ impl<'a> FramedStream<'a> {
     }
 }
 
-/// The result of `io`, unless it takes long while others wait to be accepted.
-async fn unless_wanted<T>(limit: Duration, permit: &StreamPermit, io: impl Future<Output = T>) -> Option<T> {
-    let mut silence = interval_at(Instant::now() + limit / SILENT, limit / SILENT);
+/// Awaits `io`. Returns `None` if it takes too long while other streams are waiting to be accepted.
+async fn unless_preempted<T>(
+    limit: Duration,
+    permit: &StreamPermit,
+    io: impl Future<Output = T>,
+) -> Option<T> {
+    let mut silence =
+        interval_at(Instant::now() + limit / IDLE_TIMEOUT_DIVISOR, limit / IDLE_TIMEOUT_DIVISOR);
     let mut io = std::pin::pin!(io);
     loop {
         tokio::select! {

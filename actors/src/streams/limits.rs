@@ -1,4 +1,4 @@
-//! The limits on open streams: each use has a share, so that none keeps the others out.
+//! Limits on the number of open streams. Each use has its own share, so that no use can starve another.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -9,26 +9,27 @@ use memberlist_protocol::config::Config;
 
 use crate::streams::sources::StreamSources;
 
-/// The use of a stream. Each use has its own limit: users who send much do not prevent others from
-/// joining through this node, and peers that dial it do not prevent it from joining.
+/// What a stream is used for. Each use has its own limit, so heavy user traffic cannot block joins through
+/// this node, and inbound streams cannot block this node's own joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamUse {
-    /// The node's own pings and push/pulls, which may take all that is free.
+    /// A stream that this node opens, such as a ping or push/pull. These streams may use all of
+    /// `max_streams`.
     Own,
-    /// A stream that a peer has dialled: at most half of the room.
+    /// A stream that a peer has dialled. These streams may use at most half of `max_streams`.
     Served,
-    /// A link from a peer. Links have room of their own.
+    /// A link from a peer. Links have a separate limit, `max_links`.
     Linked,
 }
 
-/// The number of open streams by use, and its limits.
+/// The number of open streams per use, and the limits.
 pub(crate) struct StreamLimits {
-    now: [Cell<usize>; 3],
+    counts: [Cell<usize>; 3],
     max: usize,
     max_links: usize,
     pub(crate) crowded: Cell<bool>,
     pub(crate) waker: RefCell<Option<Waker>>,
-    /// Accepted streams by their source addresses.
+    /// The accepted streams, by source address.
     pub(crate) sources: RefCell<StreamSources>,
 }
 
@@ -37,7 +38,7 @@ impl StreamLimits {
         let max = config.max_streams;
         let sources = StreamSources::new(config.max_streams_per_source, max, memory_of_source);
         Rc::new(Self {
-            now: Default::default(),
+            counts: Default::default(),
             max,
             max_links: config.max_links,
             crowded: Cell::default(),
@@ -47,15 +48,16 @@ impl StreamLimits {
     }
 
     pub(crate) fn all(&self) -> usize {
-        self.now[..StreamUse::Linked as usize].iter().map(Cell::get).sum()
+        self.counts[..StreamUse::Linked as usize].iter().map(Cell::get).sum()
     }
 
-    /// Whether streams wait for room in all, or for one from the same address to end.
+    /// Returns whether streams are waiting because of the overall limit or the limit for this address.
     pub(crate) fn is_crowded(&self, from: SocketAddr) -> bool {
         self.crowded.get() || self.sources.borrow().is_crowded(from)
     }
 
-    /// Whether there is room for one more stream of that use, besides `waiting` ones that were promised some.
+    /// Returns whether another stream of this use is allowed, in addition to `waiting` streams that already
+    /// have a reservation.
     pub(crate) fn has_room(&self, of: StreamUse, waiting: usize) -> bool {
         let in_all = of == StreamUse::Linked || self.all() + waiting < self.max;
         let share = match of {
@@ -63,10 +65,11 @@ impl StreamLimits {
             StreamUse::Served => self.max / 2,
             StreamUse::Linked => self.max_links,
         };
-        in_all && self.now[of as usize].get() + waiting < share
+        in_all && self.counts[of as usize].get() + waiting < share
     }
 
-    /// A permit for one more stream, if there is room. `from` is the address from which it was accepted, if it was.
+    /// Returns a permit for another stream, unless the limit has been reached. `from` is the source address
+    /// of an accepted stream.
     pub(crate) fn permit(self: &Rc<Self>, of: StreamUse, from: Option<SocketAddr>) -> Option<StreamPermit> {
         let room = self.has_room(of, 0);
         room.then(|| {
@@ -76,17 +79,17 @@ impl StreamLimits {
     }
 
     pub(crate) fn take(&self, of: StreamUse) {
-        let now = &self.now[of as usize];
-        now.set(now.get() + 1);
+        let counts = &self.counts[of as usize];
+        counts.set(counts.get() + 1);
     }
 
     pub(crate) fn release(&self, of: StreamUse, from: Option<SocketAddr>) {
         if let Some(from) = from {
             self.sources.borrow_mut().leave(from);
         }
-        let now = &self.now[of as usize];
-        now.set(now.get() - 1);
-        // A waiting stream may be accepted now.
+        let counts = &self.counts[of as usize];
+        counts.set(counts.get() - 1);
+        // A waiting stream can be accepted in this stream's place.
         if let Some(waker) = self.waker.borrow_mut().take() {
             waker.wake();
         }
@@ -97,7 +100,7 @@ impl StreamLimits {
 pub(crate) struct StreamPermit(pub(crate) Rc<StreamLimits>, Cell<(StreamUse, Option<SocketAddr>)>);
 
 impl StreamPermit {
-    /// Moves the stream to the room of links. Returns whether there is some.
+    /// Moves the stream to the limit for links. Returns false if that limit has been reached.
     pub(crate) fn becomes_link(&self) -> bool {
         let room = self.0.has_room(StreamUse::Linked, 0);
         if room {
@@ -108,7 +111,7 @@ impl StreamPermit {
         room
     }
 
-    /// Whether others wait for this stream's room.
+    /// Returns whether other streams are waiting for this permit.
     pub(crate) fn is_wanted(&self) -> bool {
         self.1.get().1.is_some_and(|from| self.0.is_crowded(from))
     }

@@ -1,4 +1,4 @@
-//! The interface by which Transport passes accepted streams of links to PeerLink.
+//! The interface through which Transport passes links and their accepted streams to PeerLink.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -9,12 +9,12 @@ use super::limits::StreamPermit;
 use super::{FramedStream, StreamError};
 use crate::send_queues::link::Link;
 
-/// The service of PeerLink for Transport, which accepts all streams.
+/// The link operations that Transport needs, because Transport accepts all streams.
 pub(crate) trait LinkService {
-    /// Starts the actor of a link, unless it has one.
+    /// Starts a link's actor, unless it is already running.
     fn start(self: Rc<Self>, link: Arc<Link>);
 
-    /// Serves a connection that a peer has dialled for its link, until it ends.
+    /// Serves an inbound link connection until it ends.
     fn serve<'a>(
         &'a self,
         permit: &'a StreamPermit,
@@ -23,5 +23,5 @@ pub(crate) trait LinkService {
     ) -> Serving<'a>;
 }
 
-/// The serving of a stream.
+/// The future that serves a stream.
 pub(crate) type Serving<'a> = Pin<Box<dyn Future<Output = Result<(), StreamError>> + 'a>>;

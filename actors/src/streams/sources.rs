@@ -1,7 +1,8 @@
-//! The limit on accepted streams for each source address, and the queue of those that wait for their turn. One address that
-//! opens streams without end keeps no other out, and many nodes behind one address all have their turn.
+//! Limits accepted streams per source address, and queues the excess.
 //!
-//! Streams from loopback are not counted: they are the host's own, whose processes share that address.
+//! An address that keeps opening streams cannot lock out other addresses, and many nodes behind one address
+//! are all served in turn. Loopback streams are not limited, because all processes on the host share that
+//! address.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -11,56 +12,58 @@ use tokio::sync::Semaphore;
 
 use crate::network::Connection;
 
-/// An accepted stream, and the address that it comes from.
+/// An accepted stream and its source address.
 pub(crate) type Accepted = (Box<dyn Connection>, SocketAddr);
 
 /// The streams of one source address.
-struct OneSource {
-    /// Streams that are served, or are about to be.
+struct SourceStreams {
+    /// Number of streams that are being served, or are about to be.
     served: usize,
     waiting: VecDeque<Accepted>,
-    /// Memory for frames that are being read from its streams, in KiB.
+    /// Memory budget for frames that are being read from this address, in KiB.
     stream_memory: Arc<Semaphore>,
 }
 
 /// The streams of all source addresses.
 pub(crate) struct StreamSources {
-    by: BTreeMap<IpAddr, OneSource>,
-    /// Addresses that have room for one more of their waiting streams, in that order.
+    by: BTreeMap<IpAddr, SourceStreams>,
+    /// The addresses that can have another waiting stream served, in order.
     ready: VecDeque<IpAddr>,
     waiting: usize,
-    /// The most streams of one address that are served at once, and the most that wait.
+    /// Maximum number of concurrently served streams per address. The same number may wait.
     max: usize,
     max_waiting: usize,
     max_memory: usize,
 }
 
-/// The decision about an accepted stream.
+/// What to do with an accepted stream.
 pub(crate) enum StreamEntry {
-    /// It is to be served, now.
+    /// Serve the stream immediately.
     Serve(Accepted),
-    /// It waits.
+    /// The stream has been queued.
     Wait,
-    /// Too many of its address wait, or too many in all. It is closed.
+    /// The stream has been closed, because too many streams are waiting for its address or in total.
     Refuse,
 }
 
 impl StreamSources {
-    /// Limits of `max` streams of one address, `max_waiting` that wait in all, and `max_memory` KiB for one address.
+    /// Creates the limits: `max` streams and `max_memory` KiB per address, and `max_waiting` queued streams
+    /// in total.
     pub(crate) fn new(max: usize, max_waiting: usize, max_memory: usize) -> Self {
         Self { by: BTreeMap::new(), ready: VecDeque::new(), waiting: 0, max, max_waiting, max_memory }
     }
 
-    /// The address under which a stream is counted, if it is.
+    /// Returns the address that a stream counts against, or `None` for loopback.
     fn of(from: SocketAddr) -> Option<IpAddr> {
         (!from.ip().is_loopback()).then(|| from.ip())
     }
 
-    /// Decides about an accepted stream, when there is room in all. Those that wait already go first.
+    /// Decides what to do with an accepted stream that is within the overall limit. Streams that are already
+    /// waiting have priority.
     pub(crate) fn enter(&mut self, stream: Accepted) -> StreamEntry {
         let Some(ip) = Self::of(stream.1) else { return StreamEntry::Serve(stream) };
         let stream_memory = self.max_memory;
-        let source = self.by.entry(ip).or_insert_with(|| OneSource {
+        let source = self.by.entry(ip).or_insert_with(|| SourceStreams {
             served: 0,
             waiting: VecDeque::new(),
             stream_memory: Arc::new(Semaphore::new(stream_memory)),
@@ -77,7 +80,7 @@ impl StreamSources {
         StreamEntry::Wait
     }
 
-    /// The next waiting stream that may be served, when there is room in all.
+    /// Takes the next waiting stream that may be served. The caller must check the overall limit.
     pub(crate) fn next(&mut self) -> Option<Accepted> {
         while let Some(ip) = self.ready.pop_front() {
             let Some(source) = self.by.get_mut(&ip) else { continue };
@@ -90,7 +93,7 @@ impl StreamSources {
         None
     }
 
-    /// Notes that a stream has ended. Returns whether a waiting one may be served.
+    /// Records that a stream has ended. Returns whether a waiting stream may be served.
     pub(crate) fn leave(&mut self, from: SocketAddr) -> bool {
         let Some(ip) = Self::of(from) else { return false };
         let Some(source) = self.by.get_mut(&ip) else { return false };
@@ -105,12 +108,12 @@ impl StreamSources {
         false
     }
 
-    /// Whether others from the same address wait.
+    /// Returns whether streams from this address are waiting.
     pub(crate) fn is_crowded(&self, from: SocketAddr) -> bool {
         Self::of(from).and_then(|ip| self.by.get(&ip)).is_some_and(|source| !source.waiting.is_empty())
     }
 
-    /// The memory that the streams of this address share.
+    /// Returns the memory budget that the streams from this address share.
     pub(crate) fn stream_memory(&self, from: SocketAddr) -> Option<Arc<Semaphore>> {
         Self::of(from).and_then(|ip| self.by.get(&ip)).map(|source| source.stream_memory.clone())
     }
@@ -137,9 +140,9 @@ mod tests {
         let mut sources = StreamSources::new(2, 100, 1);
         let turns: Vec<_> = (0..5).map(|port| enter(&mut sources, &format!("10.0.0.1:{port}"))).collect();
         assert_eq!(turns, ["now", "now", "later", "later", "never"]);
-        assert_eq!(enter(&mut sources, "10.0.0.2:1"), "now", "another one is not concerned");
+        assert_eq!(enter(&mut sources, "10.0.0.2:1"), "now", "other addresses should be unaffected");
         let own: Vec<_> = (0..5).map(|_| enter(&mut sources, "127.0.0.1:1")).collect();
-        assert_eq!(own, ["now"; 5], "nor is the host itself");
+        assert_eq!(own, ["now"; 5], "loopback should be unlimited");
     }
 
     #[test]
@@ -149,7 +152,7 @@ mod tests {
         assert_eq!(["10.0.0.1:1", "10.0.0.1:2"].map(|from| enter(&mut sources, from)), ["now", "later"]);
         assert!(sources.is_crowded(at(9)) && sources.next().is_none());
         assert!(sources.leave(at(1)));
-        assert_eq!(enter(&mut sources, "10.0.0.1:3"), "never", "the one who waits goes first");
+        assert_eq!(enter(&mut sources, "10.0.0.1:3"), "never", "the waiting stream should have priority");
         assert_eq!(sources.next().map(|(_, from)| from), Some(at(2)));
         assert!(!sources.is_crowded(at(9)) && sources.next().is_none());
         assert!(!sources.leave(at(2)));

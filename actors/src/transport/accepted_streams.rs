@@ -1,5 +1,4 @@
-//! The serving of streams that other nodes have opened, by their kinds, and the answers to those
-//! that are refused.
+//! Serves accepted streams according to their kind, and answers the streams that are refused.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -22,7 +21,7 @@ use crate::transport::TransportNode;
 use crate::transport::push_pull::Joiner;
 use crate::transport::{key_commands, push_pull, uploads};
 
-/// Serves a stream. An error is logged, and sent to the peer as far as that can understand it.
+/// Serves an accepted stream. An error is logged, and reported to the peer if the peer can understand it.
 pub(crate) async fn serve(
     node: Rc<TransportNode>,
     permit: StreamPermit,
@@ -40,7 +39,7 @@ pub(crate) async fn serve(
             StreamError::Wire(WireError::WireVersion | WireError::Tls) if !stream.is_hashicorp() => {
                 stream.refuse(&OTHER_WIRE).await
             }
-            // HashiCorp's memberlist does not answer a stream of another label either.
+            // HashiCorp's memberlist does not answer a stream with the wrong label either.
             StreamError::Wire(WireError::Label) if stream.is_hashicorp() => {}
             StreamError::Wire(error) if stream.is_hashicorp() => {
                 let _ = stream.write(&[&hashicorp::error(&error.to_string())]).await;
@@ -50,7 +49,7 @@ pub(crate) async fn serve(
                     stream.refuse(&rejection.answer()).await;
                 }
             }
-            // A TLS alert tells the reason, and needs time to arrive.
+            // The TLS alert carries the reason, and needs time to arrive.
             StreamError::Tls(ref fault) if fault.linger => stream.refuse(&[]).await,
             _ => {}
         }
@@ -63,18 +62,18 @@ fn log_failure(node: &TransportNode, stream: &FramedStream<'_>, failure: StreamE
     match failure {
         StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_) => {}
         StreamError::Timeout => {
-            log!(node, LogLine::StreamTimeout, debug, %from, "stream dropped: it takes too long")
+            log!(node, LogLine::StreamTimeout, debug, %from, "stream dropped: timed out")
         }
         StreamError::Broken(error) => {
-            log!(node, LogLine::StreamBroken, debug, %from, %error, "stream broke")
+            log!(node, LogLine::StreamBroken, debug, %from, %error, "stream dropped: I/O error")
         }
         StreamError::Unserved => {
-            log!(node, LogLine::StreamUnserved, debug, %from, "stream dropped: no time for it")
+            log!(node, LogLine::StreamUnserved, debug, %from, "stream dropped: node is busy or stopping")
         }
-        // A peer that has timed out or stopped is no attacker, so this is no warning.
+        // This is not a warning, because the peer has probably just timed out or stopped.
         StreamError::Wire(WireError::Truncated) if stream.ended => log!(
             node, LogLine::StreamEnded, debug, %from,
-            "stream dropped: the other side has ended it before all was said, as one does that has waited too long"
+            "stream dropped: closed prematurely by the peer, which may have timed out"
         ),
         StreamError::Wire(error) => {
             let who = Subject::Host(from.ip());
@@ -116,7 +115,7 @@ async fn serve_kind(
             let ack = Message::Ack(Ack { seq: ping.seq, payload: Bytes::new(), digest: None });
             let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
             stream.write(&[&bytes]).await?;
-            // A ping comes over a stream only if no datagram was answered.
+            // A peer pings over a stream only if its datagrams were not answered.
             node.news(ToDetector::StreamOnly(Box::new(ping.from)));
             Ok(())
         }

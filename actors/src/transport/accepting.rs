@@ -1,5 +1,4 @@
-//! The accepting of streams: within `max_streams`, in turn for each source address, and with a
-//! back-off after errors.
+//! Accepts streams within `max_streams`, fairly across source addresses, and with a backoff after errors.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,14 +17,14 @@ use crate::streams::limits::StreamUse;
 use crate::streams::sources::StreamEntry;
 use crate::transport::TransportNode;
 
-/// The streams that are closed in a row without being served, before other tasks have a turn.
-const SHUT_OUT_PER_TURN: usize = 64;
+/// Maximum number of streams that are rejected before yielding to other tasks.
+const MAX_REJECTED_PER_TURN: usize = 64;
 
 impl TransportState {
-    /// Accepts streams from the network, as many as there is room for. Returns true after an error,
-    /// since the timer for the end of the back-off is set in a turn.
+    /// Accepts as many streams as the limits allow. Returns true after an error, because the actor must run
+    /// to set the backoff timer.
     pub(super) fn accept_some(&mut self, node: &Rc<TransportNode>, cx: &mut Context<'_>) -> bool {
-        let (mut shut_out, mut ended) = (0, 0);
+        let (mut rejected, mut ended) = (0, 0);
         while self.accepting.is_over() && self.has_room() {
             match node.endpoint.poll_accept(cx) {
                 Poll::Ready(Ok((connection, from))) => {
@@ -33,19 +32,19 @@ impl TransportState {
                     if self.enter(node, connection, canonical(from)) {
                         continue;
                     }
-                    shut_out += 1;
-                    if shut_out == SHUT_OUT_PER_TURN {
+                    rejected += 1;
+                    if rejected == MAX_REJECTED_PER_TURN {
                         cx.waker().wake_by_ref();
                         break;
                     }
                 }
-                Poll::Ready(Err(error)) if is_of_one_peer(&error) && ended + 1 < SHUT_OUT_PER_TURN => {
+                Poll::Ready(Err(error)) if is_of_one_peer(&error) && ended + 1 < MAX_REJECTED_PER_TURN => {
                     ended += 1;
                 }
                 Poll::Ready(Err(error)) => {
                     node.counters.drop(DropReason::AcceptFailed);
-                    log!(node, LogLine::NotAccepted, warn, %error, "cannot accept a stream");
-                    self.accepting.lengthen();
+                    log!(node, LogLine::NotAccepted, warn, %error, "failed to accept a stream");
+                    self.accepting.on_error();
                     return true;
                 }
                 Poll::Pending => break,
@@ -65,8 +64,8 @@ impl TransportState {
         self.open.has_room(StreamUse::Served, self.accepted.len())
     }
 
-    /// Queues a stream to be served, now or after others from its address. Returns false for one
-    /// that is closed before anything is read from it.
+    /// Queues a stream to be served, possibly after other streams from its address. Returns false if the
+    /// stream is closed without being read.
     fn enter(&mut self, node: &Rc<TransportNode>, connection: Box<dyn Connection>, from: SocketAddr) -> bool {
         if !node.config.allows(from.ip()) {
             node.counters.drop(DropReason::NotAllowedStream);
@@ -82,7 +81,7 @@ impl TransportState {
                 let max = node.config.max_streams_per_source;
                 log!(
                     node, LogLine::TooManyOfSource.of(Subject::Host(from.ip())), warn, %from, max,
-                    "too many streams from one address: see max_streams_per_source"
+                    "stream refused: too many streams from one address; check max_streams_per_source"
                 );
                 return false;
             }
@@ -92,11 +91,11 @@ impl TransportState {
 }
 
 impl Transport {
-    /// Starts a task for each accepted stream that there is room for.
+    /// Spawns a task for each accepted stream, as far as the limit allows.
     pub(super) fn serve_accepted(&self) {
         loop {
             let mut state = self.state.borrow_mut();
-            // Without room they wait: it was reserved for them when they were accepted.
+            // At the limit, keep the streams queued, because capacity was reserved when they were accepted.
             if state.accepted.is_empty() || !state.open.has_room(StreamUse::Served, 0) {
                 return;
             }

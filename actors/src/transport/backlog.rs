@@ -1,7 +1,8 @@
-//! The backlog of users' messages that have come in datagrams. They are read as fast as they come,
-//! so that no membership message waits behind them in the socket, and wait here until their
-//! handlers have room. A handler that has no room for 10 ms misses them; members that send too much
-//! are asked to pause (backpressure).
+//! The backlog of user messages that arrived in datagrams.
+//!
+//! Datagrams are read as fast as they arrive, so that membership messages are not stuck behind them in the
+//! socket. User messages then wait here until their handlers have capacity. A handler whose queue stays full
+//! for 10 ms loses messages. Members that send too much are asked to pause.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -25,40 +26,40 @@ use crate::transport::TransportNode;
 /// The size limit of the backlog, in bytes.
 const MAX_BYTES: usize = 32 << 20;
 
-/// The size from which members are asked to pause: some milliseconds of work.
-const CROWDED: usize = 1 << 20;
+/// Backlog size at which members are asked to pause, in bytes. This is a few milliseconds of work.
+const PAUSE_THRESHOLD: usize = 1 << 20;
 
-/// The pause for each [`CROWDED`] bytes, in milliseconds: less than the handlers need for them, so
-/// that they never idle.
+/// Length of the requested pause per [`PAUSE_THRESHOLD`] bytes of backlog, in milliseconds. Handlers need longer than
+/// this for that many bytes, so they never run out of work.
 const PAUSE_MILLIS: u8 = 2;
 
-/// The time after which the same member is asked again.
-const ASK_INTERVAL: Duration = Duration::from_millis(1);
+/// Minimum interval between pause requests to the same member.
+const PAUSE_REQUEST_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The memory of a packet besides its bytes, about.
+/// Approximate memory overhead per packet, in bytes.
 const PACKET_OVERHEAD: usize = 256;
 
-/// The messages that are given to handlers in one turn. The last packet may exceed that.
+/// Number of messages delivered to handlers per turn. The last packet may exceed this limit.
 const MESSAGES_PER_TURN: usize = 512;
 
-/// The number of retries for a handler without room. By then it has had time for hundreds of
-/// messages, or is slow.
+/// Number of retries for a handler whose queue is full. A handler that is not slow processes hundreds of
+/// messages in that time.
 const RETRIES: u8 = 10;
 
-/// The time between two retries. If the whole thread had no processor for longer, that counts as one.
+/// Interval between retries. A longer stall of the whole thread counts as a single retry.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// The packets that may wait at once for a proof of their sender. Beyond that, handlers get the
-/// address instead of the name.
-const MAX_UNPROVEN: usize = 64;
+/// Maximum number of packets that wait for their sender to be verified. Beyond this limit, handlers get the
+/// sender's address instead of its name.
+const MAX_UNVERIFIED: usize = 64;
 
-/// The sender of a message, for handlers of bytes and for handlers of types.
-type Senders = (Sender, Sender);
+/// A message's sender, as reported to untyped handlers and to typed handlers.
+type SenderPair = (Sender, Sender);
 
 /// A packet in the backlog.
 struct WaitingPacket {
     message: Direct,
-    senders: Senders,
+    senders: SenderPair,
     count: usize,
 }
 
@@ -67,21 +68,22 @@ struct WaitingPacket {
 pub(crate) struct Backlog {
     packets: VecDeque<WaitingPacket>,
     bytes: usize,
-    /// The time of the next retry for the first packet, and the retries that are left after it.
+    /// The time of the next retry for the first packet. `retries` is the number of retries that remain
+    /// afterwards.
     pub(super) until: Option<Instant>,
     retries: u8,
     pub(super) waker: Option<Waker>,
-    /// The times at which members were asked to pause.
+    /// When each member was last asked to pause.
     asked: BTreeMap<NodeId, Instant>,
-    /// The members to be asked in this turn.
+    /// The members to ask for a pause in this turn.
     asking: Vec<Arc<Member>>,
-    /// The lock for proofs of senders: each packet that waits for one holds a reference. They take
-    /// turns, so that one answer is enough for all packets of a member, and these stay in order.
+    /// Serializes sender verification, so that one ping covers all of a member's packets and the packets stay
+    /// in order. Each waiting packet holds a reference.
     proofs: Rc<Mutex<()>>,
 }
 
 impl Backlog {
-    /// Returns true if the first packet can be given to its handlers, or a retry is due.
+    /// Returns true if the first packet can be delivered or a retry is due.
     pub(super) fn is_ready(&self, node: &TransportNode) -> bool {
         let Some(WaitingPacket { message, count, .. }) = self.packets.front() else { return false };
         self.has_room(node, message, *count) || self.until.is_some_and(|until| until <= Instant::now())
@@ -92,14 +94,14 @@ impl Backlog {
         message.parts.kinds().all(|kind| node.handlers.takes(kind, count, waker))
     }
 
-    /// Asks a member that sends more to pause, if the backlog is too long.
+    /// Schedules a pause request to the sender if the backlog is too large.
     fn ask(&mut self, node: &TransportNode, from: &NodeId) {
-        if self.bytes < CROWDED {
+        if self.bytes < PAUSE_THRESHOLD {
             self.asked.clear();
             return;
         }
         let now = Instant::now();
-        if self.asked.get(from).is_none_or(|asked| now >= *asked + ASK_INTERVAL)
+        if self.asked.get(from).is_none_or(|asked| now >= *asked + PAUSE_REQUEST_INTERVAL)
             && let Some(member) = node.present(from)
         {
             self.asked.insert(from.clone(), now);
@@ -107,12 +109,17 @@ impl Backlog {
         }
     }
 
-    /// Adds a packet. If there is no room, it is dropped and counted.
-    fn put(&mut self, node: &TransportNode, message: Direct, senders: Senders) {
+    /// Adds a packet. If the backlog is full, the packet is dropped and counted.
+    fn put(&mut self, node: &TransportNode, message: Direct, senders: SenderPair) {
         let (count, size) = (message.parts.count(), message.parts.as_bytes().len() + PACKET_OVERHEAD);
         if self.bytes + size > MAX_BYTES {
             node.counters.drop_many(DropReason::HandlerBusy, count);
-            log!(node, LogLine::HandlerBusy, warn, "handlers of users' messages are slow: they miss some");
+            log!(
+                node,
+                LogLine::HandlerBusy,
+                warn,
+                "datagram dropped: backlog is full because handlers are too slow"
+            );
             return;
         }
         self.bytes += size;
@@ -120,7 +127,7 @@ impl Backlog {
         self.packets.push_back(WaitingPacket { message, senders, count });
     }
 
-    /// The next packet to be given to its handlers.
+    /// Takes the next packet that is ready for delivery.
     fn next(&mut self, node: &TransportNode) -> Option<WaitingPacket> {
         let WaitingPacket { message, count, .. } = self.packets.front()?;
         if !self.has_room(node, message, *count) {
@@ -145,31 +152,34 @@ impl Backlog {
 }
 
 impl Transport {
-    /// Queues a user's message for its handlers. `by` is the instance that encrypted the packet, if
-    /// it is known. For a sender that is not proven to be a member, handlers of bytes get its
-    /// address, and handlers of types the name that it claims, unless that is a member's name.
+    /// Queues a user message for its handlers. `by` is the instance that encrypted the packet, if known.
+    ///
+    /// If the sender is not a verified member, untyped handlers get its address. Typed handlers get the name
+    /// that the sender claims, unless that name belongs to a member.
     pub(super) fn queue_user_message(&self, message: Direct, addr: SocketAddr, by: u64) {
         let node = &self.node;
         if message.to.as_ref().is_some_and(|to| node.view.borrow().local().id != *to) {
             node.counters.drop(DropReason::NotForUs);
             return;
         }
-        let TransportState { backlog, strangers, .. } = &mut *self.state.borrow_mut();
+        let TransportState { backlog, non_member_limit, .. } = &mut *self.state.borrow_mut();
         let sealed = by != NodeId::ANY_RUN && by == message.from.run();
         let senders = match node.present(&message.from) {
             None => (Sender::Address(addr), Sender::Stranger(message.from.clone())),
             Some(member) if sealed || node.senders.speaks_for(&member, addr.ip()) => named(&member),
-            Some(member) if Rc::strong_count(&backlog.proofs) <= MAX_UNPROVEN && strangers.take(now()) => {
-                return self.prove_sender(backlog.proofs.clone(), member, message, addr);
+            Some(member)
+                if Rc::strong_count(&backlog.proofs) <= MAX_UNVERIFIED && non_member_limit.take(now()) =>
+            {
+                return self.verify_sender(backlog.proofs.clone(), member, message, addr);
             }
             Some(_) => nameless(addr),
         };
         backlog.put(node, message, senders);
     }
 
-    /// Pings the member that a packet names at the address that it came from, before the packet is
-    /// queued.
-    fn prove_sender(&self, proofs: Rc<Mutex<()>>, member: Arc<Member>, message: Direct, addr: SocketAddr) {
+    /// Verifies by a ping that a packet's source address belongs to the member that the packet names, and
+    /// then queues the packet.
+    fn verify_sender(&self, proofs: Rc<Mutex<()>>, member: Arc<Member>, message: Direct, addr: SocketAddr) {
         let (node, state) = (self.node.clone(), self.state.clone());
         self.node.spawn("sender", async move {
             let turn = proofs.lock().await;
@@ -181,15 +191,15 @@ impl Transport {
         });
     }
 
-    /// Gives waiting messages to their handlers, as many as one turn has time for.
+    /// Delivers one batch of queued messages to their handlers.
     pub(super) fn deliver_some(&self) {
         let (asking, bytes) = {
             let backlog = &mut self.state.borrow_mut().backlog;
             (std::mem::take(&mut backlog.asking), backlog.bytes)
         };
-        let millis = PAUSE_MILLIS.saturating_mul(u8::try_from(bytes / CROWDED).unwrap_or(u8::MAX));
+        let millis = PAUSE_MILLIS.saturating_mul(u8::try_from(bytes / PAUSE_THRESHOLD).unwrap_or(u8::MAX));
         for member in asking {
-            self.ask_to_wait(&member.id, member.addr, millis);
+            self.request_pause(&member.id, member.addr, millis);
         }
         let mut given = 0;
         while given < MESSAGES_PER_TURN {
@@ -200,7 +210,7 @@ impl Transport {
         }
     }
 
-    /// Gives each message of a packet to its handler.
+    /// Delivers each message in a packet to its handler.
     fn deliver(&self, WaitingPacket { message, senders: (untyped, typed), .. }: &WaitingPacket) {
         let node = &self.node;
         for (kind, bytes) in message.parts.parts() {
@@ -215,10 +225,10 @@ impl Transport {
     }
 }
 
-fn named(member: &Member) -> Senders {
+fn named(member: &Member) -> SenderPair {
     (Sender::Member(member.id.clone()), Sender::Member(member.id.clone()))
 }
 
-fn nameless(addr: SocketAddr) -> Senders {
+fn nameless(addr: SocketAddr) -> SenderPair {
     (Sender::Address(addr), Sender::Address(addr))
 }

@@ -1,20 +1,18 @@
-//! The back-off after errors of a socket. An operation that fails again and again would keep the
-//! thread busy.
+//! Exponential backoff after socket errors, which prevents a persistent failure from keeping the thread busy.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The first pause. Each one after it is twice as long, up to [`MAX_PAUSE`].
-const FIRST_PAUSE: Duration = Duration::from_millis(5);
+/// The initial delay. It doubles after each failure, up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 
-/// The longest pause.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The back-off of one kind of operation: reading datagrams, or accepting streams.
+/// The backoff for one operation, either reading datagrams or accepting streams.
 #[derive(Default)]
 pub(super) struct ErrorBackoff {
-    /// The end of the current pause.
+    /// The end of the current delay.
     pub(super) until: Option<Instant>,
     last: Duration,
 }
@@ -24,20 +22,20 @@ impl ErrorBackoff {
         self.until.is_none_or(|until| until <= Instant::now())
     }
 
-    /// Begins a pause, twice as long as the last one.
-    pub(super) fn lengthen(&mut self) {
-        self.last = (self.last * 2).clamp(FIRST_PAUSE, MAX_PAUSE);
+    /// Starts a delay that is twice as long as the previous delay.
+    pub(super) fn on_error(&mut self) {
+        self.last = (self.last * 2).clamp(INITIAL_BACKOFF, MAX_BACKOFF);
         self.until = Some(Instant::now() + self.last);
     }
 
-    /// Forgets a pause that is over, but not its length: the next one is twice as long.
-    pub(super) fn lapse(&mut self) {
+    /// Clears an expired delay, but remembers its length so that the next delay is doubled.
+    pub(super) fn clear_expired(&mut self) {
         if self.is_over() {
             self.until = None;
         }
     }
 
-    /// Ends the back-off, after a success.
+    /// Resets the backoff after a success.
     pub(super) fn end(&mut self) {
         *self = Self::default();
     }

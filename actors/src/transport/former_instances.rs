@@ -1,32 +1,34 @@
-//! Former instances of this node. Until others know the present one, they encrypt packets for a
-//! former one, which do not open here and are no forgeries.
+//! Tracks this node's previous instances.
+//!
+//! Until peers learn of the current instance, they encrypt packets for a previous instance. These packets
+//! cannot be decrypted, but they are not forged.
 
 use std::time::{Duration, Instant};
 
 use memberlist_protocol::wire::packet::PacketCodec;
 
-/// The time in which others learn of a new instance. Later packets for a former one are replays.
-const HEARD_OF: Duration = Duration::from_secs(60);
+/// How long peers may take to learn of a new instance. After that, a packet for a previous instance is
+/// treated as a replay.
+const PROPAGATION_PERIOD: Duration = Duration::from_secs(60);
 
-/// The time in which this node learns from others of a former instance that it does not know.
-const KNOWN: Duration = Duration::from_secs(10);
+/// How long after startup this node may still learn of its previous instances from peers.
+const STARTUP_PERIOD: Duration = Duration::from_secs(10);
 
-/// The most former instances that are kept: while a program crashes repeatedly, others may know any
-/// of the last.
-const RUNS: usize = 4;
+/// Maximum number of previous instances to keep. During a crash loop, peers may know any of the last few.
+const MAX_INSTANCES: usize = 4;
 
-/// The addressee of a packet that does not open.
+/// The intended recipient of a packet that cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Addressee {
-    /// A former instance of this node.
+    /// A previous instance of this node.
     Former,
-    /// Possibly a former instance: this node has just started, and may not know it yet.
+    /// Possibly a previous instance, which this node may not know yet because it has just started.
     Perhaps,
     /// No instance of this node.
     Nobody,
 }
 
-/// The former instances, each with the time when this node learned of it.
+/// The previous instances, each with the time at which this node learned of it.
 pub(crate) struct FormerInstances {
     start: Instant,
     runs: Vec<(u64, Instant)>,
@@ -39,19 +41,19 @@ impl FormerInstances {
 
     pub(crate) fn note(&mut self, run: u64, now: Instant) {
         if self.runs.iter().all(|(known, _)| *known != run) {
-            if self.runs.len() == RUNS {
+            if self.runs.len() == MAX_INSTANCES {
                 self.runs.remove(0);
             }
             self.runs.push((run, now));
         }
     }
 
-    /// The addressee of a packet that does not open.
+    /// Returns the intended recipient of a packet that cannot be decrypted.
     pub(crate) fn addressee(&mut self, codec: &PacketCodec, packet: &mut [u8], now: Instant) -> Addressee {
-        self.runs.retain(|(_, since)| now.saturating_duration_since(*since) < HEARD_OF);
+        self.runs.retain(|(_, since)| now.saturating_duration_since(*since) < PROPAGATION_PERIOD);
         if self.runs.iter().any(|(run, _)| codec.is_for(*run, packet)) {
             Addressee::Former
-        } else if now.saturating_duration_since(self.start) < KNOWN {
+        } else if now.saturating_duration_since(self.start) < STARTUP_PERIOD {
             Addressee::Perhaps
         } else {
             Addressee::Nobody

@@ -1,5 +1,4 @@
-//! Commands for key rotation, labels and encryption from one node to another: sending and following
-//! them.
+//! Sends and executes the commands with which nodes change each other's keys, labels and encryption mode.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -19,7 +18,7 @@ use crate::streams::limits::{StreamLimits, StreamPermit, StreamUse};
 use crate::streams::{FramedStream, StreamCredentials, StreamError, count, dial};
 use crate::transport::{TransportNode, answer, push_pull};
 
-/// Sends a request to a member, for as long as its result is awaited.
+/// Sends a command to a member. The command is cancelled if the caller stops waiting.
 pub(crate) async fn run(
     node: Rc<TransportNode>,
     permit: StreamPermit,
@@ -37,7 +36,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Sends a command to the node at that address, and returns its status.
+/// Sends a command to the node at `addr`, and returns that node's status.
 pub(crate) async fn send(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
@@ -61,7 +60,7 @@ pub(crate) async fn send(
     };
     match sent.await {
         Ok(status) if status.id == to => Ok(status),
-        Ok(status) => Err(format!("{} answers in its place", logs::node(&status.id))),
+        Ok(status) => Err(format!("a different node answered: {}", logs::node(&status.id))),
         Err(failure) => {
             if matches!(failure, StreamError::Tls(_)) {
                 count(node, &failure);
@@ -71,7 +70,7 @@ pub(crate) async fn send(
     }
 }
 
-/// Serves a node that sends a command.
+/// Receives and executes a peer's command.
 pub(crate) async fn serve(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -89,15 +88,15 @@ pub(crate) async fn serve(
     let AddressedCommand { from: sender, to, order: command } = decoded?;
     stream.met_member(from, &sender).await?;
     let id = node.view.borrow().local().id.clone();
-    // A node that rotates the whole cluster already uses the new key or label itself; one that
-    // hands it over may not.
+    // A node that runs a cluster-wide rotation already uses the new key or label. A node that updates a
+    // joining node may use the old key or label for this stream.
     let handed_over = match &command {
         RotationCommand::Use(key) => stream.key() != Some(*key),
         RotationCommand::Say(label) => stream.label() != label.as_bytes(),
         _ => false,
     };
     let refused = if to != id {
-        Some("it is another node".into())
+        Some("the command is addressed to a different node".into())
     } else if handed_over && node.credentials.is_ahead_of(&command) {
         None
     } else {
@@ -110,14 +109,16 @@ pub(crate) async fn serve(
         up(&node.counters.orders);
         let (by, refused) = (logs::node(&sender), refused.as_deref().unwrap_or("no"));
         let what = command.name();
-        log!(node, LogLine::Order, info, %by, %from, what, refused, "an order about keys, labels or seals");
+        log!(node, LogLine::Order, info, %by, %from, what, refused, "received a key, label or encryption command");
     }
     let status = RotationStatus { refused, ..node.credentials.status(id) };
     stream.write(&[&native::encode_standing(&status)]).await
 }
 
-/// Sends the present key and label to a node that has joined with an older one: other nodes do not
-/// accept those that it has. If its operator has configured both, it keeps its own.
+/// Sends the current key and label to a node that joined with an older key or label, which other nodes do not
+/// accept.
+///
+/// If the node's operator has configured both the old and the new value, the node keeps its own choice.
 pub(crate) fn hand_over(
     node: &Rc<TransportNode>,
     open: &Rc<StreamLimits>,
@@ -128,10 +129,11 @@ pub(crate) fn hand_over(
     let admitted = node.credentials.read();
     let mut commands = Vec::new();
     if let Some(primary) = admitted.keys.first().filter(|key| key.id() != credentials.key) {
-        // A key that was installed by hand is not sent under one that may be compromised.
+        // Never send a manually installed key under a key that may be compromised.
         if !node.credentials.may_be_sent(primary.id()) {
             let (to, key) = (logs::node(&to), primary.id());
-            log!(node, LogLine::Order, warn, %to, %key, "a newcomer under an older key is not told of the present one, which was installed by hand here: install it there");
+            log!(node, LogLine::Order, warn, %to, %key, "joining node uses an older key, and the current key is not sent because it was \
+                installed manually; install it on that node");
             return;
         }
         commands.extend([RotationCommand::Install(primary.clone()), RotationCommand::Use(primary.id())]);
@@ -156,7 +158,7 @@ pub(crate) fn hand_over(
             let refused = answer.and_then(|status| status.refused.map_or(Ok(()), Err));
             if let Err(error) = refused {
                 let (to, error) = (logs::node(&to), logs::text(error));
-                log!(node, LogLine::Order, warn, %to, what, %error, "a newcomer under an older key or label was not told of the present one");
+                log!(node, LogLine::Order, warn, %to, what, %error, "failed to send the current key or label to a joining node");
                 return;
             }
         }

@@ -1,16 +1,17 @@
-//! Push/pull: the exchange of full states over a stream, with the applications' shared states. The side
-//! that is dialled is in [`serving`].
+//! Push/pull, the exchange of full membership states and shared application states over a stream. The
+//! accepting side is in [`serving`].
 //!
 //! ```text
-//! there:  state        back:  state, or a refusal
-//! there:  nothing, or a refusal          (the confirmation, only of a joiner that may still refuse)
+//! dialler  -> acceptor:  state
+//! acceptor -> dialler:   state, or a refusal
+//! dialler  -> acceptor:  confirmation (empty), or a refusal   (only for a tentative join)
 //! ```
 //!
-//! A join needs the consent of both sides: without the confirmation, a joiner whose application
-//! refuses would be a member of a cluster that it is not in. Until it arrives, the joiner is not
-//! merged.
+//! Both sides must consent to a join. Without the confirmation, a node whose application refuses the join
+//! would still be listed as a member of that cluster. The accepting side therefore merges the joining node's
+//! state only after the confirmation.
 //!
-//! An exchange of [`differences`] has two such rounds on one stream.
+//! An exchange of [`differences`] takes two such round trips on one stream.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -45,14 +46,14 @@ use crate::streams::{FramedStream, StreamError, count, dial};
 use crate::transport::TransportNode;
 use crate::transport::other_keys;
 
-/// Members of a state that are read before other tasks get their turn.
+/// Number of member records that are read before yielding to other tasks.
 const READ_PER_TURN: usize = 1024;
 
-/// Dead members that are taken from one answer.
+/// Maximum number of dead members taken from one answer.
 const MAX_UNKNOWN_DEAD: usize = 256;
 
-/// Does a push/pull with the node at `addr`, and returns its id once its state is merged. If it
-/// refuses the key of this node, the node's other keys are [tried](other_keys).
+/// Runs a push/pull with the node at `addr`, and returns that node's ID once its state is merged. If the peer
+/// refuses this node's key, the [other keys](other_keys) are tried.
 pub(crate) async fn push_pull(
     node: &Rc<TransportNode>,
     permit: StreamPermit,
@@ -62,28 +63,29 @@ pub(crate) async fn push_pull(
     let (join, start) = (matches!(why, PushPull::Join | PushPull::Rejoin), Instant::now());
     up(&node.counters.states_dialled);
     let connection = dial(node, addr, node.config.tcp_timeout).await;
-    let mut stream = FramedStream::new(node, connection.map_err(|failure| not_dialled(node, addr, failure))?);
-    // Only now: a busy peer may take long to accept, and the state would be old by then.
+    let mut stream = FramedStream::new(node, connection.map_err(|failure| dial_error(node, addr, failure))?);
+    // Take the state only after connecting. A busy peer may be slow to accept, and the state would be stale
+    // by then.
     let (own, tentative) = own_part(node, why, join).await?;
     let key = node.codec().seals().primary();
     let answer = exchange(node, &mut stream, addr, own, why).await;
     if matches!(answer, Err(StreamError::Refused(Refusal::Key)))
-        && other_keys::is_one_accepted(node, &permit, addr, key).await
+        && other_keys::try_other_keys(node, &permit, addr, key).await
     {
         drop(stream);
         return Box::pin(push_pull(node, permit, addr, why)).await;
     }
-    let peer = answer.map_err(|failure| not_exchanged(node, addr, failure))?.map_err(JoinError::Refused)?;
+    let peer = answer.map_err(|failure| exchange_error(node, addr, failure))?.map_err(JoinError::Refused)?;
     if peer.header.members as usize <= peer.namesakes().len() && node.config.wire.answers_while_starting() {
-        // memberlist listens before it has its own record: its state is empty, or has only this
-        // node, from an earlier try.
-        return Err(JoinError::Unreachable(addr, "it is still starting".into()));
+        // HashiCorp's memberlist listens before it has its own record. Its state is then empty, or lists only
+        // this node from an earlier attempt.
+        return Err(JoinError::Unreachable(addr, "the peer is still starting".into()));
     }
     if peer.header.from == node.view.borrow().local().id {
         return Err(JoinError::Oneself);
     }
     let (id, user, versions) = (named(&peer, addr), peer.user.clone(), peer.header.versions);
-    // Without a confirmation the stream is done.
+    // Keep the stream open only if a confirmation must follow.
     let open = tentative.then_some((stream, permit));
     let merged = merge(node, peer, addr, why, start).await?;
     node.counters.push_pull.observe(start.elapsed());
@@ -103,8 +105,8 @@ pub(crate) async fn push_pull(
     Ok(id)
 }
 
-/// The state that this node sends first in a push/pull, in parts, and whether a confirmation has to
-/// follow the answer.
+/// Returns the parts of this node's first push/pull message, and whether a confirmation must follow the
+/// peer's answer.
 async fn own_part(
     node: &Rc<TransportNode>,
     why: PushPull,
@@ -112,9 +114,9 @@ async fn own_part(
 ) -> Result<([Bytes; 3], bool), JoinError> {
     let is_alone = node.view.borrow().members().len() == 1;
     let mut own = match why {
-        // The peer knows the members already, or nearly all.
+        // The peer already knows all or nearly all members.
         PushPull::FollowUp { .. } | PushPull::Differences => introduction(node, join),
-        // A busy seed has no time for a joiner whose first frame takes long.
+        // Send the first frame without delay, because a busy seed drops slow streams.
         PushPull::Join | PushPull::Rejoin if is_alone => introduction(node, join),
         _ => ask(node, |reply| ToState::OwnState { join, reply }).await.map_err(|_| JoinError::Lost)?,
     };
@@ -153,8 +155,7 @@ async fn exchange(
     }
 }
 
-/// Sends this node's state, in parts, to a peer that it has dialled, and reads the peer's state, or
-/// its refusal.
+/// Sends this node's state to the dialled peer, and reads the peer's state or refusal.
 async fn send_and_receive(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -162,10 +163,10 @@ async fn send_and_receive(
     own: [Bytes; 3],
 ) -> Result<Result<State, Refusal>, StreamError> {
     let written = stream.write(&own.each_ref().map(|part| &part[..])).await;
-    // The answer may take its time; nodes that start together all wait for one seed.
+    // Free the state before waiting. The answer can be slow when many nodes start together and use one seed.
     drop(own);
     if let Err(StreamError::Broken(error)) = written {
-        // A peer that does not understand the first byte may answer, and close, before all is written.
+        // A peer that rejects the first byte may answer and close before the write completes.
         return match stream.answer(0).await {
             Err(refused @ (StreamError::OtherWire | StreamError::Refused(_) | StreamError::Tls(_))) => {
                 Err(refused)
@@ -207,8 +208,8 @@ async fn merge(
     }
 }
 
-/// The error of a join for a connection that could not be made.
-fn not_dialled(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
+/// Converts a failure to connect into a join error.
+fn dial_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
     match failure {
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(ref fault) => {
@@ -219,11 +220,11 @@ fn not_dialled(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError)
     }
 }
 
-/// The error of a join for an exchange that has failed on its connection.
-fn not_exchanged(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
+/// Converts a failure on an established connection into a join error.
+fn exchange_error(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamError) -> JoinError {
     count(node, &failure);
     if let StreamError::Refused(refusal) = &failure {
-        refused_by(node, addr, refusal);
+        log_refused_by_peer(node, addr, refusal);
     }
     match failure {
         StreamError::OtherWire => JoinError::Refused(Refusal::Wire),
@@ -231,14 +232,15 @@ fn not_exchanged(node: &Rc<TransportNode>, addr: SocketAddr, failure: StreamErro
         StreamError::Timeout => JoinError::Timeout,
         StreamError::Tls(fault) => JoinError::Tls(addr, fault.to_string()),
         StreamError::Wire(WireError::Tls) => {
-            JoinError::Tls(addr, "it speaks TLS, and this node does not".into())
+            JoinError::Tls(addr, "the peer uses TLS, but this node does not".into())
         }
         StreamError::Broken(_) | StreamError::Wire(WireError::Truncated) => JoinError::NoAnswer(addr),
         failure => JoinError::Garbled(addr, failure.to_string()),
     }
 }
 
-/// The state that this node sends when only the peer's state matters: its own record alone.
+/// Returns a state that contains only this node's record, for exchanges in which only the peer's state
+/// matters.
 fn introduction(node: &TransportNode, join: bool) -> OwnBytes {
     let local = node.view.borrow().local().clone();
     let (from, versions) = (local.id.clone(), local.versions);
@@ -249,9 +251,10 @@ fn introduction(node: &TransportNode, join: bool) -> OwnBytes {
     OwnBytes { header, members: members.into() }
 }
 
-/// Dead members that the member at `addr` knows and this node has never met. Updates about the dead
-/// do not reach nodes that join later, but a full state includes them. Nothing of this one is
-/// merged.
+/// Returns the dead members that the node at `addr` lists but that this node has never seen.
+///
+/// Gossip about a death does not reach nodes that join later, but full states include dead members. The
+/// peer's state is not merged.
 pub(crate) async fn unknown_dead(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
@@ -274,17 +277,19 @@ pub(crate) async fn unknown_dead(
     Ok(unknown)
 }
 
-/// Logs that a peer has refused this node, with the label or key that this node has used: the
-/// refusal does not repeat it.
-fn refused_by(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
+/// Logs that a peer has refused this node. The line names the label or key that this node used, because the
+/// refusal does not include it.
+fn log_refused_by_peer(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
     let (own, who) = (node.credentials.read(), Subject::At(addr));
-    let said = match refusal {
+    let used = match refusal {
         Refusal::Label => labelled(own.labels.own.as_bytes()),
-        _ if own.sealing == EncryptionMode::Off => "what is not sealed".to_owned(),
-        _ => own.keys.first().map_or("what is not sealed".to_owned(), |key| {
-            let tried =
-                other_keys::tried(node).iter().map(|key| format!(" or {}", key.id())).collect::<String>();
-            format!("key {}{tried}", key.id())
+        _ if own.sealing == EncryptionMode::Off => "no encryption".to_owned(),
+        _ => own.keys.first().map_or("no encryption".to_owned(), |key| {
+            let candidate_keys = other_keys::candidate_keys(node)
+                .iter()
+                .map(|key| format!(" or {}", key.id()))
+                .collect::<String>();
+            format!("key {}{candidate_keys}", key.id())
         }),
     };
     log!(
@@ -294,12 +299,12 @@ fn refused_by(node: &Rc<TransportNode>, addr: SocketAddr, refusal: &Refusal) {
         %addr,
         member = node.logs.member(&who),
         why = %refusal,
-        "a node refuses this one, which uses {said}. The log of the other node says what that one has: give this one the \
-         same in its configuration, and start it again"
+        "peer refused this node, which uses {used}; look up the expected key or label in the peer's \
+            log, configure it on this node, and restart"
     );
 }
 
-/// The sender of a state. One that does not give its name gets its address as a name.
+/// Returns the sender of a state. A sender without a name is named after its address.
 fn named(peer: &State, addr: SocketAddr) -> NodeId {
     match &peer.header.from {
         id if id.is_anybody() => NodeId::new(addr.to_string(), NodeId::ANY_RUN),
@@ -307,9 +312,10 @@ fn named(peer: &State, addr: SocketAddr) -> NodeId {
     }
 }
 
-/// Reads a full state, in parts, so that a large one does not keep the node from its other tasks.
-/// Records that this node has already are left out, except in a join, since the application may
-/// want to see all of those.
+/// Parses a full state, yielding between batches so that a large state does not block other tasks.
+///
+/// Records that this node already has are skipped, except in a join, where the application may want to see
+/// all records.
 async fn read(
     node: &Rc<TransportNode>,
     bytes: Bytes,
@@ -363,7 +369,7 @@ async fn ask<T>(
     answer.await.map_err(|_| StreamError::Unserved)
 }
 
-/// The states that the application shares; none if the request is lost.
+/// Returns the application's shared states, or no bytes if the request is lost.
 async fn export(node: &Rc<TransportNode>, joining: bool) -> Bytes {
     if node.shares.load(Relaxed) == 0 {
         return Bytes::new();

@@ -1,5 +1,4 @@
-//! The receiving of datagrams: each is decrypted and decoded, and its messages go to the actors
-//! that handle them.
+//! Receives, decrypts and decodes datagrams, and dispatches their messages to the responsible actors.
 
 use std::cell::RefCell;
 use std::io;
@@ -27,24 +26,24 @@ use crate::runtime::{LogLine, Subject, log, now};
 use crate::security::mismatch::{OTHER_NETWORK, PacketClaims, compared, explained};
 use crate::transport::former_instances::Addressee;
 
-/// The datagrams that are read in one turn. The others wait in the kernel.
+/// Maximum number of datagrams read per turn. The rest stay in the socket buffer.
 const RECEIVED_PER_TURN: usize = 64;
 
-/// The size of the largest datagram of UDP.
+/// Maximum size of a UDP datagram, in bytes.
 const MAX_DATAGRAM: usize = 65_536;
 
 /// The pings in a datagram, and whether their acks may piggyback gossip.
 type Pings = SmallVec<[(Ping, Piggyback); 1]>;
 
 thread_local! {
-    /// The receive buffer of all nodes of a thread, which is in use only during one call.
+    /// The receive buffer. All nodes on a thread can share it, because it is used only within one call.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; MAX_DATAGRAM]);
 }
 
 impl Transport {
-    /// Reads the datagrams that wait, as many as one turn has time for.
+    /// Reads and handles one batch of datagrams.
     pub(super) fn receive_some(&self) {
-        let mut of_peers = 0;
+        let mut peer_errors = 0;
         for _ in 0..RECEIVED_PER_TURN {
             let received: io::Result<()> = BUFFER.with_borrow_mut(|buffer| {
                 let (len, from) = self.node.endpoint.try_recv(buffer)?;
@@ -56,13 +55,15 @@ impl Transport {
             match received {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
-                // An error of one peer: the next datagram can be read at once, unless all of a turn
-                // are such errors.
-                Err(error) if is_of_one_peer(&error) && of_peers + 1 < RECEIVED_PER_TURN => of_peers += 1,
+                // This error concerns a single peer, so continue without a backoff unless the whole batch
+                // fails this way.
+                Err(error) if is_of_one_peer(&error) && peer_errors + 1 < RECEIVED_PER_TURN => {
+                    peer_errors += 1
+                }
                 Err(error) => {
                     self.node.counters.drop(DropReason::ReadFailed);
-                    log!(self.node, LogLine::NotRead, warn, %error, "cannot read datagrams");
-                    self.state.borrow_mut().reading.lengthen();
+                    log!(self.node, LogLine::NotRead, warn, %error, "failed to receive datagrams");
+                    self.state.borrow_mut().reading.on_error();
                     return;
                 }
             }
@@ -95,29 +96,31 @@ impl Transport {
         }
     }
 
-    /// Logs a packet that cannot be decrypted because it was for an earlier instance of this node.
-    /// Returns false if it was not, so that it may be forged.
+    /// Logs a packet that cannot be decrypted if it was, or may have been, addressed to a previous instance
+    /// of this node. Otherwise returns false, in which case the packet may be forged.
     fn is_for_former_run(&self, datagram: &mut [u8], from: SocketAddr) -> bool {
         let (node, who) = (&self.node, Subject::At(from));
         let member = || node.logs.member(&who);
         match node.former_instances.borrow_mut().addressee(&node.codec(), datagram, now()) {
             Addressee::Former => log!(
                 node, LogLine::FormerRun.of(who.clone()), debug, %from, member = member(),
-                "packet dropped: it was for this node before its last start, of which the sender has not heard yet"
+                "packet dropped: addressed to a previous instance of this node; the sender has not \
+                    learned of the restart yet"
             ),
             Addressee::Perhaps => log!(
                 node, LogLine::NotOpened.of(who.clone()), info, %from, member = member(),
-                "packet dropped: it does not open. This node has just started: if it ran before, the sender has not heard of \
-                 that yet; if not, the packet is forged or damaged"
+                "packet dropped: decryption failed shortly after startup; this is expected after a \
+                    restart, and otherwise indicates a forged or corrupt packet"
             ),
             Addressee::Nobody => return false,
         }
         true
     }
 
-    /// Handles a datagram, and then answers its pings. They are answered here and not by
-    /// FailureDetector, since the round-trip time that their sender measures would include one more
-    /// task switch.
+    /// Handles a datagram, and then answers its pings.
+    ///
+    /// Pings are answered here rather than by FailureDetector, so that the measured round-trip time does not
+    /// include an extra task switch.
     fn handle_datagram(&self, datagram: &mut [u8], from: SocketAddr) -> Result<(), WireError> {
         let mut pings = Pings::new();
         let result = self.read(datagram, from, &mut pings);
@@ -144,7 +147,7 @@ impl Transport {
             Err(reason) => node.counters.drop(reason),
         }
         if postponed {
-            // FailureDetector sets its timer anew, which would else wake the thread in vain.
+            // Make FailureDetector reset its timer, which would otherwise wake the thread needlessly.
             node.mailboxes.detector.nudge();
         }
     }
@@ -179,8 +182,8 @@ impl Transport {
             }
             let message = match wire.decode(part) {
                 Ok(message) => message,
-                // Such a wire has messages that this node does not know; the others in the packet
-                // are still good.
+                // This wire protocol has messages that this node does not support. The rest of the packet is
+                // still valid.
                 Err(error) if wire.skips_bad_messages() => {
                     node.counters.drop(error);
                     log!(node, LogLine::Packet(error).of(Subject::At(from)), warn, %from, "message dropped: {error}");
@@ -188,8 +191,8 @@ impl Transport {
                 }
                 Err(error) => return Err(error),
             };
-            // A packet that is not encrypted for one instance can be replayed to others, and after
-            // a restart.
+            // A packet that is not encrypted for a specific instance could be replayed to other nodes, or
+            // after a restart.
             let is_harmless = match &message {
                 Message::Ping(_) => true,
                 Message::Direct(Direct { to: None, .. }) => open,
@@ -206,9 +209,10 @@ impl Transport {
         Ok(())
     }
 
-    /// Sends a message to the actor that handles it. Requests have to be within the datagram's
-    /// allowance, against amplification; messages that no actor would use are dropped here, without
-    /// waking one.
+    /// Sends a message to the responsible actor.
+    ///
+    /// To prevent amplification attacks, requests must fit into the datagram's allowance. Messages that no
+    /// actor would use are dropped here, to avoid a wakeup.
     fn dispatch(
         &self,
         message: Message,
@@ -227,7 +231,7 @@ impl Transport {
                 self.check_indirect_ping(&request, from, allowance)?;
                 node.news(ToDetector::IndirectPing(Box::new((request, from))));
             }
-            // Only an expected ack is a command: a flood of others must not fill the inbox.
+            // Queue only expected acks, so that a flood of unexpected acks cannot fill the inbox.
             Message::Ack(ack) if node.detector.borrow().expects(ack.seq) => {
                 let Ack { seq, payload, digest } = ack;
                 let pinged = node.detector.borrow().pinged(seq);
@@ -246,14 +250,14 @@ impl Transport {
                 node.command(ToDetector::Nack(nack));
             }
             Message::Nack(_) => return Err(ProbeDropReason::UnknownSequence),
-            // While many join, nearly all updates are repeated ones: they would displace new ones
-            // in the inbox.
+            // While many nodes join, nearly all updates are duplicates, which would displace new updates in
+            // the inbox.
             Message::Alive(m) if node.view.borrow().is_echo(&m) => {
                 node.hooks.count_news("alive", || "alive");
                 node.counters.drop(UpdateDropReason::Stale);
             }
             Message::Alive(m) => node.news(ToState::Alive { alive: Box::new(m), answered: false }),
-            // A helper's report is for this node's probe alone.
+            // This is the result of an indirect ping, and applies only to this node's own probe.
             Message::Suspect(m) if m.evidence == Evidence::Silent { helpers: 0 } => {
                 if !node.detector.borrow().expects_report(&m, from) {
                     return Err(ProbeDropReason::UnknownSequence);
@@ -261,11 +265,11 @@ impl Transport {
                 node.command(ToDetector::SilentHost(Box::new((m, from))));
             }
             Message::Suspect(m) if self.is_about_self(&m.id) => {
-                self.accused(m.incarnation, ToState::Suspect(Box::new(m)));
+                self.queue_accusation(m.incarnation, ToState::Suspect(Box::new(m)));
             }
             Message::Suspect(m) => node.news(ToState::Suspect(Box::new(m))),
             Message::Dead(m) if self.is_about_self(&m.id) => {
-                self.accused(m.incarnation, ToState::Dead(Box::new(m)))
+                self.queue_accusation(m.incarnation, ToState::Dead(Box::new(m)))
             }
             Message::Dead(m) => node.news(ToState::Dead(Box::new(m))),
             Message::User(message) => node.news(ToDelegates::User { message, handover: None }),
@@ -293,11 +297,11 @@ impl Transport {
         self.node.note_probe(&ping.target);
         let member = probe::member_at(&view, &ping.from, from).is_some();
         let piggyback = allowance.ping(ping.seq, member)?;
-        self.limit_strangers(member)?;
+        self.rate_limit_non_members(member)?;
         Ok(piggyback)
     }
 
-    /// Checks that another node may be pinged for the sender of a request.
+    /// Checks that this node may ping the target of an indirect ping request.
     fn check_indirect_ping(
         &self,
         request: &IndirectPing,
@@ -310,16 +314,16 @@ impl Transport {
         }
         let member = probe::member_at(&view, &request.from, from).is_some();
         allowance.indirect_ping(request, &view.local().id, member)?;
-        self.limit_strangers(member)?;
+        self.rate_limit_non_members(member)?;
         if !member {
             self.node.counters.drop(ProbeDropReason::UnknownAsker);
         }
         Ok(())
     }
 
-    /// The rate limit of answers to nodes that are not members.
-    fn limit_strangers(&self, member: bool) -> Result<(), ProbeDropReason> {
-        let answered = member || self.state.borrow_mut().strangers.take(now());
+    /// Applies the rate limit for answers to non-members.
+    fn rate_limit_non_members(&self, member: bool) -> Result<(), ProbeDropReason> {
+        let answered = member || self.state.borrow_mut().non_member_limit.take(now());
         if answered { Ok(()) } else { Err(ProbeDropReason::TooManyStrangers) }
     }
 
@@ -327,12 +331,14 @@ impl Transport {
         self.node.view.borrow().local().id == *id
     }
 
-    /// Queues an accusation against this node. Only the one with the highest incarnation waits, so
-    /// one that this node would ignore must not displace one that it has to refute.
-    fn accused(&self, incarnation: u32, accusation: ToState) {
+    /// Queues a suspect or dead message about this node.
+    ///
+    /// The inbox keeps only the message with the highest incarnation, so a message that this node would
+    /// ignore must not displace a message that it must refute.
+    fn queue_accusation(&self, incarnation: u32, accusation: ToState) {
         let own = self.node.view.borrow().local().incarnation;
         match incarnation.checked_sub(own) {
-            // An outdated one: its sender has missed a refutation.
+            // The message is outdated, because its sender has missed a refutation.
             None => self.node.news(accusation),
             Some(step) if step > self.node.config.accusation_step() => {
                 self.node.counters.drop(UpdateDropReason::IncarnationStep);

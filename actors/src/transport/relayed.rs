@@ -1,4 +1,4 @@
-//! The receiving of relayed broadcasts and of their ids.
+//! Receives relayed broadcasts, and announcements of and requests for broadcast IDs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use super::Transport;
 use crate::actor_messages::{Handover, ToDelegates, ToQueue};
 
 impl Transport {
-    /// Sends a message to the actor that handles it. Only members may say which broadcasts they
-    /// have or lack: strangers could make this node send more than they do.
+    /// Sends a relay message to the responsible actor. Only members may announce or request broadcasts,
+    /// because unknown senders could use these messages for amplification.
     pub(super) fn dispatch_relay(
         &self,
         message: RelayMessage,
@@ -26,24 +26,29 @@ impl Transport {
                 let handover = Some(Handover { seq, segment, sender: (from, by) });
                 node.news(ToDelegates::User { message, handover });
             }
-            RelayMessage::IHave(BroadcastIds { from: teller, mut ids }) => {
-                self.speaker(&teller, from, by)?;
+            RelayMessage::IHave(BroadcastIds { from: announcer, mut ids }) => {
+                self.verified_sender(&announcer, from, by)?;
                 ids.retain(|id| !node.seen_broadcasts.has(node, id));
                 if !ids.is_empty() {
-                    node.news(ToQueue::Missing(Box::new((teller, ids))));
+                    node.news(ToQueue::Missing(Box::new((announcer, ids))));
                 }
             }
             RelayMessage::Graft(BroadcastIds { from: asker, ids }) => {
-                let asker = self.speaker(&asker, from, by)?;
+                let asker = self.verified_sender(&asker, from, by)?;
                 node.news(ToQueue::Graft(Box::new((asker, ids))));
             }
         }
         Ok(())
     }
 
-    /// The member that has sent a message, in whatever state, if that is proven: it encrypts as
-    /// that instance, or sends from a known address of it.
-    fn speaker(&self, claimed: &NodeId, from: SocketAddr, by: u64) -> Result<Arc<Member>, ProbeDropReason> {
+    /// Returns the member that sent a message, in any state, if the sender is verified. A sender is verified
+    /// if it encrypted the packet as that instance or sent it from a known address of the member.
+    fn verified_sender(
+        &self,
+        claimed: &NodeId,
+        from: SocketAddr,
+        by: u64,
+    ) -> Result<Arc<Member>, ProbeDropReason> {
         let node = &self.node;
         let member = node.view.borrow().get(claimed.name()).filter(|member| member.id == *claimed).cloned();
         let speaks = |member: &Arc<Member>| by == claimed.run() || node.senders.speaks_for(member, from.ip());

@@ -1,5 +1,4 @@
-//! The datagrams that Transport sends itself: users' messages, and requests to pause them
-//! (backpressure).
+//! Sends user datagrams, and sends and applies pause requests for backpressure.
 
 use std::collections::VecDeque;
 use std::io;
@@ -18,21 +17,21 @@ use crate::node_context::packets::OUT;
 use crate::runtime::{LogLine, log, now};
 use crate::send_queues::datagrams::DatagramPacket;
 
-/// The datagrams of users that are sent in one turn.
+/// Maximum number of user datagrams sent per turn.
 const SENT_PER_TURN: usize = 32;
 
-/// The datagrams for one node that are sent before those for the next.
-const SENT_TOGETHER: usize = 16;
+/// Maximum number of datagrams sent to one node before moving on to the next node.
+const MAX_BATCH_PACKETS: usize = 16;
 
-/// The most bytes that go to the network at once: those of the largest datagram.
-const MAX_TOGETHER: usize = 65_000;
+/// Maximum number of bytes per send call, which is about the size of the largest datagram.
+const MAX_BATCH_BYTES: usize = 65_000;
 
-/// The longest pause that another node may ask for.
-const MAX_HOLD: Duration = Duration::from_millis(20);
+/// Maximum pause that a peer may request.
+const MAX_PAUSE_DURATION: Duration = Duration::from_millis(20);
 
 impl Transport {
-    /// Asks a member to send no users' messages for that time.
-    pub(super) fn ask_to_wait(&self, to: &NodeId, addr: SocketAddr, millis: u8) {
+    /// Asks a member to pause its user datagrams for `millis` milliseconds.
+    pub(super) fn request_pause(&self, to: &NodeId, addr: SocketAddr, millis: u8) {
         let from = self.node.view.borrow().local().id.clone();
         let message = Message::Wait(Wait { from, to: to.clone(), millis });
         let mut body = vec![0; self.node.config.udp_buffer_size];
@@ -44,7 +43,7 @@ impl Transport {
         }
     }
 
-    /// Pauses users' messages to a member that has asked for it.
+    /// Pauses user datagrams to a member that has requested a pause.
     pub(super) fn hold(&self, message: &Wait, from: SocketAddr) -> Result<(), ProbeDropReason> {
         let node = &self.node;
         let view = node.view.borrow();
@@ -52,17 +51,17 @@ impl Transport {
             return Err(ProbeDropReason::NotForMe);
         }
         let member = probe::member_at(&view, &message.from, from).ok_or(ProbeDropReason::UnknownAsker)?;
-        let wait = Duration::from_millis(message.millis.into()).min(MAX_HOLD);
+        let wait = Duration::from_millis(message.millis.into()).min(MAX_PAUSE_DURATION);
         node.datagrams.hold(member.addr, member.id.run(), now() + wait);
         Ok(())
     }
 
-    /// Sends users' messages in datagrams, as many as one turn has time for and the network takes.
+    /// Sends one batch of user datagrams, stopping early if the socket would block.
     pub(super) fn send_user_datagrams(&self) {
         let (node, mut left) = (&self.node, SENT_PER_TURN);
-        let (mut body, mut written) = (Vec::new(), WrittenPackets::default());
+        let (mut body, mut written) = (Vec::new(), PacketBatch::default());
         while left > 0 && !node.held_packets.borrow().is_blocked() {
-            let packets = node.datagrams.next_some(left.min(SENT_TOGETHER));
+            let packets = node.datagrams.next_some(left.min(MAX_BATCH_PACKETS));
             if packets.is_empty() {
                 return;
             }
@@ -74,14 +73,8 @@ impl Transport {
         }
     }
 
-    /// Sends packets that are for one node. Those that the network does not take just now go back
-    /// into their queue.
-    fn send_to_one(
-        &self,
-        mut packets: VecDeque<DatagramPacket>,
-        body: &mut [u8],
-        written: &mut WrittenPackets,
-    ) {
+    /// Sends packets to one node. If the socket would block, the unsent packets are returned to their queue.
+    fn send_to_one(&self, mut packets: VecDeque<DatagramPacket>, body: &mut [u8], written: &mut PacketBatch) {
         let node = &self.node;
         let from = node.view.borrow().local().id.clone();
         while let Some(packet) = packets.pop_front() {
@@ -112,9 +105,8 @@ impl Transport {
         }
     }
 
-    /// Hands the written packets to the network. Returns false if it does not take all of them just
-    /// now.
-    fn send_written(&self, written: &mut WrittenPackets) -> bool {
+    /// Writes the batch to the socket. Returns false if the socket would block before all packets are sent.
+    fn send_written(&self, written: &mut PacketBatch) -> bool {
         let node = &self.node;
         while let Some(first) = written.packets.front() {
             let to = first.to.addr;
@@ -124,7 +116,7 @@ impl Transport {
                 Err(error) => {
                     node.counters.drop(DropReason::SendFailed);
                     let len = written.len;
-                    log!(node, LogLine::NotSent, warn, %to, %error, len, "packet not sent");
+                    log!(node, LogLine::NotSent, warn, %to, %error, len, "failed to send packet");
                     written.sent(1).for_each(|packet| node.datagrams.done(packet));
                 }
             }
@@ -133,19 +125,19 @@ impl Transport {
     }
 }
 
-/// Complete packets for one node that lie one behind the other, so that one system call takes them:
-/// all have one length, but for the last, which may be shorter.
+/// A batch of encoded packets for one node, stored contiguously so that one system call can send them. All
+/// packets have the same length, but the last may be shorter.
 #[derive(Default)]
-struct WrittenPackets {
+struct PacketBatch {
     bytes: Vec<u8>,
     len: usize,
     packets: VecDeque<DatagramPacket>,
 }
 
-impl WrittenPackets {
+impl PacketBatch {
     fn has_room(&self, len: usize) -> bool {
         let whole = self.bytes.len() == self.packets.len() * self.len;
-        self.packets.is_empty() || whole && len <= self.len && self.bytes.len() + len <= MAX_TOGETHER
+        self.packets.is_empty() || whole && len <= self.len && self.bytes.len() + len <= MAX_BATCH_BYTES
     }
 
     fn add(&mut self, packet: DatagramPacket, bytes: &[u8]) {
@@ -157,13 +149,13 @@ impl WrittenPackets {
         self.packets.push_back(packet);
     }
 
-    /// The bytes of the packets that are still to be sent.
+    /// Returns the bytes of the unsent packets.
     fn unsent(&self) -> &[u8] {
         let all = self.bytes.len().div_ceil(self.len.max(1));
         self.bytes.get((all - self.packets.len()) * self.len..).unwrap_or_default()
     }
 
-    /// Removes the first packets, which the network has taken.
+    /// Removes packets from the front after they have been sent.
     fn sent(&mut self, packets: usize) -> impl Iterator<Item = DatagramPacket> {
         self.packets.drain(..packets.min(self.packets.len()))
     }
@@ -182,22 +174,22 @@ mod tests {
     }
 
     #[test]
-    fn written_packets_of_one_length_go_together_up_to_a_shorter_one() {
-        let mut written = WrittenPackets::default();
+    fn batch_holds_equal_length_packets_and_ends_with_a_shorter_packet() {
+        let mut written = PacketBatch::default();
         for len in [30, 30, 30, 20] {
             assert!(written.has_room(len));
             written.add(packet(), &vec![len as u8; len]);
         }
-        assert!(!written.has_room(20), "one behind the short one would be cut at the wrong place");
+        assert!(!written.has_room(20), "a short packet must end the batch");
         assert_eq!((written.unsent().len(), written.len), (110, 30));
         assert_eq!((written.sent(3).count(), written.unsent()), (3, &[20; 20][..]));
         assert_eq!((written.sent(1).count(), written.unsent().len()), (1, 0));
         written.add(packet(), &[7; 50]);
         assert_eq!(written.unsent(), [7; 50]);
         assert!(!written.has_room(51) && written.has_room(50));
-        for _ in 1..MAX_TOGETHER / 50 {
+        for _ in 1..MAX_BATCH_BYTES / 50 {
             written.add(packet(), &[7; 50]);
         }
-        assert!(!written.has_room(50), "no datagram is larger");
+        assert!(!written.has_room(50), "a batch must not exceed the maximum datagram size");
     }
 }

@@ -1,13 +1,14 @@
-//! Uploads: a message with a body of any length behind it, in pieces, on a connection of its own.
-//! TCP's window is the backpressure: a handler that reads slowly slows down its sender, and nothing
-//! else waits.
+//! Uploads, which are messages followed by a streamed body of any length.
+//!
+//! Each upload has a dedicated connection, and the TCP window provides backpressure. A handler that reads
+//! slowly slows down only its own sender.
 //!
 //! ```text
-//!   there:  address, KIND, head | schema | piece | piece | .. | nothing: the end
-//!   back:                           receipt |                      answer, at any time
+//!   sender:    address, KIND, head | schema | piece | piece | .. | empty frame (end)
+//!   receiver:                           receipt |                  answer, at any time
 //! ```
 //!
-//! The schema is sent only between nodes with version 4 of the wire.
+//! The schema is sent only between nodes that support version 4 of the wire protocol.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -39,21 +40,21 @@ mod pace;
 
 use pace::UploadPace;
 
-/// The longest piece of a body that is accepted, in bytes.
-const PIECE: usize = 64 * 1024;
+/// Maximum size of one piece of a body, in bytes.
+const MAX_PIECE_SIZE: usize = 64 * 1024;
 
-/// The bytes in front of a head: two names with their instances, and a KIND.
-const MAX_AROUND: usize = 1024;
+/// Maximum size of the prefix before a head, in bytes. The prefix holds two node IDs and a KIND.
+const MAX_PREFIX_LEN: usize = 1024;
 
-/// A flag in the length of the KIND: the next frame is the schema of the head and the result.
+/// A flag in the KIND's length byte. If set, the next frame is the schema of the head and the result.
 const HAS_SCHEMA: u8 = 0x80;
 
-/// The longest time in which either side may do nothing.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum time that either side may be idle.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sends an upload to its peer, and reports the answer.
 pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut upload: OutboundUpload) {
-    // Set once the head is on its way: the peer may have got it.
+    // Set once the head is being written, after which the peer may have received it.
     let mut may_have_arrived = false;
     let peer = upload.to.clone();
     let gone = async {
@@ -62,7 +63,7 @@ pub(crate) async fn send(node: Rc<TransportNode>, permit: StreamPermit, mut uplo
     };
     let sent = tokio::select! {
         biased;
-        // The caller does not wait any more.
+        // The caller has stopped waiting.
         () = upload.reply.closed() => return,
         () = gone => Err(Cause::PeerDead),
         sent = transfer(&node, &upload.to, (upload.handler, &upload.of), &upload.head, &mut upload.pieces, &mut may_have_arrived) => {
@@ -111,33 +112,33 @@ async fn transfer(
     Ok(answers::decode(how, answer.slice(1..)))
 }
 
-/// Sends the pieces of a body until the answer comes, which may be before its end.
+/// Sends the pieces of a body until the answer arrives, which may happen before the body ends.
 async fn send_body(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
     pieces: &mut mpsc::Receiver<BodyPiece>,
 ) -> Result<Bytes, StreamError> {
-    stream.limit = PATIENCE;
+    stream.limit = IDLE_TIMEOUT;
     let max = node.config.max_message_size + 1;
     let (mut pace, mut open) = (UploadPace::default(), true);
     loop {
         let mut first = [0];
-        // The body may pause, and a handler may take long: now and then the peer sends an empty
-        // frame, to show that it still runs.
+        // The body may stall and the handler may be slow, so the peer periodically sends an empty frame as a
+        // keepalive.
         let next = tokio::select! {
             biased;
             read = stream.channel().read(&mut first) => Err(read?),
             piece = pieces.recv(), if open => Ok(piece),
-            () = sleep(PATIENCE) => return Err(StreamError::Timeout),
+            () = sleep(IDLE_TIMEOUT) => return Err(StreamError::Timeout),
         };
         match next {
-            // Without an end the stream just closes, and the peer knows that something is missing.
+            // The body was dropped. Without an end marker, the peer knows that the body is incomplete.
             Ok(None) => open = false,
             Ok(Some(BodyPiece::End)) => {
                 let _ = stream.write(&[]).await;
                 open = false;
             }
-            // After its answer the peer does not read the rest.
+            // A write may fail because the peer stops reading once it has answered.
             Ok(Some(BodyPiece::Bytes(bytes))) => match stream.write(&[&bytes]).await {
                 Ok(()) => pace.step(node, bytes.len()).await,
                 Err(_) => open = false,
@@ -153,7 +154,7 @@ async fn send_body(
     }
 }
 
-/// Serves an upload of a peer.
+/// Receives an upload from a peer.
 pub(crate) async fn serve(
     node: &Rc<TransportNode>,
     _permit: &StreamPermit,
@@ -165,7 +166,7 @@ pub(crate) async fn serve(
     let receipt = begun.as_ref().err().copied().unwrap_or(Receipt::Taken);
     stream.write(&[&[codec::encode_receipt(receipt)]]).await?;
     let Ok(mut answered) = begun else { return Ok(()) };
-    stream.limit = PATIENCE;
+    stream.limit = IDLE_TIMEOUT;
     if let Some(answer) = receive_body(node, stream, &pieces, &mut answered).await? {
         return reply(stream, answer).await;
     }
@@ -174,20 +175,20 @@ pub(crate) async fn serve(
         tokio::select! {
             biased;
             answer = &mut answered => return reply(stream, answer.unwrap_or(HandlerResult::HandlerGone)).await,
-            () = sleep(PATIENCE / 4) => stream.write(&[]).await?,
+            () = sleep(IDLE_TIMEOUT / 4) => stream.write(&[]).await?,
         }
     }
 }
 
-/// Reads the head of an upload and starts its handler, whose answer comes later. A refusal is a
-/// receipt.
+/// Reads the head of an upload and starts its handler. Returns the channel for the handler's answer, or the
+/// receipt for a refusal.
 async fn begin(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
     body: Body,
 ) -> Result<Result<oneshot::Receiver<HandlerResult>, Receipt>, StreamError> {
-    let first = stream.frame(MAX_AROUND + node.config.max_ordered_size).await?;
+    let first = stream.frame(MAX_PREFIX_LEN + node.config.max_ordered_size).await?;
     let (address, used) = codec::decode_address(&first)?;
     let PayloadAddress::Direct { from: claimed, to } = address else { return Err(WireError::Kind.into()) };
     stream.met_member(from, &claimed).await?;
@@ -215,7 +216,8 @@ async fn begin(
     ))
 }
 
-/// Passes the pieces of a body to its handler. Returns the answer, if that comes before the end.
+/// Passes the pieces of a body to its handler. Returns the handler's answer if it arrives before the body
+/// ends.
 async fn receive_body(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -226,14 +228,14 @@ async fn receive_body(
     loop {
         let next = async {
             let Ok(room) = pieces.reserve().await else { return Ok::<_, StreamError>(None) };
-            Ok(Some((room, stream.frame(PIECE).await?)))
+            Ok(Some((room, stream.frame(MAX_PIECE_SIZE).await?)))
         };
         let next = tokio::select! {
             biased;
             answer = &mut *answered => return Ok(Some(answer.unwrap_or(HandlerResult::HandlerGone))),
             next = next => next?,
         };
-        // Without room for a piece, the handler does not read any more.
+        // The handler has dropped the body.
         let Some((room, piece)) = next else { return Ok(None) };
         if piece.is_empty() {
             room.send(BodyPiece::End);
@@ -245,7 +247,7 @@ async fn receive_body(
     }
 }
 
-/// Sends the answer of the handler.
+/// Sends the handler's answer.
 async fn reply(stream: &mut FramedStream<'_>, answered: HandlerResult) -> Result<(), StreamError> {
     let (how, bytes) = answered.split();
     stream.write(&[&[how as u8], &bytes]).await

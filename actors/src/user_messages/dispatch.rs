@@ -1,7 +1,7 @@
 //! Dispatches incoming messages and uploads to their handlers.
 //!
-//! Peers may know of a handler as soon as the application has registered it, which can be before Delegates has
-//! processed the registration. So when no handler is found, the pending registrations are applied here first.
+//! Peers may know of a handler as soon as the application has registered it, which can be before Delegates
+//! has processed the registration. If no handler is found, pending registrations are therefore applied first.
 
 use std::rc::Rc;
 
@@ -26,10 +26,10 @@ impl HandlerRegistration {
 }
 
 impl Handlers {
-    /// Queues a message for its handler, and returns a receipt that says whether it was accepted.
+    /// Queues a message for its handler, and returns a receipt that reports whether the message was accepted.
     ///
-    /// An accepted request is answered later, never before this method returns. The sender of a refused request
-    /// receives only the receipt.
+    /// An accepted request is answered later, never before this method returns. The sender of a refused
+    /// request receives only the receipt.
     pub(crate) fn deliver(&self, node: &NodeLocal, arrived: IncomingMessage<'_>) -> Receipt {
         let name = arrived.name;
         if name.kind.is_empty() {
@@ -44,7 +44,8 @@ impl Handlers {
         }
     }
 
-    /// Passes a new upload to its handler. `head` holds the encoded message and its schema, if the sender sent one.
+    /// Passes a new upload to its handler. `head` holds the encoded message and its schema, if the sender
+    /// included a schema.
     pub(crate) fn upload(
         &self,
         node: &NodeLocal,
@@ -64,7 +65,7 @@ impl Handlers {
         self.open_route(name).or_else(|| self.register_pending(node).then(|| self.open_route(name)).flatten())
     }
 
-    /// Applies the registrations that wait in the inbox of Delegates. Returns whether there were any.
+    /// Applies the registrations that are queued in the inbox of Delegates. Returns whether there were any.
     fn register_pending(&self, node: &NodeLocal) -> bool {
         let pending = node.mailboxes.delegates.take_early(|item| matches!(item, ToDelegates::Serve(_)));
         let any = !pending.is_empty();

@@ -1,7 +1,7 @@
-//! The type check of datagrams and broadcasts, whose KINDs carry a [fingerprint](tagged_kind).
+//! Type checks for datagrams and broadcasts, whose KINDs carry a [fingerprint](tagged_kind).
 //!
-//! A message with the fingerprint of the served type is delivered immediately. For any other fingerprint, this node
-//! asks the sender for the schema once, and holds the messages until the answer arrives.
+//! A message with the fingerprint of the served type is delivered immediately. For any other fingerprint,
+//! this node requests the schema from the sender once, and holds the messages until the answer arrives.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -33,8 +33,10 @@ pub(super) const DESCRIBE: &str = "memberlist.describe/1";
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Handlers {
-    /// Delivers a datagram or a broadcast, unless its handler would misread it. `tagged` is the KIND as it arrived,
-    /// which has no fingerprint if the sender is a released node or the bytes have no type.
+    /// Delivers a datagram or a broadcast, unless its handler would misread it.
+    ///
+    /// `tagged` is the KIND as received. It has no fingerprint if the message is untyped or the sender lacks
+    /// version 4 of the wire protocol.
     pub(crate) fn deliver_unlinked(
         self: &Rc<Self>,
         node: &Rc<NodeLocal>,
@@ -108,7 +110,7 @@ impl Handlers {
 
 async fn request_schema(node: &NodeLocal, peer: &NodeId, tagged: &str) -> Result<Bytes, String> {
     let what = MessageKind::Ask(HandlerName::of(DESCRIBE), after(LOOKUP_TIMEOUT));
-    // A broadcast can arrive before the update that its origin has joined.
+    // A broadcast can arrive before the update that announces its origin.
     let mut views = node.view.follow();
     while node.present(peer).is_none() && views.changed().await.is_ok() {}
     let (reply, answer) = oneshot::channel();

@@ -1,4 +1,4 @@
-//! This node's own broadcasts, on their way to BroadcastQueue.
+//! Validates this node's broadcasts and passes them to BroadcastQueue.
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -16,44 +16,56 @@ use crate::public_types::{NotSent, SendError};
 use crate::user_messages::broadcasts::{address, is_gossiped};
 use crate::user_messages::requests::Outcome;
 
-/// The most bytes that the name of a broadcast and the names that it replaces may take, each with one
-/// byte more.
-const MAX_NAMES: usize = 4096;
+/// Maximum total length of a broadcast's name and the names that it replaces, in bytes. Each name counts one
+/// extra byte.
+const MAX_NAMES_LEN: usize = 4096;
 
 /// A broadcast of untyped bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Broadcast {
-    /// The payload. Up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) it goes in
-    /// datagrams, from member to member; larger ones, and those that do not fit into a packet, go over a stream to each
-    /// member, up to [`Config::max_message_size`](crate::Config::max_message_size).
+    /// The payload, of at most [`Config::max_message_size`](crate::Config::max_message_size) bytes.
+    ///
+    /// A payload of up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) bytes
+    /// spreads from member to member in datagrams. A payload that is larger, or does not fit into a packet,
+    /// is sent to each member over a stream.
     pub bytes: Bytes,
-    /// A name: a broadcast replaces an older one of the same name that is still queued here. Together with `replaces`
-    /// it has at most 4,096 bytes, one more for each name.
+    /// An optional name. A broadcast replaces any older broadcast with the same name that is still queued on
+    /// this node.
+    ///
+    /// This name and the names in `replaces` may total at most 4,096 bytes, counting one extra byte per name.
     pub name: Option<String>,
-    /// The names of other queued broadcasts that this one replaces: memberlist's `Invalidates`.
+    /// The names of other queued broadcasts that this broadcast replaces. This corresponds to `Invalidates`
+    /// in HashiCorp's memberlist.
     pub replaces: Vec<String>,
 }
 
 impl Broadcast {
-    /// A broadcast without a name, which no other replaces.
+    /// Creates an unnamed broadcast, which later broadcasts cannot replace.
     pub fn new(bytes: impl Into<Bytes>) -> Self {
         Self { bytes: bytes.into(), ..Self::default() }
     }
 }
 
-/// The result of a broadcast: ready when this node has sent it as often as it should, or will not send
-/// it. Dropping this does not cancel the broadcast.
+/// A future for the outcome of a broadcast.
 ///
-/// A broadcast that is relayed is done when the members that relay it have acknowledged it, or after a
-/// second without their acks. One that goes over streams is done when each member has it or could not
-/// be reached; the latter are counted as `undelivered`. One that goes by gossip waits while this node
-/// sends nothing: with gossip and probes off, until other nodes contact it.
+/// The future resolves when this node has finished sending the broadcast, or has given up. Dropping the
+/// future does not cancel the broadcast.
 ///
-/// Over streams, members can refuse a broadcast. `Never` with `TooLarge`, `Undecodable` or `Busy` means
-/// that at least one member has refused it, which the log names; the others may have it.
-/// `Never(NoHandler)` means that no member has a handler for it. Refusals of datagrams are not
-/// reported.
+/// When a broadcast is finished depends on how it is sent:
+///
+/// - A relayed broadcast is finished when the relaying members have acknowledged it, or after one second
+///   without their acknowledgements.
+/// - A broadcast over streams is finished when every member has received it or has proved unreachable.
+///   Unreachable members are counted as `undelivered`.
+/// - A gossiped broadcast is finished when it reaches the retransmit limit. If gossip and probes are
+///   disabled, it stays queued until peers contact this node.
+///
+/// Members can refuse a broadcast that is sent over streams. `Never` with `TooLarge`, `Undecodable` or `Busy`
+/// means that at least one member refused the broadcast, although other members may have received it. The log
+/// names the member that refused. `Never(NoHandler)` means that no member has a handler for the broadcast.
+/// Refusals of datagrams are not reported.
 #[derive(Debug)]
+#[doc(alias = "broadcast outcome")]
 pub struct Spread(pub(crate) Outcome);
 
 impl Future for Spread {
@@ -65,13 +77,14 @@ impl Future for Spread {
 }
 
 impl NodeShared {
-    /// Queues a broadcast to all other members; see [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
+    /// Queues a broadcast to all peers. See [`Cluster::broadcast_bytes`](crate::Cluster::broadcast_bytes).
     pub(crate) fn broadcast(&self, kind: &'static str, b: Broadcast) -> Result<Spread, SendError> {
         self.check_kind(kind)?;
         self.queue_broadcast(kind.into(), b)
     }
 
-    /// Queues a broadcast with the fingerprint of its type, unless a member of an earlier release would drop it.
+    /// Queues a broadcast with its type's fingerprint. The fingerprint is omitted if a member runs an older
+    /// version, which would drop the broadcast.
     pub(crate) fn broadcast_checked(&self, of: &MessageType, bytes: Bytes) -> Result<Spread, SendError> {
         match of.tagged_kind().filter(|_| self.all_have_version_4()) {
             Some(tagged) => self.queue_broadcast(tagged.to_owned().into(), Broadcast::new(bytes)),
@@ -83,10 +96,10 @@ impl NodeShared {
         let origin = self.view().local().id.clone();
         let message = UserBroadcast { origin, id: self.number(), kind, bytes: b.bytes };
         let names = b.name.iter().chain(&b.replaces).map(|name| name.len() + 1).sum();
-        if names > MAX_NAMES {
-            return Err(SendError::TooLarge { len: names, max: MAX_NAMES });
+        if names > MAX_NAMES_LEN {
+            return Err(SendError::TooLarge { len: names, max: MAX_NAMES_LEN });
         }
-        // The address of the sender goes in front of it.
+        // The address prefix counts towards the size limit.
         let (len, max) = (message.bytes.len(), self.max_message().saturating_sub(address(&message).len()));
         if len > max {
             return Err(SendError::TooLarge { len, max });

@@ -23,7 +23,7 @@ use crate::runtime::{Core, after};
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{MessageKind, OutboundMessage};
 
-/// The future response to a request.
+/// The pending response to a request.
 pub(crate) type Response = oneshot::Receiver<Result<Bytes, AskError>>;
 
 impl NodeShared {
@@ -37,7 +37,8 @@ impl NodeShared {
         self.ask_encoded::<M>(peer, peer_message::encode(request).map_err(AskError::Send)?, within).await
     }
 
-    /// [`ask`](Self::ask) with an encoded request, which several peers can share.
+    /// Sends an already encoded request to a peer's default handler, and waits for the response. Several
+    /// peers can share the encoded bytes.
     pub(crate) async fn ask_encoded<M: PeerMessage>(
         &self,
         peer: &NodeId,
@@ -82,11 +83,11 @@ impl NodeShared {
         outbound: OutboundMessage,
     ) -> Result<(), SendError> {
         if let MessageKind::Tell(name) | MessageKind::Ask(name, _) = outbound.what {
-            // A node can send typed messages to itself on any wire.
+            // A node can send typed messages to itself with any wire protocol.
             self.check_kind(name.kind)
                 .or_else(|error| if self.view.borrow().local().id == *peer { Ok(()) } else { Err(error) })?;
             if name.number > 0 && name.kind.len() > MAX_NUMBERED_KIND {
-                let why = format!("a KIND with a numbered handler has at most {MAX_NUMBERED_KIND} bytes");
+                let why = format!("KIND too long for a numbered handler (max {MAX_NUMBERED_KIND} bytes)");
                 return Err(SendError::Encode(why));
             }
         }
@@ -99,12 +100,12 @@ impl NodeShared {
     }
 }
 
-/// The error of a message whose result was lost in this node.
+/// Returns the error for a message whose outcome was lost within this node.
 pub(crate) fn lost(stopped: &AtomicBool) -> NotSent {
     NotSent::Unknown(if stopped.load(Relaxed) { Cause::Stopped } else { Cause::Lost })
 }
 
-/// The delivery result of something that was queued, once it is known.
+/// A future for the delivery outcome of a queued message or broadcast.
 #[derive(Debug)]
 pub(crate) struct Outcome {
     result: oneshot::Receiver<Result<(), NotSent>>,

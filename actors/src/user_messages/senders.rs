@@ -1,10 +1,11 @@
-//! The check of a message's sender: one rule for datagrams, links and uploads, which keeps other
-//! nodes from sending in a member's name.
+//! Sender verification, which prevents other nodes from impersonating a member. The same rule applies to
+//! datagrams, links and uploads.
 //!
-//! An encrypted message comes from the member that it names: a datagram from that member's own
-//! instance, a stream from any holder of the key. A plain one has to come from the address that the
-//! member advertises, or one from which it has answered a ping that went there. If no such address
-//! is known, the member is pinged.
+//! An encrypted message is trusted to come from the member that it names. A datagram must be encrypted by
+//! that member's instance, whereas a stream may come from any holder of the key.
+//!
+//! An unencrypted message must come from the member's advertised address, or from an address that has
+//! answered a ping to the advertised address. If the source address is not known yet, the member is pinged.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -17,30 +18,30 @@ use crate::actor_messages::{AfterPing, ToDetector};
 use crate::node_context::NodeShared;
 use crate::runtime::{LogLine, log, logs};
 
-/// The most pings of a member that has to prove its address, as some may be lost.
-const ATTEMPTS: usize = 3;
+/// Maximum number of pings to verify a member's address, because pings may be lost.
+const MAX_PING_ATTEMPTS: usize = 3;
 
 /// The addresses from which members are known to send.
 #[derive(Default)]
 pub(crate) struct Senders(RefCell<SenderAddresses>);
 
 impl Senders {
-    /// Notes that a ping which went to `pinged` was answered from there.
+    /// Records that a ping to `pinged` was answered from the address `from`.
     pub(crate) fn answered(&self, pinged: SocketAddr, from: IpAddr) {
         self.0.borrow_mut().answered(pinged, from);
     }
 
-    /// Whether that address is known to be the member's.
+    /// Returns whether `from` is a known address of the member.
     pub(crate) fn speaks_for(&self, member: &Member, from: IpAddr) -> bool {
         self.0.borrow().speaks(member.addr, from)
     }
 
-    /// The same, after a ping if it is not known.
+    /// Returns whether `from` belongs to the member. If the address is not known yet, pings the member first.
     pub(crate) async fn proves(&self, node: &NodeShared, member: &Member, from: IpAddr) -> bool {
         if self.speaks_for(member, from) {
             return true;
         }
-        for _ in 0..ATTEMPTS {
+        for _ in 0..MAX_PING_ATTEMPTS {
             let (reply, answer) = oneshot::channel();
             let (target, then) = ((member.id.clone(), member.addr), AfterPing::Report(reply));
             let ask = ToDetector::Ping { target: Box::new(target), then: Box::new(then) };
@@ -58,8 +59,8 @@ impl Senders {
                 warn,
                 %member,
                 %from,
-                "messages in a member's name come from an address at which it does not answer: handlers that are told who \
-                 sends get none of them"
+                "cannot verify that this address belongs to the member; its messages are not \
+                    delivered to handlers that require a sender"
             );
         }
         proven

@@ -1,4 +1,4 @@
-//! Handlers on other threads than the node's.
+//! Tests for handlers that run on a thread other than the node's.
 
 use std::sync::mpsc;
 use std::thread::{self, ThreadId};
@@ -7,22 +7,22 @@ use tokio::sync::Notify;
 
 use super::*;
 
-/// The answers, each with the thread from which it came.
+/// Records each answer with the thread that sent it.
 #[derive(Default)]
-struct Answers {
+struct ThreadAnswers {
     all: Mutex<Vec<(u64, HandlerResult, ThreadId)>>,
     more: Notify,
 }
 
-impl AnswerSink for Answers {
+impl AnswerSink for ThreadAnswers {
     fn answer(&self, question: u64, answered: HandlerResult) {
         self.all.lock().unwrap().push((question, answered, thread::current().id()));
         self.more.notify_one();
     }
 }
 
-impl Answers {
-    /// Waits for the answers to so many requests.
+impl ThreadAnswers {
+    /// Waits for the given number of answers.
     async fn to(&self, questions: usize) -> Vec<(u64, HandlerResult, ThreadId)> {
         loop {
             let more = self.more.notified();
@@ -34,17 +34,17 @@ impl Answers {
     }
 }
 
-/// A handler that stops when it gets a certain number.
-struct Counter {
+/// A handler that stops when it receives the number `last`.
+struct StoppingCounter {
     seen: Arc<Mutex<Vec<u32>>>,
     last: u32,
 }
 
-impl Actor for Counter {
+impl Actor for StoppingCounter {
     type Context = Context<Self>;
 }
 
-impl Handler<Number> for Counter {
+impl Handler<Number> for StoppingCounter {
     type Result = u32;
     fn handle(&mut self, Number(n): Number, ctx: &mut Context<Self>) -> u32 {
         self.seen.lock().unwrap().push(n);
@@ -55,14 +55,14 @@ impl Handler<Number> for Counter {
     }
 }
 
-/// A node with a counter on a thread of its own, and 1,000 requests to it.
-async fn ask_elsewhere(last: u32) -> (TestNode, Arc<Answers>, Arc<Mutex<Vec<u32>>>, Arbiter) {
-    let (node, answers, arbiter) = (node().await, Arc::<Answers>::default(), Arbiter::new());
+/// Starts a node with a counter on a separate thread, and sends the counter 1,000 requests.
+async fn ask_elsewhere(last: u32) -> (TestNode, Arc<ThreadAnswers>, Arc<Mutex<Vec<u32>>>, Arbiter) {
+    let (node, answers, arbiter) = (node().await, Arc::<ThreadAnswers>::default(), Arbiter::new());
     let seen = Arc::<Mutex<Vec<u32>>>::default();
-    let counter = Counter { seen: seen.clone(), last };
-    let counter = Counter::start_in_arbiter(&arbiter.handle(), |_| counter);
+    let counter = StoppingCounter { seen: seen.clone(), last };
+    let counter = StoppingCounter::start_in_arbiter(&arbiter.handle(), |_| counter);
     open(&node, HandlerRegistration::typed::<Number>(1, 0, None, counter.recipient()));
-    // The handler begins once its mailbox is full.
+    // Block the handler until its mailbox is full.
     let (begin, gate) = mpsc::channel::<()>();
     arbiter.spawn_fn(move || {
         let _ = gate.recv();
@@ -76,7 +76,7 @@ async fn ask_elsewhere(last: u32) -> (TestNode, Arc<Answers>, Arc<Mutex<Vec<u32>
     (node, answers, seen, arbiter)
 }
 
-/// Waits for the end of all pumps.
+/// Waits until all pumps have ended.
 async fn pumps_end(node: &NodeLocal) {
     assert!(node.pumps.follow().until(|running| *running == 0).await.is_ok());
 }
@@ -89,14 +89,18 @@ fn pump_moves_to_the_thread_of_its_handler_and_keeps_the_order() {
         assert_eq!(*seen.lock().unwrap(), (0..1000).collect::<Vec<_>>());
         assert!(all.iter().all(|(question, answer, _)| *answer == reply(*question as u32)));
         let own = thread::current().id();
-        assert_eq!(all.iter().filter(|(.., thread)| *thread == own).count(), 64, "it was not known yet");
-        // Later messages find the pump on that thread.
+        assert_eq!(
+            all.iter().filter(|(.., thread)| *thread == own).count(),
+            64,
+            "only the first window should be answered on the node's thread"
+        );
+        // Later messages are pumped on the handler's thread.
         for n in 1000..1100 {
             let answer = Answer::new(answers.clone(), n);
             deliver_from(&node, &peer(), &Number(n as u32), Some(answer));
         }
         assert!(answers.to(100).await.iter().all(|(.., thread)| *thread != own));
-        // A node that closes leaves the handler the messages that wait.
+        // The handler still receives its queued messages after the node closes.
         tell(&node, &Number(1100));
         node.handlers.close();
         pumps_end(&node).await;
@@ -122,10 +126,10 @@ fn stopped_handler_on_another_thread_fails_each_request_once() {
     });
 }
 
-/// A handler that blocks its thread at each number below 10, until it is told to go on.
+/// A handler that blocks its thread on each number below 10 until the test releases it.
 struct Blocker {
     seen: Arc<Mutex<Vec<u32>>>,
-    go_on: mpsc::Receiver<()>,
+    resume: mpsc::Receiver<()>,
 }
 
 impl Actor for Blocker {
@@ -137,7 +141,7 @@ impl Handler<Number> for Blocker {
     fn handle(&mut self, Number(n): Number, _: &mut Context<Self>) -> u32 {
         self.seen.lock().unwrap().push(n);
         if n < 10 {
-            let _ = self.go_on.recv();
+            let _ = self.resume.recv();
         }
         n
     }
@@ -146,9 +150,9 @@ impl Handler<Number> for Blocker {
 #[test]
 fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
     simulate(async {
-        let (node, answers, arbiter) = (node().await, Arc::<Answers>::default(), Arbiter::new());
-        let (seen, (begin, go_on)) = (Arc::<Mutex<Vec<u32>>>::default(), mpsc::channel());
-        let blocker = Blocker { seen: seen.clone(), go_on };
+        let (node, answers, arbiter) = (node().await, Arc::<ThreadAnswers>::default(), Arbiter::new());
+        let (seen, (begin, resume)) = (Arc::<Mutex<Vec<u32>>>::default(), mpsc::channel());
+        let blocker = Blocker { seen: seen.clone(), resume };
         let blocker = Blocker::start_in_arbiter(&arbiter.handle(), |_| blocker);
         open(&node, HandlerRegistration::typed::<Number>(1, 0, None, blocker.recipient()));
         let ask = |n: u32, until| {
@@ -161,8 +165,8 @@ fn request_that_expires_while_the_thread_is_blocked_is_not_handled() {
             };
             assert_eq!(node.handlers.deliver(&node, arrived), Receipt::Taken);
         };
-        // The pump moves to the thread that wakes it, and an answer that is ready at once wakes no
-        // task.
+        // The pump moves to the thread that wakes it. Repeat, because an answer that is ready immediately
+        // wakes no task.
         let own = thread::current().id();
         loop {
             ask(10, None);

@@ -1,5 +1,5 @@
-//! The types of the messages on a connection. The schema of a type is sent ahead of its first
-//! message, and the receiver refuses messages that its handler would misread.
+//! Type checks for the messages on a connection. The sender describes a type's schema before the first
+//! message of that type, and the receiver refuses messages that its handler would misread.
 //!
 //! ```text
 //!   SentTypes ──► schema of bank::Pay, for "pay/1" ──► ReceivedTypes ◄── type that is served there
@@ -25,25 +25,24 @@ use crate::public_types::message_type::MessageType;
 use crate::runtime::logs::Subject;
 use crate::runtime::{Core, LogLine, log, logs};
 
-/// The most types that are described on one connection, each for one handler, and the most bytes of
-/// different schemas. Messages of further types are sent without a description, and read without a
-/// check.
+/// Maximum number of type descriptions per connection, counted per handler. `MAX_BYTES` limits the total size
+/// of the distinct schemas. Messages of further types are sent without a description and are not checked.
 const MAX_DESCRIBED: usize = 4096;
 const MAX_BYTES: usize = 256 << 10;
 
-/// The most mismatches that a node remembers, so that each is logged once.
+/// Maximum number of mismatches that a node remembers in order to log each only once.
 const MAX_LOGGED: usize = 4096;
 
-/// The types that were described to the peer on a connection.
+/// The types that have been described to the peer on one connection.
 #[derive(Default)]
 pub(crate) struct SentTypes {
-    /// Whether the peer understands schemas.
-    is_on: bool,
-    /// The type of the last message, which most messages share.
+    /// Whether the peer supports schemas.
+    is_enabled: bool,
+    /// The type of the previous message, which is usually also the type of the next.
     last: Option<Sent>,
-    /// The places of the handlers in `current`, by the type that is sent to them.
-    places: BTreeMap<Sent, usize>,
-    /// The same by their names.
+    /// Indexes into `current`, by described type and handler number.
+    index_by_type: BTreeMap<Sent, usize>,
+    /// Indexes into `current`, by handler name.
     names: BTreeMap<HandlerName<'static>, usize>,
     /// The type that the peer expects for each handler.
     current: Vec<Sent>,
@@ -51,38 +50,37 @@ pub(crate) struct SentTypes {
     bytes: usize,
 }
 
-/// A type, by the address of the function that finds it, and the number of a handler.
+/// Identifies a type by the address of its lookup function, together with a handler number.
 type Sent = (usize, u64);
 
 impl SentTypes {
-    pub(crate) fn new(is_on: bool) -> Self {
-        Self { is_on, ..Self::default() }
+    pub(crate) fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, ..Self::default() }
     }
 
-    /// Passes the description of a message to `describe`, if it has to go first.
+    /// Calls `describe` with the message's type description, if the peer needs it before the message.
     pub(crate) fn before(&mut self, message: &OutboundMessage, describe: impl FnOnce(TypeFrame<'_>)) {
         let (MessageKind::Tell(name) | MessageKind::Ask(name, _)) = message.what else { return };
-        let Some(find) = message.of.filter(|_| self.is_on) else { return };
+        let Some(find) = message.of.filter(|_| self.is_enabled) else { return };
         let sent = (find as *const () as usize, name.number);
         if self.last.replace(sent) == Some(sent) {
             return;
         }
-        if self.places.get(&sent).is_some_and(|at| self.current[*at] == sent) {
+        if self.index_by_type.get(&sent).is_some_and(|at| self.current[*at] == sent) {
             return;
         }
-        let Some(of) = find().filter(|of| self.has_room(sent, of)) else { return };
+        let Some(of) = find().filter(|of| self.try_reserve(sent, of)) else { return };
         let at = *self.names.entry(name).or_insert(self.current.len());
         if at == self.current.len() {
             self.current.push(sent);
         }
         self.current[at] = sent;
-        self.places.insert(sent, at);
+        self.index_by_type.insert(sent, at);
         describe(TypeFrame::Sent(name.write(&mut [0; MAX_KIND]), of.description()));
     }
 
-    /// Whether there is room to describe a type on this connection. If so, it counts as described
-    /// from then on.
-    fn has_room(&mut self, sent: Sent, of: &MessageType) -> bool {
+    /// Reserves capacity to describe a type on this connection. Returns false if a limit has been reached.
+    fn try_reserve(&mut self, sent: Sent, of: &MessageType) -> bool {
         if self.types.iter().all(|known| known.id() != of.id()) {
             if self.bytes + of.description().len() > MAX_BYTES {
                 return false;
@@ -90,17 +88,17 @@ impl SentTypes {
             self.bytes += of.description().len();
             self.types.push(of.clone());
         }
-        self.places.len() < MAX_DESCRIBED || self.places.contains_key(&sent)
+        self.index_by_type.len() < MAX_DESCRIBED || self.index_by_type.contains_key(&sent)
     }
 
-    /// The KIND of a handler, if anything was described for it.
+    /// Returns the KIND in a handler name, if a type has been described for that KIND.
     pub(super) fn kind(&self, name: &str) -> Option<&'static str> {
         let kind = HandlerName::read(name).kind;
         self.types.iter().map(MessageType::kind).find(|known| *known == kind)
     }
 
-    /// Compares the types of a KIND that were described with the one that the peer serves. Returns
-    /// the one that differs.
+    /// Compares the described types of a KIND with the type that the peer serves. Returns the first
+    /// incompatible type.
     pub(super) fn differing(&self, kind: &str, served: &Schema) -> Option<(&MessageType, Mismatch)> {
         let of_kind = self.types.iter().filter(|of| of.kind() == kind);
         let compared = of_kind.map(|of| (of, of.compare(of.schema(), served)));
@@ -112,58 +110,57 @@ impl SentTypes {
 #[derive(Default)]
 pub(crate) struct ReceivedTypes {
     handlers: RefCell<BTreeMap<Box<str>, Described>>,
-    /// The different schemas, and their bytes.
+    /// The distinct schemas. `bytes` is their total size.
     schemas: RefCell<BTreeSet<Rc<[u8]>>>,
     bytes: Cell<usize>,
     /// The number of descriptions.
     count: Cell<usize>,
-    /// The handlers whose current messages are known to fit: each by the type that is served and
-    /// its number.
-    settled: RefCell<BTreeSet<(TypeId, u64)>>,
-    /// The last one of them: most messages are for the same handler as the one before.
+    /// The handlers whose current message type is known to be compatible, by served type and handler number.
+    compatible: RefCell<BTreeSet<(TypeId, u64)>>,
+    /// The most recently used entry of `compatible`. Consecutive messages are usually for the same handler.
     last: Cell<Option<(TypeId, u64)>>,
     /// The number of registrations when the handlers were last looked up.
     registrations: Cell<u64>,
-    /// The handlers that serve another type than the peer sends, which the peer does not know yet.
+    /// Handlers whose served type is incompatible, and that have not been reported to the peer yet.
     differing: RefCell<Vec<(Box<str>, MessageType)>>,
 }
 
-/// A type that was described.
+/// A type that the peer has described.
 struct ReceivedType {
     schema: Rc<[u8]>,
     /// The result of the last comparison, and the served type with which it was compared.
-    compared: Option<(TypeId, Takes)>,
+    compared: Option<(TypeId, Compatibility)>,
 }
 
 /// The types that were described for one handler.
 #[derive(Default)]
 struct Described {
     types: Vec<ReceivedType>,
-    /// The place of the type of the messages that arrive now.
+    /// Index of the type of the messages that are currently arriving.
     current: usize,
 }
 
-/// The messages of a type that a handler can read.
+/// Which messages of a described type a handler can accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Takes {
+enum Compatibility {
     Nothing,
-    /// Messages whose result nobody waits for.
+    /// Only one-way messages, because the result types are incompatible.
     Messages,
     All,
 }
 
 impl ReceivedTypes {
-    /// Notes the schema of the messages for a handler that follow.
+    /// Records the schema of the following messages for a handler.
     ///
     /// # Errors
-    /// [`WireError::TooLong`] for more types than an honest peer describes.
+    /// Returns [`WireError::TooLong`] if the peer describes more types than the protocol allows.
     pub(crate) fn describe(&self, name: &str, schema: &[u8]) -> Result<(), WireError> {
         let mut handlers = self.handlers.borrow_mut();
         let handler = match handlers.get_mut(name) {
             Some(known) => known,
             None => handlers.entry(name.into()).or_default(),
         };
-        self.unsettle();
+        self.clear_cache();
         if let Some(known) = handler.types.iter().position(|known| *known.schema == *schema) {
             handler.current = known;
             return Ok(());
@@ -183,13 +180,13 @@ impl ReceivedTypes {
         Ok(())
     }
 
-    fn unsettle(&self) {
-        self.settled.borrow_mut().clear();
+    fn clear_cache(&self) {
+        self.compatible.borrow_mut().clear();
         self.last.set(None);
     }
 
-    /// Whether a handler that serves this type takes a message of the peer. `registrations` grows
-    /// whenever a handler is registered.
+    /// Returns whether a handler that serves `served` can accept the peer's message. `registrations`
+    /// increases whenever a handler is registered.
     pub(crate) fn fit(
         &self,
         core: &Core,
@@ -200,46 +197,46 @@ impl ReceivedTypes {
         is_request: bool,
     ) -> bool {
         if self.registrations.replace(registrations) != registrations {
-            // Another type may be served by now.
-            self.unsettle();
+            // The served types may have changed.
+            self.clear_cache();
         }
         let handler = (served.id(), name.number);
         if self.last.get() == Some(handler) {
             return true;
         }
-        let mut settled = self.settled.borrow_mut();
-        let takes = if settled.contains(&handler) {
-            Takes::All
+        let mut compatible = self.compatible.borrow_mut();
+        let compatibility = if compatible.contains(&handler) {
+            Compatibility::All
         } else {
-            self.takes(core, logged, (from, name), served)
+            self.compatibility(core, logged, (from, name), served)
         };
-        if takes == Takes::All {
+        if compatibility == Compatibility::All {
             self.last.set(Some(handler));
-            if settled.len() < MAX_DESCRIBED {
-                settled.insert(handler);
+            if compatible.len() < MAX_DESCRIBED {
+                compatible.insert(handler);
             }
         }
-        takes > if is_request { Takes::Messages } else { Takes::Nothing }
+        compatibility > if is_request { Compatibility::Messages } else { Compatibility::Nothing }
     }
 
-    /// The messages of the type that the peer has described last for a handler that this one can read.
-    fn takes(
+    /// Returns which messages the handler can accept, given the type that the peer described for it last.
+    fn compatibility(
         &self,
         core: &Core,
         logged: &LoggedMismatches,
         (from, name): (&Sender, HandlerName<'_>),
         served: &MessageType,
-    ) -> Takes {
+    ) -> Compatibility {
         let (mut room, mut handlers): (NameRoom, _) = ([0; MAX_KIND], self.handlers.borrow_mut());
         let name = name.write(&mut room);
         let current = handlers.get_mut(name).and_then(|handler| handler.types.get_mut(handler.current));
-        let Some(current) = current else { return Takes::All };
-        if let Some((_, takes)) = current.compared.filter(|(id, _)| *id == served.id()) {
-            return takes;
+        let Some(current) = current else { return Compatibility::All };
+        if let Some((_, compatibility)) = current.compared.filter(|(id, _)| *id == served.id()) {
+            return compatibility;
         }
-        let takes = self.compare(core, logged, (from, name), &current.schema, served);
-        current.compared = Some((served.id(), takes));
-        takes
+        let compatibility = self.compare(core, logged, (from, name), &current.schema, served);
+        current.compared = Some((served.id(), compatibility));
+        compatibility
     }
 
     fn compare(
@@ -249,25 +246,25 @@ impl ReceivedTypes {
         (from, name): (&Sender, &str),
         schema: &[u8],
         served: &MessageType,
-    ) -> Takes {
+    ) -> Compatibility {
         if schema == served.description() {
-            return Takes::All;
+            return Compatibility::All;
         }
-        // It may be from a later version. A schema that cannot be read is unknown, and fits.
-        let Ok(sent) = Schema::read(schema) else { return Takes::All };
+        // Accept a schema that cannot be parsed, because it may come from a newer version.
+        let Ok(sent) = Schema::read(schema) else { return Compatibility::All };
         let Mismatch { message, result, harmless } = served.compare(&sent, served.schema());
-        let takes = match (&message, &result) {
-            (Some(_), _) => Takes::Nothing,
-            (None, Some(_)) => Takes::Messages,
-            (None, None) => Takes::All,
+        let compatibility = match (&message, &result) {
+            (Some(_), _) => Compatibility::Nothing,
+            (None, Some(_)) => Compatibility::Messages,
+            (None, None) => Compatibility::All,
         };
-        if takes != Takes::All {
+        if compatibility != Compatibility::All {
             self.differing.borrow_mut().push((name.into(), served.clone()));
         }
-        let (Sender::Member(id) | Sender::Stranger(id)) = from else { return takes };
+        let (Sender::Member(id) | Sender::Stranger(id)) = from else { return compatibility };
         let (kind, from, sent) = (served.kind(), logs::node(id).to_string(), logs::text(&sent.name));
         if message.is_none() && result.is_none() && harmless.is_empty() || !logged.note(id, kind) {
-            return takes;
+            return compatibility;
         }
         let about = Subject::Messages(kind, id.shared_name().clone());
         let served = served.name();
@@ -281,8 +278,8 @@ impl ReceivedTypes {
                 %sent,
                 from,
                 why = %logs::text(why),
-                "{} of a peer are refused: it has another type under that KIND",
-                if takes == Takes::Nothing { "messages" } else { "requests" },
+                "refusing {} from a peer that uses an incompatible type under this KIND",
+                if compatibility == Compatibility::Nothing { "messages" } else { "requests" },
             ),
             None => {
                 let changes: Vec<_> = harmless.iter().take(5).map(ToString::to_string).collect();
@@ -296,14 +293,14 @@ impl ReceivedTypes {
                     %sent,
                     from,
                     %changes,
-                    "a peer has another version of a type of messages; those that fit are taken"
+                    "peer uses a different version of a message type; accepting compatible messages"
                 );
             }
         }
-        takes
+        compatibility
     }
 
-    /// Passes the types that this node serves instead to `send`.
+    /// Passes the served type of each newly found mismatch to `send`.
     pub(crate) fn send_differing(&self, mut send: impl FnMut(TypeFrame<'_>)) {
         if !self.differing.borrow().is_empty() {
             for (name, served) in self.differing.take() {
@@ -313,12 +310,12 @@ impl ReceivedTypes {
     }
 }
 
-/// The mismatches that were logged, by node and KIND.
+/// The mismatches that have been logged, by node and KIND.
 #[derive(Default)]
 pub(crate) struct LoggedMismatches(RefCell<BTreeSet<(NodeId, &'static str)>>);
 
 impl LoggedMismatches {
-    /// Notes a mismatch. Returns whether it is a new one.
+    /// Records a mismatch, and returns whether it is new.
     fn note(&self, peer: &NodeId, kind: &'static str) -> bool {
         let mut logged = self.0.borrow_mut();
         if logged.len() >= MAX_LOGGED {
@@ -343,7 +340,11 @@ mod tests {
         for _ in 0..MAX_DESCRIBED {
             types.describe("7", b"one").unwrap();
         }
-        assert_eq!((types.bytes.get(), types.schemas.borrow().len()), (3, 1), "all share the bytes");
+        assert_eq!(
+            (types.bytes.get(), types.schemas.borrow().len()),
+            (3, 1),
+            "identical schemas should be stored once"
+        );
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! The frames of a stream, written and read in steps: memory is taken only as bytes arrive, and other tasks have their turn
-//! between the steps.
+//! Reads and writes frame bodies incrementally. Memory is reserved only as bytes arrive, and the task yields
+//! between steps.
 
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,30 +14,31 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{FramedStream, MAX_PING, StreamError};
 
-/// The least and the most memory that is reserved in one step. A step is as long as the part of the
-/// frame that has arrived, whatever length the frame claims.
-pub(super) const STEP: std::ops::RangeInclusive<usize> = 16 * 1024..=512 * 1024;
+/// Range of the memory reserved per step, in bytes. Within this range, a step is as large as the part already
+/// received, regardless of the length that the frame claims.
+pub(super) const RESERVE_STEP: std::ops::RangeInclusive<usize> = 16 * 1024..=512 * 1024;
 
-/// Bytes of a long frame that are read or written before other tasks have their turn: a few microseconds.
-pub(super) const TURN_BYTES: usize = 64 * 1024;
+/// Number of bytes of a large frame that are read or written before yielding, which takes a few microseconds.
+pub(super) const YIELD_AFTER_BYTES: usize = 64 * 1024;
 
-/// The bit in a frame's length which says that the frame goes in compressed blocks.
-const PACKED: u32 = 1 << 31;
+/// The bit in a frame's length prefix that marks the body as compressed blocks.
+const COMPRESSED_FLAG: u32 = 1 << 31;
 
 impl FramedStream<'_> {
-    /// The time limit of a frame of so many bytes.
-    pub(super) fn time_for(&self, len: usize) -> Duration {
+    /// Returns the timeout for a frame of `len` bytes.
+    pub(super) fn timeout_for(&self, len: usize) -> Duration {
         let paced = self.pace.map(|pace| Duration::from_secs(len as u64 / u64::from(pace.max(1))));
         self.limit.max(paced.unwrap_or_default())
     }
 
-    /// Writes one frame, whose body comes in parts.
+    /// Writes one frame whose body is the concatenation of the slices in `body`.
     pub(crate) async fn write(&mut self, body: &[&[u8]]) -> Result<(), StreamError> {
         if self.is_hashicorp() {
             return self.write_hashicorp(body).await;
         }
         let len: usize = body.iter().map(|part| part.len()).sum();
-        let len_bytes = u32::try_from(len).ok().filter(|len| len & PACKED == 0).ok_or(WireError::TooLong)?;
+        let len_bytes =
+            u32::try_from(len).ok().filter(|len| len & COMPRESSED_FLAG == 0).ok_or(WireError::TooLong)?;
         let mut head = std::mem::take(&mut self.first);
         let mut blocks = Blocks::of(body);
         let mut packed = Vec::new();
@@ -47,16 +48,17 @@ impl FramedStream<'_> {
             head.extend_from_slice(&len_bytes.to_le_bytes());
             return self.write_parts(&head, body, len).await;
         }
-        head.extend_from_slice(&(len_bytes | PACKED).to_le_bytes());
+        head.extend_from_slice(&(len_bytes | COMPRESSED_FLAG).to_le_bytes());
         let mut sent = head.len();
-        let limit = self.time_for(len);
+        let limit = self.timeout_for(len);
         let channel = &mut self.channel;
         Self::within(limit, async {
             channel.write_all(&head).await?;
             while !packed.is_empty() {
                 sent += packed.len();
                 channel.write_all(&packed).await?;
-                // A seed may answer hundreds at once: none keeps this memory while the others have their turn.
+                // Free the buffer before yielding, because a seed may be answering hundreds of nodes
+                // concurrently.
                 packed = Vec::new();
                 yield_now().await;
                 blocks.next(&mut packed);
@@ -68,21 +70,21 @@ impl FramedStream<'_> {
         Ok(())
     }
 
-    /// Writes a head and the parts behind it, which have `len` bytes together.
+    /// Writes `head` followed by `parts`, whose total length is `len`.
     pub(super) async fn write_parts(
         &mut self,
         head: &[u8],
         parts: &[&[u8]],
         len: usize,
     ) -> Result<(), StreamError> {
-        let limit = self.time_for(len);
+        let limit = self.timeout_for(len);
         let channel = &mut self.channel;
         Self::within(limit, async {
             channel.write_all(head).await?;
             for part in parts {
-                for some in part.chunks(TURN_BYTES) {
+                for some in part.chunks(YIELD_AFTER_BYTES) {
                     channel.write_all(some).await?;
-                    if part.len() > TURN_BYTES {
+                    if part.len() > YIELD_AFTER_BYTES {
                         yield_now().await;
                     }
                 }
@@ -94,14 +96,14 @@ impl FramedStream<'_> {
         Ok(())
     }
 
-    /// The body of a frame whose length field has been read.
+    /// Reads the body of a frame whose length prefix has been read.
     pub(super) async fn body(&mut self, len: [u8; 4], max: usize) -> Result<Bytes, StreamError> {
         let len = u32::from_le_bytes(len);
-        let (len, packed) = ((len & !PACKED) as usize, len & PACKED != 0);
+        let (len, packed) = ((len & !COMPRESSED_FLAG) as usize, len & COMPRESSED_FLAG != 0);
         if len > max {
             return Err(WireError::TooLong.into());
         }
-        let deadline = Instant::now() + self.time_for(len);
+        let deadline = Instant::now() + self.timeout_for(len);
         let mut body = Vec::new();
         self.release_memory();
         let read = if packed {
@@ -114,19 +116,19 @@ impl FramedStream<'_> {
         Ok(body.into())
     }
 
-    /// Reserves memory for the next step of a body, of which `left` bytes have none so far.
+    /// Reserves memory for the next step of a body. `left` is the number of bytes that have no memory yet.
     pub(super) async fn reserve(
         &mut self,
         body: &mut Vec<u8>,
         left: usize,
         deadline: Instant,
     ) -> Result<(), StreamError> {
-        // A ping must not be late because of states and messages, so short frames do not wait for memory.
+        // Small frames bypass the budget, so that large states and messages cannot delay a ping.
         if body.capacity() == 0 && left <= MAX_PING {
             body.reserve_exact(left);
             return Ok(());
         }
-        let step = body.capacity().clamp(*STEP.start(), *STEP.end()).min(left);
+        let step = body.capacity().clamp(*RESERVE_STEP.start(), *RESERVE_STEP.end()).min(left);
         let kib = u32::try_from(step.div_ceil(1024)).unwrap_or(u32::MAX);
         self.reserve_of_source(kib, deadline).await?;
         let room = timeout_at(deadline, self.node.stream_memory.acquire_many(kib)).await;
@@ -135,12 +137,12 @@ impl FramedStream<'_> {
             Some(held) => held.merge(room),
             none => *none = Some(room),
         }
-        // A block may need more than one step: what is there already is not this one's.
+        // Add to any spare capacity, because a block may need several steps.
         body.reserve_exact(body.capacity() - body.len() + step);
         Ok(())
     }
 
-    /// Reads a body that is not compressed. Returns its length on the wire.
+    /// Reads an uncompressed body. Returns its length on the wire.
     async fn bytes(
         &mut self,
         len: usize,
@@ -152,12 +154,12 @@ impl FramedStream<'_> {
             if body.capacity() == body.len() {
                 self.reserve(body, left, deadline).await?;
             }
-            let mut rest = (&mut self.channel).take(left.min(TURN_BYTES) as u64);
+            let mut rest = (&mut self.channel).take(left.min(YIELD_AFTER_BYTES) as u64);
             let read = timeout_at(deadline, rest.read_buf(body)).await;
             if read.map_err(|_| StreamError::Timeout)?? == 0 {
-                return Err(self.cut_off(io::ErrorKind::UnexpectedEof.into()));
+                return Err(self.map_read_error(io::ErrorKind::UnexpectedEof.into()));
             }
-            if body.len() < len && len > TURN_BYTES {
+            if body.len() < len && len > YIELD_AFTER_BYTES {
                 yield_now().await;
             }
         }
@@ -191,13 +193,13 @@ impl FramedStream<'_> {
         Ok(received)
     }
 
-    /// Gives back the memory of the last frame, which belongs to its reader now.
+    /// Releases the memory reserved for the last frame, which the caller owns by this point.
     pub(super) fn release_memory(&mut self) {
         (self.held, self.held_of_source) = (None, None);
     }
 
-    /// Reserves the same memory from the share of the peer's address, so that its streams leave memory
-    /// to others.
+    /// Reserves `kib` from the budget of the peer's address, so that one address cannot use all stream
+    /// memory.
     async fn reserve_of_source(&mut self, kib: u32, deadline: Instant) -> Result<(), StreamError> {
         let Some(stream_memory) = &self.memory_of_source else { return Ok(()) };
         let room = timeout_at(deadline, stream_memory.clone().acquire_many_owned(kib)).await;
@@ -210,7 +212,7 @@ impl FramedStream<'_> {
     }
 }
 
-/// The compressed blocks of a body that comes in parts.
+/// Produces the compressed blocks of a body that consists of several slices.
 struct Blocks<'a> {
     parts: &'a [&'a [u8]],
     at: usize,
@@ -221,7 +223,7 @@ impl<'a> Blocks<'a> {
         Self { parts, at: 0 }
     }
 
-    /// Adds the next block to `out`. Returns whether there was one and compression has made it shorter.
+    /// Appends the next block to `out`. Returns true if there was a block and compression made it smaller.
     fn next(&mut self, out: &mut Vec<u8>) -> bool {
         let mut block = Vec::new();
         while let Some((part, rest)) = self.parts.split_first() {

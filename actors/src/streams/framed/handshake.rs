@@ -1,4 +1,5 @@
-//! The first bytes of a stream: version, label, key agreement and purpose; and the refusal of a peer that does not match.
+//! The stream handshake, which covers the version, label, key agreement and purpose. This module also refuses
+//! peers that do not match.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -13,28 +14,29 @@ use smallvec::SmallVec;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
 
-use super::{FramedStream, StreamError, unless_wanted};
+use super::{FramedStream, StreamError, unless_preempted};
 use crate::metrics::up;
 use crate::streams::limits::StreamPermit;
 
-/// The part of a stream's time limit in which a refusal has to be over.
-const REFUSAL_SHARE: u32 = 10;
+/// A refusal must complete within the stream's timeout divided by this number.
+const REFUSAL_TIMEOUT_DIVISOR: u32 = 10;
 
-/// Bytes that a refused peer may still send, to be thrown away.
+/// Maximum number of bytes that are read and discarded from a refused peer.
 const MAX_DRAINED: u64 = 1 << 20;
 
-/// Bytes that a peer has to have sent before it is answered with a refusal: no refusal is longer.
+/// Maximum length of a refusal. A peer must send at least this many bytes before it is answered.
 const MAX_REFUSAL: usize = OTHER_WIRE.len();
 
 impl FramedStream<'_> {
-    /// Opens a dialled stream for a purpose, which goes with the first frame, and agrees on the encryption.
+    /// Performs the handshake on a dialled stream, including key agreement. `kind` is sent with the first
+    /// frame.
     pub(crate) async fn open(&mut self, kind: StreamKind) -> Result<(), StreamError> {
         let run = self.node.run();
         let opened = self.node.codec().open_stream(run);
         self.handshake(kind, opened).await
     }
 
-    /// The same with encryption in any case, under that key, and perhaps another label than this node's.
+    /// Performs the handshake, always with encryption under `key`. `label` overrides this node's label.
     pub(crate) async fn open_sealed(
         &mut self,
         kind: StreamKind,
@@ -46,7 +48,7 @@ impl FramedStream<'_> {
         self.handshake(kind, opened).await
     }
 
-    /// The same under a key that this node does not use otherwise.
+    /// Performs the handshake with a key that this node does not normally use.
     pub(crate) async fn open_under(&mut self, kind: StreamKind, key: &Key) -> Result<(), StreamError> {
         self.other_key = Some(Encryption::new(std::slice::from_ref(key)));
         self.open_sealed(kind, key.id(), None).await
@@ -84,22 +86,25 @@ impl FramedStream<'_> {
         Ok(())
     }
 
-    /// The purpose of an accepted stream, from its first bytes. They have the limit of one phase together; a silent peer is
-    /// dropped earlier while others wait to be accepted.
+    /// Reads the handshake of an accepted stream, and returns the stream's purpose.
+    ///
+    /// The whole handshake has the timeout of one phase. A silent peer is dropped sooner if other streams are
+    /// waiting to be accepted.
     pub(crate) async fn kind(&mut self, permit: &StreamPermit) -> Result<StreamKind, StreamError> {
-        let kind = unless_wanted(self.limit, permit, self.accept()).await.ok_or(StreamError::Timeout)??;
+        let kind =
+            unless_preempted(self.limit, permit, self.accept()).await.ok_or(StreamError::Timeout)??;
         if self.is_hashicorp() { self.hashicorp_kind().await } else { Ok(kind) }
     }
 
-    /// Reads the handshake of an accepted stream, as far as its version, label and key are this node's.
+    /// Reads the handshake of an accepted stream. Fails as soon as the version, label or key does not match.
     async fn accept(&mut self) -> Result<StreamKind, StreamError> {
         if self.is_hashicorp() {
-            // The purpose shows in the first message, which may be long.
+            // The purpose is known only from the first message, which may be large.
             return self.read_label().await.map(|()| StreamKind::User);
         }
         let deadline = Instant::now() + self.limit;
         let mut head = SmallVec::<[u8; 32]>::new();
-        // Nothing is known of another version of the wire but its first byte.
+        // Check the first byte alone, because the rest may differ in other protocol versions.
         self.read_head(1, &mut head, deadline).await?;
         check_wire(head[0])?;
         self.read_head(1, &mut head, deadline).await?;
@@ -135,7 +140,7 @@ impl FramedStream<'_> {
         Ok(StreamKind::of(kind[0])?)
     }
 
-    /// Reads `len` bytes of a peer that is not admitted yet.
+    /// Reads `len` bytes from a peer that has not been admitted yet.
     pub(super) async fn read_head(
         &mut self,
         len: usize,
@@ -149,9 +154,9 @@ impl FramedStream<'_> {
         Ok(())
     }
 
-    /// Answers a peer that is not admitted with the reason.
+    /// Sends a refusal to a peer that was not admitted, and closes the stream.
     pub(crate) async fn refuse(&mut self, answer: &[u8]) {
-        // The keys do not match, or there are none.
+        // Answer in plaintext, because there is no shared key.
         self.channel.stop_encryption();
         let missing = if answer.is_empty() { 0 } else { MAX_REFUSAL.saturating_sub(self.received) };
         let channel = &mut self.channel;
@@ -162,9 +167,10 @@ impl FramedStream<'_> {
             channel.write_all(answer).await?;
             sent.fetch_add(answer.len() as u64, Relaxed);
             channel.shutdown().await?;
-            // A close with bytes unread could take the answer back on its way.
+            // Drain the input. Closing with unread data resets the connection, which could discard the
+            // answer.
             tokio::io::copy(&mut channel.take(MAX_DRAINED), &mut tokio::io::sink()).await
         };
-        let _ = timeout(self.limit / REFUSAL_SHARE, refusal).await;
+        let _ = timeout(self.limit / REFUSAL_TIMEOUT_DIVISOR, refusal).await;
     }
 }

@@ -1,5 +1,7 @@
-//! Streams on HashiCorp's wire: one message to the peer and mostly one back, each encrypted as a whole. The end of a plain
-//! message shows in its own fields only.
+//! Streams in HashiCorp's protocol.
+//!
+//! A stream carries one message and usually one reply, each encrypted as a whole. An unencrypted message has
+//! no length prefix, so its end is found by parsing its fields.
 
 use std::io::ErrorKind;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,14 +18,14 @@ use tokio::io::AsyncReadExt;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
-use super::body::{STEP, TURN_BYTES};
+use super::body::{RESERVE_STEP, YIELD_AFTER_BYTES};
 use super::{FramedStream, MAX_PING, StreamError};
 
-/// Bytes that encryption may add to a message.
+/// Maximum number of bytes that encryption adds to a message.
 const MAX_OVERHEAD: usize = 128;
 
 impl FramedStream<'_> {
-    /// Begins a dialled stream: the label goes in front of the first message.
+    /// Prepares a dialled stream, so that the label is sent before the first message.
     pub(super) fn begin_hashicorp(&mut self) {
         let label = self.node.codec().label().to_owned();
         let mut first = Vec::new();
@@ -31,7 +33,7 @@ impl FramedStream<'_> {
         (self.first, self.label) = (SmallVec::from_vec(first), SmallVec::from_slice(label.as_bytes()));
     }
 
-    /// Writes one message, whose body comes in parts, its kind first.
+    /// Writes one message from the slices in `body`, which must start with the message kind.
     pub(super) async fn write_hashicorp(&mut self, body: &[&[u8]]) -> Result<(), StreamError> {
         let compress = self.node.config.compress_streams;
         let message = self.node.codec().wrap_message(&self.label, compress, body.concat())?;
@@ -39,7 +41,7 @@ impl FramedStream<'_> {
         self.write_parts(&first, &[&message], message.len()).await
     }
 
-    /// Reads the beginning of an accepted stream: the label, or the first byte of a message.
+    /// Reads the start of an accepted stream, which is either a label or the first byte of a message.
     pub(super) async fn read_label(&mut self) -> Result<(), StreamError> {
         let deadline = Instant::now() + self.limit;
         let mut head = SmallVec::<[u8; 32]>::new();
@@ -58,10 +60,10 @@ impl FramedStream<'_> {
         if self.node.codec().hears(&self.label) { Ok(()) } else { Err(WireError::Label.into()) }
     }
 
-    /// The purpose of an accepted stream, which shows in its first message.
+    /// Reads the first message of an accepted stream to determine the stream's purpose.
     pub(super) async fn hashicorp_kind(&mut self) -> Result<StreamKind, StreamError> {
         let config = &self.node.config;
-        // MAX_PING covers the head in front of a user's bytes.
+        // `MAX_PING` leaves space for the header before a user payload.
         let max = config.max_state_size.max(config.max_message_size) + MAX_PING;
         let message = self.read_hashicorp(max).await?;
         let kind = match message.first() {
@@ -74,7 +76,7 @@ impl FramedStream<'_> {
         Ok(kind)
     }
 
-    /// The next message, of at most `max` bytes.
+    /// Reads the next message, which may have at most `max` bytes.
     pub(super) async fn read_hashicorp(&mut self, max: usize) -> Result<Bytes, StreamError> {
         if let Some(message) = self.next.take() {
             return if message.len() <= max { Ok(message) } else { Err(WireError::TooLong.into()) };
@@ -91,16 +93,16 @@ impl FramedStream<'_> {
                 return Err(WireError::TooLong.into());
             }
             if body.capacity() == body.len() {
-                let least = if body.capacity() < MAX_PING { MAX_PING } else { *STEP.start() };
+                let least = if body.capacity() < MAX_PING { MAX_PING } else { *RESERVE_STEP.start() };
                 self.reserve(&mut body, missing.max(least), deadline).await?;
             }
-            let room = (body.capacity() - body.len()).min(TURN_BYTES);
+            let room = (body.capacity() - body.len()).min(YIELD_AFTER_BYTES);
             let mut rest = (&mut self.channel).take(room as u64);
             let read = timeout_at(deadline, rest.read_buf(&mut body)).await;
             if read.map_err(|_| StreamError::Timeout)?? == 0 {
-                return Err(self.cut_off(ErrorKind::UnexpectedEof.into()));
+                return Err(self.map_read_error(ErrorKind::UnexpectedEof.into()));
             }
-            if body.len() > TURN_BYTES {
+            if body.len() > YIELD_AFTER_BYTES {
                 yield_now().await;
             }
         };

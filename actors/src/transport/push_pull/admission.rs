@@ -1,5 +1,5 @@
-//! Admission control of joins: the application may refuse one, and a node that rejoins after a
-//! restart refuses another cluster.
+//! Admission control for joins. The application may refuse a join, and a node that rejoins after a restart
+//! refuses a different cluster.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -18,8 +18,8 @@ use crate::public_types::Admit;
 use crate::runtime::now;
 use crate::transport::TransportNode;
 
-/// True if a peer is, or knows, a member that this node knew before its restart. By now another
-/// cluster may use the addresses of the former one.
+/// Returns true if the peer is, or lists, a member that this node knew before its restart. Another cluster
+/// may have reused the previous cluster's addresses.
 pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State) -> bool {
     let Some(known) = node.joining.last_run.get() else { return false };
     if known.contains(peer.header.from.name()) {
@@ -38,8 +38,8 @@ pub(super) async fn is_of_former_cluster(node: &Rc<TransportNode>, peer: &State)
     false
 }
 
-/// Asks the application about a join, and about the peer itself if it is a newcomer. Returns true
-/// if the application has admitted the peer itself.
+/// Asks the application about a join, and about the peer if it is a new member. Returns true if the
+/// application has admitted the peer as a member.
 pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAddr) -> Result<bool, Refusal> {
     if !node.gated {
         return Ok(false);
@@ -64,7 +64,7 @@ pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAd
             held.id == sender.alive.id && held.addr == canonical(sender.alive.addr) && held.state.is_present()
         })
     };
-    // Outside of a join NodeState asks about it, as about any other newcomer.
+    // Outside a join, NodeState asks about the peer as it does for any new member.
     if known || !peer.header.join {
         return Ok(false);
     }
@@ -72,7 +72,7 @@ pub(super) async fn admit(node: &Rc<TransportNode>, peer: &State, addr: SocketAd
     Ok(true)
 }
 
-/// The record of a member in another node's state.
+/// Converts a record from a peer's state into a member.
 pub(super) fn member(Remembered { alive, state }: Remembered, now: Instant) -> Member {
     let mut member = alive.into_member(now);
     member.state = state;
@@ -82,6 +82,6 @@ pub(super) fn member(Remembered { alive, state }: Remembered, now: Instant) -> M
 async fn veto(node: &Rc<TransportNode>, question: Admit) -> Result<(), Refusal> {
     let (reply, verdict) = oneshot::channel();
     node.command(ToDelegates::Admit { question, asker: Asker::Stream(reply) });
-    let lost = || Err("the question was lost".to_owned());
+    let lost = || Err("the admission request was lost".to_owned());
     verdict.await.unwrap_or_else(|_| lost()).map_err(Refusal::Vetoed)
 }

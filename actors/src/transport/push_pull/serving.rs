@@ -1,4 +1,4 @@
-//! The side of a push/pull that a peer has dialled.
+//! The accepting side of a push/pull.
 
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -20,16 +20,17 @@ use crate::security::mismatch::refused;
 use crate::streams::{FramedStream, StreamCredentials, StreamError};
 use crate::transport::TransportNode;
 
-/// Longest refusal: a number and a reason.
+/// Maximum size of a refusal, which consists of a code and a reason, in bytes.
 const MAX_REFUSAL: usize = 1024;
 
-/// The longest answer with differences that is sent whatever else is.
+/// Maximum size of a differences reply that is sent without reserving memory, in bytes.
 const SHORT_ANSWER: usize = 64 << 10;
 
-/// The bytes of a member in a state if it has a short name, and no tags.
+/// Approximate size of a member record with a short name and no tags, in bytes.
 const SHORT_RECORD: usize = 40;
 
-/// A node that has joined with an older key or label, by which alone it can be reached.
+/// A node that has joined, with the key and label that it used. If these are outdated, they are the only way
+/// to reach the node.
 pub(crate) struct Joiner {
     pub(crate) id: NodeId,
     pub(crate) addr: SocketAddr,
@@ -39,14 +40,13 @@ pub(crate) struct Joiner {
 /// A peer's state that has been answered.
 struct Answered {
     peer: State,
-    /// The address that the peer has as a member.
+    /// The peer's advertised address.
     at: SocketAddr,
-    /// Whether the application has admitted the peer itself.
+    /// Whether the application has admitted the peer as a member.
     admitted: bool,
 }
 
-/// Serves the exchange with a peer that has dialled. Returns the peer if it has joined on an
-/// encrypted stream.
+/// Serves a push/pull that a peer has dialled. Returns the peer if it joined over an encrypted stream.
 pub(crate) async fn serve(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -65,7 +65,7 @@ pub(crate) async fn serve(
             node.counters.drop(DropReason::JoinRefused);
             let (peer, why) = (logs::node(&id), logs::text(refusal));
             let who = Subject::node(&id, at);
-            log!(node, LogLine::Refused.of(who), warn, %peer, %from, %why, "a joiner refuses this node");
+            log!(node, LogLine::Refused.of(who), warn, %peer, %from, %why, "joining node refused this node");
             return Ok(None);
         }
         node.command(ToState::MergeJoiner { peer: Box::new(peer), admitted });
@@ -79,7 +79,7 @@ pub(crate) async fn serve(
     Ok(joiner)
 }
 
-/// Reads a state and answers it; `None` if the answer is a refusal.
+/// Reads a state and replies to it. Returns `None` if the reply is a refusal.
 async fn answer(
     node: &Rc<TransportNode>,
     stream: &mut FramedStream<'_>,
@@ -93,13 +93,13 @@ async fn answer(
     let at = peer.sender()?.map_or(from, |sender| canonical(sender.alive.addr));
     stream.met(from, at).await?;
     node.counters.size_remote.observe_value(len);
-    // An answer with differences is mostly short, and does not wait behind full states.
+    // A differences reply is usually small, so it does not queue behind full states.
     let is_whole = matches!(peer.question(), None | Some(Question::Known(_)));
     let mut room = None;
     let answer = match admit(node, &peer, from).await {
         Ok(admitted) => {
             if is_whole {
-                room = Some(take_room(node, state_size(node)).await?);
+                room = Some(reserve_memory(node, state_size(node)).await?);
             }
             let peer = Box::new(peer.clone());
             ask(node, |reply| ToState::PushPull { peer, admitted, reply }).await?.map(|own| (own, admitted))
@@ -130,21 +130,21 @@ async fn answer(
     Ok(Some(Answered { peer, at, admitted }))
 }
 
-/// An estimate of the bytes of this node's full state.
+/// Estimates the size of this node's full state, in bytes.
 fn state_size(node: &TransportNode) -> usize {
-    // The table may have grown since the last one, as by a join.
+    // The table may have grown since the state was last encoded, for example through a join.
     (node.counters.size_local.load(Relaxed) as usize).max(SHORT_RECORD * node.view.borrow().members().len())
 }
 
-/// Waits until the answers that are being sent leave room for one more. Each join changes the table, so a seed of
-/// thousands would else hold hundreds of different states.
-async fn take_room(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
-    // The peer still waits then.
+/// Waits until the memory budget allows another reply. Each join changes the table, so without this limit a
+/// seed for thousands of nodes would hold hundreds of different states.
+async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
+    // Time out before the peer does.
     let room = timeout(node.config.tcp_timeout / 2, node.room_for_states.acquire_many(kib(node, len))).await;
     room.ok().and_then(Result::ok).ok_or_else(|| no_room(node))
 }
 
-/// The room that an answer takes. The largest one fits if it is alone.
+/// Returns the budget that a reply uses, in KiB. The value is capped so that any single reply fits.
 fn kib(node: &TransportNode, len: usize) -> u32 {
     len.min(node.config.max_state_size).div_ceil(1024) as u32
 }

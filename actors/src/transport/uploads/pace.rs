@@ -1,4 +1,4 @@
-//! The rate limit of uploads, which applies while small messages are sent or received.
+//! Throttles uploads while small messages are being sent or received.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use tokio::time::sleep;
 
 use crate::runtime::Core;
 
-/// Bytes of an upload between two looks at the other traffic.
+/// Number of upload bytes between checks for other traffic.
 const BURST: usize = 64 * 1024;
 
-/// The pause of an upload when there is other traffic: the shortest that a timer can measure.
-const REST: Duration = Duration::from_millis(1);
+/// Delay after each burst while there is other traffic. This is the shortest delay that a timer supports.
+const THROTTLE_DELAY: Duration = Duration::from_millis(1);
 
-/// The rate of one end of an upload: without a limit while no small messages come or go over links,
-/// and at most [`BURST`] bytes a millisecond while some do.
+/// The rate limiter for one end of an upload. While links carry small messages, the upload is limited to
+/// [`BURST`] bytes per millisecond. Otherwise, it is unlimited.
 #[derive(Default)]
 pub(super) struct UploadPace {
     bytes: usize,
@@ -22,17 +22,17 @@ pub(super) struct UploadPace {
 }
 
 impl UploadPace {
-    /// Waits as long as the pace demands after so many bytes.
+    /// Accounts for `bytes` of the upload, and waits if the rate limit requires it.
     pub(super) async fn step(&mut self, core: &Core, bytes: usize) {
         self.bytes += bytes;
         if self.bytes >= BURST {
             self.bytes = 0;
             let small = core.counters.small();
             if std::mem::replace(&mut self.small, small) != small {
-                return sleep(REST).await;
+                return sleep(THROTTLE_DELAY).await;
             }
         }
-        // Other tasks have their turn even during a body without end.
+        // Always yield, so that an endless body cannot starve other tasks.
         yield_now().await;
     }
 }

@@ -1,21 +1,23 @@
-//! The transfer of messages to a handler on another thread. Many are handed over at once: to wake
-//! another thread, and to share memory with it, costs more than to handle a short message.
+//! Transfers messages to a handler on another thread.
+//!
+//! Messages are transferred in batches, because waking another thread and sharing memory with it costs more
+//! than handling a small message.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-use super::queue::{BYTES, Handled, HandlerItem, HandlerQueue, PumpSource, drop_all};
+use super::queue::{Handled, HandlerItem, HandlerQueue, PAUSE_BYTES, PumpSource, drop_all};
 use crate::runtime::inbox::keep_waker;
 
-/// The most messages that are handed over and not taken yet.
-const BATCH: usize = 256;
+/// Maximum number of messages in transit between the threads.
+const MAX_BATCH: usize = 256;
 
-struct HandoverState<T> {
+struct PumpChannelState<T> {
     items: VecDeque<HandlerItem<T>>,
     bytes: usize,
-    /// Whether no more will come.
+    /// Whether the feeder has closed the channel.
     closed: bool,
     /// Whether the pump has ended.
     gone: bool,
@@ -23,16 +25,16 @@ struct HandoverState<T> {
     feeder: Option<Waker>,
 }
 
-/// The messages between the node's thread and the pump of a handler elsewhere.
-pub(super) struct Handover<T>(Mutex<HandoverState<T>>);
+/// The channel from the node's thread to a pump on another thread.
+pub(super) struct PumpChannel<T>(Mutex<PumpChannelState<T>>);
 
-impl<T: Handled> Handover<T> {
+impl<T: Handled> PumpChannel<T> {
     pub(super) fn new() -> Arc<Self> {
         let (items, bytes, closed, gone, pump, feeder) = (VecDeque::new(), 0, false, false, None, None);
-        Arc::new(Self(Mutex::new(HandoverState { items, bytes, closed, gone, pump, feeder })))
+        Arc::new(Self(Mutex::new(PumpChannelState { items, bytes, closed, gone, pump, feeder })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, HandoverState<T>> {
+    fn lock(&self) -> MutexGuard<'_, PumpChannelState<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -45,20 +47,20 @@ impl<T: Handled> Handover<T> {
     }
 }
 
-impl<T: Handled> PumpSource<T> for Handover<T> {
+impl<T: Handled> PumpSource<T> for PumpChannel<T> {
     fn take(&self, taken: &mut VecDeque<HandlerItem<T>>, max: usize, mut bytes: usize) -> usize {
         let mut state = self.lock();
         let count = taken.len();
         while taken.len() < count + max
             && let Some(len) = state.items.front().map(|item| item.len)
-            && (bytes == 0 || bytes + len <= BYTES)
+            && (bytes == 0 || bytes + len <= PAUSE_BYTES)
             && let Some(item) = state.items.pop_front()
         {
             bytes += len;
             state.bytes -= len;
             taken.push_back(item);
         }
-        let feeder = if state.items.len() <= BATCH / 2 { state.feeder.take() } else { None };
+        let feeder = if state.items.len() <= MAX_BATCH / 2 { state.feeder.take() } else { None };
         drop(state);
         feeder.into_iter().for_each(Waker::wake);
         bytes
@@ -71,8 +73,8 @@ impl<T: Handled> PumpSource<T> for Handover<T> {
                 keep_waker(&mut state.pump, cx.waker());
                 return state.closed;
             }
-            // It has arrived since the pump last checked.
-            Some(item) if bytes == 0 || bytes + item.len <= BYTES => cx.waker().wake_by_ref(),
+            // The message arrived after the pump last checked.
+            Some(item) if bytes == 0 || bytes + item.len <= PAUSE_BYTES => cx.waker().wake_by_ref(),
             Some(_) => {}
         }
         false
@@ -88,27 +90,27 @@ impl<T: Handled> PumpSource<T> for Handover<T> {
     }
 }
 
-/// The sending end of a handover, on the node's thread, where the handler's queue is.
+/// The sending end of a [`PumpChannel`]. It runs on the node's thread, which owns the handler's queue.
 pub(super) struct Feeder<T: Handled> {
     pub(super) queue: Rc<HandlerQueue<T>>,
-    pub(super) handover: Arc<Handover<T>>,
+    pub(super) channel: Arc<PumpChannel<T>>,
 }
 
 impl<T: Handled> Feeder<T> {
-    /// Hands messages over. Ends with the pump.
+    /// Moves messages from the queue into the channel. Returns `Ready` when the pump has ended.
     pub(super) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut state = self.handover.lock();
+        let mut state = self.channel.lock();
         if state.gone {
             return Poll::Ready(());
         }
-        let (before, free, bytes) = (state.items.len(), BATCH - state.items.len(), state.bytes);
+        let (before, free, bytes) = (state.items.len(), MAX_BATCH - state.items.len(), state.bytes);
         state.bytes = self.queue.take(&mut state.items, free, bytes);
         let pump = if state.items.len() > before { state.pump.take() } else { None };
         keep_waker(&mut state.feeder, cx.waker());
         drop(state);
         pump.into_iter().for_each(Waker::wake);
         if self.queue.is_done(0, cx) {
-            self.handover.close();
+            self.channel.close();
         }
         Poll::Pending
     }
@@ -116,6 +118,6 @@ impl<T: Handled> Feeder<T> {
 
 impl<T: Handled> Drop for Feeder<T> {
     fn drop(&mut self) {
-        self.handover.close();
+        self.channel.close();
     }
 }
