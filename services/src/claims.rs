@@ -24,20 +24,20 @@ pub(crate) type ClaimKey = (Arc<str>, Arc<str>);
 
 /// The amounts subtracted from the previous claim number after a graceful release and after the holder's
 /// death.
-const IN_ORDER: u64 = 1;
-const AFTER_DEATH: u64 = 1000;
+const GRACEFUL_STEP: u64 = 1;
+const DEATH_STEP: u64 = 1000;
 
 /// The amounts added when fewer than half of the members are reachable: to the previous claim number, or to
 /// the node's start time if there was no claim.
-const BY_FEW: u64 = 1000;
-const NEW_BY_FEW: u64 = 1 << 40;
+const MINORITY_PENALTY: u64 = 1000;
+const FIRST_MINORITY_PENALTY: u64 = 1 << 40;
 
 /// The maximum difference between the end times that two nodes record for the same claim.
-pub(crate) const LEEWAY: Duration = Duration::from_secs(5);
+pub(crate) const END_TIME_TOLERANCE: Duration = Duration::from_secs(5);
 
 /// The maximum number of ended claims to remember, and their retention time.
 const MAX_ENDED: usize = 1 << 16;
-const KEPT: Duration = Duration::from_secs(24 * 3600);
+const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// The most recent claim of a name, after it has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,27 +49,27 @@ pub(crate) struct EndedClaim {
     /// Whether the claim ended because its node died, as opposed to a graceful release.
     pub(crate) died: bool,
     /// When the dead node became unresponsive, if known.
-    pub(crate) silent: Option<Instant>,
+    pub(crate) unresponsive_since: Option<Instant>,
 }
 
 /// Tracks which members this node can reach.
 #[derive(Debug)]
-pub(crate) struct Sight {
+pub(crate) struct Reachability {
     /// When tracking started.
     began: Instant,
     /// The number of members that are alive and not suspected, including this node.
-    seen: usize,
+    reachable: usize,
     /// The number of members that have not left: alive, suspected or dead.
     members: usize,
     /// The time of the latest ping response from any peer, and from each peer.
     answered: Option<Instant>,
     answers: BTreeMap<NodeId, Instant>,
-    lost: BTreeMap<NodeId, Lost>,
+    lost: BTreeMap<NodeId, LostMember>,
 }
 
 /// A member that is suspected or dead.
 #[derive(Clone, Copy, Debug)]
-struct Lost {
+struct LostMember {
     since: Instant,
     /// Whether this node saw the member as suspected first. If not, a peer reported the death.
     was_suspected: bool,
@@ -77,35 +77,40 @@ struct Lost {
 
 /// The effect of a membership change on claims.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct SightChange {
+pub(crate) struct ReachabilityChange {
     /// The time of the last response from any lost member. Set only if this change leaves fewer than half of
     /// the members reachable.
-    pub(crate) cut_off: Option<Instant>,
+    pub(crate) partitioned_since: Option<Instant>,
     /// If a lost member has returned, the time at which it was lost.
-    pub(crate) back: Option<Instant>,
+    pub(crate) returned: Option<Instant>,
 }
 
-impl Sight {
+impl Reachability {
     pub(crate) fn new(view: &View, at: Instant) -> Self {
         let (answers, lost) = Default::default();
-        let mut sight = Self { began: at, seen: 0, members: 0, answered: None, answers, lost };
-        sight.count(view);
+        let mut reachability = Self { began: at, reachable: 0, members: 0, answered: None, answers, lost };
+        reachability.count(view);
         for member in view.all().filter(|member| is_lost(member.state)) {
             let was_suspected = member.state == MemberState::Suspect;
-            sight.lost.insert(member.id.clone(), Lost { since: member.since, was_suspected });
+            reachability.lost.insert(member.id.clone(), LostMember { since: member.since, was_suspected });
         }
-        sight
+        reachability
     }
 
     fn count(&mut self, view: &View) {
-        self.seen = view.count(MemberState::Alive);
-        self.members = self.seen + view.count(MemberState::Suspect) + view.count(MemberState::Dead);
+        self.reachable = view.count(MemberState::Alive);
+        self.members = self.reachable + view.count(MemberState::Suspect) + view.count(MemberState::Dead);
     }
 
     /// Applies a membership event.
-    pub(crate) fn notice(&mut self, event: &MemberEvent, view: &View, at: Instant) -> SightChange {
+    pub(crate) fn apply_event(
+        &mut self,
+        event: &MemberEvent,
+        view: &View,
+        at: Instant,
+    ) -> ReachabilityChange {
         let had_half = self.has_half();
-        let mut back = None;
+        let mut returned = None;
         // Confirmations of the death show that peers have reached this node since the member became
         // unresponsive, even if all of this node's recent pings went to lost members.
         if let MemberEvent::Dead { why, .. } = event
@@ -120,9 +125,9 @@ impl Sight {
                 if let Some(member) = event.member() {
                     if is_lost(member.state) {
                         let was_suspected = member.state == MemberState::Suspect;
-                        self.lost.entry(member.id.clone()).or_insert(Lost { since: at, was_suspected });
+                        self.lost.entry(member.id.clone()).or_insert(LostMember { since: at, was_suspected });
                     } else {
-                        back = self.lost.get(&member.id).map(|lost| lost.since);
+                        returned = self.lost.get(&member.id).map(|lost| lost.since);
                         let [first, last] =
                             [0, u64::MAX].map(|run| NodeId::new(member.id.shared_name().clone(), run));
                         while let Some((id, _)) = self.lost.range(&first..=&last).next() {
@@ -134,8 +139,9 @@ impl Sight {
         }
         self.count(view);
         let answers = self.lost.keys().filter_map(|id| self.answers.get(id));
-        let cut_off = (had_half && !self.has_half()).then(|| answers.max().copied().unwrap_or(self.began));
-        SightChange { cut_off, back }
+        let partitioned_since =
+            (had_half && !self.has_half()).then(|| answers.max().copied().unwrap_or(self.began));
+        ReachabilityChange { partitioned_since, returned }
     }
 
     /// Records a ping response from a peer.
@@ -153,37 +159,38 @@ impl Sight {
     }
 
     /// Returns when a member became unresponsive, if this node saw it as suspected.
-    pub(crate) fn silent(&self, id: &NodeId) -> Option<Instant> {
+    pub(crate) fn unresponsive_since(&self, id: &NodeId) -> Option<Instant> {
         self.lost.get(id).filter(|lost| lost.was_suspected).map(|lost| lost.since)
     }
 
     fn has_half(&self) -> bool {
-        2 * self.seen >= self.members
+        2 * self.reachable >= self.members
     }
 
     /// Returns whether more than half of the members are reachable.
     pub(crate) fn has_majority(&self) -> bool {
-        2 * self.seen > self.members
+        2 * self.reachable > self.members
     }
 
     /// Returns the number for a new claim, and the number that the claim would get on a minority side.
     /// `started` is the node's start time.
     pub(crate) fn number(&self, started: u64, last: Option<&EndedClaim>) -> (u64, u64) {
-        let (many, few) = match last {
-            None => (started, started.saturating_add(NEW_BY_FEW)),
+        let (majority, minority) = match last {
+            None => (started, started.saturating_add(FIRST_MINORITY_PENALTY)),
             Some(EndedClaim { number, died, .. }) => {
-                let step = if *died { AFTER_DEATH } else { IN_ORDER };
-                (number.saturating_sub(step), number.saturating_add(BY_FEW))
+                let step = if *died { DEATH_STEP } else { GRACEFUL_STEP };
+                (number.saturating_sub(step), number.saturating_add(MINORITY_PENALTY))
             }
         };
-        (if self.has_half() && self.is_in_touch(last) { many } else { few }, few)
+        (if self.has_half() && self.is_in_touch(last) { majority } else { minority }, minority)
     }
 
     /// Returns whether any peer has responded since the previous holder became unresponsive. If peers exist
     /// and none has responded, this node is partitioned, although its view does not show that yet.
     fn is_in_touch(&self, last: Option<&EndedClaim>) -> bool {
-        let silent = last.and_then(|last| last.silent);
-        self.members <= 2 || silent.is_none_or(|silent| self.answered > Some(silent))
+        let unresponsive_since = last.and_then(|last| last.unresponsive_since);
+        self.members <= 2
+            || unresponsive_since.is_none_or(|unresponsive_since| self.answered > Some(unresponsive_since))
     }
 }
 
@@ -202,14 +209,14 @@ impl EndedClaims {
 
     /// Handles a new claim. If the same node has just ended a claim with a lower number, the claim was only
     /// [renumbered](crate::inner::Inner::renumber_claims), so the record of its end is dropped.
-    pub(crate) fn follow(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
+    pub(crate) fn on_new_claim(&mut self, key: &ClaimKey, number: u64, node: &NodeId) {
         if self.get(key).is_some_and(|last| last.number < number && last.node.as_ref() == Some(node)) {
             self.0.remove(key);
         }
     }
 
     /// Records the end of a winning claim.
-    pub(crate) fn note(&mut self, key: ClaimKey, ended: EndedClaim) {
+    pub(crate) fn record_end(&mut self, key: ClaimKey, ended: EndedClaim) {
         self.0.insert(key, ended);
         if self.0.len() > MAX_ENDED {
             // Evict the older half in one pass, so that evictions are rare.
@@ -217,9 +224,9 @@ impl EndedClaims {
             let middle = *times.select_nth_unstable(MAX_ENDED / 2).1;
             let mut surplus = MAX_ENDED / 2;
             self.0.retain(|_, ended| {
-                let goes = ended.at <= middle && surplus > 0;
-                surplus -= usize::from(goes);
-                !goes
+                let is_evicted = ended.at <= middle && surplus > 0;
+                surplus -= usize::from(is_evicted);
+                !is_evicted
             });
         }
     }
@@ -227,12 +234,12 @@ impl EndedClaims {
     /// Adds an ended claim reported by a peer, unless the stored claim has a lower number.
     pub(crate) fn learn(&mut self, key: ClaimKey, ended: EndedClaim) {
         if self.get(&key).is_none_or(|known| ended.number < known.number) {
-            self.note(key, ended);
+            self.record_end(key, ended);
         }
     }
 
     pub(crate) fn forget(&mut self, at: Instant) {
-        self.0.retain(|_, ended| at.saturating_duration_since(ended.at) < KEPT);
+        self.0.retain(|_, ended| at.saturating_duration_since(ended.at) < RETENTION);
     }
 
     /// Returns, in key order, the claims after the key `after` that ended at or after `time`.

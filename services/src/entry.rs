@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub const MAX_NAME: usize = 255;
 
 /// The KIND of a standby's entry.
-pub(crate) const WAITS: &str = "services.waits/1";
+pub(crate) const STANDBY: &str = "services.waits/1";
 
 /// The KIND of the entry for a host of keyed actors. The label holds the placement mode.
 pub(crate) const HOST: &str = "services.host/1";
@@ -89,7 +89,7 @@ impl Entry {
     }
 
     /// Creates a new entry for the same actor, for use on a new node instance or after this entry has ended.
-    pub(crate) fn again(&self, node: &NodeId) -> Self {
+    pub(crate) fn renewed(&self, node: &NodeId) -> Self {
         let unreachable = self.unreachable.clone();
         Self { unreachable, ..Self::new(node.clone(), self.number, self.record.clone()) }
     }

@@ -80,6 +80,7 @@ pub enum RegisterError {
         "{node} hosts {name:?} with another placement mode; use `numbered` on all hosts of a name or \
             on none"
     )]
+    #[doc(alias = "placement mode")]
     OtherPromise {
         /// The name of the keyed actors.
         name: String,

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::entry::Ended;
 use crate::inner::Inner;
-use crate::registry::{Change, Event as Happened, Known, Registry, Update};
+use crate::registry::{Change, Event as Happened, NodeVersion, Registry, Update};
 use crate::state::now;
 use crate::topic::behind::OpenFor;
 
@@ -33,19 +33,19 @@ pub use self::known::NotKnown;
 use self::past_claims::PullClaims;
 
 /// The interval of the actor's periodic work.
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The minimum time between two broadcasts. Local changes are batched in the meantime.
-const PAUSE: Duration = Duration::from_millis(100);
+const BROADCAST_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The maximum number of ticks that startup waits for the entries of peers.
-const START: u32 = 12;
+const STARTUP_TICKS: u32 = 12;
 
 /// The number of ticks to wait for a new member to announce its entries before pulling them.
-const PATIENCE: u32 = 3;
+const ANNOUNCE_TICKS: u32 = 3;
 
 /// The timeout for a request to a peer.
-const WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A broadcast of the sender's changes, starting at version `first`.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ pub(crate) struct Changes {
 #[rtype(result = "Missing")]
 #[peer_message(kind = "services.pull/1")]
 pub(crate) struct Pull {
-    known: Vec<Known>,
+    known: Vec<NodeVersion>,
     of_all: bool,
 }
 
@@ -76,14 +76,14 @@ pub(crate) struct Missing {
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.digest/1")]
-struct Digest(Vec<Known>);
+struct Digest(Vec<NodeVersion>);
 
 /// Starts the actor on the node's thread.
 pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let (inner, weak) = (inner.clone(), node.downgrade());
     // Create the guard outside the task, because the task may be dropped before its first poll.
-    let end = End(inner.clone());
+    let end = ShutdownGuard(inner.clone());
     node.spawn(async move {
         let _end = end;
         // Restart without limit. If the registry ended on a running node, peers would keep its entries and
@@ -105,9 +105,9 @@ pub(crate) fn start(inner: &Arc<Inner>) -> Result<(), Stopped> {
 }
 
 /// Ends all watches, waits and registrations once the node has stopped.
-struct End(Arc<Inner>);
+struct ShutdownGuard(Arc<Inner>);
 
-impl Drop for End {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         let mut state = self.0.write();
         state.closed = true;
@@ -128,7 +128,7 @@ fn supervise(supervisor: &Supervisor, inner: &Arc<Inner>) -> Addr<Exchange> {
 fn subscribe(node: &Cluster, exchange: &Addr<Exchange>) -> Result<(), Stopped> {
     node.serve_from::<Changes>(exchange.clone().recipient())?.detach();
     node.serve::<Pull>(exchange.clone().recipient())?.detach();
-    node.serve_from::<known::Knows>(exchange.clone().recipient())?.detach();
+    node.serve_from::<known::HasChanges>(exchange.clone().recipient())?.detach();
     node.serve::<PullClaims>(exchange.clone().recipient())?.detach();
     node.serve::<OpenFor>(exchange.clone().recipient())?.detach();
     node.subscribe(exchange.clone().recipient(), Replay::Snapshot)?.detach();
@@ -168,7 +168,7 @@ async fn broadcast_changes(inner: Arc<Inner>) {
             // A peer that misses this broadcast detects the gap at the next broadcast or push/pull.
             let _ = node.broadcast(&Changes { first, changes });
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(BROADCAST_INTERVAL).await;
     }
 }
 
@@ -181,7 +181,7 @@ pub(crate) struct Exchange {
     catching_up: bool,
     ticks: u32,
     /// The number of consecutive ticks in which some member had not announced its entries.
-    unsure: u32,
+    unconfirmed_ticks: u32,
     /// The number of messages that the links had dropped at the last check.
     undelivered: u64,
     /// A member that has returned, and the earliest time at which a returned member was lost. The next tick
@@ -197,7 +197,7 @@ impl Supervised for Exchange {}
 
 impl Child for Exchange {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        ctx.run_later(TICK, Self::tick);
+        ctx.run_later(TICK_INTERVAL, Self::tick);
         if let Some(inner) = self.inner.upgrade() {
             ctx.spawn(broadcast_changes(inner).into_actor(self));
         }
@@ -217,7 +217,8 @@ impl Exchange {
         let stopped: Vec<u64> =
             state.own.iter().filter(|(_, own)| !(own.is_connected)()).map(|(n, _)| *n).collect();
         let alone = state.registry.members() <= 1;
-        self.unsure = if state.registry.unsure().is_empty() { 0 } else { self.unsure + 1 };
+        self.unconfirmed_ticks =
+            if state.registry.unconfirmed().is_empty() { 0 } else { self.unconfirmed_ticks + 1 };
         drop(state);
         stopped.into_iter().for_each(|number| inner.withdraw_stopped(number));
         if self.ticks.is_multiple_of(40) {
@@ -226,32 +227,32 @@ impl Exchange {
             state.forget(now());
             // `LinkEvent::Dropped` can itself be lost under overload or in a panic, so check the counter too.
             if std::mem::replace(&mut self.undelivered, undelivered) != undelivered {
-                state.publishers.owe(|_| true);
+                state.publishers.schedule_notices(|_| true);
             }
         }
         match inner.node.upgrade().filter(Cluster::is_running) {
             Some(node) => {
-                inner.read().publishers.settle(&node);
+                inner.read().publishers.sync_hubs(&node);
                 inner.jobs.stop_if_refused(&node);
             }
             None => return ctx.stop(),
         }
         // A node that is still trying to join does not count as alone.
         let is_first = || inner.node.upgrade().is_some_and(|node| node.join_state().is_ready());
-        if alone && (self.ticks >= START || self.ticks > 1 && is_first()) {
+        if alone && (self.ticks >= STARTUP_TICKS || self.ticks > 1 && is_first()) {
             self.complete(true);
         }
-        if self.ticks >= START {
+        if self.ticks >= STARTUP_TICKS {
             inner.started_up.send_if_modified(|ready| !std::mem::replace(ready, true));
         }
-        if let Some((back, since)) = self.away.take() {
-            self.pull_claims(&back, Some(since), ctx);
+        if let Some((returned, since)) = self.away.take() {
+            self.pull_claims(&returned, Some(since), ctx);
         }
         self.catch_up(&inner, ctx);
         let paused = std::mem::take(&mut *inner.paused_jobs());
         paused.into_iter().for_each(Waker::wake);
         self.pull(None, ctx);
-        ctx.run_later(TICK, Self::tick);
+        ctx.run_later(TICK_INTERVAL, Self::tick);
     }
 
     /// Pulls all entries from a peer after this node regains contact, because it missed the broadcasts in the
@@ -265,7 +266,7 @@ impl Exchange {
             return;
         }
         let state = inner.read();
-        let others: Vec<NodeId> = state.registry.digest().iter().map(Known::id).collect();
+        let others: Vec<NodeId> = state.registry.digest().iter().map(NodeVersion::id).collect();
         let others: Vec<_> = others.into_iter().filter(|id| *id != state.id).collect();
         drop(state);
         match others.get(self.ticks as usize % others.len().max(1)) {
@@ -279,9 +280,11 @@ impl Exchange {
     }
 
     /// Sets whether this node has the entries of all peers, and wakes the tasks that wait for that.
-    fn complete(&self, is_so: bool) {
+    fn complete(&self, is_complete: bool) {
         let Some(inner) = self.inner.upgrade() else { return };
-        if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_so) != is_so) && is_so {
+        if inner.complete.send_if_modified(|complete| std::mem::replace(complete, is_complete) != is_complete)
+            && is_complete
+        {
             inner.started_up.send_replace(true);
             inner.read().notify_all_claimants();
         }
@@ -292,9 +295,9 @@ impl Exchange {
         let Some(inner) = self.inner.upgrade().filter(|_| !self.pulling) else { return };
         let Some(node) = inner.node.upgrade() else { return };
         let state = inner.read();
-        let (lacking, unsure) = (state.registry.lacking(), state.registry.unsure());
+        let (incomplete, unconfirmed) = (state.registry.incomplete(), state.registry.unconfirmed());
         let everything = !*inner.complete.borrow();
-        if everything && lacking.is_empty() && unsure.is_empty() && state.registry.members() > 1 {
+        if everything && incomplete.is_empty() && unconfirmed.is_empty() && state.registry.members() > 1 {
             drop(state);
             // Every member has either sent its entries or has no registry.
             return self.complete(true);
@@ -305,18 +308,18 @@ impl Exchange {
             nodes.get(at).cloned()
         };
         let of_all = everything || first.is_some();
-        let about = if lacking.is_empty() { &unsure } else { &lacking };
-        let asks = of_all || !lacking.is_empty() || self.unsure >= PATIENCE;
+        let about = if incomplete.is_empty() { &unconfirmed } else { &incomplete };
+        let asks = of_all || !incomplete.is_empty() || self.unconfirmed_ticks >= ANNOUNCE_TICKS;
         let Some(to) = first.cloned().or_else(|| any(about)).filter(|_| asks) else { return };
         let known = if of_all { state.registry.all_known() } else { state.registry.known(about) };
         // A response that covers all nodes also covers the unconfirmed nodes.
-        let about = if of_all { unsure } else { about.clone() };
+        let about = if of_all { unconfirmed } else { about.clone() };
         let announced = state.registry.announced(&to);
         drop(state);
         let Some(peer) = node.peer(&to) else { return };
         let pull = Pull { known, of_all };
         self.pulling = true;
-        let answered = async move { peer.ask(&pull, WITHIN).await }.into_actor(self);
+        let answered = async move { peer.ask(&pull, REQUEST_TIMEOUT).await }.into_actor(self);
         ctx.spawn(
             answered.map(move |answer, this, ctx| this.answered((&to, announced), &about, answer, ctx)),
         );
@@ -331,27 +334,27 @@ impl Exchange {
     ) {
         self.pulling = false;
         let Some(inner) = self.inner.upgrade() else { return };
-        let was_unsure = inner.read().registry.unsure().contains(from);
+        let was_unconfirmed = inner.read().registry.unconfirmed().contains(from);
         match answer {
             Ok(Missing { updates, more }) => {
                 let own = inner.read().id.clone();
-                let was_of_use = inner.change(|registry, events| {
-                    let mut was_of_use = false;
+                let made_progress = inner.change(|registry, events| {
+                    let mut made_progress = false;
                     for update in updates.into_iter().filter(|update| update.id() != own) {
-                        was_of_use |= registry.update(update, events);
+                        made_progress |= registry.update(update, events);
                     }
                     if !more {
                         about.iter().for_each(|node| registry.confirm(node, events));
-                    } else if !was_of_use {
+                    } else if !made_progress {
                         // The peer has sent its own entries, but is still missing the entries of other nodes.
                         registry.confirm(from, events);
                     }
-                    was_of_use
+                    made_progress
                 });
-                match (more, was_of_use) {
+                match (more, made_progress) {
                     (true, true) => self.pull(Some(from), ctx),
                     // Try another peer without waiting for the next tick.
-                    (true, false) if was_unsure => self.pull(None, ctx),
+                    (true, false) if was_unconfirmed => self.pull(None, ctx),
                     (true, false) => {}
                     (false, _) => {
                         inner.change(|registry, _| registry.has_all_of(from, announced));
@@ -369,7 +372,7 @@ impl Exchange {
                 AskError::NotSent(NotSent::Never(Cause::NoHandler)) | AskError::Send(SendError::Untyped(_)),
             ) => {
                 inner.change(|registry, events| registry.confirm(from, events));
-                if was_unsure {
+                if was_unconfirmed {
                     self.pull(None, ctx);
                 }
             }
@@ -412,12 +415,12 @@ impl Handler<MemberEvent> for Exchange {
         let Some(own) = inner.node.upgrade().map(|node| node.view().local().id.clone()) else { return };
         if own != inner.read().id {
             let mut state = inner.write();
-            let over = state.become_instance(own.clone());
-            inner.finish(state, over);
+            let removed = state.become_instance(own.clone());
+            inner.finish(state, removed);
         }
         let Some(view) = inner.node.upgrade().map(|node| node.view()) else { return };
-        let change = inner.write().sight.notice(&event, &view, at);
-        if let Some(since) = change.back
+        let change = inner.write().reachability.apply_event(&event, &view, at);
+        if let Some(since) = change.returned
             && let Some(member) = event.member()
         {
             let since = self.away.take().map_or(since, |(_, known)| known.min(since));
@@ -427,13 +430,14 @@ impl Handler<MemberEvent> for Exchange {
         match event {
             MemberEvent::Snapshot(view) => {
                 inner.change(|registry, events| {
-                    let gone = registry.present_nodes().filter(|id| **id != own && !is_there(&view, id));
+                    let gone = registry.present_nodes().filter(|id| **id != own && !is_present(&view, id));
                     let gone: Vec<_> = gone.cloned().collect();
                     gone.iter().for_each(|id| registry.gone(id, Ended::NodeDead, at, events));
                     view.alive().for_each(|member| registry.present(&member.id, at, events));
                 });
                 let mut state = inner.write();
-                view.alive().for_each(|member| state.reach(&member.id, view.is_unreachable(member.name())));
+                view.alive()
+                    .for_each(|member| state.set_unreachable(&member.id, view.is_unreachable(member.name())));
             }
             // The local entries stay in the local registry while this node is not a member.
             event if event.member().is_some_and(|member| member.name() == own.name()) => {}
@@ -445,17 +449,17 @@ impl Handler<MemberEvent> for Exchange {
             }
             MemberEvent::Joined { member, .. } | MemberEvent::Refuted { member, .. } => {
                 inner.change(|registry, events| registry.present(&member.id, at, events));
-                inner.write().reach(&member.id, false);
+                inner.write().set_unreachable(&member.id, false);
             }
-            MemberEvent::Unreachable { member, .. } => inner.write().reach(&member.id, true),
+            MemberEvent::Unreachable { member, .. } => inner.write().set_unreachable(&member.id, true),
             // This may be a new suspicion, after a refutation that this node missed.
-            MemberEvent::Suspected { member, .. } => inner.write().reach(&member.id, false),
+            MemberEvent::Suspected { member, .. } => inner.write().set_unreachable(&member.id, false),
             _ => {}
         }
-        if let Some(since) = change.cut_off {
+        if let Some(since) = change.partitioned_since {
             inner.renumber_claims(since);
         }
-        inner.end_claims_of_few();
+        inner.end_claims_without_quorum();
         // The first peers have appeared, and they do not have this node's entries yet.
         if was_alone && inner.read().registry.members() > 1 {
             self.complete(false);
@@ -467,7 +471,7 @@ impl Handler<MemberEvent> for Exchange {
     }
 }
 
-fn is_there(view: &View, id: &NodeId) -> bool {
+fn is_present(view: &View, id: &NodeId) -> bool {
     view.get(id.name()).is_some_and(|member| member.id == *id && member.state.is_present())
 }
 
@@ -488,7 +492,7 @@ impl Handler<LinkEvent> for Exchange {
     type Result = ();
     fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
         if let (LinkEvent::Dropped { peer, .. }, Some(inner)) = (event, self.inner.upgrade()) {
-            inner.read().publishers.owe(|node| *node == peer);
+            inner.read().publishers.schedule_notices(|node| *node == peer);
         }
     }
 }
@@ -498,7 +502,7 @@ impl Handler<Pinged> for Exchange {
     fn handle(&mut self, pinged: Pinged, _: &mut Context<Self>) {
         if let Some(inner) = self.inner.upgrade() {
             let mut state = inner.write();
-            state.sight.answered(&pinged.member.id, now());
+            state.reachability.answered(&pinged.member.id, now());
             let known = state.round_trips.entry(pinged.member.id.clone()).or_insert(pinged.rtt);
             *known = (*known * 7 + pinged.rtt) / 8;
         }

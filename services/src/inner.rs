@@ -9,15 +9,15 @@ use std::time::{Duration, Instant};
 use actix_memberlist::{MessageType, NodeId, PeerMessage, WeakCluster};
 use tokio::sync::{Notify, watch};
 
-use crate::claims::{ClaimKey, EndedClaim, LEEWAY};
+use crate::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
 use crate::entry::{Ended, Entry, Role};
 use crate::error::RegisterError;
 use crate::job::Jobs;
 use crate::keyed::Answers;
 use crate::registry::{Change, Event, Registry};
-use crate::state::{Own, State};
+use crate::state::{LocalActor, State};
 use crate::stopped_actors::StoppedActors;
-use crate::topic::behind::settle;
+use crate::topic::behind::sync_hubs;
 use crate::topic::hubs::Hubs;
 
 /// The shared state of a node's registry.
@@ -88,25 +88,25 @@ impl Inner {
     /// Changes the registry, and notifies watchers, waiters and publishers.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Registry, &mut Vec<Event>) -> T) -> T {
         let mut state = self.write();
-        let (result, over) = state.change(change);
-        self.finish(state, over);
+        let (result, removed) = state.change(change);
+        self.finish(state, removed);
         result
     }
 
     /// Releases the lock and performs the side effects of a change. It drops the removed local actors, which
     /// runs application code, triggers the broadcast, and synchronizes new hubs.
-    pub(crate) fn finish(&self, mut state: RwLockWriteGuard<'_, State>, over: Vec<Own>) {
+    pub(crate) fn finish(&self, mut state: RwLockWriteGuard<'_, State>, removed: Vec<LocalActor>) {
         let due = std::mem::take(&mut state.publishers.due);
         let is_unsent = state.is_unsent();
         drop(state);
-        drop(over);
+        drop(removed);
         if is_unsent {
             self.changed.notify_one();
         }
         if !due.is_empty()
             && let Some(node) = self.node.upgrade()
         {
-            due.iter().for_each(|publisher| settle(publisher, &node));
+            due.iter().for_each(|publisher| sync_hubs(publisher, &node));
         }
     }
 
@@ -139,9 +139,9 @@ impl Inner {
         let mut state = self.write();
         let Some(own) = state.own.remove(&number) else { return };
         own.held.end(why);
-        let mut over = state.change_own(Change::Down(number));
-        over.push(own);
-        self.finish(state, over);
+        let mut removed = state.change_own(Change::Down(number));
+        removed.push(own);
+        self.finish(state, removed);
     }
 
     /// Registers the local claims made after `since` again, with their minority numbers. This node made those
@@ -150,42 +150,42 @@ impl Inner {
         let Some(node) = self.node.upgrade() else { return };
         let mut guard = self.write();
         let state = &mut *guard;
-        let renumbered = |(number, own): (&u64, &Own)| {
+        let renumbered = |(number, own): (&u64, &LocalActor)| {
             let claim = own.claim.as_ref().filter(|claim| claim.made > since)?;
             let mut record = state.registry.get(&state.id, *number)?.record.clone();
-            let role = Role::Claim(claim.by_few);
+            let role = Role::Claim(claim.minority_number);
             (std::mem::replace(&mut record.role, role) != role).then_some((*number, record))
         };
         let renumbered: Vec<_> = state.own.iter().filter_map(renumbered).collect();
         // Collect the removed actors, so that they are dropped after the lock is released.
-        let mut over = Vec::new();
+        let mut removed = Vec::new();
         for (number, record) in renumbered {
             let Some(mut own) = state.own.remove(&number) else { continue };
-            over.extend(state.change_own(Change::Down(number)));
+            removed.extend(state.change_own(Change::Down(number)));
             let next = state.registry.version(&state.id) + 1;
             let Some(Ok(serving)) = own.claim.as_ref().map(|claim| (claim.serve)(&node, next)) else {
-                over.push(own);
+                removed.push(own);
                 continue;
             };
             own.serving = serving;
             own.held.number.store(next, Relaxed);
             state.own.insert(next, own);
-            over.extend(state.change_own(Change::Up(record)));
+            removed.extend(state.change_own(Change::Up(record)));
         }
-        self.finish(guard, over);
+        self.finish(guard, removed);
     }
 
     /// Ends the claims that require a quorum, if this node cannot reach more than half of the members.
-    pub(crate) fn end_claims_of_few(&self) {
+    pub(crate) fn end_claims_without_quorum(&self) {
         let state = self.read();
-        if state.sight.has_majority() {
+        if state.reachability.has_majority() {
             return;
         }
-        let needs_more = |own: &Own| own.claim.as_ref().is_some_and(|claim| claim.needs_majority);
-        let over = state.own.iter().filter(|(_, own)| needs_more(own)).map(|(number, _)| *number);
-        let over: Vec<u64> = over.collect();
+        let needs_quorum = |own: &LocalActor| own.claim.as_ref().is_some_and(|claim| claim.needs_majority);
+        let removed = state.own.iter().filter(|(_, own)| needs_quorum(own)).map(|(number, _)| *number);
+        let removed: Vec<u64> = removed.collect();
         drop(state);
-        over.into_iter().for_each(|number| self.end(number, Ended::NoMajority));
+        removed.into_iter().for_each(|number| self.end(number, Ended::NoMajority));
     }
 
     /// Handles an ended claim reported by a peer. If the local claim of that name is older, another node held
@@ -195,7 +195,8 @@ impl Inner {
         let own = state.registry.claim(&key.0, &key.1).filter(|claim| claim.node == state.id);
         let outdated = own.filter(|entry| {
             let claim = state.own.get(&entry.number).and_then(|own| own.claim.as_ref());
-            let is_older = claim.is_some_and(|own| ended.at.saturating_duration_since(own.made) > LEEWAY);
+            let is_older =
+                claim.is_some_and(|own| ended.at.saturating_duration_since(own.made) > END_TIME_TOLERANCE);
             is_older && matches!(entry.record.role, Role::Claim(number) if number > ended.number)
         });
         let outdated = outdated.map(|entry| entry.number);

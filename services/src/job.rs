@@ -68,6 +68,7 @@ impl Services {
     /// # Errors
     /// Returns a [`RegisterError`] if the name is invalid, the registry is full or the node stops. Temporary
     /// errors are retried.
+    #[doc(alias = "singleton", alias = "leader election")]
     pub async fn while_claimed<T>(
         &self,
         name: &str,

@@ -58,7 +58,7 @@ pub(crate) use self::answers::Answers;
 pub use self::builder::KeyedBuilder;
 pub use self::error::{KeyedError, NotHandled};
 pub(crate) use self::host::OnLeave;
-pub(crate) use self::job::Candidate;
+pub(crate) use self::job::FencedCandidate;
 pub use self::key::{Key, MAX_KEY, StopReason, Term};
 pub use self::numbered::Numbered;
 pub(crate) use self::row::Numbering;

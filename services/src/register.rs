@@ -24,6 +24,7 @@ pub type RegisterFailure = Box<dyn Error + Send + Sync>;
 ///
 /// The methods run on the actors' thread and must not block. Calls may overlap, and a call that takes longer
 /// than the lease is dropped.
+#[doc(alias = "compare-and-swap store")]
 pub trait Register: 'static {
     /// Returns the version number and value of `name`, or 0 and an empty value if it was never written.
     fn read(&self, name: &str) -> impl Future<Output = Result<(u64, Vec<u8>), RegisterFailure>>;

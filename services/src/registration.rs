@@ -11,7 +11,7 @@ use crate::entry::{Ended, Entry, MAX_NAME, Record, Role, check_name};
 use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::registry::Change;
-use crate::state::{Held, IsConnected, Own, OwnClaim, ServeClaim, State, now};
+use crate::state::{IsConnected, LocalActor, OwnClaim, RegistrationState, ServeClaim, State, now};
 
 /// A guard that keeps an actor registered. Dropping it ends the registration, unless it is
 /// [detached](Registration::detach).
@@ -26,7 +26,7 @@ use crate::state::{Held, IsConnected, Own, OwnClaim, ServeClaim, State, now};
 pub struct Registration {
     pub(crate) services: Option<Arc<Inner>>,
     pub(crate) entry: Arc<Entry>,
-    pub(crate) held: Arc<Held>,
+    pub(crate) held: Arc<RegistrationState>,
 }
 
 impl fmt::Debug for Registration {
@@ -45,7 +45,7 @@ impl Registration {
         on_end: Option<Box<dyn FnOnce() + Send + Sync>>,
         serve: impl FnOnce(&Cluster, u64) -> Result<Option<Subscription>, Stopped>,
     ) -> Result<Self, RegisterError> {
-        let mut own = Own::new(is_connected);
+        let mut own = LocalActor::new(is_connected);
         own.on_end = on_end;
         Self::enter_own(inner, record, own, |_, _, _| Ok(()), serve)
     }
@@ -60,7 +60,7 @@ impl Registration {
     ) -> Result<Self, RegisterError> {
         inner.withdraw_stopped_claim(&name, &kind);
         let record = Record { name, kind, label: None, role: Role::Claim(u64::MAX) };
-        let number_it = |state: &State, record: &mut Record, own: &mut Own| {
+        let number_it = |state: &State, record: &mut Record, own: &mut LocalActor| {
             let key = (record.name.clone(), record.kind.clone());
             if let Some(other) = state.holder(&key) {
                 return Err(RegisterError::Taken(other.clone()));
@@ -68,22 +68,25 @@ impl Registration {
             if !*inner.complete.borrow() {
                 return Err(RegisterError::NotReady);
             }
-            if needs_majority && !state.sight.has_majority() {
+            if needs_majority && !state.reachability.has_majority() {
                 return Err(RegisterError::NoMajority);
             }
-            let (number, by_few) = state.sight.number(inner.started, state.ended_claims.get(&key));
+            let (number, minority_number) =
+                state.reachability.number(inner.started, state.ended_claims.get(&key));
             record.role = Role::Claim(number);
-            own.claim = Some(OwnClaim { made: now(), by_few, needs_majority, serve: serve.clone() });
+            own.claim = Some(OwnClaim { made: now(), minority_number, needs_majority, serve: serve.clone() });
             Ok(())
         };
-        Self::enter_own(inner, record, Own::new(is_connected), number_it, |node, number| serve(node, number))
+        Self::enter_own(inner, record, LocalActor::new(is_connected), number_it, |node, number| {
+            serve(node, number)
+        })
     }
 
     fn enter_own(
         inner: &Arc<Inner>,
         mut record: Record,
-        mut own: Own,
-        complete: impl FnOnce(&State, &mut Record, &mut Own) -> Result<(), RegisterError>,
+        mut own: LocalActor,
+        complete: impl FnOnce(&State, &mut Record, &mut LocalActor) -> Result<(), RegisterError>,
         serve: impl FnOnce(&Cluster, u64) -> Result<Option<Subscription>, Stopped>,
     ) -> Result<Self, RegisterError> {
         let held = own.held.clone();
@@ -111,9 +114,9 @@ impl Registration {
         own.serving = serve(&node, number)?;
         held.number.store(number, Relaxed);
         state.own.insert(number, own);
-        let over = state.change_own(Change::Up(record));
+        let removed = state.change_own(Change::Up(record));
         let entry = state.registry.get(&state.id, number).cloned();
-        inner.finish(state, over);
+        inner.finish(state, removed);
         let entry = entry.ok_or(Stopped)?;
         Ok(Self { services: Some(inner.clone()), entry, held })
     }

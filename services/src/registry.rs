@@ -17,13 +17,13 @@ use crate::entry::{Ended, Entry, Pattern, Record, Role};
 
 mod updates;
 
-pub(crate) use self::updates::{Known, Update};
+pub(crate) use self::updates::{NodeVersion, Update};
 
 /// The number of changes that a node's log keeps, in addition to one change per entry of that node.
-const LOG: usize = 256;
+const MIN_LOG_LEN: usize = 256;
 
 /// How long the entries of a dead or departed node are retained, in case the node returns.
-const KEPT: Duration = Duration::from_secs(300);
+const RETENTION: Duration = Duration::from_secs(300);
 
 /// A change to a node's registrations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +55,7 @@ struct NodeEntries {
     announced: u64,
     covered: Option<u64>,
     /// Whether the copy has been confirmed as current since the node last became present.
-    sure: bool,
+    is_confirmed: bool,
     entries: BTreeMap<u64, Arc<Entry>>,
     /// The total size of the entries, in bytes.
     bytes: usize,
@@ -69,7 +69,7 @@ impl NodeEntries {
         (first >= oldest).then(|| self.log.iter().skip((first - oldest) as usize))
     }
 
-    fn lacks(&self) -> bool {
+    fn is_incomplete(&self) -> bool {
         self.version < self.announced || self.covered.is_some()
     }
 }
@@ -84,7 +84,7 @@ pub(crate) struct Registry {
     order: BTreeSet<Arc<str>>,
     /// Claims of present nodes that are not visible, because they lost to a lower claim number or may be
     /// stale.
-    beaten: Vec<Arc<Entry>>,
+    hidden_claims: Vec<Arc<Entry>>,
     /// The interned KINDs. There are few, so entries share the strings.
     kinds: BTreeSet<Arc<str>>,
     /// The total size of the entries of present nodes, in bytes.
@@ -94,8 +94,8 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(crate) fn new(max_bytes: usize) -> Self {
-        let (nodes, names, order, beaten, kinds) = Default::default();
-        Self { nodes, names, order, beaten, kinds, bytes: 0, max_bytes }
+        let (nodes, names, order, hidden_claims, kinds) = Default::default();
+        Self { nodes, names, order, hidden_claims, kinds, bytes: 0, max_bytes }
     }
 
     /// Returns the total size of the entries of present nodes, in bytes.
@@ -105,7 +105,7 @@ impl Registry {
 
     /// Returns the number of entries of present nodes.
     pub(crate) fn len(&self) -> usize {
-        self.nodes.values().filter(|of| of.present).map(|of| of.entries.len()).sum()
+        self.nodes.values().filter(|copy| copy.present).map(|copy| copy.entries.len()).sum()
     }
 
     /// Returns the entry of `node` with the given number.
@@ -126,29 +126,29 @@ impl Registry {
 
     /// Returns the version of the local copy of a node's entries.
     pub(crate) fn version(&self, node: &NodeId) -> u64 {
-        self.nodes.get(node).map_or(0, |of| of.version)
+        self.nodes.get(node).map_or(0, |copy| copy.version)
     }
 
     /// Returns whether a node is present and its copy includes all changes up to version `number`.
     pub(crate) fn has_reached(&self, node: &NodeId, number: u64) -> bool {
-        let of = self.nodes.get(node);
-        of.is_some_and(|of| of.present && of.covered.is_none() && of.version >= number)
+        let copy = self.nodes.get(node);
+        copy.is_some_and(|copy| copy.present && copy.covered.is_none() && copy.version >= number)
     }
 
     /// Applies the next local change.
     pub(crate) fn change_own(&mut self, own: &NodeId, change: Change, events: &mut Vec<Event>) {
         self.change(own, change, events);
-        let of = self.nodes.entry(own.clone()).or_default();
-        (of.announced, of.sure) = (of.version, true);
+        let copy = self.nodes.entry(own.clone()).or_default();
+        (copy.announced, copy.is_confirmed) = (copy.version, true);
     }
 
     fn change(&mut self, node: &NodeId, change: Change, events: &mut Vec<Event>) {
-        let of = self.nodes.entry(node.clone()).or_default();
-        of.version += 1;
-        let (number, log) = (of.version, LOG + of.entries.len());
-        of.log.push_back(change.clone());
-        while of.log.len() > log {
-            of.log.pop_front();
+        let copy = self.nodes.entry(node.clone()).or_default();
+        copy.version += 1;
+        let (number, log) = (copy.version, MIN_LOG_LEN + copy.entries.len());
+        copy.log.push_back(change.clone());
+        while copy.log.len() > log {
+            copy.log.pop_front();
         }
         match change {
             Change::Up(record) => self.add(node, number, record, events),
@@ -157,10 +157,10 @@ impl Registry {
     }
 
     fn add(&mut self, node: &NodeId, number: u64, mut record: Record, events: &mut Vec<Event>) {
-        let Some(of) = self.nodes.get_mut(node) else { return };
+        let Some(copy) = self.nodes.get_mut(node) else { return };
         // The entry may already have arrived in a page. A single node must not exceed the size limit of the
         // whole registry.
-        if of.entries.contains_key(&number) || !record.is_valid() || of.bytes > self.max_bytes {
+        if copy.entries.contains_key(&number) || !record.is_valid() || copy.bytes > self.max_bytes {
             return;
         }
         match self.kinds.get(&record.kind) {
@@ -170,21 +170,21 @@ impl Registry {
         if let Some((known, _)) = self.names.get_key_value(&record.name) {
             record.name = known.clone();
         }
-        of.bytes += record.cost();
-        let unreachable = of.unreachable.clone();
+        copy.bytes += record.cost();
+        let unreachable = copy.unreachable.clone();
         let entry = Arc::new(Entry { unreachable, ..Entry::new(node.clone(), number, record) });
-        of.entries.insert(number, entry.clone());
-        if of.present {
+        copy.entries.insert(number, entry.clone());
+        if copy.present {
             self.bytes += entry.record.cost();
             self.list(entry, events);
         }
     }
 
     fn remove(&mut self, node: &NodeId, number: u64, events: &mut Vec<Event>) {
-        let Some(of) = self.nodes.get_mut(node) else { return };
-        let Some(entry) = of.entries.remove(&number) else { return };
-        of.bytes -= entry.record.cost();
-        if of.present {
+        let Some(copy) = self.nodes.get_mut(node) else { return };
+        let Some(entry) = copy.entries.remove(&number) else { return };
+        copy.bytes -= entry.record.cost();
+        if copy.present {
             self.bytes -= entry.record.cost();
             self.unlist(&entry, Ended::Stopped, events);
         }
@@ -193,15 +193,17 @@ impl Registry {
     /// Makes an entry visible, unless it is a claim that loses to another claim.
     fn list(&mut self, entry: Arc<Entry>, events: &mut Vec<Event>) {
         if entry.record.is_claim()
-            && let Some(rival) = self.claim(entry.name(), entry.kind()).cloned()
+            && let Some(competitor) = self.claim(entry.name(), entry.kind()).cloned()
         {
             // The copy of a node that has returned may be stale, so its claim waits until the copy is
             // confirmed.
-            if !self.is_sure(&entry.node) || self.is_sure(&rival.node) && rank(&rival) <= rank(&entry) {
-                return self.beaten.push(entry);
+            if !self.is_confirmed(&entry.node)
+                || self.is_confirmed(&competitor.node) && rank(&competitor) <= rank(&entry)
+            {
+                return self.hidden_claims.push(entry);
             }
-            self.take_out(&rival, Ended::Replaced, events);
-            self.beaten.push(rival);
+            self.take_out(&competitor, Ended::Replaced, events);
+            self.hidden_claims.push(competitor);
         }
         let name = &entry.record.name;
         let all = self.names.entry(name.clone()).or_default();
@@ -212,8 +214,8 @@ impl Registry {
         events.push(Event::Up(entry));
     }
 
-    fn is_sure(&self, node: &NodeId) -> bool {
-        self.nodes.get(node).is_some_and(|of| of.sure)
+    fn is_confirmed(&self, node: &NodeId) -> bool {
+        self.nodes.get(node).is_some_and(|copy| copy.is_confirmed)
     }
 
     /// Returns the winning claim for a name and KIND.
@@ -222,25 +224,25 @@ impl Registry {
     }
 
     /// Returns a claim of a returned node that has not yet confirmed that it still holds the name.
-    pub(crate) fn unsure_claim(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
+    pub(crate) fn unconfirmed_claim(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
         let of_key = |claim: &&Arc<Entry>| claim.name() == &*key.0 && claim.kind() == &*key.1;
-        self.beaten.iter().filter(of_key).find(|claim| !self.is_sure(&claim.node))
+        self.hidden_claims.iter().filter(of_key).find(|claim| !self.is_confirmed(&claim.node))
     }
 
     fn unlist(&mut self, entry: &Arc<Entry>, why: Ended, events: &mut Vec<Event>) {
-        self.beaten.retain(|other| !Arc::ptr_eq(other, entry));
+        self.hidden_claims.retain(|other| !Arc::ptr_eq(other, entry));
         if !self.take_out(entry, why, events) || !entry.record.is_claim() {
             return;
         }
         // Promote the remaining claim with the lowest number.
-        let rivals = self
-            .beaten
+        let competitors = self
+            .hidden_claims
             .iter()
             .enumerate()
             .filter(|(_, other)| other.name() == entry.name() && other.kind() == entry.kind());
-        if let Some(at) = rivals.min_by_key(|(_, other)| rank(other)).map(|(at, _)| at) {
-            let next = self.beaten.swap_remove(at);
-            let next = self.afresh(&next);
+        if let Some(at) = competitors.min_by_key(|(_, other)| rank(other)).map(|(at, _)| at) {
+            let next = self.hidden_claims.swap_remove(at);
+            let next = self.recreate(&next);
             self.list(next, events);
         }
     }
@@ -263,10 +265,10 @@ impl Registry {
     }
 
     /// Replaces an ended entry with a new entry for the same actor.
-    fn afresh(&mut self, entry: &Entry) -> Arc<Entry> {
-        let new = Arc::new(entry.again(&entry.node));
-        if let Some(of) = self.nodes.get_mut(&entry.node) {
-            of.entries.insert(entry.number, new.clone());
+    fn recreate(&mut self, entry: &Entry) -> Arc<Entry> {
+        let new = Arc::new(entry.renewed(&entry.node));
+        if let Some(copy) = self.nodes.get_mut(&entry.node) {
+            copy.entries.insert(entry.number, new.clone());
         }
         new
     }
@@ -281,13 +283,13 @@ impl Registry {
             self.gone(&id, Ended::NodeDead, at, events);
             self.nodes.remove(&id);
         }
-        let of = self.nodes.entry(node.clone()).or_default();
-        of.absent = None;
-        if !std::mem::replace(&mut of.present, true) {
-            self.bytes += of.bytes;
-            let entries: Vec<_> = of.entries.values().cloned().collect();
+        let copy = self.nodes.entry(node.clone()).or_default();
+        copy.absent = None;
+        if !std::mem::replace(&mut copy.present, true) {
+            self.bytes += copy.bytes;
+            let entries: Vec<_> = copy.entries.values().cloned().collect();
             for entry in entries {
-                let entry = if entry.ended.get().is_some() { self.afresh(&entry) } else { entry };
+                let entry = if entry.ended.get().is_some() { self.recreate(&entry) } else { entry };
                 self.list(entry, events);
             }
         }
@@ -296,24 +298,24 @@ impl Registry {
     /// Moves the local entries to a new instance of this node, keeping their numbers.
     pub(crate) fn rename(&mut self, before: &NodeId, after: &NodeId, at: Instant, events: &mut Vec<Event>) {
         self.gone(before, Ended::NodeLeft, at, events);
-        let Some(mut of) = self.nodes.remove(before) else { return };
-        for entry in of.entries.values_mut() {
-            *entry = Arc::new(entry.again(after));
+        let Some(mut copy) = self.nodes.remove(before) else { return };
+        for entry in copy.entries.values_mut() {
+            *entry = Arc::new(entry.renewed(after));
         }
-        (of.announced, of.sure) = (of.version, true);
-        self.nodes.insert(after.clone(), of);
+        (copy.announced, copy.is_confirmed) = (copy.version, true);
+        self.nodes.insert(after.clone(), copy);
         self.present(after, at, events);
     }
 
     /// Marks a node as absent. Its entries are hidden until it returns.
     pub(crate) fn gone(&mut self, node: &NodeId, why: Ended, at: Instant, events: &mut Vec<Event>) {
-        let Some(of) = self.nodes.get_mut(node).filter(|of| of.present) else { return };
-        (of.present, of.absent, of.sure) = (false, Some(at), false);
-        of.unreachable.store(false, Relaxed);
-        self.bytes -= of.bytes;
-        let entries: Vec<_> = of.entries.values().cloned().collect();
+        let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.present) else { return };
+        (copy.present, copy.absent, copy.is_confirmed) = (false, Some(at), false);
+        copy.unreachable.store(false, Relaxed);
+        self.bytes -= copy.bytes;
+        let entries: Vec<_> = copy.entries.values().cloned().collect();
         // Remove the node's hidden claims first, so that none of them is promoted below.
-        self.beaten.retain(|entry| entry.node != *node);
+        self.hidden_claims.retain(|entry| entry.node != *node);
         for entry in entries {
             self.unlist(&entry, why, events);
         }
@@ -321,21 +323,22 @@ impl Registry {
 
     /// Records whether a present node is unreachable. If the flag changed, returns the node's visible
     /// entries.
-    pub(crate) fn reach(&self, node: &NodeId, is_unreachable: bool) -> Vec<Arc<Entry>> {
-        let Some(of) = self.nodes.get(node).filter(|of| of.present) else { return Vec::new() };
-        if of.unreachable.swap(is_unreachable, Relaxed) == is_unreachable {
+    pub(crate) fn set_unreachable(&self, node: &NodeId, is_unreachable: bool) -> Vec<Arc<Entry>> {
+        let Some(copy) = self.nodes.get(node).filter(|copy| copy.present) else { return Vec::new() };
+        if copy.unreachable.swap(is_unreachable, Relaxed) == is_unreachable {
             return Vec::new();
         }
         let counts =
             |entry: &&Arc<Entry>| self.of_name(entry.name()).iter().any(|one| Arc::ptr_eq(one, entry));
-        of.entries.values().filter(counts).cloned().collect()
+        copy.entries.values().filter(counts).cloned().collect()
     }
 
     /// Drops the nodes that have been absent for longer than the retention time.
     pub(crate) fn forget(&mut self, at: Instant) {
-        self.nodes
-            .retain(|_, of| of.present || at.saturating_duration_since(*of.absent.get_or_insert(at)) < KEPT);
-        if self.kinds.len() > LOG {
+        self.nodes.retain(|_, copy| {
+            copy.present || at.saturating_duration_since(*copy.absent.get_or_insert(at)) < RETENTION
+        });
+        if self.kinds.len() > MIN_LOG_LEN {
             self.kinds.retain(|kind| Arc::strong_count(kind) > 1);
         }
     }

@@ -22,10 +22,10 @@ use crate::inner::Inner;
 use crate::service::{Choice, Service};
 
 /// The capacity of the relay's mailbox. `Recipient::do_send` ignores this limit.
-const MAILBOX: usize = 1024;
+const MAILBOX_CAPACITY: usize = 1024;
 
 /// The minimum time between two log lines about the same kind of loss.
-const INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts the relay on the node's thread. The relay stops when its last address is dropped.
 pub(crate) fn start<M>(services: &Arc<Inner>, name: &str, within: Duration) -> Result<Recipient<M>, Stopped>
@@ -33,7 +33,7 @@ where
     M: PeerMessage + Unpin,
     M::Result: Send,
 {
-    let (sender, receiver) = channel(MAILBOX);
+    let (sender, receiver) = channel(MAILBOX_CAPACITY);
     let node = services.node.upgrade().ok_or(Stopped)?;
     let losses = Losses {
         node: node.view().local().id.clone(),
@@ -41,7 +41,7 @@ where
         kind: M::KIND,
         last: Mutex::default(),
     };
-    let (addr, traced) = node.has_trace_hook().then(|| TracedAddr::with_mailbox(MAILBOX)).unzip();
+    let (addr, traced) = node.has_trace_hook().then(|| TracedAddr::with_mailbox(MAILBOX_CAPACITY)).unzip();
     let relay = Relay { services: services.clone(), within, losses: Arc::new(losses), traced };
     node.spawn(async move { spawn_relay(relay, receiver) })?;
     Ok(addr.map_or_else(|| Addr::new(sender).recipient(), Recipient::from))
@@ -170,7 +170,7 @@ impl Losses {
         let now = Instant::now();
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         let left_out = match last.get_mut(how) {
-            Some((at, left_out)) if now - *at < INTERVAL => return *left_out += 1,
+            Some((at, left_out)) if now - *at < LOG_INTERVAL => return *left_out += 1,
             known => known.map_or(0, |(_, left_out)| *left_out),
         };
         last.insert(how, (now, 0));

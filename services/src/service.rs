@@ -17,6 +17,7 @@ use crate::state::State;
 /// share a name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "load balancing")]
 pub enum Choice {
     /// Selects the actors in round-robin order.
     #[default]
@@ -50,16 +51,16 @@ impl<M> fmt::Debug for Service<M> {
 }
 
 /// A guard that counts a request as in flight.
-struct Busy(Arc<Entry>);
+struct InFlightGuard(Arc<Entry>);
 
-impl Busy {
+impl InFlightGuard {
     fn new(entry: &Arc<Entry>) -> Self {
         entry.busy.fetch_add(1, Relaxed);
         Self(entry.clone())
     }
 }
 
-impl Drop for Busy {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.busy.fetch_sub(1, Relaxed);
     }
@@ -111,7 +112,7 @@ impl<M: PeerMessage> Service<M> {
     /// Returns an [`AskError`]. After `NotSent(Never(..))` the request was not executed, so it is safe to
     /// retry with another actor.
     pub async fn ask(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
-        let _busy = Busy::new(&self.entry);
+        let _busy = InFlightGuard::new(&self.entry);
         self.peer().map_err(AskError::Send)?.ask(msg, within).await
     }
 
@@ -126,7 +127,7 @@ impl<M: PeerMessage> Service<M> {
         msg: &M,
         within: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
-        let busy = Busy::new(&self.entry);
+        let busy = InFlightGuard::new(&self.entry);
         let response = self.peer()?.ask_wait(msg, within).await?;
         Ok(async move {
             let _busy = busy;

@@ -151,6 +151,7 @@ impl Services {
     /// - [`RegisterError::NoMajority`] if the handle is [`by_majority`](Services::by_majority) and there is
     ///   no quorum.
     /// - The errors of [`register`](Services::register).
+    #[doc(alias = "singleton")]
     pub fn claim<M: PeerMessage>(
         &self,
         name: &str,
@@ -175,6 +176,7 @@ impl Services {
     /// The minority side of a partition therefore has no holder once it has detected the partition, which
     /// takes a few seconds.
     #[must_use]
+    #[doc(alias = "quorum")]
     pub fn by_majority(&self) -> Self {
         Self { inner: self.inner.clone(), needs_majority: true }
     }

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::claims::ClaimKey;
-use crate::entry::{Entry, Record, Role, WAITS, check_name};
+use crate::entry::{Entry, Record, Role, STANDBY, check_name};
 use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::job::JOB;
@@ -26,10 +26,10 @@ use crate::state::{IsConnected, ServeClaim, State};
 
 /// How long a new standby waits before it claims a free name. Nodes that start together discover each other
 /// in this time.
-const SETTLING: Duration = Duration::from_millis(500);
+const SETTLING_TIME: Duration = Duration::from_millis(500);
 
 /// How long each standby has to claim a free name before the next standby in line may try.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TURN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -46,6 +46,7 @@ impl Services {
     /// # Errors
     /// Returns the errors of [`register`](Services::register). Temporary errors, such as
     /// [`RegisterError::Taken`], are retried.
+    #[doc(alias = "standby", alias = "failover")]
     pub async fn stand_by<M: PeerMessage>(
         &self,
         name: &str,
@@ -102,17 +103,17 @@ impl Services {
         let Self { inner, needs_majority } = self;
         check_name(&key.0).map_err(|why| RegisterError::text(&key.0, why))?;
         let record =
-            Record { name: key.0.clone(), kind: WAITS.into(), label: Some(key.1.clone()), role: Role::Hub };
+            Record { name: key.0.clone(), kind: STANDBY.into(), label: Some(key.1.clone()), role: Role::Hub };
         let enter =
             || Registration::enter(inner, record.clone(), is_connected.clone(), None, |_, _| Ok(None));
         let (mut place, mut gate) = (None, JoinGate::default());
-        let news = inner.write().claim_news(&key);
+        let notifier = inner.write().claim_notifier(&key);
         let alone = inner.read().registry.members() <= 1;
         // Until the peers know of this standby, one of them may assume that it is first in line.
-        let mut settles = Instant::now() + if alone { Duration::ZERO } else { SETTLING };
+        let mut settles = Instant::now() + if alone { Duration::ZERO } else { SETTLING_TIME };
         let mut free_since = None;
         loop {
-            let mut changed = pin!(news.notified());
+            let mut changed = pin!(notifier.notified());
             changed.as_mut().enable();
             if !is_connected() {
                 return Err(RegisterError::ActorStopped);
@@ -125,13 +126,13 @@ impl Services {
                 place = None;
                 sleep(JOIN_CHECK_INTERVAL).await;
                 // The registry learns of a join slightly later than the node.
-                (settles, free_since) = (Instant::now() + SETTLING, None);
+                (settles, free_since) = (Instant::now() + SETTLING_TIME, None);
                 continue;
             }
             let own = place.take().map_or_else(enter, Ok)?;
-            let turn = own_turn(inner, &key, &place.insert(own).entry())?;
+            let turn = position_in_line(inner, &key, &place.insert(own).entry())?;
             free_since = turn.map(|_| free_since.unwrap_or_else(|| settles.max(Instant::now())));
-            let due = free_since.zip(turn).map(|(since, turn)| since + PATIENCE * turn);
+            let due = free_since.zip(turn).map(|(since, turn)| since + TURN_TIMEOUT * turn);
             if due.is_some_and(|due| due <= Instant::now()) {
                 match Registration::claim(
                     inner,
@@ -145,8 +146,8 @@ impl Services {
                 }
             }
             // Also check periodically, to detect a stopped actor or a lost notification.
-            let look = Instant::now() + PATIENCE;
-            let next = due.filter(|due| *due > Instant::now()).map_or(look, |due| due.min(look));
+            let next_check = Instant::now() + TURN_TIMEOUT;
+            let next = due.filter(|due| *due > Instant::now()).map_or(next_check, |due| due.min(next_check));
             tokio::select! {
                 () = changed => {}
                 () = sleep_until(next) => {}
@@ -156,7 +157,7 @@ impl Services {
 }
 
 /// Returns the number of standbys ahead of `own`, or `None` while the name is taken.
-fn own_turn(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, Stopped> {
+fn position_in_line(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, Stopped> {
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let (view, state) = (node.view(), inner.read());
     if state.closed {
@@ -171,7 +172,7 @@ fn own_turn(inner: &Inner, key: &ClaimKey, own: &Entry) -> Result<Option<u32>, S
 
 /// Returns the entries of the standbys for a name.
 fn waiting<'s>(state: &'s State, name: &str) -> impl Iterator<Item = &'s Arc<Entry>> {
-    state.registry.of_name(name).iter().filter(|entry| entry.kind() == WAITS)
+    state.registry.of_name(name).iter().filter(|entry| entry.kind() == STANDBY)
 }
 
 /// Returns the sort key of a standby. The lowest key is first in line.

@@ -8,22 +8,22 @@ use std::time::{Duration, Instant};
 use actix_memberlist::{Cluster, NodeId, Stopped, Subscription, View};
 use tokio::sync::{Notify, oneshot, watch};
 
-use crate::claims::{ClaimKey, EndedClaim, EndedClaims, Sight, key_of};
-use crate::entry::{Ended, Entry, HOST, OFFER, Pattern, Role, WAITS};
+use crate::claims::{ClaimKey, EndedClaim, EndedClaims, Reachability, key_of};
+use crate::entry::{Ended, Entry, HOST, OFFER, Pattern, Role, STANDBY};
 use crate::registry::{Change, Event, Registry};
 use crate::topic::publishers::Publishers;
 use crate::watch::{ServiceEvent, Watchers};
 
 /// The state that a [`Registration`](crate::Registration) and the registry share.
 #[derive(Debug)]
-pub(crate) struct Held {
+pub(crate) struct RegistrationState {
     /// The entry's number. It changes if the node detects that it was partitioned and registers a claim
     /// again.
     pub(crate) number: AtomicU64,
     ended: watch::Sender<Option<Ended>>,
 }
 
-impl Held {
+impl RegistrationState {
     /// Records why the registration ended. Later reasons are ignored.
     pub(crate) fn end(&self, why: Ended) {
         self.ended.send_if_modified(|ended| ended.is_none() && ended.replace(why).is_none());
@@ -37,10 +37,10 @@ impl Held {
 }
 
 /// A registered local actor.
-pub(crate) struct Own {
+pub(crate) struct LocalActor {
     pub(crate) since: Instant,
     /// Shared with the application's [`Registration`](crate::Registration).
-    pub(crate) held: Arc<Held>,
+    pub(crate) held: Arc<RegistrationState>,
     pub(crate) is_connected: Arc<IsConnected>,
     /// The subscription that delivers messages to the actor.
     pub(crate) serving: Option<Subscription>,
@@ -50,9 +50,9 @@ pub(crate) struct Own {
     pub(crate) claim: Option<OwnClaim>,
 }
 
-impl Own {
+impl LocalActor {
     pub(crate) fn new(is_connected: Arc<IsConnected>) -> Self {
-        let held = Arc::new(Held { number: AtomicU64::new(0), ended: watch::Sender::new(None) });
+        let held = Arc::new(RegistrationState { number: AtomicU64::new(0), ended: watch::Sender::new(None) });
         Self { since: now(), held, is_connected, serving: None, on_end: None, claim: None }
     }
 }
@@ -67,13 +67,13 @@ pub(crate) type ServeClaim = dyn Fn(&Cluster, u64) -> Result<Option<Subscription
 pub(crate) struct OwnClaim {
     pub(crate) made: Instant,
     /// The number that the claim gets if it turns out to have been made on a minority side.
-    pub(crate) by_few: u64,
+    pub(crate) minority_number: u64,
     /// Whether the claim ends when this node cannot reach a quorum.
     pub(crate) needs_majority: bool,
     pub(crate) serve: Arc<ServeClaim>,
 }
 
-impl Drop for Own {
+impl Drop for LocalActor {
     fn drop(&mut self) {
         self.held.end(Ended::Unknown);
         drop(self.serving.take());
@@ -93,19 +93,19 @@ pub(crate) struct State {
     pub(crate) id: NodeId,
     pub(crate) registry: Registry,
     /// The local actors, by entry number.
-    pub(crate) own: BTreeMap<u64, Own>,
+    pub(crate) own: BTreeMap<u64, LocalActor>,
     /// The version of the first local change that has not been broadcast yet.
     pub(crate) unsent: u64,
     /// Whether to send the next broadcast even without changes, so that peers learn of this node.
     pub(crate) announces: bool,
     /// Whether the node has stopped.
     pub(crate) closed: bool,
-    pub(crate) sight: Sight,
+    pub(crate) reachability: Reachability,
     pub(crate) ended_claims: EndedClaims,
     /// Wakes the standbys for a name when its claim or its set of standbys changes.
-    claim_news: BTreeMap<ClaimKey, Arc<Notify>>,
+    claim_notifier: BTreeMap<ClaimKey, Arc<Notify>>,
     /// Notifies the hosts and callers of keyed actors when the hosts of their name change.
-    host_news: BTreeMap<Arc<str>, watch::Sender<()>>,
+    host_changes: BTreeMap<Arc<str>, watch::Sender<()>>,
     pub(crate) watchers: Watchers,
     /// The tasks that are waiting for an entry to end.
     pub(crate) ends: BTreeMap<(NodeId, u64), Vec<oneshot::Sender<Ended>>>,
@@ -127,10 +127,10 @@ impl State {
             unsent: 1,
             announces: false,
             closed: false,
-            sight: Sight::new(view, now()),
+            reachability: Reachability::new(view, now()),
             ended_claims: EndedClaims::default(),
-            claim_news: BTreeMap::new(),
-            host_news: BTreeMap::new(),
+            claim_notifier: BTreeMap::new(),
+            host_changes: BTreeMap::new(),
             watchers: Watchers::default(),
             ends: BTreeMap::new(),
             publishers: Publishers::default(),
@@ -144,10 +144,10 @@ impl State {
     pub(crate) fn change<T>(
         &mut self,
         change: impl FnOnce(&mut Registry, &mut Vec<Event>) -> T,
-    ) -> (T, Vec<Own>) {
+    ) -> (T, Vec<LocalActor>) {
         let mut events = Vec::new();
         let result = change(&mut self.registry, &mut events);
-        let mut over = Vec::new();
+        let mut removed = Vec::new();
         while !events.is_empty() {
             let mut more = Vec::new();
             for event in events {
@@ -159,14 +159,14 @@ impl State {
                     if let Some(own) = &own {
                         own.held.end(Ended::Replaced);
                     }
-                    over.extend(own);
+                    removed.extend(own);
                     self.registry.change_own(&self.id, Change::Down(entry.number), &mut more);
                 }
                 self.notify(event);
             }
             events = more;
         }
-        (result, over)
+        (result, removed)
     }
 
     /// Waits until an entry ends. `known` is the reason if the entry has already ended.
@@ -192,7 +192,7 @@ impl State {
 
     /// Applies a change to the local registrations.
     #[must_use]
-    pub(crate) fn change_own(&mut self, change: Change) -> Vec<Own> {
+    pub(crate) fn change_own(&mut self, change: Change) -> Vec<LocalActor> {
         let id = self.id.clone();
         self.change(|registry, events| registry.change_own(&id, change, events)).1
     }
@@ -204,7 +204,7 @@ impl State {
 
     /// Switches this node to a new instance ID, keeping its actors.
     #[must_use]
-    pub(crate) fn become_instance(&mut self, id: NodeId) -> Vec<Own> {
+    pub(crate) fn become_instance(&mut self, id: NodeId) -> Vec<LocalActor> {
         let before = std::mem::replace(&mut self.id, id.clone());
         let numbers: Vec<u64> = self.own.keys().copied().collect();
         // The actors keep running, so move their waiters to the new ID.
@@ -228,25 +228,26 @@ impl State {
         }
         let (Event::Up(entry) | Event::Down(entry, _)) = &event;
         match entry.record.role {
-            Role::Hub if entry.kind() == WAITS => {
+            Role::Hub if entry.kind() == STANDBY => {
                 let kind = entry.record.label.clone().unwrap_or_default();
                 self.notify_claimants(&(entry.record.name.clone(), kind));
             }
             Role::Hub if [HOST, OFFER].contains(&entry.kind()) => {
-                self.host_news.get(entry.name()).iter().for_each(|news| news.send_replace(()));
+                self.host_changes.get(entry.name()).iter().for_each(|notifier| notifier.send_replace(()));
             }
             Role::Hub => self.publishers.apply(&event, &self.id),
             Role::Claim(number) => {
                 let key = key_of(entry);
                 match event {
-                    Event::Up(_) => self.ended_claims.follow(&key, number, &entry.node),
+                    Event::Up(_) => self.ended_claims.on_new_claim(&key, number, &entry.node),
                     Event::Down(_, Ended::Replaced) => {}
                     Event::Down(_, why) => {
                         let died = why == Ended::NodeDead;
-                        let silent = self.sight.silent(&entry.node).filter(|_| died);
+                        let unresponsive_since =
+                            self.reachability.unresponsive_since(&entry.node).filter(|_| died);
                         let node = Some(entry.node.clone());
-                        let ended = EndedClaim { number, node, at: now(), died, silent };
-                        self.ended_claims.note(key.clone(), ended);
+                        let ended = EndedClaim { number, node, at: now(), died, unresponsive_since };
+                        self.ended_claims.record_end(key.clone(), ended);
                     }
                 }
                 self.notify_claimants(&key);
@@ -257,9 +258,9 @@ impl State {
     }
 
     /// Records whether a node is unreachable, and notifies the watchers of its actors.
-    pub(crate) fn reach(&mut self, node: &NodeId, is_unreachable: bool) {
+    pub(crate) fn set_unreachable(&mut self, node: &NodeId, is_unreachable: bool) {
         let event = if is_unreachable { ServiceEvent::Unreachable } else { ServiceEvent::Reachable };
-        for entry in self.registry.reach(node, is_unreachable) {
+        for entry in self.registry.set_unreachable(node, is_unreachable) {
             if entry.record.role != Role::Hub {
                 self.watchers.notify(&entry, &event(entry.clone()));
             }
@@ -267,39 +268,39 @@ impl State {
     }
 
     /// Returns the notifier that wakes the standbys for a name.
-    pub(crate) fn claim_news(&mut self, key: &ClaimKey) -> Arc<Notify> {
-        self.claim_news.entry(key.clone()).or_default().clone()
+    pub(crate) fn claim_notifier(&mut self, key: &ClaimKey) -> Arc<Notify> {
+        self.claim_notifier.entry(key.clone()).or_default().clone()
     }
 
     /// Returns a receiver that signals changes to the hosts of the keyed actors of `name`.
-    pub(crate) fn host_news(&mut self, name: &Arc<str>) -> watch::Receiver<()> {
-        self.host_news.entry(name.clone()).or_default().subscribe()
+    pub(crate) fn host_changes(&mut self, name: &Arc<str>) -> watch::Receiver<()> {
+        self.host_changes.entry(name.clone()).or_default().subscribe()
     }
 
     fn notify_claimants(&self, key: &ClaimKey) {
-        self.claim_news.get(key).iter().for_each(|news| news.notify_waiters());
+        self.claim_notifier.get(key).iter().for_each(|notifier| notifier.notify_waiters());
     }
 
     /// Wakes all standbys, because this node has received the entries of its peers.
     pub(crate) fn notify_all_claimants(&self) {
-        self.claim_news.values().for_each(|news| news.notify_waiters());
+        self.claim_notifier.values().for_each(|notifier| notifier.notify_waiters());
     }
 
     /// Drops expired and unused data.
     pub(crate) fn forget(&mut self, at: Instant) {
         self.registry.forget(at);
         self.ended_claims.forget(at);
-        self.claim_news.retain(|_, news| Arc::strong_count(news) > 1);
-        self.host_news.retain(|_, news| news.receiver_count() > 0);
+        self.claim_notifier.retain(|_, notifier| Arc::strong_count(notifier) > 1);
+        self.host_changes.retain(|_, notifier| notifier.receiver_count() > 0);
         self.publishers.forget_unused(&self.registry);
         self.round_trips.retain(|node, _| self.registry.knows(node));
-        self.sight.forget(|node| self.registry.knows(node));
+        self.reachability.forget(|node| self.registry.knows(node));
     }
 
     /// Returns the claim that blocks new claims of a name. This is either the winning claim or the
     /// unconfirmed claim of a returned node.
     pub(crate) fn holder(&self, key: &ClaimKey) -> Option<&Arc<Entry>> {
-        self.registry.claim(&key.0, &key.1).or_else(|| self.registry.unsure_claim(key))
+        self.registry.claim(&key.0, &key.1).or_else(|| self.registry.unconfirmed_claim(key))
     }
 
     /// Returns the actors that match a pattern.

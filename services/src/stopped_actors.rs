@@ -7,10 +7,10 @@ use crate::entry::Entry;
 use crate::state::now;
 
 /// The interval of the rate limit, which is needed because an application may start an actor per user.
-const INTERVAL: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The maximum number of lines per interval.
-const MOST: u32 = 10;
+const MAX_LINES: u32 = 10;
 
 #[derive(Default)]
 struct Lines {
@@ -28,10 +28,10 @@ impl StoppedActors {
     /// next line.
     pub(crate) fn log(&self, entry: &Entry) {
         let (now, mut lines) = (now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        if lines.since.is_none_or(|since| now.saturating_duration_since(since) >= INTERVAL) {
+        if lines.since.is_none_or(|since| now.saturating_duration_since(since) >= LOG_INTERVAL) {
             (lines.since, lines.written) = (Some(now), 0);
         }
-        if lines.written == MOST {
+        if lines.written == MAX_LINES {
             lines.left_out += 1;
             return;
         }

@@ -10,7 +10,7 @@ use actix_memberlist::NodeId;
 
 /// The maximum number of pending messages per subscriber, in its mailbox or retained elsewhere. The
 /// subscriber misses further messages.
-const DEPTH: usize = 4096;
+const MAX_PENDING: usize = 4096;
 
 /// The message that a topic subscriber handles.
 #[derive(Debug)]
@@ -37,12 +37,13 @@ pub struct TopicMessage<M: Send + Sync + 'static> {
     /// The message.
     pub msg: Arc<M>,
     is_kept: bool,
-    _waiting: Option<Waiting<M>>,
+    _waiting: Option<PendingGuard<M>>,
 }
 
 impl<M: Send + Sync + 'static> TopicMessage<M> {
     /// Returns whether this is a retained message, which was published before the subscription began. See
     /// [`Topic::keep_last`](crate::Topic::keep_last).
+    #[doc(alias = "retained")]
     pub fn is_kept(&self) -> bool {
         self.is_kept
     }
@@ -77,7 +78,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
 
     /// Sends a retained message to a new subscriber, preceded by the number of missed messages. The pending
     /// limit does not apply, because a new subscriber has had no chance to handle any messages.
-    pub(crate) fn begin_with(&self, from: &NodeId, missed: u64, msg: Option<M>) {
+    pub(crate) fn replay(&self, from: &NodeId, missed: u64, msg: Option<M>) {
         let to = &self.0.to;
         if missed > 0 {
             to.do_send(TopicEvent::Missed(missed));
@@ -89,17 +90,17 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
     }
 
     /// Sends a message to the subscriber, preceded by the number of missed messages.
-    pub(crate) fn give(&self, from: &NodeId, missed: u64, msg: Option<&Arc<M>>, is_kept: bool) {
+    pub(crate) fn deliver(&self, from: &NodeId, missed: u64, msg: Option<&Arc<M>>, is_kept: bool) {
         let inbox = &self.0;
         let order = inbox.order.lock().unwrap_or_else(PoisonError::into_inner);
         inbox.missed.fetch_add(missed, SeqCst);
-        if inbox.waiting.load(SeqCst) >= DEPTH {
+        if inbox.waiting.load(SeqCst) >= MAX_PENDING {
             inbox.missed.fetch_add(u64::from(msg.is_some()), SeqCst);
         } else {
-            inbox.tell_missed();
+            inbox.report_missed();
             if let Some(msg) = msg {
                 inbox.waiting.fetch_add(1, SeqCst);
-                let (from, msg, _waiting) = (from.clone(), msg.clone(), Some(Waiting(inbox.clone())));
+                let (from, msg, _waiting) = (from.clone(), msg.clone(), Some(PendingGuard(inbox.clone())));
                 inbox.to.do_send(TopicEvent::Message(TopicMessage { from, msg, is_kept, _waiting }));
             }
         }
@@ -109,7 +110,7 @@ impl<M: Send + Sync + 'static> Subscriber<M> {
 }
 
 impl<M: Send + Sync + 'static> Inbox<M> {
-    fn tell_missed(&self) {
+    fn report_missed(&self) {
         let missed = self.missed.swap(0, SeqCst);
         if missed > 0 {
             self.to.do_send(TopicEvent::Missed(missed));
@@ -118,25 +119,25 @@ impl<M: Send + Sync + 'static> Inbox<M> {
 
     /// Reports the missed messages once the subscriber's backlog has dropped to half of the limit.
     fn flush(&self) {
-        while self.waiting.load(SeqCst) <= DEPTH / 2 && self.missed.load(SeqCst) > 0 {
+        while self.waiting.load(SeqCst) <= MAX_PENDING / 2 && self.missed.load(SeqCst) > 0 {
             let Ok(_order) = self.order.try_lock() else { return };
-            self.tell_missed();
+            self.report_missed();
         }
     }
 }
 
 /// A guard that counts a message as pending for its subscriber.
-struct Waiting<M: Send + Sync + 'static>(Arc<Inbox<M>>);
+struct PendingGuard<M: Send + Sync + 'static>(Arc<Inbox<M>>);
 
-impl<M: Send + Sync + 'static> fmt::Debug for Waiting<M> {
+impl<M: Send + Sync + 'static> fmt::Debug for PendingGuard<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Waiting")
     }
 }
 
-impl<M: Send + Sync + 'static> Drop for Waiting<M> {
+impl<M: Send + Sync + 'static> Drop for PendingGuard<M> {
     fn drop(&mut self) {
-        if self.0.waiting.fetch_sub(1, SeqCst) == DEPTH / 2 + 1 {
+        if self.0.waiting.fetch_sub(1, SeqCst) == MAX_PENDING / 2 + 1 {
             self.0.flush();
         }
     }

@@ -34,7 +34,7 @@ pub(crate) mod publishers;
 mod reach;
 mod recent;
 
-use self::behind::settle;
+use self::behind::sync_hubs;
 pub use self::publication::MAX_PUBLISHED;
 use self::publisher::Publisher;
 pub use self::reach::{Missed, Published, Reach};
@@ -44,6 +44,7 @@ pub(crate) type TopicKey = (Arc<str>, &'static str);
 
 /// A named publish/subscribe topic for messages of type `M`, returned by
 /// [`Services::topic`](crate::Services::topic).
+#[doc(alias = "pubsub")]
 pub struct Topic<M> {
     inner: Arc<Inner>,
     name: Arc<str>,
@@ -123,12 +124,13 @@ impl<M: PeerMessage + Sync> Topic<M> {
     /// messages of the topics that have been idle longest. A subscriber receives [`TopicEvent::Missed`] for
     /// evicted messages.
     #[must_use]
+    #[doc(alias = "retain", alias = "replay")]
     pub fn keep_last(self, count: usize) -> Self {
         let publisher = self.publisher();
         if publisher.keep_last(count)
             && let Some(node) = self.inner.node.upgrade()
         {
-            settle(publisher, &node);
+            sync_hubs(publisher, &node);
         }
         self
     }

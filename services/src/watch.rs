@@ -10,7 +10,7 @@ use crate::entry::{Ended, Entry, Pattern};
 use crate::registry::Event;
 
 /// The maximum number of queued events per watcher. On overflow, a snapshot replaces the queued events.
-const DEPTH: usize = 1024;
+const MAX_PENDING: usize = 1024;
 
 /// A change to the watched actors, sent by [`Services::watch`](crate::Services::watch).
 #[derive(Message, Clone, Debug, PartialEq, Eq)]
@@ -91,13 +91,13 @@ impl Watchers {
 /// The pending events for one watcher.
 #[derive(Default)]
 pub(crate) struct WatchQueue {
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
     /// Notifies the task that sends the events.
     added: Notify,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     events: VecDeque<ServiceEvent>,
     /// Whether events are being queued. If not, a snapshot is due, which will cover the skipped events.
     is_current: bool,
@@ -117,7 +117,7 @@ impl WatchQueue {
         self.lock().is_current = true;
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -127,7 +127,7 @@ impl WatchQueue {
         if waiting.closed {
             return false;
         }
-        if waiting.events.len() >= DEPTH {
+        if waiting.events.len() >= MAX_PENDING {
             waiting.events.clear();
             waiting.is_current = false;
         }
@@ -155,7 +155,7 @@ impl WatchQueue {
     }
 }
 
-impl Waiting {
+impl QueueState {
     fn next(&mut self) -> Option<Next> {
         match self {
             Self { closed: true, .. } => Some(Next::End),

@@ -27,26 +27,28 @@ fn view(alive: u32, suspected: u32, dead: u32, at: Instant) -> View {
 }
 
 #[test]
-fn number_of_a_claim_follows_the_table() {
+fn claim_number_follows_the_table() {
     let at = Instant::now();
-    let ended = |died| EndedClaim { number: 5000, node: None, at, died, silent: None };
-    for (seen, lost, has_half) in [(1, 0, true), (1, 1, true), (2, 2, true), (2, 3, false), (1, 4, false)] {
+    let ended = |died| EndedClaim { number: 5000, node: None, at, died, unresponsive_since: None };
+    for (reachable, lost, has_half) in
+        [(1, 0, true), (1, 1, true), (2, 2, true), (2, 3, false), (1, 4, false)]
+    {
         for dead in 0..=lost {
-            let sight = Sight::new(&view(seen, lost - dead, dead, at), at);
+            let reachability = Reachability::new(&view(reachable, lost - dead, dead, at), at);
             let numbers = [None, Some(&ended(false)), Some(&ended(true))];
-            let numbers = numbers.map(|last| sight.number(70_000, last).0);
+            let numbers = numbers.map(|last| reachability.number(70_000, last).0);
             let right = if has_half { [70_000, 4999, 4000] } else { [70_000 + (1 << 40), 6000, 6000] };
-            assert_eq!(numbers, right, "{seen} of {}", seen + lost);
-            assert_eq!(sight.has_majority(), 2 * seen > seen + lost);
+            assert_eq!(numbers, right, "{reachable} of {}", reachable + lost);
+            assert_eq!(reachability.has_majority(), 2 * reachable > reachable + lost);
         }
     }
 }
 
 #[test]
-fn number_of_a_claim_is_raised_until_another_member_answers() {
+fn claim_number_is_raised_until_a_peer_responds() {
     let start = Instant::now();
     let at = |seconds| start + Duration::from_secs(seconds);
-    let mut sight = Sight::new(&view(4, 0, 0, start), start);
+    let mut reachability = Reachability::new(&view(4, 0, 0, start), start);
     let event = |state, n| {
         let why =
             Accusation { by: "n1".into(), confirmed_by: Vec::new(), evidence: Evidence::Hearsay, at: start };
@@ -56,34 +58,43 @@ fn number_of_a_claim_is_raised_until_another_member_answers() {
             _ => MemberEvent::Dead { rev: 1, member, why },
         }
     };
-    sight.answered(&id(1), at(1));
-    sight.notice(&event(MemberState::Suspect, 3), &view(3, 1, 0, start), at(2));
-    sight.notice(&event(MemberState::Dead, 3), &view(3, 0, 1, start), at(6));
-    assert_eq!(sight.silent(&id(3)), Some(at(2)));
-    let last = EndedClaim { number: 5000, node: None, at: at(6), died: true, silent: sight.silent(&id(3)) };
-    assert_eq!(sight.number(1, Some(&last)).0, 6000, "this node is the partitioned one");
-    sight.answered(&id(2), at(7));
-    assert_eq!(sight.number(1, Some(&last)).0, 4000);
+    reachability.answered(&id(1), at(1));
+    reachability.apply_event(&event(MemberState::Suspect, 3), &view(3, 1, 0, start), at(2));
+    reachability.apply_event(&event(MemberState::Dead, 3), &view(3, 0, 1, start), at(6));
+    assert_eq!(reachability.unresponsive_since(&id(3)), Some(at(2)));
+    let last = EndedClaim {
+        number: 5000,
+        node: None,
+        at: at(6),
+        died: true,
+        unresponsive_since: reachability.unresponsive_since(&id(3)),
+    };
+    assert_eq!(reachability.number(1, Some(&last)).0, 6000, "this node is the partitioned one");
+    reachability.answered(&id(2), at(7));
+    assert_eq!(reachability.number(1, Some(&last)).0, 4000);
     // More members are lost. Claims made since the last response from a lost member were made during the
     // partition.
-    let change = sight.notice(&event(MemberState::Suspect, 2), &view(2, 1, 1, start), at(9));
-    assert_eq!(change, SightChange::default());
-    let change = sight.notice(&event(MemberState::Suspect, 1), &view(1, 2, 1, start), at(10));
-    assert_eq!(change.cut_off, Some(at(7)));
+    let change = reachability.apply_event(&event(MemberState::Suspect, 2), &view(2, 1, 1, start), at(9));
+    assert_eq!(change, ReachabilityChange::default());
+    let change = reachability.apply_event(&event(MemberState::Suspect, 1), &view(1, 2, 1, start), at(10));
+    assert_eq!(change.partitioned_since, Some(at(7)));
 }
 
 #[test]
-fn ended_claims_are_bounded_and_the_latest_stay() {
+fn ended_claims_are_bounded_and_the_latest_are_kept() {
     let (mut ended, start) = (EndedClaims::default(), Instant::now());
     let key = |n: usize| (format!("{n:06}").into(), "quote/1".into());
     for n in 0..3 * MAX_ENDED {
         let at = start + Duration::from_millis(n as u64);
-        ended.note(key(n), EndedClaim { number: n as u64, node: None, at, died: false, silent: None });
+        ended.record_end(
+            key(n),
+            EndedClaim { number: n as u64, node: None, at, died: false, unresponsive_since: None },
+        );
         assert!(ended.0.len() <= MAX_ENDED + 1);
         assert!(ended.get(&key(n)).is_some() && ended.get(&key(n.saturating_sub(MAX_ENDED / 4))).is_some());
     }
     let behind = ended.since(Some(&key(3 * MAX_ENDED - 3)), None).count();
     assert_eq!(behind, 2);
-    ended.forget(start + KEPT + Duration::from_millis(3 * MAX_ENDED as u64));
+    ended.forget(start + RETENTION + Duration::from_millis(3 * MAX_ENDED as u64));
     assert_eq!(ended.0.len(), 0);
 }

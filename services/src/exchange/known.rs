@@ -9,22 +9,23 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::{Changes, Exchange, Pull, WITHIN};
+use super::{Changes, Exchange, Pull, REQUEST_TIMEOUT};
 use crate::inner::Inner;
 use crate::registration::Registration;
-use crate::registry::Known;
+use crate::registry::NodeVersion;
 
 /// The initial backoff before a member is asked again. It doubles after each attempt.
-const PAUSE: Duration = Duration::from_millis(5);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
 
-const MAX_PAUSE: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
 /// Asks whether the receiver has the sender's changes up to the given version, and treats the sender's
 /// entries as live.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "bool")]
 #[peer_message(kind = "services.knows/1")]
-pub(super) struct Knows(u64);
+#[serde(rename = "Knows")]
+pub(super) struct HasChanges(u64);
 
 /// The error returned when not all members have confirmed a registration.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +55,7 @@ impl Registration {
     ///
     /// # Errors
     /// Returns [`NotKnown`] if a member does not confirm before the timeout `within`, or if the node stops.
+    #[doc(alias = "replicated")]
     pub fn known(&self, within: Duration) -> impl Future<Output = Result<(), NotKnown>> + Send + use<> {
         let known = self.services.as_ref().map(|inner| inner.known(self.number(), within));
         async move {
@@ -86,25 +88,25 @@ impl Inner {
         let asked = node.and_then(|node| node.peers().into_iter().map(|peer| ask(&node, peer)).collect());
         async move {
             let asked: Vec<_> = asked?;
-            let mut silent = Vec::new();
+            let mut unconfirmed = Vec::new();
             for (member, knows) in asked {
                 // A task drops its sender only if the node stops.
-                silent.extend((!knows.await.map_err(|_| Stopped)?).then_some(member));
+                unconfirmed.extend((!knows.await.map_err(|_| Stopped)?).then_some(member));
             }
-            if silent.is_empty() { Ok(()) } else { Err(NotKnown::Silent(silent)) }
+            if unconfirmed.is_empty() { Ok(()) } else { Err(NotKnown::Silent(unconfirmed)) }
         }
     }
 
     /// Ensures that a peer has this node's changes up to version `number`. Returns `false` if the peer does
     /// not confirm in time.
     async fn is_known_by(&self, peer: &Peer, number: u64, until: Instant) -> bool {
-        let mut pause = PAUSE;
+        let mut backoff = INITIAL_BACKOFF;
         while peer.member().is_some() {
             let left = until.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return false;
             }
-            match self.ask(peer, number, left.min(WITHIN)).await {
+            match self.ask(peer, number, left.min(REQUEST_TIMEOUT)).await {
                 Ok(true) => return true,
                 // The broadcast is delayed or lost, so resend the changes directly.
                 Ok(false) => {
@@ -117,33 +119,34 @@ impl Inner {
                     tracing::debug!(member = %peer.id(), %error, "failed to confirm a registration with a peer")
                 }
             }
-            sleep(pause.min(until.saturating_duration_since(Instant::now()))).await;
-            pause = MAX_PAUSE.min(2 * pause);
+            sleep(backoff.min(until.saturating_duration_since(Instant::now()))).await;
+            backoff = MAX_BACKOFF.min(2 * backoff);
         }
         true
     }
 
     async fn ask(&self, peer: &Peer, number: u64, within: Duration) -> Result<bool, AskError> {
-        const NOBODY: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
-        match peer.ask(&Knows(number), within).await {
-            Err(error) if error == NOBODY => {}
+        const NO_HANDLER: AskError = AskError::NotSent(NotSent::Never(Cause::NoHandler));
+        match peer.ask(&HasChanges(number), within).await {
+            Err(error) if error == NO_HANDLER => {}
             answer => return answer,
         }
-        // Older releases have no handler for `Knows`. They do handle `Pull`, and the response shows which
+        // Older releases have no handler for `HasChanges`. They do handle `Pull`, and the response shows which
         // version they have.
         let own = self.read().id.clone();
-        let before = Known { name: own.name().into(), run: own.run(), version: number - 1, covered: None };
+        let before =
+            NodeVersion { name: own.name().into(), run: own.run(), version: number - 1, covered: None };
         match peer.ask(&Pull { known: vec![before], of_all: false }, within).await {
             // The peer has no registry.
-            Err(error) if error == NOBODY => Ok(true),
+            Err(error) if error == NO_HANDLER => Ok(true),
             answer => answer.map(|missing| missing.updates.iter().any(|update| update.id() == own)),
         }
     }
 }
 
-impl Handler<FromPeer<Knows>> for Exchange {
+impl Handler<FromPeer<HasChanges>> for Exchange {
     type Result = bool;
-    fn handle(&mut self, m: FromPeer<Knows>, _: &mut Context<Self>) -> bool {
+    fn handle(&mut self, m: FromPeer<HasChanges>, _: &mut Context<Self>) -> bool {
         self.inner.upgrade().is_some_and(|inner| inner.read().registry.has_reached(&m.from, m.msg.0))
     }
 }

@@ -10,12 +10,12 @@ use actix::prelude::*;
 use actix_memberlist::{NodeId, PeerMessage};
 use serde::{Deserialize, Serialize};
 
-use super::{Exchange, WITHIN};
-use crate::claims::{ClaimKey, EndedClaim, LEEWAY};
+use super::{Exchange, REQUEST_TIMEOUT};
+use crate::claims::{ClaimKey, END_TIME_TOLERANCE, EndedClaim};
 use crate::state::now;
 
 /// The approximate maximum size of the claims in one response, in bytes.
-const PAGE: usize = 32 << 10;
+const MAX_PAGE_BYTES: usize = 32 << 10;
 
 /// A request for a page of ended claims.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -50,16 +50,16 @@ impl Handler<PullClaims> for Exchange {
         let Some(inner) = self.inner.upgrade() else { return PastClaims::default() };
         let at = now();
         let since = m.within.and_then(|ms| at.checked_sub(Duration::from_millis(ms)));
-        let (state, mut room) = (inner.read(), PAGE);
+        let (state, mut budget) = (inner.read(), MAX_PAGE_BYTES);
         let mut all = state.ended_claims.since(m.after.as_ref(), since).peekable();
         let mut claims = Vec::new();
-        while room > 0
+        while budget > 0
             && let Some(((name, kind), ended)) = all.next()
         {
             let ago = at.saturating_duration_since(ended.at).as_millis() as u64;
             let EndedClaim { number, died, .. } = *ended;
             claims.push(PastClaim { name: name.clone(), kind: kind.clone(), number, died, ago });
-            room = room.saturating_sub(name.len() + kind.len() + 32);
+            budget = budget.saturating_sub(name.len() + kind.len() + 32);
         }
         PastClaims { claims, more: all.peek().is_some() }
     }
@@ -71,16 +71,19 @@ impl Exchange {
     pub(super) fn pull_claims(&self, from: &NodeId, since: Option<Instant>, ctx: &mut Context<Self>) {
         let Some(inner) = self.inner.upgrade() else { return };
         let Some(peer) = inner.node.upgrade().and_then(|node| node.peer(from)) else { return };
-        let within = since.map(|since| (now().saturating_duration_since(since) + LEEWAY).as_millis() as u64);
+        let within = since
+            .map(|since| (now().saturating_duration_since(since) + END_TIME_TOLERANCE).as_millis() as u64);
         let pulled = async move {
             let mut after = None;
             loop {
-                let page =
-                    peer.ask(&PullClaims { after: after.take(), within }, WITHIN).await.unwrap_or_default();
+                let page = peer
+                    .ask(&PullClaims { after: after.take(), within }, REQUEST_TIMEOUT)
+                    .await
+                    .unwrap_or_default();
                 after = page.claims.last().map(|claim| (claim.name.clone(), claim.kind.clone()));
                 for PastClaim { name, kind, number, died, ago } in page.claims {
                     let at = now().checked_sub(Duration::from_millis(ago)).unwrap_or_else(now);
-                    let ended = EndedClaim { number, node: None, at, died, silent: None };
+                    let ended = EndedClaim { number, node: None, at, died, unresponsive_since: None };
                     inner.learn_ended_claim((name, kind), ended);
                 }
                 if !page.more || after.is_none() {

@@ -259,8 +259,8 @@ impl Activation {
                 Err(ending) => return Poll::Ready(ending),
             };
             let began = crate::state::now();
-            let rest = turns::rest(began);
-            let next = rest.map_or(next, |rest| now + rest);
+            let pause = turns::pause(began);
+            let next = pause.map_or(next, |pause| now + pause);
             // Most requests only postpone the next check, so the timer rarely needs a reset.
             if timer.is_elapsed() || armed.is_none_or(|armed| next < armed) {
                 timer.as_mut().reset(tokio::time::Instant::now() + next.saturating_duration_since(now));
@@ -269,7 +269,7 @@ impl Activation {
             if timer.as_mut().poll(cx).is_ready() {
                 cx.waker().wake_by_ref();
             }
-            if rest.is_some() {
+            if pause.is_some() {
                 return Poll::Pending;
             }
             if self.stop_by.get().is_some_and(|by| by <= now) {

@@ -41,6 +41,7 @@ const HOST_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Clones refer to the same actors and can be used from any thread. Use [`Services::keyed`] on a node that
 /// hosts the actors, or [`Services::keys`] on a node that only sends requests.
 #[derive(Clone)]
+#[doc(alias = "virtual actor", alias = "sharded entity", alias = "sharding")]
 pub struct Keyed {
     route: Arc<Route>,
     host: Option<HostHandle>,
@@ -90,7 +91,7 @@ impl Services {
 impl Keyed {
     pub(super) fn new(inner: &Arc<Inner>, name: Arc<str>, host: Option<HostHandle>) -> Self {
         inner.node.upgrade().iter().for_each(|node| inner.answers.serve(node));
-        let mut changed = inner.write().host_news(&name);
+        let mut changed = inner.write().host_changes(&name);
         changed.mark_changed();
         let hosts = Mutex::new((Rendezvous::default(), changed));
         Self {

@@ -14,7 +14,7 @@ use super::activation::Limits;
 use super::actor::{ActorHooks, Begin, HandOver, Start, begin};
 use super::address::Keyed;
 use super::clock::MAX_DURATION;
-use super::host::{self, OnLeave, RequestType, Settings};
+use super::host::{self, HostSettings, OnLeave, RequestType};
 use super::hosts::Hosting;
 use super::key::Key;
 use super::messages::HandedState;
@@ -24,7 +24,7 @@ use crate::error::RegisterError;
 use crate::inner::Inner;
 use crate::services::Services;
 
-const LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };
+const DEFAULT_LIMITS: Limits = Limits { idle: Duration::from_secs(600), stop_within: None };
 
 impl Services {
     /// Returns a builder for keyed actors (virtual actors) with best-effort placement.
@@ -65,6 +65,7 @@ impl Services {
     /// # Ok(())
     /// # }
     /// ```
+    #[doc(alias = "virtual actor", alias = "best-effort placement")]
     pub fn keyed<A: Actor<Context = Context<A>>>(
         &self,
         name: &str,
@@ -107,7 +108,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
             inner: inner.clone(),
             name: name.into(),
             numbering,
-            limits: LIMITS,
+            limits: DEFAULT_LIMITS,
             served: Vec::new(),
             start,
             handlers: Vec::new(),
@@ -131,6 +132,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// actor.
     ///
     /// The default is ten minutes.
+    #[doc(alias = "idle timeout", alias = "passivation")]
     pub fn idle(mut self, idle: Duration) -> Self {
         self.limits.idle = idle.clamp(Duration::from_millis(1), MAX_DURATION);
         self
@@ -145,6 +147,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     /// By default an actor has three seconds, extended to at most 30 s while a caller is still waiting for a
     /// result. The deadline of a leave shortens the timeout, and so does the remaining lease in fenced
     /// placement. The other keys in the actor's slot keep their states, but wait until the actor has stopped.
+    #[doc(alias = "stop timeout")]
     pub fn stop_within(mut self, limit: Duration) -> Self {
         self.limits.stop_within = Some(limit.min(MAX_DURATION));
         self
@@ -161,6 +164,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
     ///
     /// No state survives a crash, a panic, a lost lease or the idle timeout, and the states of one slot are
     /// limited to 4 MiB in total. Keep data that must not be lost in durable storage.
+    #[doc(alias = "handoff")]
     pub fn hand_over<S: PeerMessage>(
         mut self,
         save: impl Fn(&mut A) -> S + 'static,
@@ -240,7 +244,7 @@ impl<A: Actor<Context = Context<A>>> KeyedBuilder<A> {
         } = self;
         let state_types = Rc::new(state_types);
         let hooks = Rc::new(ActorHooks { start, handlers, hand_over, state_types: state_types.clone() });
-        let settings = Settings {
+        let settings = HostSettings {
             name: name.clone(),
             hosting: if numbering.is_some() { Hosting::Numbered } else { Hosting::ByView },
             numbering,

@@ -63,7 +63,7 @@ pub(crate) enum OnLeave {
     KeepLease,
 }
 
-pub(super) struct Settings {
+pub(super) struct HostSettings {
     pub(super) name: Arc<str>,
     pub(super) hosting: Hosting,
     pub(super) numbering: Option<Numbering>,
@@ -76,7 +76,7 @@ pub(super) struct Settings {
     pub(super) body: Box<dyn Fn(Rc<Activation>) -> Body>,
 }
 
-impl Settings {
+impl HostSettings {
     /// Checks that this node can host the name.
     fn check(&self, inner: &Inner) -> Result<(), RegisterError> {
         check_name(&self.name).map_err(|why| RegisterError::text(&self.name, why))?;
@@ -101,7 +101,7 @@ enum Source {
 
 pub(super) struct Host {
     inner: Arc<Inner>,
-    settings: Rc<Settings>,
+    settings: Rc<HostSettings>,
     reporter: Rc<RefCell<Reporter>>,
     hosts: Hosts,
     /// Signals when `hosts` is stale.
@@ -122,7 +122,7 @@ impl Host {
     fn new(
         HostSetup { inner, settings, reporter, stop }: &HostSetup,
     ) -> Result<(Context<Self>, Self), RegisterError> {
-        let Settings { name, hosting, numbering, served, on_leave, .. } = &**settings;
+        let HostSettings { name, hosting, numbering, served, on_leave, .. } = &**settings;
         let mut ctx = Context::new();
         let (addr, mut handlers) = (ctx.address(), Vec::new());
         let entry =
@@ -165,7 +165,7 @@ impl Host {
             }
         };
         let rule = hosting.rule();
-        let hosts_changed = inner.write().host_news(name);
+        let hosts_changed = inner.write().host_changes(name);
         let host = Self {
             inner: inner.clone(),
             settings: settings.clone(),
@@ -350,7 +350,7 @@ impl Host {
     }
 
     fn read_hosts(&mut self) {
-        let Settings { name, hosting, .. } = &*self.settings;
+        let HostSettings { name, hosting, .. } = &*self.settings;
         self.hosts_changed.mark_unchanged();
         let state = self.inner.read();
         let (hosts, other_mode) =
@@ -362,14 +362,14 @@ impl Host {
             Source::View(by_view) => {
                 // The entry of a starting host appears before its offer. But if this host is new itself, a
                 // host without an offer may also be a leaving host that still holds states.
-                let is_newcomer = by_view.is_new(clock::now()) || self.hosts.all.len() <= 1;
+                let is_new_host = by_view.is_new(clock::now()) || self.hosts.all.len() <= 1;
                 let has_offer = |host: &HostId| hosts.offers.iter().any(|offer| offer.host == *host);
                 let unknown = hosts
                     .all
                     .iter()
                     .filter(|host| **host != self.slots.me && self.hosts.all.binary_search(host).is_err());
                 let unknown: Vec<_> =
-                    unknown.filter(|host| is_newcomer || has_offer(host)).cloned().collect();
+                    unknown.filter(|host| is_new_host || has_offer(host)).cloned().collect();
                 if !unknown.is_empty() {
                     // An established host must not stall its slots for an unknown host that it cannot reach.
                     self.slots.reconsider_unused(&unknown, !by_view.is_new(clock::now()), clock::now());

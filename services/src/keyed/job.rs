@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::activation::{Activation, Limits};
 use super::clock::MAX_DURATION;
-use super::host::{self, HostHandle, OnLeave, Settings};
+use super::host::{self, HostHandle, HostSettings, OnLeave};
 use super::hosts::Hosting;
 use super::key::Term;
 use super::numbered::Numbered;
@@ -19,7 +19,7 @@ use crate::error::RegisterError;
 use crate::job::JobRuns;
 
 /// A period during which this node owns the job.
-struct Turn {
+struct JobTurn {
     activation: Rc<Activation>,
     /// Closed when the turn must end.
     is_over: oneshot::Receiver<()>,
@@ -28,16 +28,16 @@ struct Turn {
 }
 
 /// A node's candidacy for a job. Dropping it stops the host and releases the name.
-pub(crate) struct Candidate {
+pub(crate) struct FencedCandidate {
     host: HostHandle,
-    turns: mpsc::UnboundedReceiver<Turn>,
+    turns: mpsc::UnboundedReceiver<JobTurn>,
 }
 
-impl Candidate {
+impl FencedCandidate {
     /// Starts standing by for a job.
     pub(crate) fn start(numbered: &Numbered, name: &str, on_leave: OnLeave) -> Result<Self, RegisterError> {
         let (sender, turns) = mpsc::unbounded_channel();
-        let settings = Settings {
+        let settings = HostSettings {
             name: name.into(),
             hosting: Hosting::Job,
             numbering: Some(numbered.numbering.clone()),
@@ -80,7 +80,7 @@ impl Candidate {
     }
 }
 
-impl Drop for Candidate {
+impl Drop for FencedCandidate {
     fn drop(&mut self) {
         self.host.request_stop();
     }
@@ -115,20 +115,21 @@ impl Numbered {
     ///
     /// # Panics
     /// Panics if called outside an actix system.
+    #[doc(alias = "singleton")]
     pub async fn while_claimed<T>(
         &self,
         name: &str,
         mut job: impl AsyncFnMut(Term) -> T,
     ) -> Result<T, RegisterError> {
         let mut runs = JobRuns::new(&self.inner, name)?;
-        let mut candidate = Candidate::start(self, name, OnLeave::HandOver)?;
+        let mut candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
         loop {
             match candidate.take_turn(async |term| runs.run(async { job(term).await }).await).await? {
                 Some(Ok(result)) => return Ok(result),
                 Some(Err(backoff)) => {
                     drop(candidate);
                     tokio::time::sleep(backoff).await;
-                    candidate = Candidate::start(self, name, OnLeave::HandOver)?;
+                    candidate = FencedCandidate::start(self, name, OnLeave::HandOver)?;
                 }
                 None => {}
             }
@@ -137,12 +138,12 @@ impl Numbered {
 }
 
 /// Runs a job's activation, which gives the caller a turn and ends when that turn ends.
-async fn offer_turn(activation: Rc<Activation>, turns: mpsc::UnboundedSender<Turn>) -> Result<(), String> {
+async fn offer_turn(activation: Rc<Activation>, turns: mpsc::UnboundedSender<JobTurn>) -> Result<(), String> {
     let (end, is_over) = oneshot::channel();
     let (_has_ended, has_ended) = oneshot::channel();
     activation.is_started.set(true);
     // If the caller is gone, it has already asked the host to stop.
-    let _ = turns.send(Turn { activation: activation.clone(), is_over, _has_ended });
+    let _ = turns.send(JobTurn { activation: activation.clone(), is_over, _has_ended });
     drop(turns);
     poll_fn(|_| if activation.key.stop_reason().is_some() { Poll::Ready(()) } else { Poll::Pending }).await;
     drop(end);

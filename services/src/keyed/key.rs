@@ -92,6 +92,7 @@ pub enum StopReason {
 /// term fits in an `i64` (`BIGINT` in SQL).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "i64", into = "i64")]
+#[doc(alias = "fencing token")]
 pub struct Term(u64);
 
 impl Term {

@@ -8,18 +8,18 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::placement::{HostId, Offer, Placement, Rule, Seen};
+use super::placement::{HostId, NumberHistory, Offer, Placement, Rule};
 
 /// Peers wait an extra `lease / DRIFT_DIVISOR` to allow for clock drift.
-const DRIFT: u32 = 50;
+const DRIFT_DIVISOR: u32 = 50;
 
 /// The upper bound on two delays: how long the offers must be stable before a proposal, and the gap between
 /// the turns of two hosts.
-const STEP: Duration = Duration::from_secs(1);
+const MAX_PROPOSAL_DELAY: Duration = Duration::from_secs(1);
 
 /// The start of a register call.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
+pub(super) struct CallStart {
     at: Instant,
     /// The highest register number known when the call started.
     known: u64,
@@ -57,7 +57,7 @@ pub(super) struct Lease {
     pub(super) placement: Placement,
     /// The expiry time, or `None` without a lease.
     pub(super) end: Option<Instant>,
-    seen: Seen,
+    seen: NumberHistory,
     /// When this host first saw the current register number during this lease.
     renewed: Instant,
     /// When the offers began to differ from the listed hosts, and when the offers last changed.
@@ -77,7 +77,7 @@ impl Lease {
             number: 0,
             placement: Placement::default(),
             end: None,
-            seen: Seen::default(),
+            seen: NumberHistory::default(),
             renewed: now,
             differs_since: None,
             offers_changed: now,
@@ -86,8 +86,8 @@ impl Lease {
         }
     }
 
-    pub(super) fn ask(&self, now: Instant) -> Asked {
-        Asked { at: now, known: self.number }
+    pub(super) fn ask(&self, now: Instant) -> CallStart {
+        CallStart { at: now, known: self.number }
     }
 
     /// Ends the lease if it has expired. Returns whether this call ended it.
@@ -98,7 +98,7 @@ impl Lease {
     /// Handles a register response. Call [`expire`](Self::expire) first.
     pub(super) fn answered(
         &mut self,
-        asked: Asked,
+        asked: CallStart,
         number: u64,
         placement: Placement,
         now: Instant,
@@ -117,7 +117,7 @@ impl Lease {
         if number > self.number {
             self.renewed = now;
             let longest = placement.longest_lease();
-            self.seen.note(number, now + longest + longest / DRIFT);
+            self.seen.note(number, now + longest + longest / DRIFT_DIVISOR);
             if !placement.listed().eq(self.placement.listed()) {
                 self.differs_since = None;
             }
@@ -155,7 +155,7 @@ impl Lease {
         let oldest = self.oldest(now);
         let offers = &self.expected_offers(me, peer_view.offers, oldest);
         let among_offers = offers.iter().position(|offer| offer.host == *me)?;
-        let step = STEP.min(self.length / 5);
+        let step = MAX_PROPOSAL_DELAY.min(self.length / 5);
         let change = if self.placement.lists_exactly(offers) {
             self.differs_since = None;
             None
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn own_lease_counts_from_the_question_and_those_of_others_from_the_answer() {
+    fn own_lease_starts_at_the_request_and_peer_leases_at_the_response() {
         let start = Instant::now();
         let mut lease = granted(start);
         assert_eq!(lease.end, Some(start + SECOND * 5));
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn lower_number_ends_the_lease_unless_it_was_asked_for_before_the_higher_one_was_known() {
+    fn lower_register_number_ends_the_lease_unless_the_read_was_overtaken() {
         let start = Instant::now();
         let mut lease = granted(start);
         let early = Lease::new(SECOND * 5, Rule::Hashed, start).ask(start);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_propose_in_turn_and_those_without_half_of_the_list_only_after_two_leases() {
+    fn hosts_propose_in_turn_and_a_minority_waits_two_leases() {
         let start = Instant::now();
         let first_proposal = |me: usize, ready: &[usize], unreachable| {
             let (mut lease, offers) = (granted(start), offers(ready.iter().copied()));

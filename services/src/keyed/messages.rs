@@ -90,7 +90,8 @@ pub(super) struct Release {
     pub(super) number: u64,
     pub(super) slots: Vec<Slot>,
     /// The maximum total size of the states in the response, in bytes.
-    pub(super) room: usize,
+    #[serde(rename = "room")]
+    pub(super) max_bytes: usize,
 }
 
 /// The requested slots in which no actor is running. A [`HostUpdate`] announces when more slots can be

@@ -18,7 +18,7 @@ use crate::register::Register;
 use crate::services::Services;
 
 /// The default and minimum lease duration.
-const LEASE: Duration = Duration::from_secs(5);
+const DEFAULT_LEASE: Duration = Duration::from_secs(5);
 const MIN_LEASE: Duration = Duration::from_millis(500);
 
 /// A handle for fenced placement, which runs at most one actor per key, or one instance of a job, even during
@@ -31,6 +31,7 @@ const MIN_LEASE: Duration = Duration::from_millis(500);
 /// virtual machine. Each actor and job therefore receives a [`Term`], a fencing token with which your storage
 /// can reject the writes of a predecessor.
 #[derive(Clone)]
+#[doc(alias = "fenced placement")]
 pub struct Numbered {
     pub(crate) inner: Arc<Inner>,
     pub(crate) numbering: Numbering,
@@ -47,10 +48,11 @@ impl Services {
     ///
     /// This is the usual choice when two concurrent owners would corrupt data. All hosts of a name must use
     /// the same register, and no other cluster may use that name in the register.
+    #[doc(alias = "fencing", alias = "fenced placement")]
     pub fn numbered(&self, register: impl Register) -> Numbered {
         Numbered {
             inner: self.inner.clone(),
-            numbering: Numbering { register: Rc::new(register), lease: LEASE },
+            numbering: Numbering { register: Rc::new(register), lease: DEFAULT_LEASE },
         }
     }
 }

@@ -270,13 +270,13 @@ impl Owners {
 /// Tracks when each recent placement number takes full effect, which is when no host can still be acting on
 /// an earlier number.
 #[derive(Default)]
-pub(super) struct Seen {
+pub(super) struct NumberHistory {
     numbers: VecDeque<(u64, Instant)>,
     /// The highest number that has taken full effect.
     passed: u64,
 }
 
-impl Seen {
+impl NumberHistory {
     /// Records that `number` takes full effect at the time `passes`.
     pub(super) fn note(&mut self, number: u64, passes: Instant) {
         self.numbers.push_back((number, passes));
@@ -310,7 +310,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn slots_and_owners_are_those_of_every_other_version() {
+    fn slots_and_owners_are_stable_across_versions() {
         assert_eq!(["", "user-42", "ä"].map(slot_of), [812, 162, 796]);
         let hosts: Vec<_> = (0..10).map(host).collect();
         let owner = |slot| hosts.iter().position(|host| Some(host) == Rendezvous::new(&hosts).owner(slot));
@@ -318,7 +318,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn host_that_comes_takes_about_its_share_and_no_other_slot_moves() {
+    fn new_host_takes_about_its_share_and_no_other_slot_moves() {
         let nine = Placement::default().next(1, &offers(0..9), 1);
         let owners = nine.next(2, &offers(0..10), 1).owners(Rule::Hashed);
         let has_moved =
@@ -329,7 +329,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn placement_has_former_owners_until_their_leases_have_ended() {
+    fn placement_keeps_previous_owners_until_their_leases_expire() {
         let first = Placement::default().next(1, &offers([0]), 0);
         let third = first.next(2, &offers([1]), 0).next(3, &offers([2]), 1);
         let former = |placement: &Placement| -> Vec<_> {

@@ -16,18 +16,24 @@ const FORMAT: u8 = 1;
 
 /// An object-safe version of [`Register`].
 pub(crate) trait DynRegister {
-    fn read<'a>(&'a self, name: &'a str) -> Call<'a, (u64, Vec<u8>)>;
-    fn compare_and_swap<'a>(&'a self, name: &'a str, number: u64, value: Vec<u8>) -> Call<'a, bool>;
+    fn read<'a>(&'a self, name: &'a str) -> RegisterFuture<'a, (u64, Vec<u8>)>;
+    fn compare_and_swap<'a>(&'a self, name: &'a str, number: u64, value: Vec<u8>)
+    -> RegisterFuture<'a, bool>;
 }
 
-type Call<'a, T> = LocalBoxFuture<'a, Result<T, RegisterFailure>>;
+type RegisterFuture<'a, T> = LocalBoxFuture<'a, Result<T, RegisterFailure>>;
 
 impl<R: Register> DynRegister for R {
-    fn read<'a>(&'a self, name: &'a str) -> Call<'a, (u64, Vec<u8>)> {
+    fn read<'a>(&'a self, name: &'a str) -> RegisterFuture<'a, (u64, Vec<u8>)> {
         Box::pin(Register::read(self, name))
     }
 
-    fn compare_and_swap<'a>(&'a self, name: &'a str, number: u64, value: Vec<u8>) -> Call<'a, bool> {
+    fn compare_and_swap<'a>(
+        &'a self,
+        name: &'a str,
+        number: u64,
+        value: Vec<u8>,
+    ) -> RegisterFuture<'a, bool> {
         Box::pin(Register::compare_and_swap(self, name, number, value))
     }
 }
@@ -41,16 +47,16 @@ pub(crate) struct Numbering {
 
 /// The number and placement that a register call read or wrote. `None` means that another host won the
 /// compare-and-swap.
-pub(super) type Answered = Result<Option<(u64, Placement)>, String>;
+pub(super) type RegisterResponse = Result<Option<(u64, Placement)>, String>;
 
 /// The row for one name in a register.
 #[derive(Clone)]
-pub(super) struct Row {
+pub(super) struct PlacementRow {
     register: Rc<dyn DynRegister>,
     name: Rc<str>,
 }
 
-impl Row {
+impl PlacementRow {
     pub(super) fn new(register: Rc<dyn DynRegister>, hosting: Hosting, name: &str) -> Self {
         Self {
             register,
@@ -58,7 +64,7 @@ impl Row {
         }
     }
 
-    pub(super) fn read(&self) -> LocalBoxFuture<'static, Answered> {
+    pub(super) fn read(&self) -> LocalBoxFuture<'static, RegisterResponse> {
         let Self { register, name } = self.clone();
         Box::pin(async move {
             let (number, value) = register.read(&name).await.map_err(|error| error.to_string())?;
@@ -82,7 +88,11 @@ impl Row {
     }
 
     /// Writes a placement, provided that the register's number is still `number`.
-    pub(super) fn propose(&self, number: u64, placement: Placement) -> LocalBoxFuture<'static, Answered> {
+    pub(super) fn propose(
+        &self,
+        number: u64,
+        placement: Placement,
+    ) -> LocalBoxFuture<'static, RegisterResponse> {
         let Self { register, name } = self.clone();
         Box::pin(async move {
             let value = [&[FORMAT][..], &encode(placement.clone())?].concat();

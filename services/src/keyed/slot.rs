@@ -50,7 +50,7 @@ pub(super) enum Phase {
 
 /// An action that the host must apply to the keys of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(super) enum SlotAction {
     /// Allow actors to start and to begin requests.
     Open,
     /// Keep the actors, but do not let them begin requests.

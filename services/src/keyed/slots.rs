@@ -6,7 +6,7 @@ use std::time::Instant;
 use super::key::StopReason;
 use super::messages::{HandoffState, Released};
 use super::placement::{HostId, Placement, Rule, Slot};
-use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotState, Step};
+use super::slot::{GRACE_PERIOD, Loss, Phase, PlacementMode, PreviousOwner, SlotAction, SlotState};
 
 /// The slots of one name on one host.
 pub(super) struct Slots {
@@ -16,7 +16,7 @@ pub(super) struct Slots {
     /// The number of the placement that was applied last.
     number: u64,
     all: Vec<SlotState>,
-    steps: Vec<(Slot, Step)>,
+    steps: Vec<(Slot, SlotAction)>,
     /// Whether all slots have been lost since the last placement was applied.
     is_lost: bool,
 }
@@ -45,7 +45,7 @@ impl Slots {
     }
 
     /// Takes the steps produced since the last call. The host must execute them in order.
-    pub(super) fn take_steps(&mut self) -> Vec<(Slot, Step)> {
+    pub(super) fn take_steps(&mut self) -> Vec<(Slot, SlotAction)> {
         std::mem::take(&mut self.steps)
     }
 
@@ -68,7 +68,7 @@ impl Slots {
             let was_away = former.iter().any(|period| period.until > before);
             if state.phase != Phase::Elsewhere && (!is_own || was_away) {
                 state.give_up(self.mode, before, now);
-                self.steps.push((slot, Step::Stop(StopReason::Moved)));
+                self.steps.push((slot, SlotAction::Stop(StopReason::Moved)));
             }
             if is_own && state.phase == Phase::Elsewhere {
                 state.gain(former, is_new, missed);
@@ -89,7 +89,7 @@ impl Slots {
             if state.phase != Phase::Elsewhere {
                 state.give_up(self.mode, self.number, now);
                 state.drop_states(loss);
-                self.steps.push((slot, Step::Stop(StopReason::Lost)));
+                self.steps.push((slot, SlotAction::Stop(StopReason::Lost)));
             }
         }
     }
@@ -98,7 +98,7 @@ impl Slots {
     pub(super) fn pause_all(&mut self) {
         for (slot, state) in (0..).zip(&mut self.all).filter(|(_, state)| state.phase != Phase::Elsewhere) {
             state.pause();
-            self.steps.push((slot, Step::Pause));
+            self.steps.push((slot, SlotAction::Pause));
         }
     }
 
@@ -167,7 +167,7 @@ impl Slots {
         } else if self.mode == PlacementMode::Numbered {
             state.receive_numbered(by, handoff);
         } else if state.receive_by_view(by, handoff, given_to.filter(|next| *next != self.me), now) {
-            self.steps.push((slot, Step::Stop(StopReason::Replaced)));
+            self.steps.push((slot, SlotAction::Stop(StopReason::Replaced)));
         }
         true
     }
@@ -177,7 +177,7 @@ impl Slots {
     pub(super) fn open_ready(&mut self, is_settled: bool, now: Instant) {
         for (slot, state) in (0..).zip(&mut self.all) {
             if state.try_open(self.mode, is_settled, now) {
-                self.steps.push((slot, Step::Open));
+                self.steps.push((slot, SlotAction::Open));
             }
         }
     }

@@ -14,12 +14,12 @@ pub(super) const TIME_SLICE: Duration = Duration::from_millis(20);
 
 /// The resolution of tokio's timers. Shorter polls do not count as blocking, so ordinary actors are never
 /// delayed.
-const MIN_REST: Duration = Duration::from_millis(1);
+const MIN_PAUSE: Duration = Duration::from_millis(1);
 
 thread_local! {
     static BLOCKED_FOR: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// The start and the latest possible end of the current pause.
-    static REST: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
+    static CURRENT_PAUSE: Cell<Option<(Instant, Instant)>> = const { Cell::new(None) };
     static REGISTER_CALLS: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -27,12 +27,12 @@ thread_local! {
 pub(super) fn record_poll(began: Instant) {
     let now = now();
     let took = now.saturating_duration_since(began);
-    if took >= MIN_REST {
+    if took >= MIN_PAUSE {
         let blocked_for = BLOCKED_FOR.take() + took;
         if blocked_for < TIME_SLICE {
             BLOCKED_FOR.set(blocked_for)
         } else {
-            REST.set(Some((now, now + blocked_for)))
+            CURRENT_PAUSE.set(Some((now, now + blocked_for)))
         }
     }
 }
@@ -42,15 +42,16 @@ pub(super) fn record_poll(began: Instant) {
 /// A register call needs several runtime iterations, so the pause lasts until the call ends. The pause is
 /// never longer than the blocking that caused it, so an unavailable register costs at most half of the
 /// thread's time.
-pub(super) fn rest(now: Instant) -> Option<Duration> {
-    let (began, latest_end) = REST.get()?;
+pub(super) fn pause(now: Instant) -> Option<Duration> {
+    let (began, latest_end) = CURRENT_PAUSE.get()?;
     // A pause that starts in the future belongs to an earlier test runtime on this thread.
-    let rested = now.checked_duration_since(began);
-    let rested = rested.filter(|rested| *rested < MIN_REST || REGISTER_CALLS.get() > 0 && now < latest_end);
-    if rested.is_none() {
-        REST.set(None);
+    let paused_for = now.checked_duration_since(began);
+    let paused_for = paused_for
+        .filter(|paused_for| *paused_for < MIN_PAUSE || REGISTER_CALLS.get() > 0 && now < latest_end);
+    if paused_for.is_none() {
+        CURRENT_PAUSE.set(None);
     }
-    rested.map(|rested| (rested / 2).max(MIN_REST))
+    paused_for.map(|paused_for| (paused_for / 2).max(MIN_PAUSE))
 }
 
 /// A guard that marks a register call as in flight.

@@ -15,7 +15,7 @@ use tokio_postgres::{Client, Config, NoTls, Row, Socket};
 use super::{Register, RegisterFailure};
 
 /// The maximum number of idle connections. A node needs more than one connection only while calls overlap.
-const IDLE: usize = 4;
+const MAX_IDLE_CONNECTIONS: usize = 4;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS memberlist_register \
                       (name text PRIMARY KEY, number bigint NOT NULL, value bytea NOT NULL)";
@@ -91,7 +91,7 @@ impl PostgresRegister {
 
     /// Runs a statement on an exclusively held connection, and returns the resulting row.
     async fn query(&self, statement: &str, values: &Values<'_>) -> Result<Option<Row>, RegisterFailure> {
-        let mut call = Call { register: self, succeeded: false };
+        let mut call = CallGuard { register: self, succeeded: false };
         let mut connection = match self.take_idle() {
             Some(connection) => connection,
             None => (self.connect)().await.map_err(explain)?,
@@ -105,7 +105,7 @@ impl PostgresRegister {
         };
         call.succeeded = true;
         let mut idle = self.idle();
-        if idle.len() < IDLE {
+        if idle.len() < MAX_IDLE_CONNECTIONS {
             idle.push(connection);
         }
         Ok(row)
@@ -174,12 +174,12 @@ struct Connection {
 
 /// A guard for a call in progress. If the call fails or is cancelled, the guard closes the idle connections.
 /// They lead to the same server, and each could make a later call time out.
-struct Call<'a> {
+struct CallGuard<'a> {
     register: &'a PostgresRegister,
     succeeded: bool,
 }
 
-impl Drop for Call<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         if !self.succeeded {
             self.register.idle().clear();

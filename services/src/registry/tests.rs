@@ -1,7 +1,7 @@
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 
-use super::updates::News;
+use super::updates::UpdatePayload;
 use super::*;
 
 fn id(n: usize) -> NodeId {
@@ -44,13 +44,13 @@ fn held(registry: &Registry) -> Vec<(String, NodeId, u64)> {
 }
 
 #[test]
-fn registries_agree_after_losses_and_entries_come_and_go_in_turn() {
+fn registries_converge_after_losses_and_up_and_down_events_alternate() {
     for seed in 0..300 {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut all = nodes(3);
         let mut live = vec![BTreeSet::new(); 3];
         // The entries of each registry, reconstructed from its events.
-        let mut told = vec![BTreeSet::new(); 3];
+        let mut reported = vec![BTreeSet::new(); 3];
         for _ in 0..rng.random_range(1..3000) {
             let owner = rng.random_range(0..3);
             let first = all[owner].version(&id(owner)) + 1;
@@ -73,8 +73,8 @@ fn registries_agree_after_losses_and_entries_come_and_go_in_turn() {
                 }
                 for event in events {
                     let is_right = match &event {
-                        Event::Up(e) => told[n].insert((e.node.clone(), e.number)),
-                        Event::Down(e, _) => told[n].remove(&(e.node.clone(), e.number)),
+                        Event::Up(e) => reported[n].insert((e.node.clone(), e.number)),
+                        Event::Down(e, _) => reported[n].remove(&(e.node.clone(), e.number)),
                     };
                     assert!(is_right, "seed {seed}: {event:?}");
                 }
@@ -88,9 +88,11 @@ fn registries_agree_after_losses_and_entries_come_and_go_in_turn() {
                 }
                 for event in events {
                     match event {
-                        Event::Up(e) => assert!(told[to].insert((e.node.clone(), e.number)), "seed {seed}"),
+                        Event::Up(e) => {
+                            assert!(reported[to].insert((e.node.clone(), e.number)), "seed {seed}")
+                        }
                         Event::Down(e, _) => {
-                            assert!(told[to].remove(&(e.node.clone(), e.number)), "seed {seed}")
+                            assert!(reported[to].remove(&(e.node.clone(), e.number)), "seed {seed}")
                         }
                     }
                 }
@@ -108,7 +110,7 @@ fn registries_agree_after_losses_and_entries_come_and_go_in_turn() {
 }
 
 #[test]
-fn newcomer_gets_100000_entries_in_pages_while_they_change() {
+fn joining_node_gets_100000_entries_in_pages_while_they_change() {
     let mut all = nodes(2);
     let mut events = Vec::new();
     for i in 0..100_000 {
@@ -136,7 +138,7 @@ fn newcomer_gets_100000_entries_in_pages_while_they_change() {
 }
 
 #[test]
-fn claim_with_the_lower_number_counts_and_the_other_one_after_it() {
+fn lower_claim_number_wins_and_the_loser_succeeds_it() {
     for first in [1, 2] {
         let mut all = nodes(4);
         let mut events = Vec::new();
@@ -167,7 +169,7 @@ fn claim_with_the_lower_number_counts_and_the_other_one_after_it() {
 }
 
 #[test]
-fn entries_count_while_their_node_is_present_and_are_dropped_later() {
+fn entries_are_visible_while_their_node_is_present_and_are_dropped_later() {
     let (mut registry, mut events, start) = (Registry::new(1 << 20), Vec::new(), Instant::now());
     assert!(registry.apply(&id(1), 1, vec![up("a", Role::Actor)], &mut events));
     assert_eq!((held(&registry).len(), registry.len()), (0, 0), "the node is not a member yet");
@@ -176,11 +178,11 @@ fn entries_count_while_their_node_is_present_and_are_dropped_later() {
     registry.present(&id(1), start, &mut events);
     let kinds: Vec<_> = events.iter().map(|event| matches!(event, Event::Up(_))).collect();
     assert_eq!(kinds, [true, false, true]);
-    assert_eq!(registry.unsure(), [id(1)], "the node's entries may have changed while it was absent");
+    assert_eq!(registry.unconfirmed(), [id(1)], "the node's entries may have changed while it was absent");
     registry.gone(&id(1), Ended::NodeLeft, start, &mut events);
-    registry.forget(start + KEPT / 2);
+    registry.forget(start + RETENTION / 2);
     assert!(registry.knows(&id(1)));
-    registry.forget(start + KEPT);
+    registry.forget(start + RETENTION);
     assert_eq!((registry.knows(&id(1)), registry.bytes()), (false, 0));
 }
 
@@ -193,20 +195,23 @@ fn entries_are_unreachable_with_their_node_until_it_answers_or_is_gone() {
         let all = registry.matching(&Pattern::read("*").unwrap());
         all.iter().map(|entry| entry.is_unreachable()).collect::<Vec<_>>()
     };
-    assert_eq!((registry.reach(&id(1), true).len(), registry.reach(&id(1), true).len()), (1, 0));
+    assert_eq!(
+        (registry.set_unreachable(&id(1), true).len(), registry.set_unreachable(&id(1), true).len()),
+        (1, 0)
+    );
     // A peer may report another entry in the meantime.
     registry.apply(&id(1), 2, vec![up("b", Role::Actor)], &mut events);
     assert_eq!(states(&registry), [true, true]);
-    assert_eq!((registry.reach(&id(1), false).len(), states(&registry)), (2, vec![false, false]));
-    registry.reach(&id(1), true);
+    assert_eq!((registry.set_unreachable(&id(1), false).len(), states(&registry)), (2, vec![false, false]));
+    registry.set_unreachable(&id(1), true);
     registry.gone(&id(1), Ended::NodeDead, at, &mut events);
-    assert!(registry.reach(&id(1), true).is_empty());
+    assert!(registry.set_unreachable(&id(1), true).is_empty());
     registry.present(&id(1), at, &mut events);
     assert_eq!(states(&registry), [false, false]);
 }
 
 #[test]
-fn new_instance_of_a_node_ends_the_entries_of_the_one_before() {
+fn new_instance_ends_the_entries_of_the_previous_instance() {
     let (mut registry, mut events, at) = (Registry::new(1 << 20), Vec::new(), Instant::now());
     registry.present(&NodeId::new("a", 1), at, &mut events);
     registry.apply(&NodeId::new("a", 1), 1, vec![up("x", Role::Actor)], &mut events);
@@ -222,14 +227,14 @@ fn registry_withstands_impossible_updates() {
     for first in [0, 1, 2, u64::MAX] {
         registry.apply(&id(1), first, vec![Change::Down(u64::MAX), Change::Up(record())], &mut events);
     }
-    let known = |version, covered| Known { name: "n1".into(), run: 2, version, covered };
+    let known = |version, covered| NodeVersion { name: "n1".into(), run: 2, version, covered };
     for version in [0, 1, u64::MAX] {
         for after in [0, 1, 7, u64::MAX] {
             for numbers in [vec![], vec![0], vec![8, 7], vec![after, after], vec![u64::MAX]] {
                 for ends in [true, false] {
                     let entries = numbers.iter().map(|number| (*number, record())).collect();
-                    let news = News::Page { version, after, entries, ends };
-                    registry.update(Update { name: "n1".into(), run: 2, news }, &mut events);
+                    let payload = UpdatePayload::Page { version, after, entries, ends };
+                    registry.update(Update { name: "n1".into(), run: 2, payload }, &mut events);
                     registry.missing(&[known(version, Some(after)), known(version, None)], true);
                 }
             }
@@ -242,17 +247,17 @@ fn registry_withstands_impossible_updates() {
     assert!(registry.nodes.len() < 2000);
     // Only the owner is authoritative for its version.
     registry.is_behind(&[known(u64::MAX, None)]);
-    assert!(registry.lacking().contains(&id(1)));
+    assert!(registry.incomplete().contains(&id(1)));
     registry.nodes.get_mut(&id(1)).unwrap().covered = None;
     let announced = registry.announced(&id(1));
     registry.has_all_of(&id(1), announced - 1);
-    assert!(registry.lacking().contains(&id(1)), "a higher version was announced after the request");
+    assert!(registry.incomplete().contains(&id(1)), "a higher version was announced after the request");
     registry.has_all_of(&id(1), announced);
-    assert_eq!(registry.lacking(), []);
+    assert_eq!(registry.incomplete(), []);
 }
 
 #[test]
-fn registry_that_is_full_applies_ends_and_frees_dead_instances() {
+fn full_registry_applies_removals_and_frees_dead_instances() {
     let mut registry = Registry::new(10_000);
     let (mut events, at) = (Vec::new(), Instant::now());
     for run in 1..20 {
@@ -265,7 +270,7 @@ fn registry_that_is_full_applies_ends_and_frees_dead_instances() {
     let node = NodeId::new("a", 19);
     // Entries beyond a node's size limit are skipped, and later changes still apply.
     registry.apply(&node, 31, (0..100).map(|i| up(&format!("more/{i}"), Role::Actor)).collect(), &mut events);
-    assert!(registry.len() < 50 && registry.lacking().is_empty());
+    assert!(registry.len() < 50 && registry.incomplete().is_empty());
     registry.apply(&node, 131, (1..=130).map(Change::Down).collect(), &mut events);
     assert_eq!((registry.len(), registry.bytes(), registry.nodes.len()), (0, 0, 1));
 }

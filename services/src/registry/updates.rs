@@ -19,18 +19,19 @@ use crate::entry::Record;
 
 /// The maximum size of the changes or entries in one message, in bytes. A message of this size is processed
 /// in less than a millisecond, and is within the limits of any node.
-const PAGE: usize = 32 << 10;
+const MAX_PAGE_BYTES: usize = 32 << 10;
 
 /// The size of a change apart from its strings, in bytes.
-const CHANGE: usize = 24;
+const CHANGE_OVERHEAD: usize = 24;
 
 /// The registry keeps copies for at most twice the number of present nodes plus this number. Updates about
 /// further nodes are dropped.
-const STRANGERS: usize = 1024;
+const MAX_UNKNOWN_NODES: usize = 1024;
 
 /// The version of the sender's copy of one node's entries.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
+#[serde(rename = "Known")]
+pub(crate) struct NodeVersion {
     pub(crate) name: String,
     pub(crate) run: u64,
     pub(crate) version: u64,
@@ -41,23 +42,23 @@ pub(crate) struct Known {
 impl Change {
     fn len(&self) -> usize {
         match self {
-            Self::Up(record) => CHANGE + record.text(),
-            Self::Down(_) => CHANGE,
+            Self::Up(record) => CHANGE_OVERHEAD + record.text(),
+            Self::Down(_) => CHANGE_OVERHEAD,
         }
     }
 }
 
-/// Returns the leading items until `room` bytes are used up. The last item may exceed the limit.
-fn page<T>(items: impl Iterator<Item = T>, mut room: usize, len: impl Fn(&T) -> usize) -> Vec<T> {
+/// Returns the leading items until `max_bytes` bytes are used up. The last item may exceed the limit.
+fn page<T>(items: impl Iterator<Item = T>, mut max_bytes: usize, len: impl Fn(&T) -> usize) -> Vec<T> {
     let fits = |item: &T| {
-        let fits = room > 0;
-        room = room.saturating_sub(len(item));
+        let fits = max_bytes > 0;
+        max_bytes = max_bytes.saturating_sub(len(item));
         fits
     };
     items.take_while(fits).collect()
 }
 
-impl Known {
+impl NodeVersion {
     pub(crate) fn id(&self) -> NodeId {
         NodeId::new(self.name.as_str(), self.run)
     }
@@ -68,7 +69,8 @@ impl Known {
 pub(crate) struct Update {
     pub(crate) name: String,
     pub(crate) run: u64,
-    pub(crate) news: News,
+    #[serde(rename = "news")]
+    pub(crate) payload: UpdatePayload,
 }
 
 impl Update {
@@ -78,7 +80,8 @@ impl Update {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum News {
+#[serde(rename = "News")]
+pub(crate) enum UpdatePayload {
     /// The changes starting at the given version.
     Changes(u64, Vec<Change>),
     /// The entries with numbers above `after`, as of `version`. `ends` is set on the last page.
@@ -96,18 +99,18 @@ impl Registry {
         events: &mut Vec<Event>,
     ) -> bool {
         let max_bytes = self.max_bytes;
-        let Some(of) = self.copy_of(node) else { return true };
-        let next = of.version + 1;
-        of.announced = of.announced.max(first.saturating_add(changes.len() as u64).saturating_sub(1));
+        let Some(copy) = self.copy_of(node) else { return true };
+        let next = copy.version + 1;
+        copy.announced = copy.announced.max(first.saturating_add(changes.len() as u64).saturating_sub(1));
         // Limit the data accepted from a node that is not a member yet. The rest is pulled after it joins.
-        let is_stranger = !of.present && of.bytes > max_bytes / 64;
-        if first > next || of.covered.is_some() || is_stranger {
+        let is_unknown_sender = !copy.present && copy.bytes > max_bytes / 64;
+        if first > next || copy.covered.is_some() || is_unknown_sender {
             return false;
         }
         let known = (next - first) as usize;
         // Defer claims until the last change is applied, so that a claim that has already ended cannot
         // replace another claim.
-        of.sure &= changes.len() <= known + 1;
+        copy.is_confirmed &= changes.len() <= known + 1;
         for change in changes.into_iter().skip(known) {
             self.change(node, change, events);
         }
@@ -118,7 +121,7 @@ impl Registry {
     /// Returns the copy of a node's entries. A missing copy is created, unless there are too many copies for
     /// unknown nodes.
     fn copy_of(&mut self, node: &NodeId) -> Option<&mut NodeEntries> {
-        if !self.nodes.contains_key(node) && self.nodes.len() >= 2 * self.members() + STRANGERS {
+        if !self.nodes.contains_key(node) && self.nodes.len() >= 2 * self.members() + MAX_UNKNOWN_NODES {
             return None;
         }
         Some(self.nodes.entry(node.clone()).or_default())
@@ -127,11 +130,11 @@ impl Registry {
     /// Applies an update from a pull response. Returns whether anything changed.
     pub(crate) fn update(&mut self, update: Update, events: &mut Vec<Event>) -> bool {
         let node = NodeId::new(update.name, update.run);
-        let state = |this: &Self| this.nodes.get(&node).map(|of| (of.version, of.covered));
+        let state = |this: &Self| this.nodes.get(&node).map(|copy| (copy.version, copy.covered));
         let before = state(self);
-        match update.news {
-            News::Changes(first, changes) => drop(self.apply(&node, first, changes, events)),
-            News::Page { version, after, entries, ends } => {
+        match update.payload {
+            UpdatePayload::Changes(first, changes) => drop(self.apply(&node, first, changes, events)),
+            UpdatePayload::Page { version, after, entries, ends } => {
                 self.page(&node, version, after, entries, ends, events);
             }
         }
@@ -152,23 +155,23 @@ impl Registry {
         if !numbers.is_sorted_by(|one, next| one < next) || version > u64::MAX / 2 {
             return;
         }
-        let Some(of) = self.copy_of(node) else { return };
-        let begins = after == 0 && of.covered.is_none() && version > of.version;
-        if version < of.version || !(begins || of.covered == Some(after)) {
+        let Some(copy) = self.copy_of(node) else { return };
+        let begins = after == 0 && copy.covered.is_none() && version > copy.version;
+        if version < copy.version || !(begins || copy.covered == Some(after)) {
             return;
         }
         if begins {
-            of.version = version;
-            of.log.clear();
+            copy.version = version;
+            copy.log.clear();
         }
-        of.announced = of.announced.max(version);
+        copy.announced = copy.announced.max(version);
         let last = entries.last().map_or(after, |(number, _)| *number);
-        of.covered = (!ends).then_some(last);
+        copy.covered = (!ends).then_some(last);
         let covered = (Bound::Excluded(after), Bound::Included(if ends { u64::MAX } else { last }));
         let has: BTreeSet<u64> = entries.iter().map(|(number, _)| *number).collect();
-        let over: Vec<u64> =
-            of.entries.range(covered).map(|(n, _)| *n).filter(|n| !has.contains(n)).collect();
-        for number in over {
+        let removed: Vec<u64> =
+            copy.entries.range(covered).map(|(n, _)| *n).filter(|n| !has.contains(n)).collect();
+        for number in removed {
             self.remove(node, number, events);
         }
         for (number, record) in entries {
@@ -177,52 +180,52 @@ impl Registry {
     }
 
     /// Returns the versions of the present nodes that have registered anything.
-    pub(crate) fn digest(&self) -> Vec<Known> {
-        let present = self.nodes.iter().filter(|(_, of)| of.present && of.version > 0);
-        present.map(|(id, of)| known(id, of)).collect()
+    pub(crate) fn digest(&self) -> Vec<NodeVersion> {
+        let present = self.nodes.iter().filter(|(_, copy)| copy.present && copy.version > 0);
+        present.map(|(id, copy)| known(id, copy)).collect()
     }
 
     /// Returns the versions of the given nodes.
-    pub(crate) fn known<'i>(&self, nodes: impl IntoIterator<Item = &'i NodeId>) -> Vec<Known> {
+    pub(crate) fn known<'i>(&self, nodes: impl IntoIterator<Item = &'i NodeId>) -> Vec<NodeVersion> {
         let none = NodeEntries::default();
         nodes.into_iter().map(|id| known(id, self.nodes.get(id).unwrap_or(&none))).collect()
     }
 
     /// Records the versions that a peer has. Returns whether the local registry is missing anything.
-    pub(crate) fn is_behind(&mut self, others: &[Known]) -> bool {
+    pub(crate) fn is_behind(&mut self, others: &[NodeVersion]) -> bool {
         let mut behind = false;
         for other in others {
-            let Some(of) = self.copy_of(&other.id()) else { continue };
-            of.announced = of.announced.max(other.version);
-            behind |= of.lacks();
+            let Some(copy) = self.copy_of(&other.id()) else { continue };
+            copy.announced = copy.announced.max(other.version);
+            behind |= copy.is_incomplete();
         }
         behind
     }
 
     /// Returns the versions of all nodes.
-    pub(crate) fn all_known(&self) -> Vec<Known> {
-        self.nodes.iter().map(|(id, of)| known(id, of)).collect()
+    pub(crate) fn all_known(&self) -> Vec<NodeVersion> {
+        self.nodes.iter().map(|(id, copy)| known(id, copy)).collect()
     }
 
     /// Returns the present nodes whose copies are known to be incomplete.
-    pub(crate) fn lacking(&self) -> Vec<NodeId> {
-        let present = self.nodes.iter().filter(|(_, of)| of.present && of.lacks());
+    pub(crate) fn incomplete(&self) -> Vec<NodeId> {
+        let present = self.nodes.iter().filter(|(_, copy)| copy.present && copy.is_incomplete());
         present.map(|(id, _)| id.clone()).collect()
     }
 
     /// Returns the present nodes whose copies have not been confirmed since they joined or returned.
-    pub(crate) fn unsure(&self) -> Vec<NodeId> {
-        let present = self.nodes.iter().filter(|(_, of)| of.present && !of.sure);
+    pub(crate) fn unconfirmed(&self) -> Vec<NodeId> {
+        let present = self.nodes.iter().filter(|(_, copy)| copy.present && !copy.is_confirmed);
         present.map(|(id, _)| id.clone()).collect()
     }
 
     /// Marks the copy of a node as current, and lists the claims that were waiting for this confirmation.
     pub(crate) fn confirm(&mut self, node: &NodeId, events: &mut Vec<Event>) {
-        let Some(of) = self.nodes.get_mut(node) else { return };
-        if !std::mem::replace(&mut of.sure, true) {
-            let waiting: Vec<_> = self.beaten.extract_if(.., |claim| claim.node == *node).collect();
+        let Some(copy) = self.nodes.get_mut(node) else { return };
+        if !std::mem::replace(&mut copy.is_confirmed, true) {
+            let waiting: Vec<_> = self.hidden_claims.extract_if(.., |claim| claim.node == *node).collect();
             for claim in waiting {
-                let claim = self.afresh(&claim);
+                let claim = self.recreate(&claim);
                 self.list(claim, events);
             }
         }
@@ -230,19 +233,19 @@ impl Registry {
 
     /// Returns the highest version that anyone has announced for a node.
     pub(crate) fn announced(&self, node: &NodeId) -> u64 {
-        self.nodes.get(node).map_or(0, |of| of.announced)
+        self.nodes.get(node).map_or(0, |copy| copy.announced)
     }
 
     /// Records that a node has sent all its entries. If a peer announced a higher version before the request,
     /// that announcement was wrong and is discarded.
     pub(crate) fn has_all_of(&mut self, node: &NodeId, announced: u64) {
-        if let Some(of) = self.nodes.get_mut(node).filter(|of| of.announced == announced) {
-            of.announced = of.version;
+        if let Some(copy) = self.nodes.get_mut(node).filter(|copy| copy.announced == announced) {
+            copy.announced = copy.version;
         }
     }
 
     pub(crate) fn present_nodes(&self) -> impl Iterator<Item = &NodeId> {
-        self.nodes.iter().filter(|(_, of)| of.present).map(|(id, _)| id)
+        self.nodes.iter().filter(|(_, copy)| copy.present).map(|(id, _)| id)
     }
 
     /// Returns the number of present nodes.
@@ -254,69 +257,71 @@ impl Registry {
     /// are none, or the log does not reach back that far, returns the next version and an empty list.
     pub(crate) fn own_changes(&self, own: &NodeId, from: u64) -> (u64, Vec<Change>) {
         let next = self.version(own) + 1;
-        let changes = self.nodes.get(own).and_then(|of| of.since(from));
-        let changes = page(changes.into_iter().flatten(), PAGE, |change| change.len());
+        let changes = self.nodes.get(own).and_then(|copy| copy.since(from));
+        let changes = page(changes.into_iter().flatten(), MAX_PAGE_BYTES, |change| change.len());
         let changes: Vec<_> = changes.into_iter().cloned().collect();
         (if changes.is_empty() { next } else { from }, changes)
     }
 
     /// Returns the updates for a peer that has the versions `theirs`, and whether more updates remain. If
     /// `of_all` is set, this includes the present nodes that `theirs` does not mention.
-    pub(crate) fn missing(&self, theirs: &[Known], of_all: bool) -> (Vec<Update>, bool) {
-        let asked: BTreeMap<NodeId, &Known> = theirs.iter().map(|known| (known.id(), known)).collect();
-        let (mut updates, mut room, mut more) = (Vec::new(), PAGE, false);
-        for (id, of) in &self.nodes {
+    pub(crate) fn missing(&self, theirs: &[NodeVersion], of_all: bool) -> (Vec<Update>, bool) {
+        let asked: BTreeMap<NodeId, &NodeVersion> = theirs.iter().map(|known| (known.id(), known)).collect();
+        let (mut updates, mut max_bytes, mut more) = (Vec::new(), MAX_PAGE_BYTES, false);
+        for (id, copy) in &self.nodes {
             let known = asked.get(id);
-            if of.covered.is_some() || known.is_none() && !(of_all && of.present) {
+            if copy.covered.is_some() || known.is_none() && !(of_all && copy.present) {
                 continue;
             }
             let (version, covered) = known.map_or((0, None), |known| (known.version, known.covered));
-            if of.version < version || of.version == version && covered.is_none() {
+            if copy.version < version || copy.version == version && covered.is_none() {
                 continue;
             }
-            if room == 0 {
+            if max_bytes == 0 {
                 more = true;
                 break;
             }
-            let news = of.news(version, covered, room);
-            room = room.saturating_sub(news.bytes());
-            more |= !news.is_all(of.version);
-            updates.push(Update { name: id.name().to_owned(), run: id.run(), news });
+            let payload = copy.payload(version, covered, max_bytes);
+            max_bytes = max_bytes.saturating_sub(payload.bytes());
+            more |= !payload.is_all(copy.version);
+            updates.push(Update { name: id.name().to_owned(), run: id.run(), payload });
         }
         (updates, more)
     }
 }
 
-fn known(id: &NodeId, of: &NodeEntries) -> Known {
-    let NodeEntries { version, covered, .. } = *of;
-    Known { name: id.name().to_owned(), run: id.run(), version, covered }
+fn known(id: &NodeId, copy: &NodeEntries) -> NodeVersion {
+    let NodeEntries { version, covered, .. } = *copy;
+    NodeVersion { name: id.name().to_owned(), run: id.run(), version, covered }
 }
 
 impl NodeEntries {
-    /// Returns the next update for a copy at `version`. The update has about `room` bytes at most, but
+    /// Returns the next update for a copy at `version`. The update has about `max_bytes` bytes at most, but
     /// includes at least one change or entry.
-    fn news(&self, version: u64, covered: Option<u64>, room: usize) -> News {
+    fn payload(&self, version: u64, covered: Option<u64>, max_bytes: usize) -> UpdatePayload {
         if covered.is_none()
             && let Some(changes) = self.since(version + 1)
         {
-            let changes = page(changes, room, |change| change.len());
-            return News::Changes(version + 1, changes.into_iter().cloned().collect());
+            let changes = page(changes, max_bytes, |change| change.len());
+            return UpdatePayload::Changes(version + 1, changes.into_iter().cloned().collect());
         }
         let after = covered.unwrap_or(0);
         let above = |number| self.entries.range((Bound::Excluded(number), Bound::Unbounded));
         let rest = above(after).map(|(number, entry)| (*number, entry.record.clone()));
-        let entries = page(rest, room, |(_, record)| CHANGE + record.text());
+        let entries = page(rest, max_bytes, |(_, record)| CHANGE_OVERHEAD + record.text());
         let last = entries.last().map_or(after, |(number, _)| *number);
         let ends = above(last).next().is_none();
-        News::Page { version: self.version, after, entries, ends }
+        UpdatePayload::Page { version: self.version, after, entries, ends }
     }
 }
 
-impl News {
+impl UpdatePayload {
     fn bytes(&self) -> usize {
         match self {
             Self::Changes(_, changes) => changes.iter().map(Change::len).sum(),
-            Self::Page { entries, .. } => entries.iter().map(|(_, record)| CHANGE + record.text()).sum(),
+            Self::Page { entries, .. } => {
+                entries.iter().map(|(_, record)| CHANGE_OVERHEAD + record.text()).sum()
+            }
         }
     }
 

@@ -56,14 +56,14 @@ actix_memberlist::debug_as_display!(JobError);
 
 /// The settings of a job, apart from where its record is stored.
 #[derive(Debug)]
-pub(super) struct Settings {
+pub(super) struct JobSettings {
     pub(super) name: Arc<str>,
     pub(super) schedule: Schedule,
     pub(super) policy: Policy,
     pub(super) overdue_after: Option<Duration>,
 }
 
-impl Settings {
+impl JobSettings {
     fn check(&self) -> Result<(), JobError> {
         if self.name.len() > MAX_JOB_NAME || check_name(&self.name).is_err() {
             return Err(JobError::Name(self.name.chars().take(2 * MAX_JOB_NAME).collect()));
@@ -77,7 +77,7 @@ impl Settings {
 #[must_use = "the job is not scheduled until `run` is called"]
 pub struct ScheduleBuilder<S> {
     services: S,
-    settings: Settings,
+    settings: JobSettings,
     record_options: MapOptions,
 }
 
@@ -136,7 +136,8 @@ impl Numbered {
 
 impl<S> ScheduleBuilder<S> {
     fn new(services: S, name: &str, schedule: Schedule) -> Self {
-        let settings = Settings { name: name.into(), schedule, policy: DEFAULT_POLICY, overdue_after: None };
+        let settings =
+            JobSettings { name: name.into(), schedule, policy: DEFAULT_POLICY, overdue_after: None };
         Self { services, settings, record_options: MapOptions::new() }
     }
 

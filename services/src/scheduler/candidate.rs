@@ -27,7 +27,7 @@ impl Mode {
         Ok(match self {
             Self::Claim(services) => Candidate::Claim { services, name },
             Self::Lease(numbered) => {
-                Candidate::Lease(keyed::Candidate::start(numbered, name, OnLeave::KeepLease)?)
+                Candidate::Lease(keyed::FencedCandidate::start(numbered, name, OnLeave::KeepLease)?)
             }
         })
     }
@@ -36,7 +36,7 @@ impl Mode {
 /// This replica's candidacy for a job, both while it stands by and while it holds the job.
 pub(super) enum Candidate<'m> {
     Claim { services: &'m Services, name: &'m str },
-    Lease(keyed::Candidate),
+    Lease(keyed::FencedCandidate),
 }
 
 impl Candidate<'_> {

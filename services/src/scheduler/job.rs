@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use actix_memberlist::{Cluster, Stopped, WeakCluster};
 
-use super::builder::Settings;
+use super::builder::JobSettings;
 use super::monitor::Monitor;
 use super::record::Record;
 use super::store::{Store, Version};
@@ -21,7 +21,7 @@ const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Job {
     pub(super) node: WeakCluster,
-    pub(super) settings: Settings,
+    pub(super) settings: JobSettings,
     /// The schedule as the record stores it.
     pub(super) schedule_text: String,
     pub(super) store: Store,
@@ -37,7 +37,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn new(node: &Cluster, settings: Settings, store: Store) -> Self {
+    pub(super) fn new(node: &Cluster, settings: JobSettings, store: Store) -> Self {
         let job = Self {
             node: node.downgrade(),
             schedule_text: settings.schedule.to_string(),

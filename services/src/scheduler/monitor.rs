@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use actix_memberlist::metrics::ScheduleMetrics;
 use actix_memberlist::{Cluster, LogCause, NodeId};
 
-use super::builder::Settings;
+use super::builder::JobSettings;
 use super::plan::{Skip, SkipReason};
 use super::record::{Occurrence, Record};
 use super::time::{MINUTE, Millis, display, millis, system_time};
@@ -57,7 +57,7 @@ pub(super) struct Monitor {
 }
 
 impl Monitor {
-    pub(super) fn new(node: &Cluster, settings: &Settings) -> Self {
+    pub(super) fn new(node: &Cluster, settings: &JobSettings) -> Self {
         let monitor = Self {
             node: node.view().local().id.clone(),
             name: settings.name.clone(),

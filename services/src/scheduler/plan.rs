@@ -185,7 +185,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::scheduler::record::Outcome;
+    use crate::scheduler::record::RunOutcome;
 
     fn step(record: &Record, scheduled: Millis, now: Millis) -> Step {
         let schedule = &Schedule::every(Duration::from_secs(10));
@@ -203,7 +203,7 @@ mod tests {
         let after_repeat = |ended, spans_downtime| {
             let mut record = Record::new(String::new(), 0);
             record.start(10_000, spans_downtime);
-            record.end(Outcome::Completed, ended, 8_000);
+            record.end(RunOutcome::Completed, ended, 8_000);
             step(&record, 0, ended)
         };
         let skip = |reason, count, last| Step::Skip(Skip { reason, count, first: 20_000, last });
@@ -242,7 +242,8 @@ mod tests {
             record.skip_until(draw());
             record.gap = (draw() == 0).then(|| Gap { after: draw(), until: draw() });
             record.start(draw(), false);
-            let outcome = [Outcome::Completed, Outcome::Failed, Outcome::Interrupted][(draw() % 3) as usize];
+            let outcome =
+                [RunOutcome::Completed, RunOutcome::Failed, RunOutcome::Interrupted][(draw() % 3) as usize];
             record.end(outcome, draw(), draw());
             let now = draw().min(1 << 50);
             let record = record.reset(now).filter(|_| record.is_ahead(now)).unwrap_or(record);

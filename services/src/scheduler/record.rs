@@ -82,7 +82,7 @@ pub(super) struct Gap {
 
 /// The end of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum RunOutcome {
     Completed,
     Failed,
     Interrupted,
@@ -159,16 +159,16 @@ impl Record {
     }
 
     /// Records the end of the run that was started last.
-    pub(super) fn end(&mut self, outcome: Outcome, ended: Millis, duration: Millis) {
+    pub(super) fn end(&mut self, outcome: RunOutcome, ended: Millis, duration: Millis) {
         let Some(latest) = &mut self.latest else { return };
         *latest = Occurrence { state: State::Unfinished, ended, duration, ..*latest };
         match outcome {
-            Outcome::Completed => {
+            RunOutcome::Completed => {
                 latest.state = State::Completed;
                 self.last_success = Some(Success { occurrence: latest.time, ended, duration });
             }
-            Outcome::Failed => latest.failures = latest.failures.saturating_add(1),
-            Outcome::Interrupted => {}
+            RunOutcome::Failed => latest.failures = latest.failures.saturating_add(1),
+            RunOutcome::Interrupted => {}
         }
     }
 
@@ -230,7 +230,7 @@ impl Record {
 mod tests {
     use super::*;
 
-    fn record(created: Millis, runs: &[(Millis, Option<Outcome>)]) -> Record {
+    fn record(created: Millis, runs: &[(Millis, Option<RunOutcome>)]) -> Record {
         let mut record = Record::new("@every 1s".into(), created);
         for (time, outcome) in runs {
             record.start(*time, false);
@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     fn merge_prefers_the_record_that_has_progressed_further_in_either_order() {
-        let (failed, completed) = (Some(Outcome::Failed), Some(Outcome::Completed));
+        let (failed, completed) = (Some(RunOutcome::Failed), Some(RunOutcome::Completed));
         let mut skipped = record(0, &[(1000, failed), (1000, failed)]);
         skipped.skip_until(1000);
         let ascending = [
@@ -264,15 +264,15 @@ mod tests {
 
     #[test]
     fn merge_keeps_the_earliest_creation_and_the_highest_success() {
-        let merged = record(0, &[(1000, Some(Outcome::Completed))]).merge(record(1500, &[(2000, None)]));
+        let merged = record(0, &[(1000, Some(RunOutcome::Completed))]).merge(record(1500, &[(2000, None)]));
         assert_eq!((merged.created, merged.last_success.unwrap().occurrence), (0, 1000));
         assert_eq!(merged.handled_until(), 2000);
     }
 
     #[test]
     fn gap_before_a_newer_record_is_found_until_it_is_cleared() {
-        let old = |last| record(0, &[(last, Some(Outcome::Completed))]);
-        let newer = record(5500, &[(6000, Some(Outcome::Completed))]);
+        let old = |last| record(0, &[(last, Some(RunOutcome::Completed))]);
+        let newer = record(5500, &[(6000, Some(RunOutcome::Completed))]);
         let mut merged = Record::merge_all(vec![old(1000), newer.clone(), old(2000)]).unwrap();
         assert_eq!(merged.gap, Some(Gap { after: 2000, until: 5500 }));
         merged.clear_gap();
@@ -289,10 +289,10 @@ mod tests {
             "ended":1005,"duration":5,"spans_downtime":false},"last_success":{"occurrence":1000,"ended":1005,
             "duration":5}},"gap":{"after":1,"until":2},"term":7}"#
             .replace("\n            ", "");
-        let mut record = record(0, &[(1000, Some(Outcome::Completed))]);
+        let mut record = record(0, &[(1000, Some(RunOutcome::Completed))]);
         record.skip_until(7_199_000);
         record.start(7_200_000, false);
-        record.end(Outcome::Failed, 7_200_005, 5);
+        record.end(RunOutcome::Failed, 7_200_005, 5);
         (record.gap, record.term) = (Some(Gap { after: 1, until: 2 }), Term::try_from(7).ok());
         assert_eq!(serde_json::to_string(&record).unwrap(), stored);
         assert_eq!(serde_json::from_str::<Record>(&stored.replacen('{', r#"{"new":1,"#, 1)).unwrap(), record);

@@ -12,7 +12,7 @@ use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::builder::{JobError, Settings};
+use super::builder::{JobError, JobSettings};
 use super::candidate::{Candidate, Mode};
 use super::job::Job;
 use super::monitor::log;
@@ -88,7 +88,7 @@ impl fmt::Debug for ScheduledJob {
 }
 
 pub(super) fn start(
-    settings: Settings,
+    settings: JobSettings,
     mode: Mode,
     store: Store,
     work: impl Work + 'static,

@@ -10,7 +10,7 @@ use tokio::time::{sleep, sleep_until};
 use super::job::{Job, MAX_READ_INTERVAL};
 use super::monitor::{Failure, log};
 use super::plan::{Attempt, InForce, Step, Times, next_step};
-use super::record::{Outcome, Record};
+use super::record::{Record, RunOutcome};
 use super::run::{Run, Stop, StopSignal};
 use super::store::Version;
 use super::time::{Millis, display, millis, system_time};
@@ -44,11 +44,11 @@ enum RunEnd {
 }
 
 impl RunEnd {
-    fn outcome(&self) -> Outcome {
+    fn outcome(&self) -> RunOutcome {
         match self {
-            Self::Completed => Outcome::Completed,
-            Self::Stopped(_) => Outcome::Interrupted,
-            Self::Failed(..) => Outcome::Failed,
+            Self::Completed => RunOutcome::Completed,
+            Self::Stopped(_) => RunOutcome::Interrupted,
+            Self::Failed(..) => RunOutcome::Failed,
         }
     }
 }
@@ -176,7 +176,7 @@ impl<'j> Turn<'j> {
                 }
             }
             Step::RecordLostRun => {
-                record.end(Outcome::Failed, times.now, 0);
+                record.end(RunOutcome::Failed, times.now, 0);
                 if let (true, Some(latest)) = (self.save(version, &mut record).await, record.latest) {
                     job.monitor.failed(latest, Failure::Lost, "its replica crashed or lost the job");
                 }

@@ -8,14 +8,14 @@ use actix_memberlist::{AskError, Cause, Cluster, NodeId, NotSent, PeerMessage, S
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::publisher::{Behind, Publisher};
+use super::publisher::{CatchUpState, Publisher};
 
 /// The timeout for an [`OpenFor`] request.
-const WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number and size of the messages that are sent before waiting for an acknowledgement.
-const COUNT: usize = 256;
-const BYTES: usize = 1 << 20;
+const MAX_BATCH_MESSAGES: usize = 256;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// Asks a node how long its hub with the given entry number has been open.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -28,44 +28,44 @@ type HubAddress = (NodeId, u64);
 
 /// Sends the last sequence number to the hubs that may have missed messages, and starts a catch-up task for
 /// each hub that is behind.
-pub(crate) fn settle(publisher: &Arc<Publisher>, node: &Cluster) {
+pub(crate) fn sync_hubs(publisher: &Arc<Publisher>, node: &Cluster) {
     let mut state = publisher.lock();
     let number = state.number;
-    let mut lacking = Vec::new();
+    let mut tasks = Vec::new();
     for i in 0..state.to.len() {
         let to = &mut state.to[i];
-        if !to.is_there {
+        if !to.is_present {
             continue;
         }
         if let Some(behind) = &mut to.behind {
-            if !std::mem::replace(&mut behind.is_served, true) {
-                lacking.push(Served(publisher.clone(), (to.node.clone(), to.hub)));
+            if !std::mem::replace(&mut behind.has_task, true) {
+                tasks.push(CatchUpTask(publisher.clone(), (to.node.clone(), to.hub)));
             }
-        } else if to.owed {
+        } else if to.needs_notice {
             // If the link drops this notice too, it is sent again.
-            let owed = state.send_last(node, i, number).is_err();
+            let needs_notice = state.send_last(node, i, number).is_err();
             let to = &mut state.to[i];
-            (to.owed, to.lost) = (owed, to.lost.filter(|_| owed));
+            (to.needs_notice, to.lost) = (needs_notice, to.lost.filter(|_| needs_notice));
         }
     }
     drop(state);
     // Spawn without the lock. If the node has stopped, the task is dropped immediately, and its `Drop` takes
     // the lock.
-    for served in lacking {
-        let _ = node.spawn(serve(served, node.downgrade()));
+    for task in tasks {
+        let _ = node.spawn(catch_up(task, node.downgrade()));
     }
 }
 
 /// The catch-up of one hub. If its task ends early, the next [`sync_hubs`] starts a new task.
-struct Served(Arc<Publisher>, HubAddress);
+struct CatchUpTask(Arc<Publisher>, HubAddress);
 
-impl Drop for Served {
+impl Drop for CatchUpTask {
     fn drop(&mut self) {
-        self.with(|behind| behind.is_served = false);
+        self.with(|behind| behind.has_task = false);
     }
 }
 
-async fn serve(to: Served, node: WeakCluster) {
+async fn catch_up(to: CatchUpTask, node: WeakCluster) {
     if to.with(|behind| behind.next.is_none()) == Some(true) && !to.begin(&node).await {
         return;
     }
@@ -78,8 +78,8 @@ async fn serve(to: Served, node: WeakCluster) {
     }
 }
 
-impl Served {
-    fn with<T>(&self, change: impl FnOnce(&mut Behind) -> T) -> Option<T> {
+impl CatchUpTask {
+    fn with<T>(&self, change: impl FnOnce(&mut CatchUpState) -> T) -> Option<T> {
         let (mut state, (node, hub)) = (self.0.lock(), &self.1);
         let to = state.to.iter_mut().find(|to| to.node == *node && to.hub == *hub);
         to.and_then(|to| to.behind.as_mut()).map(change)
@@ -91,7 +91,7 @@ impl Served {
         let (Some(peer), asked) = (node.upgrade().and_then(|node| node.peer(id)), Instant::now()) else {
             return false;
         };
-        let open_for = match peer.ask(&OpenFor(*hub), WITHIN).await {
+        let open_for = match peer.ask(&OpenFor(*hub), REQUEST_TIMEOUT).await {
             Ok(open_for) => open_for,
             // Older releases have no handler for this request. Their hubs get the messages published since
             // this node learned of them.
@@ -126,14 +126,14 @@ impl Served {
     fn send_some(&self, node: &Cluster) -> Option<Sent> {
         let (mut guard, (id, hub)) = (self.0.lock(), &self.1);
         let state = &mut *guard;
-        let at = state.to.iter().position(|to| to.is_there && to.node == *id && to.hub == *hub)?;
+        let at = state.to.iter().position(|to| to.is_present && to.node == *id && to.hub == *hub)?;
         let mut next = state.to[at].behind.as_ref()?.next?;
         state.send_keeps_last(node, at).ok()?;
         let kept = state.recent.first().unwrap_or(state.number + 1);
         if next < kept {
             // Report the messages that are no longer buffered as missed.
-            let told = state.send_last(node, at, kept - 1).ok()?;
-            drop(told);
+            let notice = state.send_last(node, at, kept - 1).ok()?;
+            drop(notice);
             next = kept;
         }
         let (mut bytes, mut pieces) = (0, Vec::new());
@@ -143,7 +143,7 @@ impl Served {
             let trace = piece.trace.as_deref().copied().filter(|_| piece.number >= state.to[at].live);
             pieces.push((piece.number, piece.ends, piece.bytes.clone(), trace));
             bytes += piece.bytes.len();
-            if piece.ends && (pieces.len() >= COUNT || bytes >= BYTES) {
+            if piece.ends && (pieces.len() >= MAX_BATCH_MESSAGES || bytes >= MAX_BATCH_BYTES) {
                 break;
             }
         }
@@ -165,7 +165,7 @@ impl Served {
         let last = state.send_last(node, at, next - 1).ok();
         let is_done = next > state.number;
         let to = &mut state.to[at];
-        to.owed = last.is_none();
+        to.needs_notice = last.is_none();
         if is_done {
             to.behind = None;
             return None;
@@ -185,7 +185,7 @@ mod tests {
     use crate::registry::Event;
 
     #[test]
-    fn settle_returns_when_the_node_has_stopped_and_a_hub_lacks_messages() {
+    fn sync_hubs_returns_when_the_node_has_stopped_and_a_hub_is_behind() {
         let (sender, returned) = mpsc::channel();
         std::thread::spawn(move || {
             actix::System::new().block_on(async {
@@ -199,7 +199,7 @@ mod tests {
                 let hub = Entry::new(NodeId::new("b", 1), 1, record);
                 publisher.apply(&Event::Up(Arc::new(hub)), true);
                 node.shutdown().await;
-                settle(&Arc::new(publisher), &node);
+                sync_hubs(&Arc::new(publisher), &node);
                 sender.send(()).unwrap();
             });
         });

@@ -9,8 +9,8 @@ use actix_memberlist::{FromPeer, NodeId, PeerMessage, from_bytes, to_bytes};
 
 use super::TopicKey;
 use super::hubs::OpenHub;
-use super::kept::{KEEPS, KeepsLast, Kept};
-use super::publication::{MAX_PUBLISHED, Place, Publication};
+use super::kept::{KeepsLast, Kept, RETAINS_LABEL};
+use super::publication::{MAX_PUBLISHED, Position, Publication};
 use crate::entry::{Ended, Record, Role};
 use crate::error::RegisterError;
 use crate::inner::Inner;
@@ -37,15 +37,15 @@ pub(super) fn join<M: PeerMessage + Sync>(
     }
     let subscribers = Arc::new(Subscribers::new(Kept::new(hubs.kept.clone())));
     let number = subscribers.add(to);
-    let (services, told) = (Arc::downgrade(inner), subscribers.clone());
+    let (services, shared) = (Arc::downgrade(inner), subscribers.clone());
     let mut hub = Hub { subscribers: subscribers.clone(), received: BTreeMap::new(), services };
-    let (kind, label) = (M::KIND.into(), Some(KEEPS.into()));
+    let (kind, label) = (M::KIND.into(), Some(RETAINS_LABEL.into()));
     let record = Record { name: key.0.clone(), kind, label, role: Role::Hub };
     let mut keepers = None;
     let registration = Registration::enter(inner, record, Arc::new(|| true), None, |node, number| {
-        let apply = move |keeps: FromPeer<KeepsLast>| told.lock().kept.apply(keeps.from, keeps.msg);
+        let apply = move |keeps: FromPeer<KeepsLast>| shared.lock().kept.apply(keeps.from, keeps.msg);
         keepers = Some(node.serve_in_place(number, apply)?);
-        node.serve_topic_in_place(number, key.clone(), move |m| hub.spread(m)).map(Some)
+        node.serve_topic_in_place(number, key.clone(), move |m| hub.fan_out(m)).map(Some)
     })?;
     hubs.open.insert(key, OpenHub { subscribers, number: registration.number(), _keepers: keepers });
     registration.detach();
@@ -84,7 +84,7 @@ impl<M: PeerMessage + Sync> Subscribers<M> {
         for kept in subscribers.kept.all() {
             let message = kept.bytes.and_then(|bytes| from_bytes(bytes).ok());
             let unread = u64::from(kept.bytes.is_some() && message.is_none());
-            subscriber.begin_with(kept.from, kept.missed + unread, message);
+            subscriber.replay(kept.from, kept.missed + unread, message);
         }
         subscribers.next += 1;
         subscribers.all.push((number, subscriber));
@@ -114,12 +114,12 @@ impl<M: Send + Sync + 'static> Subscribers<M> {
 struct Hub<M: Send + Sync + 'static> {
     subscribers: Arc<Subscribers<M>>,
     /// The sequence state for each publishing node.
-    received: BTreeMap<NodeId, Numbers>,
+    received: BTreeMap<NodeId, SequenceState>,
     services: Weak<Inner>,
 }
 
 /// Tracks the sequence numbers received from one publisher.
-struct Numbers {
+struct SequenceState {
     epoch: u64,
     next: u64,
     /// The first sequence number received. Cleared when the publisher reports the actual first number.
@@ -134,10 +134,10 @@ struct Pieces {
     bytes: Vec<u8>,
 }
 
-impl Numbers {
+impl SequenceState {
     /// Records the sequence number of a message or, if `first` is set, a notice with the first and last
     /// numbers. Returns the number of missed messages, or `None` for a duplicate.
-    fn note(&mut self, at: Place, first: Option<u64>) -> Option<u64> {
+    fn note(&mut self, at: Position, first: Option<u64>) -> Option<u64> {
         let begins = first.unwrap_or(at.number);
         if at.epoch > self.epoch {
             *self = Self::new(at.epoch, begins);
@@ -183,7 +183,7 @@ impl Numbers {
 
 impl<M: PeerMessage + Sync> Hub<M> {
     /// Passes a message to all subscribers.
-    fn spread(&mut self, m: FromPeer<Publication<M>>) {
+    fn fan_out(&mut self, m: FromPeer<Publication<M>>) {
         let (at, first) = match &m.msg {
             Publication::Message(at, _) | Publication::Piece { at, .. } => (*at, None),
             Publication::Last { first, at } => (*at, Some(*first)),
@@ -192,7 +192,8 @@ impl<M: PeerMessage + Sync> Hub<M> {
             self.forget();
         }
         let begins = first.unwrap_or(at.number);
-        let received = self.received.entry(m.from.clone()).or_insert_with(|| Numbers::new(at.epoch, begins));
+        let received =
+            self.received.entry(m.from.clone()).or_insert_with(|| SequenceState::new(at.epoch, begins));
         let message = match m.msg {
             Publication::Message(_, message) => Some(message),
             Publication::Last { .. } => None,
@@ -214,7 +215,7 @@ impl<M: PeerMessage + Sync> Hub<M> {
         }
         let (message, is_old) = (message.map(Arc::new), is_kept == Some(true));
         for (_, subscriber) in &subscribers.all {
-            subscriber.give(&m.from, missed, message.as_ref(), is_old);
+            subscriber.deliver(&m.from, missed, message.as_ref(), is_old);
         }
     }
 }

@@ -10,11 +10,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::publication::Place;
+use super::publication::Position;
 use super::recent::Recent;
 
 /// The label of a hub that supports [`KeepsLast`].
-pub(super) const KEEPS: &str = "keeps";
+pub(super) const RETAINS_LABEL: &str = "keeps";
 
 /// Notifies a hub that the sender retains its last `count` messages, and that the hub must retain them too.
 #[derive(Clone, Copy, Message, PeerMessage, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub(super) struct Kept {
 }
 
 struct KeptOfNode {
-    told: KeepsLast,
+    notice: KeepsLast,
     /// The next expected sequence number.
     next: u64,
     messages: Recent,
@@ -59,26 +59,26 @@ impl Kept {
     }
 
     /// Applies a notice that a node retains its last messages.
-    pub(super) fn apply(&mut self, from: NodeId, told: KeepsLast) {
-        let new = || KeptOfNode { told, next: told.first, messages: Recent::new(self.total.clone()) };
+    pub(super) fn apply(&mut self, from: NodeId, notice: KeepsLast) {
+        let new = || KeptOfNode { notice, next: notice.first, messages: Recent::new(self.total.clone()) };
         let known = self.by_node.entry(from).or_insert_with(new);
-        if known.told.epoch != told.epoch {
+        if known.notice.epoch != notice.epoch {
             *known = new();
         }
-        known.told.count = told.count;
-        known.messages.keep(usize::try_from(told.count).unwrap_or(usize::MAX));
+        known.notice.count = notice.count;
+        known.messages.keep(usize::try_from(notice.count).unwrap_or(usize::MAX));
     }
 
     /// Returns whether a message was published before the hub opened, or `None` if its publisher does not
     /// retain messages.
-    pub(super) fn keeps(&self, from: &NodeId, at: Place) -> Option<bool> {
-        let known = self.by_node.get(from).filter(|known| known.told.epoch == at.epoch);
-        known.map(|known| at.number < known.told.live)
+    pub(super) fn keeps(&self, from: &NodeId, at: Position) -> Option<bool> {
+        let known = self.by_node.get(from).filter(|known| known.notice.epoch == at.epoch);
+        known.map(|known| at.number < known.notice.live)
     }
 
     /// Adds a publisher's next message. If `message` is `None`, records the message as missing.
-    pub(super) fn add(&mut self, from: &NodeId, at: Place, message: Option<Bytes>) {
-        let Some(known) = self.by_node.get_mut(from).filter(|known| known.told.epoch == at.epoch) else {
+    pub(super) fn add(&mut self, from: &NodeId, at: Position, message: Option<Bytes>) {
+        let Some(known) = self.by_node.get_mut(from).filter(|known| known.notice.epoch == at.epoch) else {
             return;
         };
         known.next = known.next.max(at.number.saturating_add(1));
@@ -92,7 +92,7 @@ impl Kept {
     pub(super) fn all(&self) -> Vec<KeptMessage<'_>> {
         let mut all = Vec::new();
         for (from, known) in &self.by_node {
-            let mut next = known.told.first.max(known.next.saturating_sub(known.told.count));
+            let mut next = known.notice.first.max(known.next.saturating_sub(known.notice.count));
             for piece in known.messages.from(next) {
                 let missed = piece.number - next;
                 all.push(KeptMessage { from, missed, bytes: Some(&piece.bytes), at: Some(piece.at) });

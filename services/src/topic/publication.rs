@@ -11,14 +11,15 @@ pub const MAX_PUBLISHED: usize = 20 << 20;
 
 /// The message size, in bytes, that every node accepts. Up to this size, the limits of the receivers are not
 /// checked.
-pub(super) const SHORT: usize = 1024;
+pub(super) const MAX_SHORT_MESSAGE: usize = 1024;
 
 /// The framing overhead of a message or piece, in bytes.
-const AROUND: usize = 64;
+const MESSAGE_OVERHEAD: usize = 64;
 
 /// The position of a message in the sequence that one node publishes to a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+#[serde(rename = "Place")]
+pub(super) struct Position {
     /// Incremented when the node restarts its sequence numbers.
     pub(super) epoch: u64,
     pub(super) number: u64,
@@ -43,11 +44,11 @@ impl<'de> Deserialize<'de> for AnyMessage {
 /// A message from a publisher to a hub.
 #[derive(Serialize, Deserialize)]
 pub(super) enum Publication<M> {
-    Message(Place, M),
+    Message(Position, M),
     /// A piece of a message that is too large for a single ordered message. `left` is the number of pieces
     /// that follow.
     Piece {
-        at: Place,
+        at: Position,
         index: u32,
         left: u32,
         bytes: Bytes,
@@ -55,7 +56,7 @@ pub(super) enum Publication<M> {
     /// A notice with the first sequence number for this receiver, and the last published number.
     Last {
         first: u64,
-        at: Place,
+        at: Position,
     },
 }
 
@@ -68,30 +69,34 @@ impl<M: Serialize + DeserializeOwned + Send + 'static> PeerMessage for Publicati
 }
 
 /// The size of the buffer that the short messages of a busy topic share to save allocations, in bytes.
-const SHARED: usize = 16 << 10;
+const SHARED_BUFFER_SIZE: usize = 16 << 10;
 
 /// The number of messages after which a topic counts as busy.
-const FEW: u64 = 64;
+const BUSY_THRESHOLD: u64 = 64;
 
 /// Encodes a message for sending, in pieces of at most `longest` bytes. A message that fits in one piece is
-/// written to the buffer `room`.
+/// written to the buffer `buffer`.
 pub(super) fn publications(
-    at: Place,
+    at: Position,
     message: &Bytes,
     longest: usize,
-    room: &mut BytesMut,
+    buffer: &mut BytesMut,
 ) -> Result<Vec<Bytes>, SendError> {
-    let longest = longest.saturating_sub(AROUND).max(SHORT);
+    let longest = longest.saturating_sub(MESSAGE_OVERHEAD).max(MAX_SHORT_MESSAGE);
     if message.len() <= longest {
         // The publication's fields precede the encoded message.
         let own = to_bytes(&Publication::Message(at, AnyMessage))?;
         let len = own.len() + message.len();
-        if room.capacity() < len {
-            *room = BytesMut::with_capacity(if at.number > FEW && len <= SHORT { SHARED } else { len });
+        if buffer.capacity() < len {
+            *buffer = BytesMut::with_capacity(if at.number > BUSY_THRESHOLD && len <= MAX_SHORT_MESSAGE {
+                SHARED_BUFFER_SIZE
+            } else {
+                len
+            });
         }
-        room.extend_from_slice(&own);
-        room.extend_from_slice(message);
-        return Ok(vec![room.split().freeze()]);
+        buffer.extend_from_slice(&own);
+        buffer.extend_from_slice(message);
+        return Ok(vec![buffer.split().freeze()]);
     }
     let count = message.len().div_ceil(longest) as u32;
     let pieces = (0..count).map(|index| {

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use super::TopicKey;
 use super::kept::KeepsLast;
-use super::publication::{AnyMessage, Place, Publication, SHORT, publications};
+use super::publication::{AnyMessage, MAX_SHORT_MESSAGE, Position, Publication, publications};
 use super::reach::{Delivery, Missed, Published, Reach, SentLater};
 use super::recent::Recent;
 use crate::entry::Ended;
@@ -32,7 +32,7 @@ pub(super) struct PublisherState {
     /// When this node last became a new instance, and the first sequence number after that.
     pub(super) renamed: Option<(Instant, u64)>,
     /// A buffer for the next messages.
-    room: BytesMut,
+    buffer: BytesMut,
     topic: TopicKey,
     /// The nodes whose subscribers expect a different KIND, each with that KIND.
     pub(super) other_kinds: Vec<(NodeId, Arc<str>)>,
@@ -47,17 +47,17 @@ type SendEncoded = fn(&Peer, Bytes) -> Result<Sent, SendError>;
 /// The state of a hub that is catching up. New messages for the hub are held back, in order, until it has
 /// caught up.
 #[derive(Default)]
-pub(super) struct Behind {
+pub(super) struct CatchUpState {
     /// The next sequence number to send. `None` until the age of the hub is known.
     pub(super) next: Option<u64>,
     /// Whether a catch-up task is running.
-    pub(super) is_served: bool,
+    pub(super) has_task: bool,
     /// The callers of `publish` that are waiting for the outcome, with the sequence numbers of their
     /// messages.
     pub(super) waiting: VecDeque<(u64, oneshot::Sender<SentLater>)>,
 }
 
-impl Behind {
+impl CatchUpState {
     /// Creates the state for a hub that needs the messages from `next` onwards.
     pub(super) fn from(next: u64) -> Self {
         Self { next: Some(next), ..Self::default() }
@@ -66,9 +66,9 @@ impl Behind {
     /// Fails the messages before `first`, which are no longer buffered.
     pub(super) fn give_up(&mut self, first: u64) {
         while self.waiting.front().is_some_and(|(number, _)| *number < first)
-            && let Some((_, program)) = self.waiting.pop_front()
+            && let Some((_, caller)) = self.waiting.pop_front()
         {
-            let _ = program.send(Err(SendError::Full));
+            let _ = caller.send(Err(SendError::Full));
         }
     }
 
@@ -76,9 +76,9 @@ impl Behind {
     pub(super) fn report(&mut self, number: u64, sent: Vec<Sent>) {
         self.give_up(number);
         if self.waiting.front().is_some_and(|(waiting, _)| *waiting == number)
-            && let Some((_, program)) = self.waiting.pop_front()
+            && let Some((_, caller)) = self.waiting.pop_front()
         {
-            let _ = program.send(Ok(sent));
+            let _ = caller.send(Ok(sent));
         }
     }
 }
@@ -92,28 +92,28 @@ pub(super) struct Destination {
     pub(super) first: u64,
     /// The sequence number of the first message published after the hub opened.
     pub(super) live: u64,
-    pub(super) is_there: bool,
+    pub(super) is_present: bool,
     /// Whether the hub still needs a notice with the last sequence number.
-    pub(super) owed: bool,
+    pub(super) needs_notice: bool,
     /// The first message since the last notice that could not be queued for the hub.
     pub(super) lost: Option<u64>,
     peer: Option<Peer>,
     /// Set until the hub has received the messages that were published before this node knew of it.
-    pub(super) behind: Option<Behind>,
+    pub(super) behind: Option<CatchUpState>,
     /// Whether the hub supports [`KeepsLast`].
     can_keep: bool,
     /// Whether [`KeepsLast`] has been sent to the hub.
-    pub(super) knows_keeper: bool,
+    pub(super) knows_retention: bool,
 }
 
 impl Destination {
     /// Sends [`KeepsLast`] for the last `count` messages, unless it was already sent.
     fn send_keeps_last(&mut self, node: &Cluster, epoch: u64, count: u64) -> Result<(), SendError> {
-        if count > 0 && self.can_keep && !self.knows_keeper {
+        if count > 0 && self.can_keep && !self.knows_retention {
             let (first, live) = (self.first, self.live);
             // If the link drops the notice, it is sent again.
             drop(self.peer(node)?.send(&KeepsLast { epoch, count, first, live })?);
-            self.knows_keeper = true;
+            self.knows_retention = true;
         }
         Ok(())
     }
@@ -184,7 +184,7 @@ impl PublisherState {
     /// Sends the last sequence number to a hub.
     pub(super) fn send_last(&mut self, node: &Cluster, to: usize, number: u64) -> Result<Sent, SendError> {
         self.send_keeps_last(node, to)?;
-        let (first, at) = (self.to[to].first, Place { epoch: self.epoch, number });
+        let (first, at) = (self.to[to].first, Position { epoch: self.epoch, number });
         // This notice also reaches a hub whose message type is incompatible. That hub rejects the messages,
         // and learns from the notice that it has missed them.
         self.to[to].peer(node)?.send(&Publication::<AnyMessage>::Last { first, at })
@@ -206,7 +206,7 @@ impl Publisher {
             recent,
             kept_from: 1,
             renamed: None,
-            room: BytesMut::new(),
+            buffer: BytesMut::new(),
             topic,
             other_kinds,
             warned: Some(warned),
@@ -218,9 +218,9 @@ impl Publisher {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies a registry event for a hub. `may_lack` indicates that messages may have been published since
+    /// Applies a registry event for a hub. `may_be_behind` indicates that messages may have been published since
     /// the hub opened. Returns whether anything must be sent to the hub.
-    pub(super) fn apply(&self, event: &Event, may_lack: bool) -> bool {
+    pub(super) fn apply(&self, event: &Event, may_be_behind: bool) -> bool {
         let mut state = self.lock();
         let first = state.number + 1;
         match event {
@@ -229,27 +229,27 @@ impl Publisher {
                 match known {
                     // The hub's node was declared dead, so the hub has missed the messages published in the
                     // meantime.
-                    Some(to) => (to.is_there, to.owed) = (true, true),
+                    Some(to) => (to.is_present, to.needs_notice) = (true, true),
                     None => {
                         state.to.push(Destination {
                             node: entry.node.clone(),
                             hub: entry.number,
                             first,
                             live: first,
-                            is_there: true,
+                            is_present: true,
                             // The notice tells the hub the first sequence number.
-                            owed: true,
+                            needs_notice: true,
                             lost: None,
                             peer: None,
-                            behind: (may_lack && first > 1).then(Behind::default),
+                            behind: (may_be_behind && first > 1).then(CatchUpState::default),
                             can_keep: entry.record.label.is_some(),
-                            knows_keeper: false,
+                            knows_retention: false,
                         });
-                        if !may_lack {
+                        if !may_be_behind {
                             let at = state.to.len() - 1;
                             state.begin(at, first, 1);
                             let to = &mut state.to[at];
-                            to.behind = (to.first < first).then(|| Behind::from(to.first));
+                            to.behind = (to.first < first).then(|| CatchUpState::from(to.first));
                         }
                     }
                 }
@@ -258,7 +258,7 @@ impl Publisher {
             Event::Down(entry, Ended::NodeDead) => {
                 let of = state.to.iter_mut().filter(|to| to.node == entry.node && to.hub == entry.number);
                 of.for_each(|to| {
-                    to.is_there = false;
+                    to.is_present = false;
                     to.behind.iter_mut().for_each(|behind| behind.waiting.clear());
                 });
             }
@@ -277,7 +277,7 @@ impl Publisher {
         }
         let is_more = state.recent.keep(count);
         if is_more {
-            state.to.iter_mut().for_each(|to| (to.owed, to.knows_keeper) = (true, false));
+            state.to.iter_mut().for_each(|to| (to.needs_notice, to.knows_retention) = (true, false));
         }
         is_more
     }
@@ -287,17 +287,17 @@ impl Publisher {
         let mut guard = self.lock();
         let state = &mut *guard;
         let kept = state.recent.kept();
-        let at = Place { epoch: state.epoch, number: state.number + 1 };
+        let at = Position { epoch: state.epoch, number: state.number + 1 };
         let mut longest = usize::MAX;
-        if message.len() > SHORT {
+        if message.len() > MAX_SHORT_MESSAGE {
             // Include the local limit, because the message may later be replayed to hubs that are not known
             // yet.
-            let peers = state.to.iter_mut().filter(|to| to.is_there).filter_map(|to| to.peer(node).ok());
+            let peers = state.to.iter_mut().filter(|to| to.is_present).filter_map(|to| to.peer(node).ok());
             longest = peers.map(Peer::max_ordered).fold(node.loopback().max_ordered(), usize::min);
         }
-        let pieces = publications(at, message, longest, &mut state.room)?;
+        let pieces = publications(at, message, longest, &mut state.buffer)?;
         let (mut deliveries, mut missed) = (VecDeque::with_capacity(state.to.len()), Vec::new());
-        for to in state.to.iter_mut().filter(|to| to.is_there) {
+        for to in state.to.iter_mut().filter(|to| to.is_present) {
             if let Some(behind) = &mut to.behind {
                 let (sender, sent) = oneshot::channel();
                 behind.waiting.push_back((at.number, sender));
@@ -315,7 +315,7 @@ impl Publisher {
                         deliveries.push_back((to.node.clone(), delivery));
                     }
                     Err(error) => {
-                        to.owed = true;
+                        to.needs_notice = true;
                         to.lost.get_or_insert(at.number);
                         missed.push((to.node.clone(), Missed::NotQueued(error)));
                         break;

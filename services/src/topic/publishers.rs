@@ -8,14 +8,14 @@ use actix_memberlist::{Cluster, NodeId, PeerMessage};
 use tokio::time::Instant;
 
 use super::TopicKey;
-use super::behind::settle;
+use super::behind::sync_hubs;
 use super::publisher::Publisher;
-use super::recent::{Recent, TOTAL};
+use super::recent::{MAX_TOTAL_BYTES, Recent};
 use crate::entry::Entry;
 use crate::registry::{Event, Registry};
 
 /// The name and KIND of a topic, as stored in a registry entry.
-type ToldTopic = (Arc<str>, Arc<str>);
+type EntryTopicKey = (Arc<str>, Arc<str>);
 
 /// The publishers of a node, by topic.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(crate) struct Publishers {
     /// The number of publishers created so far.
     epoch: u64,
     /// The hubs of all nodes by topic, including topics to which this node has not published.
-    hubs: BTreeMap<ToldTopic, Vec<Arc<Entry>>>,
+    hubs: BTreeMap<EntryTopicKey, Vec<Arc<Entry>>>,
     /// The total size of the buffered messages, in bytes.
     kept: Arc<AtomicUsize>,
     /// When a KIND mismatch was last logged.
@@ -56,7 +56,7 @@ impl Publishers {
     fn other_kinds(&self, (name, kind): &TopicKey) -> Vec<(NodeId, Arc<str>)> {
         let of_name = self
             .hubs
-            .range::<ToldTopic, _>((name.clone(), "".into())..)
+            .range::<EntryTopicKey, _>((name.clone(), "".into())..)
             .take_while(|((other, _), _)| other == name);
         let others = of_name.filter(|((_, other), _)| **other != **kind);
         others
@@ -72,8 +72,8 @@ impl Publishers {
             let next = state.number + 1;
             state.renamed = Some((Instant::now(), next));
             for to in &mut state.to {
-                (to.first, to.owed) = (to.lost.take().unwrap_or(next), true);
-                (to.live, to.knows_keeper) = (to.first, false);
+                (to.first, to.needs_notice) = (to.lost.take().unwrap_or(next), true);
+                (to.live, to.knows_retention) = (to.first, false);
                 if let Some(behind) = &mut to.behind {
                     behind.next = Some(to.first);
                 }
@@ -104,17 +104,17 @@ impl Publishers {
 
     /// Schedules a notice with the last sequence number for the hubs of the selected nodes, whose links have
     /// dropped messages.
-    pub(crate) fn owe(&self, to_whom: impl Fn(&NodeId) -> bool) {
+    pub(crate) fn schedule_notices(&self, to_whom: impl Fn(&NodeId) -> bool) {
         for publisher in self.all.values() {
             let mut state = publisher.lock();
             let those = state.to.iter_mut().filter(|to| to_whom(&to.node));
-            those.for_each(|to| (to.owed, to.knows_keeper) = (true, false));
+            those.for_each(|to| (to.needs_notice, to.knows_retention) = (true, false));
         }
     }
 
-    /// Calls [`settle`] for all publishers.
-    pub(crate) fn settle(&self, node: &Cluster) {
-        self.all.values().for_each(|publisher| settle(publisher, node));
+    /// Calls [`sync_hubs`] for all publishers.
+    pub(crate) fn sync_hubs(&self, node: &Cluster) {
+        self.all.values().for_each(|publisher| sync_hubs(publisher, node));
     }
 
     /// Drops the nodes that are no longer known, and the topics that have neither a local handle nor
@@ -122,18 +122,18 @@ impl Publishers {
     pub(crate) fn forget_unused(&mut self, registry: &Registry) {
         self.all.retain(|_, publisher| {
             let mut state = publisher.lock();
-            state.to.retain(|to| to.is_there || registry.get(&to.node, to.hub).is_some());
+            state.to.retain(|to| to.is_present || registry.get(&to.node, to.hub).is_some());
             state.recent.forget(Instant::now());
             let has_some = !state.recent.is_empty() || state.recent.kept() > 0;
             Arc::strong_count(publisher) > 1 || !state.to.is_empty() || has_some
         });
-        if self.kept.load(Relaxed) > TOTAL / 2 {
-            self.make_room();
+        if self.kept.load(Relaxed) > MAX_TOTAL_BYTES / 2 {
+            self.evict_idle_topics();
         }
     }
 
     /// Frees memory by dropping the messages of the topics that have been idle longest.
-    fn make_room(&mut self) {
+    fn evict_idle_topics(&mut self) {
         let mut all: Vec<_> = self
             .all
             .iter()
@@ -141,7 +141,7 @@ impl Publishers {
             .collect();
         all.sort_unstable();
         for (_, key) in all {
-            if self.kept.load(Relaxed) <= TOTAL / 2 {
+            if self.kept.load(Relaxed) <= MAX_TOTAL_BYTES / 2 {
                 break;
             }
             let Some(publisher) = self.all.get(&key) else { continue };

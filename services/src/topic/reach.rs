@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 /// The delivery report for a published message, which lists the nodes that did and did not receive it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "delivery report")]
 pub struct Reach {
     /// The nodes that received the message. A node whose subscription is not yet known to this node receives
     /// the message later, and is not listed.

@@ -10,24 +10,24 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 /// How long messages are buffered. Peers learn of a subscription within this time, even with packet loss.
-const TIME: Duration = Duration::from_secs(60);
+const RETENTION: Duration = Duration::from_secs(60);
 
 /// The maximum number and total size of the buffered messages per topic. A single message may exceed the size
 /// limit.
-const COUNT: usize = 4096;
-const BYTES: usize = 4 << 20;
+const MAX_MESSAGES: usize = 4096;
+const MAX_BYTES: usize = 4 << 20;
 
 /// The maximum size of the buffered messages of all topics on a node, in bytes.
-pub(super) const TOTAL: usize = 64 << 20;
+pub(super) const MAX_TOTAL_BYTES: usize = 64 << 20;
 
 /// The overhead, in bytes, that is counted for each message and for each topic that retains messages.
-const AROUND: usize = 64;
-const TOPIC: usize = 1024;
+const MESSAGE_OVERHEAD: usize = 64;
+const TOPIC_OVERHEAD: usize = 1024;
 
 /// The maximum number of timestamps to remember for evicted messages, and the minimum gap between two
 /// timestamps.
-const MARKS: usize = 128;
-const BETWEEN: Duration = Duration::from_millis(50);
+const MAX_MARKS: usize = 128;
+const MIN_MARK_GAP: Duration = Duration::from_millis(50);
 
 /// An encoded message or piece.
 pub(super) struct Piece {
@@ -61,9 +61,9 @@ impl Recent {
     /// Retains at least the last `count` messages from now on, within the size limits. Returns whether the
     /// retained count increased.
     pub(super) fn keep(&mut self, count: usize) -> bool {
-        let (before, count) = (self.keep, count.min(COUNT) as u64);
+        let (before, count) = (self.keep, count.min(MAX_MESSAGES) as u64);
         if before == 0 && count > 0 {
-            self.count(|all| all + TOPIC);
+            self.count(|all| all + TOPIC_OVERHEAD);
         }
         self.keep = before.max(count);
         self.keep > before
@@ -77,14 +77,16 @@ impl Recent {
     pub(super) fn push(&mut self, number: u64, at: Instant, pieces: Vec<Bytes>, trace: Option<TraceContext>) {
         let last = pieces.len().saturating_sub(1);
         for (i, bytes) in pieces.into_iter().enumerate() {
-            self.count(|all| all + bytes.len() + AROUND);
+            self.count(|all| all + bytes.len() + MESSAGE_OVERHEAD);
             let trace = trace.filter(|_| i == last).map(Box::new);
             self.pieces.push_back(Piece { number, at, ends: i == last, bytes, trace });
         }
-        while self.pieces.len() > COUNT && self.has_several() || self.bytes > BYTES && self.has_several() {
+        while self.pieces.len() > MAX_MESSAGES && self.has_several()
+            || self.bytes > MAX_BYTES && self.has_several()
+        {
             self.drop_first();
         }
-        while self.total.load(Relaxed) > TOTAL && !self.pieces.is_empty() {
+        while self.total.load(Relaxed) > MAX_TOTAL_BYTES && !self.pieces.is_empty() {
             self.drop_first();
         }
     }
@@ -108,22 +110,22 @@ impl Recent {
     fn drop_first(&mut self) {
         let Some((number, at)) = self.pieces.front().map(|piece| (piece.number, piece.at)) else { return };
         while let Some(piece) = self.pieces.front().filter(|piece| piece.number == number) {
-            let len = piece.bytes.len() + AROUND;
+            let len = piece.bytes.len() + MESSAGE_OVERHEAD;
             self.count(|all| all - len);
             self.pieces.pop_front();
         }
         let count = self.marks.len();
-        if count >= 2 && self.marks[count - 1].0 - self.marks[count - 2].0 < BETWEEN {
+        if count >= 2 && self.marks[count - 1].0 - self.marks[count - 2].0 < MIN_MARK_GAP {
             self.marks.pop_back();
         }
         self.marks.push_back((at, number));
-        if self.marks.len() > MARKS {
+        if self.marks.len() > MAX_MARKS {
             // Thin out the timestamps, so that older timestamps are further apart.
             let gap = |i: &usize| {
                 let [before, mark, after] = [i - 1, *i, i + 1].map(|i| self.marks[i].0);
                 (after - before).as_secs_f64() / (at - mark).as_secs_f64()
             };
-            let least = (1..MARKS).min_by(|one, other| gap(one).total_cmp(&gap(other)));
+            let least = (1..MAX_MARKS).min_by(|one, other| gap(one).total_cmp(&gap(other)));
             least.and_then(|i| self.marks.remove(i));
         }
     }
@@ -131,7 +133,8 @@ impl Recent {
     /// Drops messages that are too old.
     pub(super) fn forget(&mut self, now: Instant) {
         let kept = self.pieces.back().map_or(0, |last| (last.number + 1).saturating_sub(self.keep));
-        let is_old = |piece: &Piece| piece.number < kept && now.saturating_duration_since(piece.at) > TIME;
+        let is_old =
+            |piece: &Piece| piece.number < kept && now.saturating_duration_since(piece.at) > RETENTION;
         while self.pieces.front().is_some_and(is_old) {
             self.drop_first();
         }
@@ -198,34 +201,34 @@ mod tests {
     }
 
     #[test]
-    fn messages_since_a_time_are_found_or_an_earlier_start_is_taken() {
+    fn since_returns_the_exact_number_or_an_earlier_one() {
         let (mut recent, start) = (Recent::new(Arc::default()), Instant::now());
         let at = |n: u64| start + Duration::from_millis(n);
         assert_eq!(recent.since(Some(start)), 1);
         for n in 1..=100_000 {
             recent.push(n, at(n), message(1), None);
         }
-        assert_eq!(recent.first(), Some(100_001 - COUNT as u64));
+        assert_eq!(recent.first(), Some(100_001 - MAX_MESSAGES as u64));
         for n in (1..=100_001).step_by(7) {
             let since = recent.since(Some(at(n)));
-            let is_kept = n >= 100_001 - COUNT as u64;
+            let is_kept = n >= 100_001 - MAX_MESSAGES as u64;
             let distance = if is_kept { 0 } else { 100 + (100_000 - n) / 4 };
             assert!(since <= n && n <= since + distance, "{n} {since}");
         }
         assert_eq!((recent.since(None), recent.since(Some(start))), (1, 1));
         recent.forget(at(200_000));
         assert!(recent.is_empty());
-        assert_eq!((recent.since(Some(at(100_001))), recent.marks.len() <= MARKS), (100_001, true));
+        assert_eq!((recent.since(Some(at(100_001))), recent.marks.len() <= MAX_MARKS), (100_001, true));
     }
 
     #[test]
-    fn bytes_of_one_topic_and_of_all_are_bounded_and_given_back() {
+    fn topic_and_total_sizes_are_bounded_and_released() {
         let (total, now) = (Arc::<AtomicUsize>::default(), Instant::now());
         let mut all: Vec<_> = (0..40).map(|_| Recent::new(total.clone())).collect();
         for n in 1..=100 {
             for recent in &mut all {
                 recent.push(n, now, vec![vec![0; 50_000].into(), vec![0; 50_000].into()], None);
-                assert!(recent.bytes <= BYTES && total.load(Relaxed) <= TOTAL);
+                assert!(recent.bytes <= MAX_BYTES && total.load(Relaxed) <= MAX_TOTAL_BYTES);
                 assert!(
                     recent.from(0).next().is_none_or(|piece| !piece.ends),
                     "only whole messages are evicted"

@@ -16,17 +16,17 @@ use crate::keyed::activation::panic_text;
 use crate::keyed::clock;
 use crate::keyed::hosts::Hosting;
 use crate::keyed::key::Term;
-use crate::keyed::lease::{Asked, Lease, PeerView, Renewal};
+use crate::keyed::lease::{CallStart, Lease, PeerView, Renewal};
 use crate::keyed::permit::Basis;
 use crate::keyed::placement::{HostId, Offer, Placement};
-use crate::keyed::row::{Answered, Numbering, Row};
+use crate::keyed::row::{Numbering, PlacementRow, RegisterResponse};
 use crate::keyed::slot::Loss;
 use crate::keyed::turns::RegisterCall;
 
 /// The state of a host in fenced placement.
 pub(super) struct ByRegister {
     pub(super) lease: Lease,
-    row: Row,
+    row: PlacementRow,
     next_read: Instant,
     /// The highest register number that peers have reported.
     peers_number: u64,
@@ -47,7 +47,7 @@ impl ByRegister {
     pub(super) fn new(numbering: Numbering, hosting: Hosting, name: &str, now: Instant) -> Self {
         Self {
             lease: Lease::new(numbering.lease, hosting.rule(), now),
-            row: Row::new(numbering.register, hosting, name),
+            row: PlacementRow::new(numbering.register, hosting, name),
             next_read: now,
             peers_number: 0,
             is_proposing: false,
@@ -197,7 +197,12 @@ impl Host {
         }
     }
 
-    fn call(&mut self, call: LocalBoxFuture<'static, Answered>, is_proposal: bool, ctx: &mut Context<Self>) {
+    fn call(
+        &mut self,
+        call: LocalBoxFuture<'static, RegisterResponse>,
+        is_proposal: bool,
+        ctx: &mut Context<Self>,
+    ) {
         let Source::Register(by_register) = &self.source else { return };
         let (asked, limit) = (by_register.lease.ask(clock::now()), by_register.lease.length);
         let in_flight = RegisterCall::begin();
@@ -214,7 +219,13 @@ impl Host {
         }));
     }
 
-    fn answered(&mut self, asked: Asked, answered: Answered, is_proposal: bool, ctx: &mut Context<Self>) {
+    fn answered(
+        &mut self,
+        asked: CallStart,
+        answered: RegisterResponse,
+        is_proposal: bool,
+        ctx: &mut Context<Self>,
+    ) {
         let now = clock::now();
         self.expire_lease(now, ctx);
         let Source::Register(by_register) = &mut self.source else { return };

@@ -7,7 +7,7 @@ use actix_memberlist::Cluster;
 
 use super::{Host, Source};
 use crate::keyed::permit::Basis;
-use crate::keyed::placement::{Offer, Placement, Seen};
+use crate::keyed::placement::{NumberHistory, Offer, Placement};
 use crate::keyed::slot::PreviousOwner;
 
 /// How long a previous owner may still be running actors, and is therefore asked to release a slot.
@@ -29,7 +29,7 @@ const OFFER_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct ByView {
     number: u64,
     pub(super) placement: Placement,
-    seen: Seen,
+    seen: NumberHistory,
     started: Instant,
     /// Until this time, the host opens only the slots that were handed off to it.
     settles: Instant,
@@ -42,7 +42,7 @@ impl ByView {
         Self {
             number: 0,
             placement: Placement::default(),
-            seen: Seen::default(),
+            seen: NumberHistory::default(),
             started: now,
             settles: now + SETTLING_TIME,
             is_detached: false,

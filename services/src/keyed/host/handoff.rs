@@ -133,11 +133,11 @@ impl Host {
                 continue;
             }
             let Some(peer) = peer_of(node, &host) else { continue };
-            let (slots, room) =
+            let (slots, max_bytes) =
                 (waits.keys().copied().collect(), MAX_SLOT_STATES.unbounded_shr(self.handoffs.too_large));
             (requests.in_flight, requests.retry_at) = (Some(waits), Some(now + TICK_INTERVAL));
             requests.unanswered_since.get_or_insert(now);
-            let request = Release { from: self.slots.me.clone(), number, slots, room };
+            let request = Release { from: self.slots.me.clone(), number, slots, max_bytes };
             let response = request_release(peer, request, requests.is_untyped).into_actor(self);
             ctx.spawn(response.map(move |(response, is_untyped), this, ctx| {
                 this.handle_response(&host, response, is_untyped);
@@ -244,7 +244,7 @@ impl Handler<Release> for Host {
 
     fn handle(
         &mut self,
-        Release { from, number, mut slots, room }: Release,
+        Release { from, number, mut slots, max_bytes }: Release,
         ctx: &mut Context<Self>,
     ) -> Releases {
         let (now, wanted) = (clock::now(), slots.len());
@@ -262,7 +262,7 @@ impl Handler<Release> for Host {
         slots.retain(|slot| {
             may_release && (self.slots.has_custody(*slot) || !self.handoffs.is_expecting(*slot))
         });
-        let released = self.slots.release(&from, &slots, room, now);
+        let released = self.slots.release(&from, &slots, max_bytes, now);
         if released.len() < wanted && self.handoffs.waiting.len() < MAX_WAITING_HOSTS {
             self.handoffs.waiting.insert(from);
         }

@@ -17,7 +17,7 @@ use crate::keyed::key::{Key, StopReason};
 use crate::keyed::messages::Refusal;
 use crate::keyed::placement::{Rule, Slot};
 use crate::keyed::reporter::Reporter;
-use crate::keyed::slot::{Loss, Phase, Step};
+use crate::keyed::slot::{Loss, Phase, SlotAction};
 
 /// The maximum number of keys with an actor or queued requests on one host.
 const MAX_KEYS: usize = 1_000_000;
@@ -221,16 +221,16 @@ impl Host {
     /// Executes the steps that the slot state machines have produced.
     pub(super) fn take_steps(&mut self, ctx: &mut Context<Self>) {
         for (slot, step) in self.slots.take_steps() {
-            if step == Step::Open && self.settings.hosting == Hosting::Job {
+            if step == SlotAction::Open && self.settings.hosting == Hosting::Job {
                 self.keys.get_or_add(slot, &"".into());
             }
             let mut without_actor = Vec::new();
             for (key, entry) in &self.keys.by_slot[usize::from(slot)] {
                 match (step, &self.source) {
-                    (Step::Stop(StopReason::Lost), Source::Register(by_register)) => {
+                    (SlotAction::Stop(StopReason::Lost), Source::Register(by_register)) => {
                         entry.queue.refuse_all(&Refusal::NoLease(by_register.problem.clone()));
                     }
-                    (Step::Stop(StopReason::Moved | StopReason::Lost), _) => {
+                    (SlotAction::Stop(StopReason::Moved | StopReason::Lost), _) => {
                         entry.queue.refuse_all(&Refusal::Elsewhere(self.slots.owner(slot).cloned()));
                     }
                     _ => {}
@@ -239,16 +239,16 @@ impl Host {
                     without_actor.push(key.clone());
                     continue;
                 };
-                activation.is_open.set(step == Step::Open);
+                activation.is_open.set(step == SlotAction::Open);
                 match step {
-                    Step::Stop(reason) => activation.stop(reason),
-                    Step::Open | Step::Pause => activation.wake(),
+                    SlotAction::Stop(reason) => activation.stop(reason),
+                    SlotAction::Open | SlotAction::Pause => activation.wake(),
                 }
             }
             for key in without_actor {
                 self.start_if_wanted(slot, &key, ctx);
             }
-            if step == Step::Open {
+            if step == SlotAction::Open {
                 self.resume_slot(slot, ctx);
             }
         }

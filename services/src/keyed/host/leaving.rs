@@ -30,7 +30,7 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The deadlines of a leave, in chronological order.
 #[derive(Clone, Copy)]
-struct Schedule {
+struct LeaveDeadlines {
     /// Fenced placement: the actors are stopped at this time, even if the register has not accepted the
     /// resignation.
     suspend: Instant,
@@ -43,7 +43,7 @@ struct Schedule {
     cancel: Instant,
 }
 
-impl Schedule {
+impl LeaveDeadlines {
     fn new(now: Instant, within: Duration) -> Self {
         let (deadline, sending) = (now + within, (within / 5).min(MAX_SENDING_TIME));
         Self {
@@ -62,7 +62,7 @@ pub(super) struct Leaving {
     /// Best-effort placement: the time by which peers know of the leave.
     pub(super) announced: Instant,
     /// `None` unless the node is leaving.
-    schedule: Option<Schedule>,
+    schedule: Option<LeaveDeadlines>,
     /// Fenced placement: whether the actors were stopped while the register still listed this host.
     is_suspended: bool,
     drained_since: Option<Instant>,
@@ -122,7 +122,7 @@ impl Host {
         let Some(leaving) = &self.leaving else { return };
         let (schedule, successor_deadline) = (leaving.schedule, leaving.successor_deadline());
         let has_passed =
-            |limit: fn(Schedule) -> Instant| schedule.is_some_and(|schedule| limit(schedule) <= now);
+            |limit: fn(LeaveDeadlines) -> Instant| schedule.is_some_and(|schedule| limit(schedule) <= now);
         if is_member && !leaving.is_permanent && has_passed(|schedule| schedule.cancel) {
             return self.cancel_leave(ctx);
         }
@@ -214,7 +214,7 @@ impl Host {
         leaving.is_permanent |= within.is_none();
         leaving.waiting.extend(done);
         if let Some(within) = within {
-            let schedule = leaving.schedule.insert(Schedule::new(now, within.min(MAX_DURATION)));
+            let schedule = leaving.schedule.insert(LeaveDeadlines::new(now, within.min(MAX_DURATION)));
             self.permit.leave_deadline.set(Some(schedule.stop_actors));
             self.keys.activations().filter(|actor| actor.is_stopping()).for_each(|actor| actor.limit_end());
         }

@@ -91,8 +91,8 @@ impl Host {
                 let _ = respond.send(outcome);
             })
         } else {
-            let (node, room) = (self.inner.node.clone(), load.answer_budget.clone());
-            Box::new(move |outcome| answer(&node, room, &from, Answer { ticket, outcome }, deadline))
+            let (node, budget) = (self.inner.node.clone(), load.answer_budget.clone());
+            Box::new(move |outcome| answer(&node, budget, &from, Answer { ticket, outcome }, deadline))
         };
         let caller = Caller::new(&self.keys.load, key.len() + body.len(), send);
         let expires = deadline - margin(deadline.saturating_duration_since(now()));
@@ -106,7 +106,7 @@ impl Host {
         // Nodes that join together may mark their registries complete by syncing with each other, before they
         // have the entries of the cluster.
         let lacks_entries =
-            || by_view.is_new(clock::now()) && !self.inner.read().registry.unsure().is_empty();
+            || by_view.is_new(clock::now()) && !self.inner.read().registry.unconfirmed().is_empty();
         let has_just_joined =
             by_view.is_detached && self.inner.node.upgrade().is_some_and(|node| node.join_state().is_ready());
         has_just_joined
@@ -143,19 +143,20 @@ impl Host {
 }
 
 /// Sends an outcome as a separate message. If sending fails, the caller times out.
-fn answer(node: &WeakCluster, room: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
+fn answer(node: &WeakCluster, budget: Arc<Semaphore>, to: &NodeId, answer: Answer, deadline: Instant) {
     let Some(node) = node.upgrade() else { return };
     let is_own = *to == node.view().local().id;
     let Some(peer) = (if is_own { Some(node.loopback()) } else { node.peer(to) }) else { return };
     match peer.send(&answer) {
         Err(SendError::Full) => {
             let bytes = if let Outcome::Done(result) = &answer.outcome { result.len() } else { 0 };
-            let Ok(room) = room.try_acquire_many_owned(u32::try_from(bytes + 512).unwrap_or(u32::MAX)) else {
+            let Ok(budget) = budget.try_acquire_many_owned(u32::try_from(bytes + 512).unwrap_or(u32::MAX))
+            else {
                 return;
             };
             let _ = node.spawn(async move {
                 let _ = timeout_at(deadline.into(), peer.send_wait(&answer)).await;
-                drop(room);
+                drop(budget);
             });
         }
         Err(error @ SendError::TooLarge { .. }) => {

@@ -14,7 +14,7 @@ use actix_memberlist::Stopped;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::{Host, Settings};
+use super::{Host, HostSettings};
 use crate::backoff::Backoff;
 use crate::error::RegisterError;
 use crate::inner::Inner;
@@ -56,13 +56,16 @@ impl HostHandle {
 #[derive(Clone)]
 pub(super) struct HostSetup {
     pub(super) inner: Arc<Inner>,
-    pub(super) settings: Rc<Settings>,
+    pub(super) settings: Rc<HostSettings>,
     pub(super) reporter: Rc<RefCell<Reporter>>,
     pub(super) stop: watch::Sender<bool>,
 }
 
 /// Starts a supervised host on the current arbiter.
-pub(in crate::keyed) fn start(inner: &Arc<Inner>, settings: Settings) -> Result<HostHandle, RegisterError> {
+pub(in crate::keyed) fn start(
+    inner: &Arc<Inner>,
+    settings: HostSettings,
+) -> Result<HostHandle, RegisterError> {
     settings.check(inner)?;
     let node = inner.node.upgrade().ok_or(Stopped)?;
     let prefix = if settings.hosting == Hosting::Job { "job/" } else { "" };

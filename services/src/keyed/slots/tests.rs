@@ -67,19 +67,19 @@ fn slot_is_released_only_after_its_last_actor_has_ended() {
 }
 
 #[test]
-fn owner_that_has_missed_the_numbers_of_another_one_stops_its_actors_and_waits() {
+fn owner_that_missed_an_ownership_change_stops_its_actors_and_waits() {
     let all = placements(&[0, 1, 0]);
     let mut slots = host_at(0, PlacementMode::Numbered, &all, 1);
     slots.take_steps();
     apply(&mut slots, &all, 3);
     assert_eq!(
         (slots.take_steps(), slots.phase(0)),
-        (vec![(0, Step::Stop(StopReason::Moved))], Phase::Waiting)
+        (vec![(0, SlotAction::Stop(StopReason::Moved))], Phase::Waiting)
     );
 }
 
 #[test]
-fn new_owner_waits_for_each_former_one_and_not_only_for_the_last() {
+fn new_owner_waits_for_all_previous_owners() {
     let all = placements(&[0, 1, 2]);
     let [mut first, mut second, mut third] =
         [(0, 1), (1, 3), (2, 3)].map(|(i, at)| host_at(i, PlacementMode::Numbered, &all, at));
@@ -107,7 +107,7 @@ fn state_is_dropped_if_a_later_owner_has_not_answered() {
 }
 
 #[test]
-fn slot_has_room_for_4_mib_of_states_and_loses_the_largest() {
+fn slot_holds_4_mib_of_states_and_drops_the_largest() {
     let mut slots = host_at(0, PlacementMode::ByView, &placements(&[0]), 1);
     for (key, size) in [("a", 1 << 20), ("b", 2 << 20), ("c", (1 << 20) - 100), ("d", 100)] {
         assert_eq!(slots.at(0).losses, []);
@@ -118,7 +118,7 @@ fn slot_has_room_for_4_mib_of_states_and_loses_the_largest() {
 }
 
 #[test]
-fn owner_by_view_is_replaced_once_though_the_answer_that_says_so_is_lost_or_repeated() {
+fn best_effort_owner_is_replaced_once_despite_lost_or_duplicate_responses() {
     let (own, apart) = (placements(&[0]), placements(&[1, 0]));
     let (mut owner, mut other) =
         (host_at(0, PlacementMode::ByView, &own, 1), host_at(1, PlacementMode::ByView, &apart, 1));
@@ -129,7 +129,7 @@ fn owner_by_view_is_replaced_once_though_the_answer_that_says_so_is_lost_or_repe
     other.at(0).ended();
     let mut answer = || other.release(&host(0), &[0], MAX_SLOT_STATES, Instant::now()).pop().unwrap();
     drop(answer());
-    for expected in [vec![(0, Step::Stop(StopReason::Replaced))], vec![]] {
+    for expected in [vec![(0, SlotAction::Stop(StopReason::Replaced))], vec![]] {
         owner.take_steps();
         owner.ask_for(&host(1), &[0], Instant::now());
         owner.released(&host(1), answer(), owner.wanted()[&host(1)][&0], |_| {}, Instant::now());
