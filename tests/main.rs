@@ -9,6 +9,7 @@ mod application;
 #[cfg(feature = "full")]
 mod broadcast_spread;
 mod deploys;
+mod hidden_api;
 mod joining;
 mod keyed_actors;
 #[cfg(feature = "full")]

@@ -1,4 +1,4 @@
-//! The public API of a node: the builder, the handle, peers, subscriptions and shared values.
+//! The public API of a running node: the handle, peers, subscriptions and shared values.
 
 pub(crate) mod channel;
 pub(crate) mod cluster;

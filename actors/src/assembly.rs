@@ -1,4 +1,4 @@
-//! The start and the end of a node. Only this module knows all the others.
+//! Builds, starts and stops a node. This is the only module that depends on all other modules.
 
 pub(crate) mod builder;
 pub(crate) mod end;

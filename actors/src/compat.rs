@@ -1,7 +1,7 @@
-//! The names of earlier releases, which programs may still use.
+//! Names from earlier releases, kept for compatibility.
 
-// `cargo semver-checks` guards hidden names only if they are deprecated; on a re-export that attribute
-// warns nobody.
+// `cargo semver-checks` checks hidden names only if they are deprecated. On a re-export, `#[deprecated]`
+// causes no warning for users.
 #[doc(hidden)]
 #[deprecated]
 pub use crate::{AccusationOutcome as Outcome, EncryptionMode as Sealing, MemberAccusations as Why};

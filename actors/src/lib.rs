@@ -1,38 +1,50 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![doc = include_str!("../README.md")]
 //!
-//! # The API by subject
+//! # API overview
 //!
-//! A program starts a node from any async runtime and talks to it through a handle, [`Cluster`]. [`Node`] is the same
-//! handle as an actor.
+//! An application starts a node from any async runtime, and uses it through a [`Cluster`] handle. The tables
+//! list the usual call first. Items marked † are in the `actix-memberlist-services` crate.
 //!
-//! | subject | API |
-//! |---|---|
-//! | start | [`ClusterBuilder::from_env`] or [`Cluster::builder`], [`ClusterBuilder::start`], [`Config`] |
-//! | join, discovery, DNS | [`Cluster::join`], or [`ClusterBuilder::seeds`] with a source of [`discover`]; [`Resolver`] |
-//! | readiness | [`Cluster::readiness`] for a probe, [`Cluster::add_readiness_check`]; [`Cluster::ready`] to wait for members; [`Cluster::join_state`] |
-//! | members | [`Cluster::view`]: a [`View`] of [`Member`]s; [`Cluster::why`]: the accusations against one |
-//! | membership events | [`Cluster::subscribe`] for an actor, [`Cluster::events`] for a stream: [`MemberEvent`]s |
-//! | metadata and tags | [`Cluster::set_meta`], [`Cluster::set_tags`] |
-//! | messages to one member | [`Cluster::peers`]: [`Peer::send`], [`Peer::ask`], [`Peer::upload`]; datagrams: [`Peer::cast`] |
-//! | several actors for one type of messages | [`Cluster::serve_at`], [`Peer::at`] |
-//! | messages to many | [`Cluster::send_all`], [`Cluster::ask_all`]; by gossip: [`Cluster::broadcast`] |
-//! | message handlers | [`Cluster::serve`], [`Cluster::serve_from`], [`Cluster::serve_requests`]: [`PeerMessage`]s; [`Cluster::serve_bytes`]: [`UserBytes`] |
-//! | types that change between releases | [`Json`]; [`MessageType`] to compare two types in a test |
-//! | handlers without an actor | [`handler_fn`], [`concurrent_handler_fn`], [`channel()`] |
-//! | replicated values | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`], [`MapOptions`]; with a merge of your own: [`Shared`], [`SharedValue`]; the state of an actor: [`Cluster::share`], [`SharedState`] |
-//! | leader for simple tasks | [`Cluster::is_oldest`], [`View::oldest`] |
-//! | admission control | [`ClusterBuilder::admit`]: [`Admit`] |
-//! | encryption, key rotation | [`ClusterBuilder::key`], [`Keyring`]; [`Cluster::seal_cluster`], [`Cluster::relabel_cluster`]: [`Rollout`] |
-//! | TLS for streams | `ClusterBuilder::tls`, `tls`, with the feature of that name |
-//! | round-trip times | [`Cluster::ping`]; [`Cluster::subscribe_pings`]: [`Pinged`] |
-//! | monitoring | [`Cluster::metrics`], [`metrics`]; [`Cluster::subscribe_node`]: [`NodeEvent`]; [`Cluster::health`] |
-//! | distributed tracing | [`ClusterBuilder::trace_hook`]: [`TraceHook`], [`TraceContext`]; [`TracedAddr`] for actors |
-//! | restart | [`ClusterBuilder::rejoin_file`] (a snapshot of the members), [`store`]; [`ClusterBuilder::keyring_file`] |
-//! | leave, shutdown | [`GracefulShutdown`], or [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand work over; [`Cluster::force_leave`] for a dead member |
-//! | custom transport | [`ClusterBuilder::network`], [`network`] |
-//! | supervision of own actors | [`supervisor`] |
-//! | tests of deploys and faults | `testing::TestCluster`, with the feature `testing` |
+//! ## Lifecycle and membership
+//!
+//! | task | usual way | when you need more |
+//! |---|---|---|
+//! | configure and start | [`ClusterBuilder::from_env`], then [`start`](ClusterBuilder::start) | [`Cluster::builder`] with a [`Config`] preset, [`bind_addr`](ClusterBuilder::bind_addr) and [`key`](ClusterBuilder::key) |
+//! | join a cluster | [`ClusterBuilder::seeds`] | [`discover`] for other seed sources; [`Cluster::join`] for a single attempt; a custom [`Resolver`] |
+//! | report readiness | [`Cluster::readiness`] | [`Cluster::add_readiness_check`]; [`Cluster::ready`] to wait for members; [`Cluster::join_state`] |
+//! | list members | [`Cluster::view`] | [`Cluster::why`] for a member's suspicion history |
+//! | follow membership changes | [`Cluster::events`] in async code, [`Cluster::subscribe`] for actors | [`Cluster::subscribe_node`] for events about the local node |
+//! | shut down | [`GracefulShutdown`] | [`Cluster::leave`], then [`Cluster::shutdown`]; [`Cluster::before_leave`] to hand off work |
+//!
+//! ## Messages and state
+//!
+//! | task | usual way | when you need more |
+//! |---|---|---|
+//! | define a message | [`PeerMessage`](trait@PeerMessage) | [`Json`] for types that change between releases; [`MessageType`] to test compatibility |
+//! | receive messages | [`Cluster::serve`]; [`Cluster::serve_requests`] for the sender and deadline | [`Cluster::serve_upload`] for streams; `Services::register`† for named actors |
+//! | handle messages without an actor | [`handler_fn`] | [`concurrent_handler_fn`], [`channel()`] |
+//! | send to one member | [`Peer::ask`], [`Peer::send`] | [`Peer::cast`] for datagrams; [`Peer::upload`] for streams |
+//! | send to all members | `Topic::publish`†; [`Cluster::ask_all`] for queries | [`Cluster::broadcast`] for best-effort notifications; [`Cluster::send_all`] to select the receivers |
+//! | share state | [`SharedMap`], [`SharedSet`], [`SharedCell`], [`SharedCounter`] | [`Shared`] for a custom CRDT |
+//! | publish facts about a node | [`ClusterBuilder::tag`] | [`Cluster::set_tags`] to change tags at runtime |
+//! | run work on one node | scheduled jobs†, `Services::while_claimed`†; `numbered`† for fencing | `Services::claim`†, `stand_by`† |
+//!
+//! ## Operations and testing
+//!
+//! | task | usual way | when you need more |
+//! |---|---|---|
+//! | encrypt traffic | [`ClusterBuilder::key`] | [`Keyring::rotate_cluster`]; [`Cluster::seal_cluster`] to encrypt a running cluster; `ClusterBuilder::tls` (`tls` feature) |
+//! | control who joins | [`ClusterBuilder::label`] to keep clusters apart | [`ClusterBuilder::admit`]; [`Cluster::relabel_cluster`]; [`Cluster::force_leave`] for a dead member |
+//! | survive a restart | [`ClusterBuilder::rejoin_file`], [`ClusterBuilder::keyring_file`] | a custom [`store`] |
+//! | monitor | [`Cluster::metrics`], [`metrics`] | [`Cluster::health`] |
+//! | diagnose the network | [`Cluster::ping`], [`Cluster::probe_stats`] | [`Cluster::subscribe_links`], [`Cluster::subscribe_pings`] |
+//! | trace across nodes | [`ClusterBuilder::trace_hook`] | [`TracedAddr`] for actors |
+//! | test deploys and faults | `testing::TestCluster` (`testing` feature) | a custom [`network`] |
+//! | supervise your own actors | [`supervisor`] | |
+//!
+//! Counterparts of HashiCorp memberlist's untyped API, such as raw byte messages and node metadata, are
+//! supported but hidden from this reference. See `docs/from-memberlist.md` in the repository.
 //!
 //! # How a node works
 //!
@@ -41,18 +53,18 @@
 //!                       │                        │  │   ▲
 //!                       │               members  │  │   │ failed probes
 //!                       │                        │  ▼   │
-//!                       ├─ answers to pings ─────┼► FailureDetector ── pings ──────────────────────► sockets
+//!                       ├─ ping acks ────────────┼► FailureDetector ── pings ──────────────────────► sockets
 //!                       │                        ▼ events
-//!                       └─ user messages ──────► Delegates ─► the program's actors
+//!                       └─ user messages ──────► Delegates ─► the application's actors
 //! ```
 //!
-//! These five actors, a Replicator for shared maps, and a PeerLink for each peer that gets something over a stream, live
-//! on one thread. A
-//! [`supervisor`] restarts an actor that panics. The rules that they follow are in the crate [`memberlist_protocol`],
-//! which knows neither actors nor sockets.
+//! These five actors run on one thread, together with a Replicator for shared maps and a PeerLink for each
+//! peer that has a link. A [`supervisor`] restarts any actor that panics. The protocol logic is in the
+//! [`memberlist_protocol`] crate, which does not depend on actors or sockets.
 //!
-//! None of the program's own code runs in the node, except the `Serialize` and `Deserialize` of its [`PeerMessage`]s and its
-//! [`TraceHook`]. The node sends messages to the program's actors, and its questions to them have a deadline.
+//! Application code does not run on the node's thread, except for the `Serialize` and `Deserialize`
+//! implementations of [`PeerMessage`](trait@PeerMessage) types, and the [`TraceHook`]. The node calls the
+//! application by sending messages to its actors, and every request to the application has a deadline.
 
 mod actor_messages;
 mod api;
@@ -84,9 +96,9 @@ mod user_messages;
 pub use self::api::channel::{Receiver, Responder, channel, concurrent_handler_fn, handler_fn};
 pub use self::api::cluster::{Cluster, WeakCluster};
 pub use self::api::fanout::{Fanout, Select};
-pub use self::api::node::{
-    ForceLeave, Join, Leave, Members, Node, Ping, SetMeta, SetPingPayload, SetTags, Shutdown, Subscribe,
-};
+pub use self::api::node::{ForceLeave, Join, Leave, Members, Node, Ping, SetTags, Shutdown, Subscribe};
+#[doc(hidden)]
+pub use self::api::node::{SetMeta, SetPingPayload};
 pub use self::api::peer::{Peer, Sent};
 pub use self::api::requests::LeaveReport;
 pub use self::api::shared_types::{
@@ -108,11 +120,13 @@ pub use self::public_types::errors::{
     AskError, Cause, ConfigError, JoinError, MemberError, NotSent, Refusal, SendError, ShareError,
     StartError, Stopped, UpdateError,
 };
-pub use self::public_types::events::{
-    BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Sender, UserBytes,
-};
+pub use self::public_types::events::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay};
+#[doc(hidden)]
+pub use self::public_types::events::{Sender, UserBytes};
 pub use self::public_types::join_state::{Condition, JoinState, Joined, Until};
-pub use self::public_types::questions::{Admit, Export, Merge, SharedState};
+pub use self::public_types::questions::Admit;
+#[doc(hidden)]
+pub use self::public_types::questions::{Export, Merge, SharedState};
 pub use self::public_types::readiness::{Readiness, ReadinessCheck};
 pub use self::public_types::replication::{FlushReport, MapEvent, MissingReason, SyncState};
 pub use self::replicator::MapOptions;
@@ -121,7 +135,9 @@ pub use self::runtime::logs::LogCause;
 pub use self::runtime::refused_peers::RefusedPeer;
 pub use self::security::keyring::Keyring;
 pub use self::send_queues::link::LinkStatus;
-pub use self::user_messages::own_broadcasts::{Broadcast, Spread};
+#[doc(hidden)]
+pub use self::user_messages::own_broadcasts::Broadcast;
+pub use self::user_messages::own_broadcasts::Spread;
 pub use crate::api::rotation::Rollout;
 pub use crate::assembly::builder::{ClusterBuilder, DEFAULT_PORT};
 pub use crate::assembly::environment::EnvError;
@@ -134,7 +150,7 @@ pub use crate::public_types::trace_hook::{IncomingTrace, SpanRelation, TraceHook
 pub use crate::public_types::upload::{Body, Upload};
 pub use crate::runtime::store;
 pub use crate::runtime::store::{FileStore, Store};
-/// Implements [`PeerMessage`](trait@PeerMessage).
+/// Derives [`PeerMessage`](trait@PeerMessage) for a message type.
 ///
 /// ```
 /// use actix::Message;

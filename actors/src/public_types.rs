@@ -1,4 +1,4 @@
-//! The values that users see: errors, events, the state of a join, and questions to the application.
+//! Public data types: errors, events, join states, and requests to the application.
 
 pub(crate) mod display;
 pub(crate) mod errors;

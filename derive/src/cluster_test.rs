@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wrong_use_is_an_error_that_shows_the_right_one() {
+    fn invalid_use_reports_the_expected_form() {
         let valid = quote! { async fn a(cluster: TestCluster) {} };
         for (arguments, function, advice) in [
             (quote!(), quote! { fn a(cluster: TestCluster) {} }, "async fn name("),

@@ -1,7 +1,7 @@
-//! `#[derive(PeerMessage)]` and `#[cluster_test]`, which `actix_memberlist` exports.
+//! The `#[derive(PeerMessage)]` and `#[cluster_test]` macros, which `actix_memberlist` re-exports.
 //!
-//! Programs depend on [actix-memberlist](https://github.com/actix-memberlist/actix-memberlist), not on this crate.
-//! [`PeerMessage`] lists the attributes.
+//! Applications should depend on [actix-memberlist](https://github.com/actix-memberlist/actix-memberlist),
+//! not on this crate. See [`PeerMessage`] for the supported attributes.
 
 use proc_macro2::TokenStream;
 use quote::quote;
@@ -9,30 +9,32 @@ use syn::{DeriveInput, Error, Ident, LitInt, LitStr, Result, parse_macro_input};
 
 mod cluster_test;
 
-/// The longest KIND of a handler with a number, in bytes, and the longest of all.
+/// Maximum length of a `KIND` that also fits a handler number, in bytes.
 const MAX_NUMBERED_KIND: usize = 46;
 const MAX_KIND: usize = 64;
 
-/// Implements `PeerMessage`, with a KIND made of the package, the type and its version: `my-app.Lookup/1`.
+/// Implements `PeerMessage`.
 ///
-/// | attribute | |
+/// The generated `KIND` consists of the package name, the type name and a version, as in `my-app.Lookup/1`.
+///
+/// | attribute | effect |
 /// |---|---|
-/// | `#[peer_message(version = 2)]` | the version: raise it whenever the fields change |
-/// | `#[peer_message(kind = "cache.lookup/1")]` | the whole KIND, for a type that has one already, or to rename the type or the package |
-/// | `#[peer_message(lane = Urgent)]` | the `Lane`: `Urgent`, `Ordered` or `Bulk` |
+/// | `#[peer_message(version = 2)]` | Sets the version. The default is 1. Increase it whenever the fields change. |
+/// | `#[peer_message(kind = "cache.lookup/1")]` | Sets the whole `KIND`. Use it to keep the existing `KIND` when you rename the type or the package. |
+/// | `#[peer_message(lane = Urgent)]` | Sets the `Lane`: `Urgent`, `Ordered` (the default) or `Bulk`. |
 #[proc_macro_derive(PeerMessage, attributes(peer_message))]
 pub fn peer_message(input: proc_macro::TokenStream) -> proc_macro::TokenStream {
     let input = parse_macro_input!(input as DeriveInput);
-    // That of the crate which has the type.
+    // This is the package that is being compiled, which defines the type.
     let package = std::env::var("CARGO_PKG_NAME").ok();
     expand(&input, package.as_deref()).unwrap_or_else(Error::into_compile_error).into()
 }
 
-/// Turns `async fn name(cluster: TestCluster)` into a test that runs in virtual time. The function returns nothing, or a
-/// `Result`.
+/// Turns `async fn name(cluster: TestCluster)` into a test that runs in virtual time. The function may return
+/// `()` or a `Result`.
 ///
-/// `#[cluster_test(seeds = 50)]` runs the test with the seeds 0 to 49; the default is one seed. A failure prints its seed.
-/// To run only that seed, set the environment variable `MEMBERLIST_TEST_SEED`.
+/// `#[cluster_test(seeds = 50)]` runs the test with the random seeds 0 to 49. The default is one seed. A
+/// failure prints its seed. To run only that seed, set the environment variable `MEMBERLIST_TEST_SEED`.
 // Not named `test`: `use actix_memberlist::*` would then make every plain `#[test]` ambiguous.
 #[proc_macro_attribute]
 pub fn cluster_test(
@@ -61,7 +63,7 @@ impl Attributes {
                 } else if meta.path.is_ident("lane") {
                     attributes.lane = Some(meta.value()?.parse()?);
                 } else {
-                    return Err(meta.error("there are `version`, `kind` and `lane`"));
+                    return Err(meta.error("unknown attribute; expected `version`, `kind` or `lane`"));
                 }
                 Ok(())
             })?;
@@ -74,18 +76,24 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
     let Attributes { kind, version, lane } = Attributes::of(input)?;
     let name = &input.ident;
     if !input.generics.params.is_empty() {
-        let why =
-            "a KIND names one type, and this one stands for many: implement `PeerMessage` for each by hand";
+        let why = "cannot derive `PeerMessage` for a generic type, because a KIND names one type; \
+                implement it manually for each concrete type";
         return Err(Error::new_spanned(&input.generics, why));
     }
     let kind = match (kind, version, package) {
         (Some(_), Some(version), _) => {
-            return Err(Error::new_spanned(version, "`kind` is the whole KIND: write the version into it"));
+            return Err(Error::new_spanned(
+                version,
+                "`kind` and `version` cannot be combined; include the version in `kind`",
+            ));
         }
         (Some(kind), None, _) => {
             let len = kind.value().len();
             if len == 0 || len > MAX_KIND {
-                return Err(Error::new_spanned(kind, format!("a KIND has 1 to {MAX_KIND} bytes, not {len}")));
+                return Err(Error::new_spanned(
+                    kind,
+                    format!("KIND must be 1 to {MAX_KIND} bytes long, not {len}"),
+                ));
             }
             kind.value()
         }
@@ -94,8 +102,8 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
             let kind = format!("{package}.{name}/{version}");
             if kind.len() > MAX_NUMBERED_KIND {
                 let why = format!(
-                    "the KIND {kind:?} has {} bytes, and at most {MAX_NUMBERED_KIND} fit: choose one with \
-                     `#[peer_message(kind = \"..\")]`",
+                    "the generated KIND {kind:?} is too long: {} bytes (max {MAX_NUMBERED_KIND}); \
+                        set a shorter KIND with `#[peer_message(kind = \"..\")]`",
                     kind.len()
                 );
                 return Err(Error::new_spanned(name, why));
@@ -103,7 +111,8 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
             kind
         }
         (None, _, None) => {
-            let why = "without cargo the package has no name: write `#[peer_message(kind = \"..\")]`";
+            let why = "cannot generate a KIND because CARGO_PKG_NAME is not set; add `#[peer_message(kind = \
+                \"..\")]`";
             return Err(Error::new_spanned(name, why));
         }
     };
@@ -121,7 +130,7 @@ fn expand(input: &DeriveInput, package: Option<&str>) -> Result<TokenStream> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, reason = "a panic here is a test that fails")]
+    #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
     use super::*;
 
@@ -132,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kind_is_made_of_the_package_the_type_and_its_version_unless_it_is_given() {
+    fn kind_defaults_to_package_type_and_version() {
         let kind = |text: &str| expanded(text).unwrap().split('"').nth(1).unwrap().to_owned();
         assert_eq!(kind("struct Lookup;"), "my-app.Lookup/1");
         assert_eq!(kind("#[peer_message(version = 2)] enum Lookup { A }"), "my-app.Lookup/2");
@@ -145,14 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_kind_is_an_error_that_says_what_to_do() {
+    fn invalid_input_reports_how_to_fix_it() {
         let long = format!("struct {};", "L".repeat(40));
         for (text, why) in [
-            (&*long, "has 49 bytes, and at most 46 fit: choose one with `#[peer_message(kind"),
-            ("struct Of<T>(T);", "implement `PeerMessage` for each by hand"),
-            ("#[peer_message(kind = \"\")] struct A;", "a KIND has 1 to 64 bytes, not 0"),
-            ("#[peer_message(kind = \"a/1\", version = 2)] struct A;", "write the version into it"),
-            ("#[peer_message(name = \"a\")] struct A;", "there are `version`, `kind` and `lane`"),
+            (&*long, "too long: 49 bytes (max 46); set a shorter KIND with `#[peer_message(kind"),
+            ("struct Of<T>(T);", "implement it manually for each concrete type"),
+            ("#[peer_message(kind = \"\")] struct A;", "KIND must be 1 to 64 bytes long, not 0"),
+            ("#[peer_message(kind = \"a/1\", version = 2)] struct A;", "include the version in `kind`"),
+            ("#[peer_message(name = \"a\")] struct A;", "expected `version`, `kind` or `lane`"),
         ] {
             let error = expanded(text).unwrap_err();
             assert!(error.contains(why), "{error}");

@@ -1,4 +1,4 @@
-//! Async functions and channels in the place of actors: each is a [`Recipient`].
+//! Adapters that turn async functions and channels into a [`Recipient`], so that they can replace actors.
 
 use std::any::Any;
 use std::fmt;
@@ -17,15 +17,16 @@ use tracing::{Instrument, Span};
 use crate::handlers::{Deadline, without_arbiter};
 use crate::public_types::handler_span::HandlerSpan;
 
-/// The capacity of a channel: that of an actor's mailbox.
+/// The capacity of a channel, in messages. It equals the default capacity of an actix mailbox.
 pub(super) const CAPACITY: usize = 16;
 
-/// An async function as a [`Recipient`], for [`serve`](crate::Cluster::serve),
-/// [`subscribe`](crate::Cluster::subscribe) and all else that takes an actor. Its result is the answer.
+/// Turns an async function into a [`Recipient`], for [`serve`](crate::Cluster::serve),
+/// [`subscribe`](crate::Cluster::subscribe) and any other method that accepts an actor. The function's return
+/// value is the response.
 ///
-/// It gets one message after the other, in a task of the caller's runtime. What it captures is cloned for
-/// each call, so share state through an `Arc`. A panic costs only that message. If a message from a peer has a
-/// [span](crate::TraceHook), the call runs inside that span.
+/// Messages are handled one at a time, in a task on the caller's runtime. The closure is cloned for each
+/// call, so keep shared state in an `Arc`. If the function panics, only the current message is lost. If a
+/// message from a peer has a [span](crate::TraceHook), the call runs inside that span.
 ///
 /// ```
 /// # use actix_memberlist::{Cluster, PeerMessage, Stopped, handler_fn};
@@ -40,7 +41,8 @@ pub(super) const CAPACITY: usize = 16;
 /// # }
 /// ```
 ///
-/// A change of a captured variable would be lost with its clone, so it does not compile:
+/// A closure that mutates a captured variable does not compile, because the change would be lost with the
+/// clone:
 ///
 /// ```compile_fail,E0594
 /// # use actix_memberlist::{MemberEvent, handler_fn};
@@ -49,7 +51,7 @@ pub(super) const CAPACITY: usize = 16;
 /// ```
 ///
 /// # Panics
-/// Outside of a runtime of tokio or actix.
+/// Panics if called outside a tokio or actix runtime.
 pub fn handler_fn<M, F, Fut>(handler: F) -> Recipient<M>
 where
     M: Message<Result: Send> + Send + 'static,
@@ -59,11 +61,14 @@ where
     concurrent_handler_fn(1, handler)
 }
 
-/// [`handler_fn`] with up to `limit` calls at once, in no order: for handlers that wait for a database or
-/// for other nodes. A node gives one handler at most 64 messages at a time. A limit of 0 counts as 1.
+/// Turns an async function into a [`Recipient`] that handles up to `limit` messages concurrently, in no
+/// particular order.
+///
+/// Prefer this to [`handler_fn`] if the handler waits for a database or for other nodes. A node passes at
+/// most 64 messages at a time to a handler. A limit of 0 is treated as 1.
 ///
 /// # Panics
-/// Outside of a runtime of tokio or actix.
+/// Panics if called outside a tokio or actix runtime.
 pub fn concurrent_handler_fn<M, F, Fut>(limit: usize, handler: F) -> Recipient<M>
 where
     M: Message<Result: Send> + Send + 'static,
@@ -73,17 +78,17 @@ where
     let (recipient, mut receiver) = channel();
     #[expect(
         clippy::disallowed_methods,
-        reason = "each call has a task of its own, whose panic the node logs"
+        reason = "each call runs in its own task, and the node logs its panic"
     )]
     tokio::spawn(async move {
         let mut calls = JoinSet::new();
-        while let Some(letter) = poll_fn(|cx| receiver.poll_letter(cx)).await {
+        while let Some(pending) = poll_fn(|cx| receiver.poll_message(cx)).await {
             let handler = handler.clone();
             calls.spawn(async move {
-                if letter.is_abandoned() {
+                if pending.is_abandoned() {
                     return;
                 }
-                let Letter { msg, answer, span, .. } = letter;
+                let PendingMessage { msg, answer, span, .. } = pending;
                 let span = span.to_span();
                 let result = span.in_scope(|| call(handler, msg)).instrument(span).await;
                 answer.map(|answer| answer.send(result));
@@ -98,13 +103,14 @@ where
     recipient
 }
 
-/// Calls a handler by value: only that future is known to be `Send`.
+/// Calls a handler by value, because only the future of `FnOnce` is known to be `Send`.
 fn call<M, Fut>(handler: impl FnOnce(M) -> Fut, msg: M) -> Fut {
     handler(msg)
 }
 
-/// A channel whose sending end is a [`Recipient`], for [`serve`](crate::Cluster::serve),
-/// [`subscribe`](crate::Cluster::subscribe) and all else that takes an actor. It needs no runtime.
+/// Creates a channel whose sending end is a [`Recipient`], for [`serve`](crate::Cluster::serve),
+/// [`subscribe`](crate::Cluster::subscribe) and any other method that accepts an actor. The channel does not
+/// require a runtime.
 ///
 /// ```
 /// # use actix_memberlist::{Cluster, PeerMessage, Stopped};
@@ -129,22 +135,25 @@ pub fn channel<M: Message<Result: Send> + Send + 'static>() -> (Recipient<M>, Re
     (Addr::new(sender).recipient(), Receiver(receiver))
 }
 
-/// The receiving end of a [`channel`], and a `Stream` of its messages. Dropping it is like the stop of an actor.
-pub struct Receiver<M: Message<Result: Send> + Send + 'static>(AddressReceiver<Tray<M>>);
+/// The receiving end of a [`channel`], which is also a `Stream` of messages. Dropping the receiver has the
+/// same effect as stopping an actor.
+pub struct Receiver<M: Message<Result: Send> + Send + 'static>(AddressReceiver<MessageSlot<M>>);
 
 impl<M: Message<Result: Send> + Send + 'static> Receiver<M> {
-    /// The next message with the means to answer it, or `None` once all recipients are dropped, as when the
-    /// node has stopped. Requests whose deadline has passed are skipped. It is safe to cancel.
+    /// Receives the next message and its [`Responder`].
+    ///
+    /// Returns `None` once all recipients have been dropped, for example because the node has stopped.
+    /// Requests whose deadline has passed are skipped. This method is cancel safe.
     pub async fn recv(&mut self) -> Option<(M, Responder<M::Result>)> {
         poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
-    fn poll_letter(&mut self, cx: &mut Context<'_>) -> Poll<Option<Letter<M>>> {
-        let mut tray = Tray(None);
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<PendingMessage<M>>> {
+        let mut slot = MessageSlot(None);
         if let Some(mut envelope) = ready!(poll_envelope(&mut self.0, cx)) {
-            envelope.handle(&mut tray, &mut NoContext);
+            envelope.handle(&mut slot, &mut NoContext);
         }
-        Poll::Ready(tray.0)
+        Poll::Ready(slot.0)
     }
 }
 
@@ -167,11 +176,11 @@ impl<M: Message<Result: Send> + Send + 'static> Stream for Receiver<M> {
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            match ready!(without_arbiter(|| self.poll_letter(cx))) {
-                Some(letter) if letter.is_abandoned() => without_arbiter(|| drop(letter)),
-                letter => {
+            match ready!(without_arbiter(|| self.poll_message(cx))) {
+                Some(pending) if pending.is_abandoned() => without_arbiter(|| drop(pending)),
+                pending => {
                     return Poll::Ready(
-                        letter.map(|letter| (letter.msg, Responder(letter.answer, letter.span))),
+                        pending.map(|pending| (pending.msg, Responder(pending.answer, pending.span))),
                     );
                 }
             }
@@ -185,11 +194,14 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
     }
 }
 
-/// The means to answer one message of a [`channel`], from any thread.
+/// Sends the response to one message from a [`channel`]. It can be used from any thread.
 ///
-/// The message is under way until this is used or dropped: a node sends no more while 64 messages or one event are.
-/// If it is dropped, a peer that has asked gets [`AskError::HandlerGone`](crate::AskError::HandlerGone); for a message
-/// whose result is `()` dropping it is the answer.
+/// The message counts as in flight until the responder is used or dropped. The node pauses delivery while 64
+/// messages, or one event, are in flight.
+///
+/// If the responder is dropped, the requesting peer receives
+/// [`AskError::HandlerGone`](crate::AskError::HandlerGone). If the result type is `()`, dropping the
+/// responder sends a successful response instead.
 pub struct Responder<R: 'static>(Option<oneshot::Sender<R>>, HandlerSpan);
 
 impl<R> Responder<R> {
@@ -199,7 +211,7 @@ impl<R> Responder<R> {
         self.1.to_span()
     }
 
-    /// Answers. Nothing happens if nobody waits for that.
+    /// Sends the response. Does nothing if no caller is waiting for it.
     pub fn send(mut self, result: R) {
         without_arbiter(|| drop(self.0.take().map(|answer| answer.send(result))));
     }
@@ -223,39 +235,40 @@ impl<R> fmt::Debug for Responder<R> {
     }
 }
 
-/// A message, and the way back for its result if somebody has asked for that.
-struct Letter<M: Message> {
+/// A message, with a response channel if the sender waits for the result.
+struct PendingMessage<M: Message> {
     msg: M,
     answer: Option<oneshot::Sender<M::Result>>,
     deadline: Option<Deadline>,
     span: HandlerSpan,
 }
 
-impl<M: Message> Letter<M> {
-    /// Whether its sender has given up, or its deadline has passed. Actors skip only the former.
+impl<M: Message> PendingMessage<M> {
+    /// Returns whether the sender has stopped waiting or the deadline has passed. actix checks only the first
+    /// condition.
     fn is_abandoned(&self) -> bool {
         self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
     }
 }
 
-/// The place into which an envelope is emptied. Only the address of an actor makes a `Recipient`, so this
-/// poses as one; it never runs.
-struct Tray<M: Message>(Option<Letter<M>>);
+/// Receives the contents of an envelope. This type implements `Actor` because a `Recipient` can only be
+/// created from an actor's address. It is never started.
+struct MessageSlot<M: Message>(Option<PendingMessage<M>>);
 
-impl<M: Message> Unpin for Tray<M> {}
+impl<M: Message> Unpin for MessageSlot<M> {}
 
-impl<M: Message + 'static> Actor for Tray<M> {
+impl<M: Message + 'static> Actor for MessageSlot<M> {
     type Context = NoContext;
 }
 
-impl<M: Message + 'static> EnvelopeProxy<Self> for Tray<M> {
-    fn handle(&mut self, tray: &mut Self, _: &mut NoContext) {
-        tray.0 = self.0.take();
+impl<M: Message + 'static> EnvelopeProxy<Self> for MessageSlot<M> {
+    fn handle(&mut self, slot: &mut Self, _: &mut NoContext) {
+        slot.0 = self.0.take();
     }
 }
 
-impl<M: Message + 'static> Handler<M> for Tray<M> {
+impl<M: Message + 'static> Handler<M> for MessageSlot<M> {
     type Result = NoContext;
 
     fn handle(&mut self, _: M, _: &mut NoContext) -> NoContext {
@@ -263,17 +276,18 @@ impl<M: Message + 'static> Handler<M> for Tray<M> {
     }
 }
 
-/// The context and the response of a [`Tray`], which actix asks for and nothing uses.
+/// A placeholder for the context and response types of a [`MessageSlot`], which actix requires but nothing uses.
 pub(super) struct NoContext;
 
-impl<M: Message<Result: Send> + Send + 'static> ToEnvelope<Tray<M>, M> for NoContext {
-    fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<Tray<M>> {
-        let letter = Letter { msg, answer, deadline: Deadline::take(), span: HandlerSpan::offered() };
-        Envelope::with_proxy(Box::new(Tray(Some(letter))))
+impl<M: Message<Result: Send> + Send + 'static> ToEnvelope<MessageSlot<M>, M> for NoContext {
+    fn pack(msg: M, answer: Option<oneshot::Sender<M::Result>>) -> Envelope<MessageSlot<M>> {
+        let pending =
+            PendingMessage { msg, answer, deadline: Deadline::take(), span: HandlerSpan::offered() };
+        Envelope::with_proxy(Box::new(MessageSlot(Some(pending))))
     }
 }
 
-impl<M: Message + 'static> MessageResponse<Tray<M>, M> for NoContext {
+impl<M: Message + 'static> MessageResponse<MessageSlot<M>, M> for NoContext {
     fn handle(self, _: &mut Self, _: Option<oneshot::Sender<M::Result>>) {}
 }
 

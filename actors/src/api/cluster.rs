@@ -37,15 +37,18 @@ use crate::send_queues::datagrams::{Target, UntypedDatagram};
 use crate::supervisor::lock;
 use crate::user_messages::own_broadcasts::{Broadcast, Spread};
 
-/// A handle of a node in a cluster. Clones are handles of the same node; when the last one is dropped, the node shuts
-/// down in the background, without leaving first.
+/// A handle to a running node.
+///
+/// Create a node with [`ClusterBuilder::from_env`](crate::ClusterBuilder::from_env) or [`Cluster::builder`].
+/// Clones refer to the same node. When the last handle is dropped, the node shuts down in the background
+/// without leaving the cluster, so peers will declare it dead.
 ///
 /// ```
 /// # actix::System::new().block_on(async {
 /// use actix_memberlist::{Cluster, Config, Until};
 /// use std::time::Duration;
 ///
-/// let start = |name: &str| Cluster::builder(name).config(Config::local()).bind("127.0.0.1:0".parse().unwrap()).start();
+/// let start = |name: &str| Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0").start();
 /// let (a, b) = (start("a").await?, start("b").await?);
 /// b.join(&[&a.view().local().addr.to_string()]).await?;
 /// assert!(a.ready(Until::Members(2), Duration::from_secs(5)).await?);
@@ -58,7 +61,7 @@ use crate::user_messages::own_broadcasts::{Broadcast, Spread};
 #[derive(Clone)]
 pub struct Cluster(Arc<Owner>);
 
-/// A handle of a node that does not keep it running: [`Cluster::downgrade`].
+/// A handle that does not keep the node running. Created by [`Cluster::downgrade`].
 #[derive(Clone)]
 pub struct WeakCluster(Weak<Owner>);
 
@@ -68,7 +71,7 @@ impl std::fmt::Debug for WeakCluster {
     }
 }
 
-/// Whether both are handles of the same node.
+/// Two handles are equal if they refer to the same node.
 impl PartialEq for WeakCluster {
     fn eq(&self, other: &Self) -> bool {
         Weak::ptr_eq(&self.0, &other.0)
@@ -78,7 +81,7 @@ impl PartialEq for WeakCluster {
 impl Eq for WeakCluster {}
 
 impl WeakCluster {
-    /// The node, unless all other handles of it were dropped.
+    /// Returns a [`Cluster`] handle, or `None` if all `Cluster` handles have been dropped.
     pub fn upgrade(&self) -> Option<Cluster> {
         self.0.upgrade().map(Cluster)
     }
@@ -96,7 +99,7 @@ impl Drop for Owner {
             let local = self.node.view().local().clone();
             if !local.state.is_gone() {
                 let node = &local.id;
-                tracing::warn!(%node, "the last handle was dropped: the node shuts down without a leave");
+                tracing::warn!(%node, "the last Cluster handle was dropped; shutting down without leaving");
             }
             self.node.stop();
         }
@@ -122,53 +125,59 @@ impl Cluster {
         &self.0.node
     }
 
-    /// A handle that does not keep the node running, for code that is to end together with the node.
+    /// Returns a handle that does not keep the node running. Use it in tasks that should end with the node.
     pub fn downgrade(&self) -> WeakCluster {
         WeakCluster(Arc::downgrade(&self.0))
     }
 
-    /// The node as an actor, which takes each of these methods as a message. The address does not keep the node running.
+    /// Returns the address of the [`Node`] actor, which offers the basic membership operations as actix
+    /// messages. The address does not keep the node running.
     pub fn addr(&self) -> Addr<Node> {
         self.0.actor.clone()
     }
 
-    /// Joins the cluster of these seeds. A seed is
+    /// Joins a cluster through the given seeds.
     ///
-    /// | form | such as |
+    /// This method makes a single attempt. Most applications should use
+    /// [`ClusterBuilder::seeds`](crate::ClusterBuilder::seeds) instead, which retries and keeps discovering
+    /// seeds while the node runs.
+    ///
+    /// | seed format | examples |
     /// |---|---|
-    /// | an address | `10.0.0.1`, `10.0.0.1:7946`, `2001:db8::1`, `[2001:db8::1]`, `[2001:db8::1]:7946` |
-    /// | a host | `db`, `db.example`, `db.example:7946`, `db.example.` (without search domains) |
-    /// | a service, whose SRV records name hosts and ports | `_gossip._tcp.example` |
+    /// | IP address | `10.0.0.1`, `10.0.0.1:7946`, `2001:db8::1`, `[2001:db8::1]`, `[2001:db8::1]:7946` |
+    /// | host name | `db`, `db.example`, `db.example:7946`, `db.example.` (without search domains) |
+    /// | service name, resolved through SRV records | `_gossip._tcp.example` |
     ///
-    /// each with or without the name of a node in front: `a/10.0.0.1:7946`. That name is for the reader only: any node that
-    /// answers is joined. The default port is this node's own, or 7946 if the system has chosen that. One text may hold
-    /// several seeds, separated by commas or blanks.
+    /// A seed may be prefixed with a node name, as in `a/10.0.0.1:7946`. The name is informational and is not
+    /// checked. The default port is this node's port, or 7946 if the operating system chose this node's port.
+    /// One string may contain several seeds, separated by commas or spaces.
     ///
-    /// The node's [`Resolver`](crate::Resolver) looks names up, for at most three quarters of
-    /// [`Config::join_timeout`](crate::Config::join_timeout). A name may have many addresses, of both families: all
-    /// are tried, but at most 64, chosen at random.
+    /// The node's [`Resolver`](crate::Resolver) may use up to three quarters of
+    /// [`Config::join_timeout`](crate::Config::join_timeout) to resolve names. All IPv4 and IPv6 addresses of
+    /// a name are tried, up to 64 chosen at random.
     ///
-    /// All seeds are tried at once, within [`Config::join_timeout`](crate::Config::join_timeout), and one that is
-    /// reached is enough. The future is ready when the last attempt has succeeded or failed; dropping it cancels the
-    /// attempts that are not done. For a node that should also discover seeds later, use
-    /// [`ClusterBuilder::seeds`](crate::ClusterBuilder::seeds).
+    /// All seeds are tried concurrently, within [`Config::join_timeout`](crate::Config::join_timeout). The
+    /// join succeeds if at least one seed is reached. The future completes when every attempt has finished.
+    /// Dropping the future cancels the remaining attempts.
     ///
-    /// After a [`leave`](Cluster::leave) the node comes back as a new instance, with its old tags and metadata: it has a new
-    /// [`NodeId`], and the others see it join. It is back from then on, whether or not a seed is reached, as after a start;
-    /// only if every seed is misspelt does it stay away. If a leave and a join overlap, the later call wins.
+    /// After a [`leave`](Cluster::leave), the node rejoins as a new instance with a new [`NodeId`], and keeps
+    /// its tags and metadata. Peers see an ordinary join. The node becomes active again even if no seed is
+    /// reached, unless every seed is malformed. If a leave and a join overlap, the later call wins.
     ///
     /// [`NodeId`]: crate::NodeId
     ///
     /// # Errors
-    /// [`JoinError`] if no seed was reached; it names each seed and the reason.
+    /// Returns a [`JoinError`] if no seed was reached. The error lists each seed and why it failed.
     pub async fn join(&self, seeds: &[&str]) -> Result<Joined, JoinError> {
         self.node().join(seeds.iter().map(|seed| (*seed).to_owned()).collect()).await
     }
 
-    /// [`join`](Cluster::join) with seeds of any source: a command line, a file, another program's answer.
+    /// Joins a cluster through seeds from any iterator of strings. Prefer [`join`](Cluster::join) or
+    /// [`ClusterBuilder::seeds`](crate::ClusterBuilder::seeds).
     ///
     /// # Errors
-    /// Those of [`join`](Cluster::join).
+    /// Returns the same errors as [`join`](Cluster::join).
+    #[doc(hidden)]
     pub async fn join_seeds(
         &self,
         seeds: impl IntoIterator<Item: Into<String>>,
@@ -176,16 +185,20 @@ impl Cluster {
         self.node().join(seeds.into_iter().map(Into::into).collect()).await
     }
 
-    /// The state of joining: whether the node has joined or is alone, and then each seed with its
-    /// error. A change of it is a [`NodeEvent::Joined`](crate::NodeEvent::Joined) or
+    /// Returns whether the node has joined a cluster. If the node is alone, the state includes the error for
+    /// each seed.
+    ///
+    /// Changes are also published as [`NodeEvent::Joined`](crate::NodeEvent::Joined) and
     /// [`NodeEvent::Alone`](crate::NodeEvent::Alone).
     pub fn join_state(&self) -> JoinState {
         self.node().attempts.state(&self.view())
     }
 
-    /// Returns whether a load balancer should send requests to this replica. It should if the node has
-    /// [joined](JoinState::is_ready), every [check](Self::add_readiness_check) has passed, and no
-    /// [shutdown](crate::GracefulShutdown) or leave has begun.
+    /// Returns whether a load balancer should send requests to this replica.
+    ///
+    /// The replica is ready if the node has [joined](JoinState::is_ready), every
+    /// [check](Self::add_readiness_check) has passed, and no [shutdown](crate::GracefulShutdown) or leave has
+    /// begun.
     #[doc(alias = "readyz", alias = "probe")]
     pub fn readiness(&self) -> Readiness {
         let (state, join_state) = (&self.node().readiness, self.join_state());
@@ -201,11 +214,12 @@ impl Cluster {
         }
     }
 
-    /// Keeps [`readiness`](Self::readiness) from reporting "ready" until a part of the application has started: a
-    /// shared map is synced, keyed actors have their keys, or a Raft voter has caught up.
+    /// Adds a condition that must pass before [`readiness`](Self::readiness) reports "ready". Typical checks
+    /// wait until a shared map is synced, keyed actors have received their keys, or a Raft voter has caught
+    /// up.
     ///
-    /// A check that has passed once is not run again. Otherwise a fault that all replicas see, such as a lost quorum,
-    /// would take all of them out of the load balancer.
+    /// A check that has passed once is not run again. Otherwise a fault that affects all replicas, such as a
+    /// lost quorum, would remove every replica from the load balancer.
     ///
     /// ```
     /// # use actix_memberlist::{Cluster, MapOptions, ShareError};
@@ -219,13 +233,16 @@ impl Cluster {
         self.node().readiness.add(check.into());
     }
 
-    /// True until [`shutdown`](Cluster::shutdown), or until the node has given up after too many panics.
+    /// Returns whether the node is running. A node stops after [`shutdown`](Cluster::shutdown), or if its
+    /// internal actors panic too often.
     pub fn is_running(&self) -> bool {
         !self.node().is_stopped()
     }
 
-    /// Waits until there are as many members as wanted, or nothing changes any more ([`Until`](crate::Until)), or any
-    /// other condition on the [`View`] is true. Returns false if that has not happened `within` this time.
+    /// Waits until a membership condition is true. Returns `false` if the timeout `within` expires first.
+    ///
+    /// The condition is an [`Until`](crate::Until), such as a minimum number of members, or any predicate on
+    /// the [`View`]. For a readiness probe, use [`readiness`](Self::readiness) instead.
     ///
     /// ```
     /// # use {actix_memberlist::{Cluster, View}, std::time::Duration};
@@ -237,15 +254,17 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub async fn ready(&self, until: impl Into<Condition>, within: Duration) -> Result<bool, Stopped> {
         self.node().ready(until.into(), within).await
     }
 
-    /// Injected network faults between this node and its peers, on any network; there are none until a test adds them.
+    /// Returns a handle for injecting network faults between this node and its peers. No faults are active by
+    /// default.
     ///
-    /// With the feature `testing` every node uses a [`Faulty`](crate::network::faulty::Faulty) network, so that the program
-    /// under test need not be changed. Without a [`seed`](crate::ClusterBuilder::seed) the random generator of the faults starts at 0.
+    /// With the `testing` feature, every node wraps its network in
+    /// [`Faulty`](crate::network::faulty::Faulty), so the application under test needs no changes. Random
+    /// faults use the node's [`rng_seed`](crate::ClusterBuilder::rng_seed), or 0 if no seed is set.
     #[cfg(feature = "testing")]
     pub fn faults(&self) -> crate::network::faulty::Faults {
         let view = self.node().core.view.follow();
@@ -253,20 +272,29 @@ impl Cluster {
         self.node().faults.clone().unwrap_or_default().of(find)
     }
 
-    /// The members as this node sees them now. It costs no message; after a shutdown it is the last view.
+    /// Returns a snapshot of the membership as this node currently sees it. This is a local read. After a
+    /// shutdown, it returns the last view.
+    #[doc(alias = "members")]
     pub fn view(&self) -> View {
         self.node().view()
     }
 
-    /// True if this node is the [oldest](View::oldest) member and has been in touch with the others recently enough
-    /// that they cannot have declared it dead. Ask right before each task that only one node is to do. A node that
-    /// has not found its seeds yet is not the oldest.
+    /// Returns whether this node is the [oldest](View::oldest) member, has joined, and [is in contact with
+    /// its peers](Self::is_in_touch).
     ///
-    /// This is a leader for tasks that may run twice for a moment. After a pause of the whole process, by its host or a
-    /// debugger, the node is not the oldest until others have answered it and still count it as a member. A task that is
-    /// already running is not interrupted, and there may be two leaders while updates travel. Without probes (`probe_interval`
-    /// 0), or on a host whose clocks were stopped as well, a pause goes unnoticed. In a partition each side has a leader: also
-    /// require a [count](View::alive_count) of more than half of all nodes. Where two at once do harm, use a lock with fencing.
+    /// To run work on one node, prefer a scheduled job or `Services::while_claimed` from
+    /// `actix-memberlist-services`. Use fenced placement (`numbered`) if two concurrent runs would cause
+    /// harm.
+    ///
+    /// This is best-effort leader election. Call it immediately before each task, and note these limits:
+    ///
+    /// - Two nodes may both be the leader while membership updates propagate, and a running task is not
+    ///   interrupted.
+    /// - During a partition, each side has a leader. To prevent that, also require that [`View::alive_count`]
+    ///   is a majority of all nodes.
+    /// - After a process pause, this returns `false` until peers have responded and still list this node as a
+    ///   member. A pause is not detected if `probe_interval` is 0, or if the host's clocks were also stopped.
+    #[doc(hidden)]
     pub fn is_oldest(&self) -> bool {
         let view = self.view();
         view.oldest().is_some_and(|oldest| oldest.id == view.local().id)
@@ -274,22 +302,26 @@ impl Cluster {
             && self.is_in_touch()
     }
 
-    /// True if other members have answered this node recently enough that they cannot have declared it
-    /// dead, or if there are no others. After a pause of the whole process this is false until they
-    /// have answered again: meanwhile another node may have taken over a name or a lease of this one.
-    /// Without probes (`probe_interval` 0), or on a host whose clocks were stopped as well, a pause
-    /// goes unnoticed.
+    /// Returns whether peers have responded to this node so recently that they cannot have declared it dead.
+    /// Always `true` if there are no other members.
+    ///
+    /// After a process pause, this returns `false` until peers respond again, because another node may have
+    /// taken over this node's names or leases. A pause is not detected if `probe_interval` is 0, or if the
+    /// host's clocks were also stopped.
     pub fn is_in_touch(&self) -> bool {
         let (node, members) = (self.node(), self.view().alive_count());
         members == 1 || node.config.probe_interval.is_zero() || node.contact.is_recent(&node.config, members)
     }
 
-    /// The last accusations against a member: the accusers, who confirmed, the evidence and the outcome.
+    /// Returns the recent suspicions of the named member: who raised and confirmed each suspicion, the
+    /// evidence, and the outcome.
+    #[doc(alias = "suspicion history")]
     pub fn why(&self, name: &str) -> Option<MemberAccusations> {
         self.node().history().of(name).cloned()
     }
 
-    /// The local health score of Lifeguard: 0 is good; with each point this node waits longer before it suspects others.
+    /// Returns the Lifeguard local health score. 0 is healthy. The higher the score, the longer this node
+    /// waits before it suspects a peer.
     pub fn health(&self) -> u8 {
         u8::try_from(self.node().counters.health.load(Relaxed)).unwrap_or(u8::MAX)
     }
@@ -300,7 +332,7 @@ impl Cluster {
         self.node().network.time_of_day()
     }
 
-    /// The current metrics.
+    /// Returns a snapshot of the node's metrics.
     pub fn metrics(&self) -> Metrics {
         self.node().metrics()
     }
@@ -317,85 +349,104 @@ impl Cluster {
         self.node().trace_hook.is_some()
     }
 
-    /// Returns the metrics of the keyed actors of a name, for the services crate to update.
+    /// Returns the metrics of the named group of keyed actors, for the services crate to update.
     #[doc(hidden)]
     pub fn keyed_metrics(&self, name: &str) -> Arc<Mutex<KeyedMetrics>> {
         self.node().counters.keyed.entry(name)
     }
 
-    /// Returns the metrics of the job of a name, for the services crate to update.
+    /// Returns the metrics of the named job, for the services crate to update.
     #[doc(hidden)]
     pub fn job_metrics(&self, name: &str) -> Arc<Mutex<JobMetrics>> {
         self.node().counters.jobs.entry(name)
     }
 
-    /// Returns the metrics of the scheduled job of a name, for the services crate to update.
+    /// Returns the metrics of the named scheduled job, for the services crate to update.
     #[doc(hidden)]
     pub fn schedule_metrics(&self, name: &str) -> Arc<Mutex<ScheduleMetrics>> {
         self.node().counters.schedules.entry(name)
     }
 
-    /// Sets the metadata that the others see. The future is ready when this node has applied the change and begun to gossip it.
+    /// Sets this node's opaque metadata, like `NodeMeta` in HashiCorp memberlist. Prefer
+    /// [`set_tags`](Self::set_tags).
+    ///
+    /// The future completes when this node has applied the change and started to gossip it.
     ///
     /// # Errors
-    /// [`UpdateError`]; nothing has changed then.
+    /// Returns an [`UpdateError`] and leaves the metadata unchanged.
+    #[doc(hidden)]
     pub async fn set_meta(&self, meta: Bytes) -> Result<(), UpdateError> {
         self.node().update(None, Some(meta)).await
     }
 
-    /// Replaces the tags that the others see.
+    /// Replaces all tags of this node. Tags are the usual way to publish facts about a node, such as its role
+    /// or zone.
+    ///
+    /// Tags are limited to 512 bytes in total; see [`ClusterBuilder::tag`](crate::ClusterBuilder::tag). The
+    /// future completes when this node has applied the change and started to gossip it.
     ///
     /// # Errors
-    /// [`UpdateError`]; nothing has changed then.
+    /// Returns an [`UpdateError`] if the tags are too large, or if the node is overloaded, has left or has
+    /// stopped. The tags are unchanged in that case.
     pub async fn set_tags(&self, tags: BTreeMap<String, String>) -> Result<(), UpdateError> {
         self.node().update(Some(tags), None).await
     }
 
-    /// Sets the payload of this node's answers to the pings of other members, which they get by
-    /// [`subscribe_pings`](Cluster::subscribe_pings): at most 512 bytes, none by default. Nodes that are not members
-    /// do not get it, nor does a member whose packets come from another address than its known one.
+    /// Sets the payload of this node's ping acks, like `AckPayload` in HashiCorp memberlist. Prefer
+    /// [`set_tags`](Self::set_tags) or a [`SharedMap`](crate::SharedMap) to publish state.
+    ///
+    /// The payload is at most 512 bytes, and empty by default. Members receive it through
+    /// [`subscribe_pings`](Cluster::subscribe_pings). It is not sent to non-members, or to a member whose
+    /// packets come from an address other than its advertised address.
     ///
     /// # Errors
-    /// [`UpdateError::TooLarge`], [`UpdateError::Stopped`].
+    /// Returns [`UpdateError::TooLarge`] or [`UpdateError::Stopped`].
+    #[doc(hidden)]
     pub fn set_ping_payload(&self, payload: Bytes) -> Result<(), UpdateError> {
         self.node().set_ping_payload(payload)
     }
 
-    /// Pings the node called `name` at `addr`, member or not, and returns the round-trip time. It waits for
-    /// [`Config::probe_timeout`](crate::Config::probe_timeout). The result does not change the state of any member.
+    /// Pings the node called `name` at `addr`, and returns the round-trip time. The target need not be a
+    /// member.
     ///
-    /// A node of another name does not answer. Any instance of a member answers: compare the view to know which one is there.
+    /// The timeout is [`Config::probe_timeout`](crate::Config::probe_timeout). The result does not affect the
+    /// state of any member. A node with a different name does not respond. Any instance with the right name
+    /// responds, so check the view if you need to know which instance is running.
     ///
     /// # Errors
-    /// [`AskError::Timeout`] without an answer; [`AskError::Target`] for a name or an address that no node can have;
-    /// [`AskError::NotSent`] when the network did not take the ping, or the answer was lost in the node;
-    /// [`AskError::Send`] when more than 1,024 pings wait for their answers, or after a shutdown.
+    /// - [`AskError::Timeout`] if no ack arrives in time.
+    /// - [`AskError::Target`] if the name or the address is invalid.
+    /// - [`AskError::NotSent`] if the network rejected the ping, or the result was lost inside this node.
+    /// - [`AskError::Send`] if more than 1,024 pings are in flight, or the node has stopped.
     pub async fn ping(&self, name: &str, addr: SocketAddr) -> Result<Duration, AskError> {
         self.node().ping(name, addr).await
     }
 
-    /// The results of this node's last probes of each member: the round-trip time, and the share of pings that was lost. A
-    /// member that has not been probed yet is not there.
+    /// Returns the round-trip time and the loss rate of this node's recent probes, per member. Members that
+    /// have not been probed yet are omitted.
     ///
     /// # Errors
-    /// [`AskError::Send`] after a shutdown, or when the node is overloaded; [`AskError::NotSent`] when the answer was lost in
-    /// the node.
+    /// - [`AskError::Send`] if the node is overloaded or has stopped.
+    /// - [`AskError::NotSent`] if the result was lost inside this node.
     pub async fn probe_stats(&self) -> Result<BTreeMap<NodeId, ProbeStats>, AskError> {
         self.node().probe_stats().await
     }
 
-    /// The peers that this node has refused within the last hour, and why: another key, label, version or network. It lists 64
-    /// at most, the one that was refused most often first.
+    /// Returns the peers that this node refused in the last hour, with the reason: a different key, label,
+    /// version or network.
+    ///
+    /// The list has at most 64 entries, sorted by the number of refusals in descending order.
     pub fn refused_peers(&self) -> Vec<RefusedPeer> {
         self.node().refused.list()
     }
 
-    /// The encryption keys of this node, if it was started with any.
+    /// Returns this node's encryption keys, or `None` if the node was started without a key.
     pub fn keyring(&self) -> Option<Keyring> {
         self.node().credentials.keyring.clone()
     }
 
-    /// The reason why the others refuse this node's own certificate, or soon will: it has run out, is about to, or is not valid yet.
+    /// Returns a warning if this node's TLS certificate has expired, expires soon, or is not valid yet. Peers
+    /// refuse an invalid certificate.
     pub fn certificate_warning(&self) -> Option<String> {
         #[cfg(feature = "tls")]
         return self.node().tls.as_ref()?.warning();
@@ -403,76 +454,102 @@ impl Cluster {
         None
     }
 
-    /// The encryption mode of this node; without keys [`EncryptionMode::Off`].
+    /// Returns this node's encryption mode. A node without keys returns [`EncryptionMode::Off`].
+    #[doc(alias = "encryption_mode")]
     pub fn sealing(&self) -> EncryptionMode {
         let credentials = &self.node().credentials;
         credentials.keyring.as_ref().map_or(EncryptionMode::Off, |_| credentials.read().sealing)
     }
 
-    /// Changes the encryption mode of this node alone; without keys that has no effect. The initial mode comes from
+    /// Sets the encryption mode of this node only. Has no effect on a node without keys. To enable encryption
+    /// on all nodes, use [`seal_cluster`](Self::seal_cluster).
+    ///
+    /// The initial mode is derived from
     /// [`Config::gossip_verify_outgoing`](crate::Config::gossip_verify_outgoing) and
-    /// [`gossip_verify_incoming`](crate::Config::gossip_verify_incoming). Unlike a start, this does not check whether
-    /// the node can be reached from outside its host: below [`EncryptionMode::Required`], anyone who can reach it can join
-    /// and forge messages.
+    /// [`gossip_verify_incoming`](crate::Config::gossip_verify_incoming).
+    ///
+    /// Unlike startup, this method does not check whether other hosts can reach the node. In any mode other
+    /// than [`EncryptionMode::Required`], anyone who can reach the node can join the cluster and forge
+    /// messages.
+    #[doc(alias = "set_encryption_mode")]
     pub fn set_sealing(&self, sealing: EncryptionMode) {
         self.node().credentials.set_sealing(sealing);
     }
 
-    /// The label that this node sends, and the others that it accepts.
+    /// Returns the cluster label that this node sends, and the additional labels that it accepts.
     pub fn labels(&self) -> (String, Vec<String>) {
         let labels = self.node().credentials.read().labels;
         (labels.own, labels.accepted)
     }
 
-    /// Changes the label that this node alone sends, and the others that it accepts.
+    /// Sets the cluster label that this node sends, and the additional labels that it accepts. To change the
+    /// label on all nodes, use [`relabel_cluster`](Self::relabel_cluster).
     ///
     /// # Errors
-    /// [`ConfigError`](crate::ConfigError) for a label above 255 bytes, or above 32 bytes and above the longest that
-    /// the node was started with, because packets have no more room; and for more than 16 labels.
+    /// Returns a [`ConfigError`](crate::ConfigError) for more than 16 labels, or for a label that is too
+    /// long. Packets reserve space for 32 bytes, or for the longest label at startup if that is longer. No
+    /// label may exceed 255 bytes.
     pub fn set_labels(&self, own: &str, accept: &[&str]) -> Result<(), ConfigError> {
         let accepted = accept.iter().map(|label| (*label).to_owned()).collect();
         self.node().credentials.set_labels(Labels { own: own.to_owned(), accepted })
     }
 
-    /// Declares that a dead member has left for good. All nodes count it as left from then on, with
-    /// [`Evidence::ForceLeave`](crate::Evidence::ForceLeave), and its name may be used at any address. It is no error
-    /// for a member that has left already: this node does not [expect it back](Cluster::expected_back) then. Nor is it one for a
-    /// member that this node has not met since its start, if its rejoin file or a [change of the whole
-    /// cluster](crate::Rollout) has named it.
+    /// Marks a dead member as permanently left.
     ///
-    /// This does not ban a node. If the member is still running, as on the other side of a partition, it refutes the
-    /// declaration like any accusation when the two sides meet, and is back with a higher incarnation; so is one that
-    /// is started again. On its own side it may count as left for a moment.
+    /// All nodes then list the member as left, with [`Evidence::ForceLeave`](crate::Evidence::ForceLeave),
+    /// and its name may be reused at any address. The call also succeeds for:
+    ///
+    /// - a member that has already left, which is then removed from
+    ///   [`expected_back`](Cluster::expected_back);
+    /// - a member that this node knows only from its rejoin file or from a [cluster-wide
+    ///   change](crate::Rollout).
+    ///
+    /// This does not ban the member, which can join again after a restart. If the member is still running
+    /// behind a partition, it refutes the leave when the partition heals, and returns with a higher
+    /// incarnation. Nodes on its side of the partition may briefly list it as left.
     ///
     /// # Errors
-    /// [`UpdateError::Unknown`], [`UpdateError::StillAlive`] for a member that is alive or suspect here, and for this
-    /// node itself; [`UpdateError::Left`] when this node has left. Nothing has changed then.
+    /// Nothing changes if the call fails.
+    /// - [`UpdateError::Unknown`] if no member has this name.
+    /// - [`UpdateError::StillAlive`] if the member is alive or suspect, or is this node.
+    /// - [`UpdateError::Left`] if this node has left the cluster.
     pub async fn force_leave(&self, name: &str) -> Result<(), UpdateError> {
         self.node().force_leave(name.to_owned()).await
     }
 
-    /// Leaves the cluster, so that the others count this node as left, not as dead. The future is ready when the leave message
-    /// is sent; the node goes on answering until [`Cluster::shutdown`]. A second leave sends the message again. The leave
-    /// message replaces updates about this node that are still queued. A [`join`](Cluster::join) brings the node back.
-    /// Actors can hand their work over [first](Cluster::before_leave). Keyed actors and jobs do so by themselves, and
-    /// [`LeaveReport::lost_states`] counts the states that did not reach a successor. Shared maps are handed over
-    /// afterwards, and [`LeaveReport::lost_maps`] names those that no member has taken.
+    /// Leaves the cluster gracefully, so that peers mark this node as left rather than dead. `within` limits
+    /// the whole operation.
+    ///
+    /// Services should use [`GracefulShutdown`](crate::GracefulShutdown), which drains requests first. A
+    /// leave has these steps:
+    ///
+    /// 1. Actors registered with [`before_leave`](Cluster::before_leave) hand off their work. Keyed actors
+    ///    and jobs do this automatically. [`LeaveReport::lost_states`] counts the states that did not reach a
+    ///    successor.
+    /// 2. Shared maps are handed off. [`LeaveReport::lost_maps`] lists the maps that no member accepted.
+    /// 3. Queued messages are delivered, as far as time allows.
+    /// 4. The leave message is sent. It replaces any queued updates about this node.
+    ///
+    /// The node keeps responding to peers until [`Cluster::shutdown`]. Calling `leave` again resends the
+    /// leave message. Call [`join`](Cluster::join) to rejoin.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub async fn leave(&self, within: Duration) -> Result<LeaveReport, Stopped> {
         self.node().leave(within).await
     }
 
-    /// Stops the node without sending a leave message, and waits until its sockets are closed and its thread has
-    /// ended. Every later call returns an error; the view stays as it was.
+    /// Stops the node, and waits until its sockets are closed and its thread has exited.
+    ///
+    /// No leave message is sent, so call [`leave`](Self::leave) first, or peers will declare the node dead.
+    /// After the shutdown, operations return an error and [`view`](Self::view) returns the last view.
     pub async fn shutdown(&self) {
         self.node().stop();
         let mut done = self.node().done.follow();
         let _ = done.until(|done| *done).await;
         let thread = lock(&self.0.thread).take();
         if let Some(thread) = thread {
-            // Waiting for a thread blocks, so another one does it.
+            // Joining a thread blocks, so do it on a separate thread.
             let (sender, ended) = oneshot::channel();
             let waits = std::thread::Builder::new().spawn(move || {
                 let _ = thread.join();
@@ -484,42 +561,54 @@ impl Cluster {
         }
     }
 
-    /// The other member with that name and instance, if it is present.
+    /// Returns a handle to the member with this name and instance. Returns `None` if that instance is not
+    /// alive or suspect, or if it is this node.
     pub fn peer(&self, id: &NodeId) -> Option<Peer> {
         let member = self.node().present(id).filter(|member| member.id != self.view().local().id)?;
         Some(Peer::new(member.id.clone(), self.node().clone()))
     }
 
-    /// This node as a [`Peer`]: messages to it go to this node's own handlers without a connection,
-    /// with the order, the delivery results and the back-pressure of a link. So code that sends to any
-    /// member needs no special case for this one.
+    /// Returns a [`Peer`] that refers to this node, so that code which sends to any member needs no special
+    /// case for the local node.
+    ///
+    /// Messages go to the local handlers without a connection. Ordering, delivery results and backpressure
+    /// are the same as on a link.
     pub fn loopback(&self) -> Peer {
         Peer::new(self.view().local().id.clone(), self.node().clone()).at(0)
     }
 
-    /// Runs a task on the thread of the node, where it must not block. The task ends with the node. If
-    /// it panics, the panic is logged and counted, and the task is not restarted.
+    /// Spawns a task on the node's thread. Prefer `tokio::spawn` with a [`WeakCluster`], because a task that
+    /// blocks this thread stalls the node.
+    ///
+    /// The task is cancelled when the node stops. If the task panics, the panic is logged and counted, and
+    /// the task is not restarted.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
         self.node().mailboxes.delegates.insist(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
     }
 
-    /// All other members that are present.
+    /// Returns a handle to every other member that is alive or suspect.
     pub fn peers(&self) -> Vec<Peer> {
         self.peers_of(&Select::Others)
     }
 
-    /// Sends bytes in one datagram to the node at `addr`, member or not; its handlers of untyped bytes get them.
-    /// Delivery is unreliable: at most once, in no order, perhaps never. memberlist's `SendToAddress`.
+    /// Sends untyped bytes in one datagram to the node at `addr`, like `SendToAddress` in HashiCorp
+    /// memberlist. The target need not be a member. Prefer [`Peer::cast`].
     ///
-    /// A node that encrypts first pings the address to learn which instance of which node is there, and encrypts the
-    /// bytes for that one alone, so that a recorded datagram cannot be replayed to others. The bytes are lost
-    /// (`memberlist_dropped{reason="nobody_there"}`) if no answer comes within the probe timeout.
+    /// The target's [`serve_bytes`](Self::serve_bytes) handlers receive the bytes. Delivery is at most once
+    /// and unordered.
+    ///
+    /// With encryption, this node first pings the address to identify the instance there. It then encrypts
+    /// the bytes for that instance only, so that a recorded datagram cannot be replayed to other nodes. If
+    /// the ping times out, the bytes are dropped and counted as `memberlist_dropped{reason="nobody_there"}`.
     ///
     /// # Errors
-    /// [`SendError::TooLarge`] for more than a datagram holds, [`SendError::Full`], [`SendError::Stopped`].
+    /// Returns [`SendError::TooLarge`] if the bytes do not fit into a datagram. May also return
+    /// [`SendError::NotAllowed`], [`SendError::Full`] or [`SendError::Stopped`].
+    #[doc(hidden)]
     pub fn send_to_address(&self, addr: SocketAddr, bytes: Bytes) -> Result<(), SendError> {
         let (node, addr) = (self.node(), canonical(addr));
         if !node.config.allows(addr.ip()) {
@@ -531,7 +620,7 @@ impl Cluster {
             && let Some(peer) =
                 self.peers().into_iter().find(|peer| peer.member().is_some_and(|m| m.addr == addr))
         {
-            // Over its link, since not every path carries a datagram of this size.
+            // Use the link, because not every network path can carry a datagram of this size.
             return peer.send_bytes(bytes).map(drop);
         }
         // On HashiCorp's wire a packet is encrypted for the whole cluster, not for one node.
@@ -545,36 +634,56 @@ impl Cluster {
         node.cast(&to, &bytes)
     }
 
-    /// Broadcasts bytes to all members by gossip. Each handler there gets them at most once; handlers of this node do
-    /// not. Gossip reaches each member with high probability, not for certain. A broadcast that is larger than
-    /// [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) goes to each member over a stream
-    /// instead. At most 256 of those and [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes) may be under
-    /// way; beyond that the [`Spread`] is `Never(Busy)`.
+    /// Broadcasts untyped bytes to the [`serve_bytes`](Self::serve_bytes) handlers of all other members, like
+    /// a user broadcast in HashiCorp memberlist.
+    ///
+    /// Prefer `Topic::publish` or [`broadcast`](Self::broadcast), which documents the delivery guarantees.
     ///
     /// # Errors
-    /// [`SendError::TooLarge`] above [`Config::max_message_size`](crate::Config::max_message_size), or when the names
-    /// of the broadcast take too much; [`SendError::Full`] when the node has too much to do, [`SendError::Stopped`].
+    /// - [`SendError::TooLarge`] if the payload exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size), or the broadcast's names are too
+    ///   long.
+    /// - [`SendError::Full`] if the node is overloaded.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn broadcast_bytes(&self, b: Broadcast) -> Result<Spread, SendError> {
         self.node().broadcast("", b)
     }
 
-    /// Broadcasts a typed message, for the handlers of its KIND ([`Cluster::serve`]). Its [`LANE`](PeerMessage::LANE)
-    /// has no effect, and a newer message does not replace it. Broadcasts have no answers, so a message with a result
-    /// cannot be broadcast: use [`Cluster::ask_all`].
+    /// Broadcasts a message to the [handlers](Cluster::serve) of its type on all other members.
+    ///
+    /// The usual way to publish to many nodes is `Topic::publish` in `actix-memberlist-services`. Prefer
+    /// `broadcast` for small notifications to every node that may occasionally be lost. Broadcasts have no
+    /// responses, so the message's result type must be `()`. Use [`Cluster::ask_all`] for queries.
+    ///
+    /// Each member receives the message at most once. Delivery is highly probable but not guaranteed, and it
+    /// is unordered. Local handlers do not receive the message, its [`LANE`](PeerMessage::LANE) is ignored,
+    /// and a newer message does not replace it.
+    ///
+    /// A message of up to [`Config::gossiped_broadcast_size`](crate::Config::gossiped_broadcast_size) bytes
+    /// travels in datagrams: the members form a ring, and each receiver relays the message to a segment of
+    /// that ring. A larger message is sent to each member over its link. At most 256 large broadcasts,
+    /// totalling [`Config::peer_queue_bytes`](crate::Config::peer_queue_bytes), may be in flight. Beyond
+    /// that, the returned [`Spread`] resolves to `Never(Busy)`.
     ///
     /// # Errors
-    /// Those of [`Cluster::broadcast_bytes`], and [`SendError::Encode`].
+    /// - [`SendError::TooLarge`] if the message exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size).
+    /// - [`SendError::Encode`] if the message cannot be encoded.
+    /// - [`SendError::Full`] if the node is overloaded.
+    /// - [`SendError::Stopped`] if the node has stopped.
     pub fn broadcast<M: PeerMessage<Result: NoResult>>(&self, msg: &M) -> Result<Spread, SendError> {
         let (node, bytes) = (self.node(), peer_message::encode(msg)?);
         if node.view.borrow().alive_count() <= 1 {
-            // The broadcast waits for members that are still unknown, and may not understand a fingerprint.
+            // The broadcast will be delivered to members that are not known yet, which may not support type
+            // fingerprints.
             return node.broadcast(M::KIND, Broadcast::new(bytes));
         }
         node.broadcast_checked(&MessageType::of::<M>(), bytes)
     }
 }
 
-/// The proof that `Cluster` can be shared between threads.
+/// Checks at compile time that `Cluster` can be shared between threads.
 const _: () = {
     const fn shared<T: Send + Sync + Clone>() {}
     shared::<Cluster>();
@@ -582,7 +691,7 @@ const _: () = {
     message::<MemberEvent>();
 };
 
-/// The node as the target of an injected fault, in tests.
+/// Lets tests use the node as the target of an injected fault.
 #[cfg(feature = "testing")]
 impl crate::network::faulty::Whom for Cluster {
     fn place(&self) -> crate::network::faulty::Place {

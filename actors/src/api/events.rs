@@ -1,4 +1,4 @@
-//! Events of a node, for the actors and streams of the program.
+//! Subscriptions to the events of a node.
 
 use actix::Recipient;
 use futures_core::Stream;
@@ -13,65 +13,79 @@ use crate::runtime::Subscribing;
 use crate::supervisor::lock;
 
 impl Cluster {
-    /// Sends each member event to an actor. First comes what `replay` asks for, then events with
-    /// consecutive numbers. If the actor lags behind by more than
-    /// [`Config::subscriber_queue_depth`](crate::Config::subscriber_queue_depth) events, it gets a
-    /// snapshot in place of those that it missed.
+    /// Subscribes an actor to membership events. This is the usual way to follow the membership from an
+    /// actor. In async code, use [`events`](Self::events).
+    ///
+    /// The actor first receives the initial events selected by `replay`, and then consecutively numbered
+    /// events. If the actor falls behind by more than
+    /// [`Config::subscriber_queue_depth`](crate::Config::subscriber_queue_depth) events, it receives a
+    /// snapshot in place of the missed events.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn subscribe(&self, to: Recipient<MemberEvent>, replay: Replay) -> Result<Subscription, Stopped> {
         self.node().register(Registration::events(to, replay))
     }
 
-    /// Sends the events of the node itself to an actor.
+    /// Subscribes an actor to events about this node, such as losing contact with the cluster or the restart
+    /// of an internal actor. Use this to monitor the local node. For events about members, use
+    /// [`subscribe`](Self::subscribe).
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn subscribe_node(&self, to: Recipient<NodeEvent>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::node_events(to))
     }
 
-    /// Sends the events of the links to peers to an actor: see [`LinkEvent`]. At most
-    /// [`Config::subscriber_queue_depth`](crate::Config::subscriber_queue_depth) may wait for it;
-    /// beyond that the newest are dropped and counted. A link is connected only while it has something
-    /// to send, and the node decides when.
+    /// Subscribes an actor to [`LinkEvent`]s, for diagnostics.
+    ///
+    /// The node opens and closes connections on demand, so a link that goes down does not mean that the peer
+    /// has failed. Use [`subscribe`](Self::subscribe) to detect failures.
+    ///
+    /// Up to [`Config::subscriber_queue_depth`](crate::Config::subscriber_queue_depth) events are queued for
+    /// the actor. Further events are dropped and counted.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn subscribe_links(&self, to: Recipient<LinkEvent>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::link_events(to))
     }
 
-    /// Sends an actor each direct answer to this node's probes that came in time, with the round-trip
-    /// time and the member's [payload](Cluster::set_ping_payload). At most
-    /// [`Config::subscriber_queue_depth`](crate::Config::subscriber_queue_depth) may wait for it;
-    /// beyond that the newest are dropped and counted. Answers to [`Cluster::ping`] are not among them.
+    /// Subscribes an actor to the round-trip times of this node's probes, for diagnostics.
+    ///
+    /// The actor receives a [`Pinged`] event for each direct probe that is acknowledged in time. Calls to
+    /// [`Cluster::ping`] produce no event. Up to
+    /// [`Config::subscriber_queue_depth`](crate::Config::subscriber_queue_depth) events are queued for the
+    /// actor. Further events are dropped and counted.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn subscribe_pings(&self, to: Recipient<Pinged>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::pings(to))
     }
 
-    /// Sends an actor [`BeforeLeave`] at the start of each [`leave`](Cluster::leave), while the node is
-    /// still a member and messages still travel, so that it can hand its work to others. The node
-    /// waits for the answers of all such actors, for at most three quarters of the time that the
-    /// leave may take. This lasts until the actor stops.
+    /// Registers an actor to receive [`BeforeLeave`] at the start of each [`leave`](Cluster::leave), so that
+    /// it can hand off its work.
+    ///
+    /// At that point the node is still a member and can send messages. The node waits for all registered
+    /// actors to respond, for at most three quarters of the leave timeout. The registration lasts until the
+    /// actor stops.
     pub fn before_leave(&self, to: Recipient<BeforeLeave>) {
         let mut all = lock(&self.node().before_leave);
         all.retain(Recipient::connected);
         all.push(to);
     }
 
-    /// The member events as a stream, in the order and with the snapshots of [`Cluster::subscribe`]. It
-    /// ends with the node. It also ends if an actor of the node panics over the subscription itself;
-    /// then subscribe again.
+    /// Returns a stream of membership events. This is the usual way to follow the membership from async code.
+    ///
+    /// Ordering and snapshots are the same as for [`Cluster::subscribe`]. The stream ends when the node
+    /// stops. It also ends if an internal actor panics while registering the subscription; in that case,
+    /// subscribe again.
     pub fn events(&self, replay: Replay) -> impl Stream<Item = MemberEvent> + Send + use<> {
         let node = self.node();
         let (events, queue) = Events::new(node);
         let subscribing = Subscribing { number: node.number(), queue: Some(queue), replay, pump: None };
-        // A node that has stopped ends the stream at once.
+        // If the node has stopped, the stream ends immediately.
         let _ = node.mailboxes.delegates.insist(ToDelegates::Subscribe(subscribing));
         events
     }

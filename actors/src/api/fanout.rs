@@ -1,4 +1,4 @@
-//! Messages to many peers at once, each over its own link.
+//! Messages and requests to several peers, each over its own link.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -14,7 +14,7 @@ use crate::public_types::peer_message::PeerMessage;
 use crate::public_types::{AskError, Cause, NotSent, SendError, peer_message};
 use crate::send_queues::answers::{PendingAnswer, poll_first};
 
-/// A selection of members. This node itself is never among them.
+/// Selects the members that receive a message. The local node is never selected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Select {
@@ -22,7 +22,7 @@ pub enum Select {
     Others,
     /// The members that have this tag with this value.
     Tagged(String, String),
-    /// These members, as far as they are present.
+    /// The listed members. Members that are dead, have left or are unknown are skipped.
     Only(Vec<NodeId>),
 }
 
@@ -36,18 +36,23 @@ impl Select {
     }
 }
 
-/// The result of a message to many members.
+/// The result of [`Cluster::send_all`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fanout {
-    /// The number of members for which it was queued.
+    /// The number of members for which the message was queued.
     pub queued: usize,
-    /// The members for which it was not queued, with the errors.
+    /// The members for which the message could not be queued, each with its error.
     pub refused: Vec<(NodeId, SendError)>,
 }
 
 impl Cluster {
-    /// Sends a message to each of the members that `to` selects, over their links. Each has its own
-    /// queue, so a slow or dead one does not delay the others.
+    /// Sends a message to each selected member, with the guarantees of [`Peer::send`].
+    ///
+    /// The usual way to publish to many nodes is `Topic::publish` in `actix-memberlist-services`. Prefer
+    /// `send_all` if the sender chooses the receivers, for example by tag.
+    ///
+    /// Each member has its own queue, so a slow or dead member does not delay the rest. The result reports
+    /// only whether the message was queued.
     pub fn send_all<M: PeerMessage>(&self, to: Select, msg: &M) -> Fanout {
         let mut fanout = Fanout::default();
         // All links share the encoded bytes.
@@ -61,13 +66,16 @@ impl Cluster {
         fanout
     }
 
-    /// Asks each of the members that `to` selects, all at once, and returns the answers as they come.
-    /// The stream ends with the last answer, or `within` that time: a member that has not answered by
-    /// then yields [`AskError::Timeout`].
+    /// Sends a request to each selected member concurrently, and returns a stream of the responses in order
+    /// of arrival. This is the usual way to query the cluster (scatter-gather).
     ///
-    /// Nobody waits for an [unreachable](crate::View::is_unreachable) member: it is not asked, and yields
-    /// `NotSent::Never(Cause::Unreachable)`. One that becomes unreachable yields
-    /// `NotSent::Unknown(Cause::Unreachable)` as soon as that is known.
+    /// The stream yields one item per member. A member that does not respond before the timeout `within`
+    /// yields [`AskError::Timeout`].
+    ///
+    /// The stream does not wait for [unreachable](crate::View::is_unreachable) members. A member that is
+    /// already unreachable is skipped, and yields `NotSent::Never(Cause::Unreachable)`. A member that becomes
+    /// unreachable later yields `NotSent::Unknown(Cause::Unreachable)` as soon as this node detects that.
+    #[doc(alias = "scatter_gather", alias = "query")]
     pub fn ask_all<M: PeerMessage>(
         &self,
         to: Select,
@@ -75,14 +83,14 @@ impl Cluster {
         within: Duration,
     ) -> impl Stream<Item = (NodeId, Result<M::Result, AskError>)> + Send + Unpin + use<M> {
         let bytes = peer_message::encode(msg);
-        // The requests are sent now, not when the stream is polled first.
+        // Send the requests now, not when the stream is first polled.
         let ask = |peer: Peer| {
             (peer.id().clone(), Box::pin(peer.request_if_reachable::<M>(bytes.clone(), within)) as _)
         };
         PendingAnswers(self.peers_of(&to).into_iter().map(ask).collect())
     }
 
-    /// The other members that a selection names, as peers.
+    /// Returns a `Peer` for each selected member.
     pub(super) fn peers_of(&self, to: &Select) -> Vec<Peer> {
         let view = self.view();
         let others = view.alive().filter(|member| member.id != view.local().id && to.names(member));
@@ -91,7 +99,8 @@ impl Cluster {
 }
 
 impl Peer {
-    /// [`request`](Peer::request) that ends once the member is unreachable, and is not sent if it is already.
+    /// Sends a [`request`](Peer::request) that fails as soon as the member is unreachable. Nothing is sent if
+    /// the member is already unreachable.
     fn request_if_reachable<M: PeerMessage>(
         &self,
         bytes: Result<Bytes, SendError>,
@@ -114,7 +123,7 @@ impl Peer {
     }
 }
 
-/// Requests that wait for their responses.
+/// A stream of the responses to pending requests.
 struct PendingAnswers<R>(Vec<PendingAnswer<'static, Result<R, AskError>>>);
 
 impl<R> Stream for PendingAnswers<R> {

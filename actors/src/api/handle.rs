@@ -19,31 +19,31 @@ use crate::replicator::{Replicas, Replicator};
 use crate::runtime::Latest;
 use crate::supervisor::lock;
 
-/// A node with the state that only its handles need.
+/// A node, extended with the state that only its handles need.
 pub(crate) struct HandleNode {
     pub(crate) joining: Arc<JoiningNode>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
     /// The number of states that the application shares.
     pub(crate) shares: Arc<AtomicUsize>,
-    /// The states of members that were in the last metrics.
+    /// The per-member states that the previous metrics snapshot reported.
     pub(super) member_states: Mutex<MemberStates>,
-    /// The names of shared values.
+    /// The keys of the `Shared` values attached to this node.
     pub(super) shared_values: Mutex<BTreeSet<&'static str>>,
     /// The node's copies of shared maps, sets, cells and counters.
     pub(crate) replicas: Arc<Replicas>,
-    /// Replicator, until the first map connects it.
+    /// The address of Replicator. It is taken when the first map is opened.
     pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
-    /// The network, for its time of day.
+    /// The source of wall-clock time.
     pub(super) network: Arc<dyn Network>,
-    /// The actors that are asked before the node leaves.
+    /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
     pub(super) readiness: ReadinessState,
-    /// Whether the node has a thread of its own.
+    /// Whether the node runs on a dedicated thread.
     pub(super) own_thread: bool,
-    /// The request to stop the node.
+    /// Signals the node to stop.
     pub(crate) stop: Notify,
-    /// Whether no part of the node runs any more.
+    /// Whether the node has stopped completely.
     pub(crate) done: Latest<bool>,
 }
 
@@ -80,12 +80,12 @@ impl HandleNode {
         Self { tls, ..self }
     }
 
-    /// Calls `connect` the first time. Concurrent callers wait for it.
+    /// Calls `connect` on the first call only. Concurrent callers block until it returns.
     pub(super) fn take_replicator<R>(&self, connect: impl FnOnce(Addr<Replicator>) -> R) -> Option<R> {
         lock(&self.replicator).take().map(connect)
     }
 
-    /// The counters and queue lengths, as of now.
+    /// Returns the current counters and queue lengths.
     pub(crate) fn metrics(&self) -> Metrics {
         self.counters.schedules.update_overdue(self.network.time_of_day());
         let mut metrics = self.counters.read();

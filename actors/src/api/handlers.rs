@@ -1,4 +1,4 @@
-//! The registration of the program's actors as handlers of messages, and for shared states.
+//! Registration of the application's message handlers and shared states.
 
 use std::sync::Arc;
 
@@ -15,68 +15,87 @@ use crate::public_types::{SendError, ShareError, SharedState, Stopped, UserBytes
 use crate::runtime::trace_hook::SpanLabel;
 
 impl Cluster {
-    /// Sends an actor all messages of one type from other nodes: single messages, requests and
-    /// broadcasts. The actor's result is the response to a request. An [async function](crate::handler_fn)
-    /// or a [channel](crate::channel()) can take its place.
+    /// Registers an actor as the handler for messages of type `M`. This is the usual way to receive messages.
     ///
-    /// Each [`KIND`](PeerMessage::KIND) has one handler, whether it is registered by this method, by
-    /// [`serve_from`](Cluster::serve_from) or by [`serve_requests`](Cluster::serve_requests). A later
-    /// handler replaces the earlier one, which still gets the messages that wait for it, but no new
-    /// ones. When the subscription of the later one ends, the KIND has no handler. A handler for a type
-    /// with the same KIND and other fields does not replace the earlier one: it gets no messages, and
-    /// the log names both types.
+    /// The handler receives one-way messages, requests and broadcasts. For a request, the handler's result is
+    /// the response. An [async function](crate::handler_fn) or a [channel](crate::channel()) can be used
+    /// instead of an actor. If the handler needs the sender or the deadline, use
+    /// [`serve_requests`](Cluster::serve_requests).
     ///
-    /// The queue of the actor holds 1,024 messages or 4 MiB, and its mailbox 64 or 4 MiB, whatever
-    /// capacity that has. Beyond that, messages are refused with back-pressure: they are counted as
-    /// `memberlist_dropped{reason="handler_busy"}`, and their senders get an error. A slow actor delays
-    /// neither the node nor other handlers.
-    ///
-    /// Each message is handled at most once, in the order in which one peer has sent them on one
-    /// [`Lane`](crate::Lane). A message whose handler panics is lost, and so are those in the queue
-    /// when the actor stops; a peer that has asked gets
+    /// Each message is handled at most once. Messages from one peer on one [`Lane`](crate::Lane) are handled
+    /// in the order in which they were sent. A message is lost if the handler panics, or if it is still
+    /// queued when the actor stops. The sender of a lost request receives
     /// [`AskError::HandlerGone`](crate::AskError::HandlerGone).
     ///
+    /// # Backpressure
+    /// The handler's queue holds 1,024 messages or 4 MiB. In addition, up to 64 messages or 4 MiB are passed
+    /// to the actor's mailbox, regardless of its capacity. A slow handler delays neither the node nor other
+    /// handlers.
+    ///
+    /// When the queue is full, the node asks its peers to pause messages of this type, which then wait at the
+    /// sender. A message that stays paused for [`Config::link_window`](crate::Config::link_window) fails with
+    /// `Never(Busy)`. Datagrams cannot be paused, so they are dropped and counted as
+    /// `memberlist_dropped{reason="handler_busy"}`.
+    ///
+    /// # Replacing a handler
+    /// Each [`KIND`](PeerMessage::KIND) has one handler, whether registered by `serve`,
+    /// [`serve_from`](Cluster::serve_from) or [`serve_requests`](Cluster::serve_requests). A new handler
+    /// replaces the old handler, which still receives the messages already queued for it. When the new
+    /// subscription ends, the old handler is not restored.
+    ///
+    /// If the new handler's type has the same `KIND` but different fields, the old handler stays in place.
+    /// The new handler receives no messages, and the node logs both types.
+    ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn serve<M: PeerMessage>(&self, to: Recipient<M>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::messages(0, None, to))
     }
 
-    /// [`serve`](Cluster::serve) for an actor that needs the sender: each message comes as a
-    /// [`FromPeer`]. The sender of a broadcast is the node that has created it.
+    /// Registers a handler that receives each message with its sender, as a [`FromPeer`]. The sender of a
+    /// broadcast is the originating node.
+    ///
+    /// [`serve_requests`](Cluster::serve_requests) also provides the deadline. See [`serve`](Cluster::serve)
+    /// for ordering and backpressure.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn serve_from<M: PeerMessage>(&self, to: Recipient<FromPeer<M>>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::messages_from(0, to))
     }
 
-    /// [`serve_from`](Cluster::serve_from) for an actor that also needs to know how long the sender
-    /// waits for the answer: each message comes as a [`Request`]. A handler whose work takes long can
-    /// end it when nobody waits any more.
+    /// Registers a handler that receives each message with its sender and deadline, as a [`Request`]. This is
+    /// the usual way to find out who sent a message.
+    ///
+    /// A long-running handler can use the deadline to cancel work once the caller has stopped waiting. See
+    /// [`serve`](Cluster::serve) for ordering and backpressure.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn serve_requests<M: PeerMessage>(&self, to: Recipient<Request<M>>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::requests(0, to))
     }
 
-    /// [`serve`](Cluster::serve) for one of several actors that handle messages of the same type: this
-    /// one gets the messages that are sent to [`Peer::at`](crate::Peer::at) that number. Each actor has
-    /// a queue of its own. The KIND of the messages has at most 46 bytes.
+    /// Registers a numbered handler, so that several actors can handle the same message type. Prefer
+    /// `Services::register`, which addresses actors by name.
+    ///
+    /// The handler receives the messages sent through [`Peer::at`](crate::Peer::at) with the same number, and
+    /// has its own queue. The message's `KIND` must be at most 46 bytes long.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn serve_at<M: PeerMessage>(&self, number: u64, to: Recipient<M>) -> Result<Subscription, Stopped> {
         peer_message::check_numbered::<M>();
         self.node().register(Registration::messages(number, None, to))
     }
 
-    /// [`serve_at`](Cluster::serve_at) for an actor that gets each message as a [`Request`], as with
-    /// [`serve_requests`](Cluster::serve_requests).
+    /// Registers a [numbered handler](Cluster::serve_at) that receives each message as a [`Request`]. Prefer
+    /// [`serve_requests`](Cluster::serve_requests) or `Services::register`.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn serve_requests_at<M: PeerMessage>(
         &self,
         number: u64,
@@ -86,11 +105,12 @@ impl Cluster {
         self.node().register(Registration::requests(number, to))
     }
 
-    /// [`serve_at`](Cluster::serve_at) for an actor with a name, which the log shows when it panics or
-    /// blocks its thread.
+    /// Registers a [numbered handler](Cluster::serve_at) with a name, which is logged if the actor panics or
+    /// blocks its thread. Prefer `Services::register`.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn serve_named<M: PeerMessage>(
         &self,
         number: u64,
@@ -101,13 +121,15 @@ impl Cluster {
         self.node().register(Registration::messages(number, Some(name.into()), to))
     }
 
-    /// Calls a function with the messages of one type that are sent to [`Peer::at`](crate::Peer::at)
-    /// that number. This is for libraries that pass messages on: it saves a queue and a mailbox. The
-    /// function runs on the node's thread, where it must not block. If the message has a span, the function runs
-    /// inside that span.
+    /// Registers a function as a [numbered handler](Cluster::serve_at) that runs on the node's thread. Prefer
+    /// [`serve`](Cluster::serve) with [`handler_fn`](crate::handler_fn).
+    ///
+    /// This avoids a queue and a mailbox, and is intended for libraries that only forward messages. The
+    /// function must not block. If the message has a span, the function runs inside that span.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn serve_in_place<M: PeerMessage<Result = ()>>(
         &self,
         number: u64,
@@ -117,8 +139,8 @@ impl Cluster {
         self.node().register(Registration::in_place(number, SpanLabel::child(M::KIND, None), Box::new(call)))
     }
 
-    /// [`serve_in_place`](Self::serve_in_place) for envelopes of the messages of type `kind` on a topic. Their spans
-    /// link to the publisher's span.
+    /// Registers an [in-place handler](Self::serve_in_place) for a topic's envelopes, which carry messages of
+    /// type `kind`. The handler's spans link to the publisher's span.
     #[doc(hidden)]
     pub fn serve_topic_in_place<M: PeerMessage<Result = ()>>(
         &self,
@@ -131,22 +153,26 @@ impl Cluster {
         self.node().register(Registration::in_place(number, label, Box::new(call)))
     }
 
-    /// Sends an actor the messages of one type that have a body
-    /// ([`Peer::upload`](crate::Peer::upload)), each as an [`Upload`] when it begins. At most 64 of
-    /// them may be unanswered; more are refused. If the answer comes before the end of the body, the
-    /// rest is not sent. Other messages of the type go to the handler of [`serve`](Self::serve).
+    /// Registers an actor as the handler for [uploads](crate::Peer::upload) whose head has type `M`. Prefer
+    /// this to [`serve`](Self::serve) for data that should be streamed rather than held in memory.
+    ///
+    /// The actor receives an [`Upload`] as soon as the transfer begins. At most 64 uploads may be pending,
+    /// and further uploads are refused. If the handler responds before the body ends, the rest of the body is
+    /// not sent. Messages of type `M` without a body go to the [`serve`](Self::serve) handler.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn serve_upload<M: PeerMessage>(&self, to: Recipient<Upload<M>>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::uploads(0, to))
     }
 
-    /// [`serve_upload`](Cluster::serve_upload) for one of several actors that handle uploads of the
-    /// same type: this one gets those of [`Peer::upload_at`](crate::Peer::upload_at) that number.
+    /// Registers a numbered upload handler, which receives the uploads sent by
+    /// [`Peer::upload_at`](crate::Peer::upload_at) with the same number. Prefer
+    /// [`serve_upload`](Cluster::serve_upload), and name the destination in the head.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn serve_upload_at<M: PeerMessage>(
         &self,
         number: u64,
@@ -156,30 +182,40 @@ impl Cluster {
         self.node().register(Registration::uploads(number, to))
     }
 
-    /// Sends an actor the untyped bytes that users of other nodes broadcast or send to this node. Its
-    /// queue holds 1,024 messages or 4 MiB, and its mailbox 64 or 4 MiB; beyond that the newest are
-    /// dropped and counted. If there are several handlers, each gets every message.
+    /// Registers a handler for untyped bytes, like `NotifyMsg` in HashiCorp memberlist. Prefer
+    /// [`serve`](Self::serve) with a typed message.
+    ///
+    /// The handler's queue holds 1,024 messages or 4 MiB, and its mailbox 64 messages or 4 MiB. Further
+    /// messages are dropped and counted. If several handlers are registered, each receives every message.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn serve_bytes(&self, to: Recipient<UserBytes>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::bytes(to))
     }
 
-    /// Shares the state of an actor: the nodes exchange their states, and each merges those of the
-    /// others. Each key has one actor; a later one replaces an earlier one. At most 1,024 states or 4
-    /// MiB may wait to be merged.
+    /// Exchanges an actor's state during push/pull, like `LocalState` and `MergeRemoteState` in HashiCorp
+    /// memberlist. Prefer a [`SharedMap`](crate::SharedMap), or a [`Shared`] value for a custom CRDT.
+    ///
+    /// Each key has one actor, and a new registration replaces the previous actor. At most 1,024 received
+    /// states or 4 MiB are queued for merging.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn share<S: SharedState>(&self, to: Addr<S>) -> Result<Subscription, Stopped> {
         self.node().register(Registration::share(to))
     }
 
-    /// Shares a value with all nodes for as long as this one runs, and requests the others' copies at once.
+    /// Replicates a custom CRDT to all nodes until this node stops, and immediately requests the peers'
+    /// copies.
+    ///
+    /// Prefer [`shared_map_with`](Self::shared_map_with) unless you need your own merge function.
     ///
     /// # Errors
-    /// [`ShareError`]; the value is not shared then.
+    /// Returns a [`ShareError`] if, for example, the value is too large or its key is already in use. The
+    /// value is not shared in that case.
     pub fn share_value<T: SharedValue>(&self, value: &Shared<T>) -> Result<(), ShareError> {
         for registration in value.attach(self.node().clone())? {
             self.node().register(registration).map_err(|_| SendError::Stopped)?.detach();

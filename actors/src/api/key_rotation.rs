@@ -1,4 +1,4 @@
-//! Key rotation, and changes of the label and the encryption mode of a whole cluster.
+//! Cluster-wide changes of the encryption key, the label and the encryption mode.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,49 +13,59 @@ use crate::api::rotation::Rollout;
 use crate::runtime::now;
 use crate::security::Keyring;
 
-/// The time in which a member that has left is expected back. Most members leave to be restarted, and the reboot of a
-/// host with all its services takes less than this.
-const RESTART: Duration = Duration::from_secs(5 * 60);
+/// How long a member that has left is expected to return. Most members leave to be restarted, and even a host
+/// reboot takes less time than this.
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 impl Keyring {
-    /// Rotates the encryption key of a running cluster in steps: all nodes accept the new key too, all
-    /// encrypt with it, all remove the others. After each step all members are asked whether they have
-    /// applied it. If some have not when the time is up, which is for all steps together, the rotation
-    /// stops. It may be repeated then; no node is cut off meanwhile.
+    /// Rotates the encryption key of a running cluster without downtime.
     ///
-    /// The new key is sent encrypted with the old one, to members that do not have it, and while both are accepted
-    /// also to newcomers with the old one. If the old key is compromised, first give the new one to each node by
-    /// hand, with [`install`](Self::install): a key that was installed by hand on this node is never sent from it,
-    /// and the rotation stops at a node that does not have it.
+    /// The rotation has three steps: all nodes install the new key, all nodes start to encrypt with it, and
+    /// all nodes remove their other keys. Each step begins only after every member has confirmed the previous
+    /// step. `within` is the timeout for the whole rotation. If it expires, the rotation stops without
+    /// disconnecting any node, and you can retry it. The old key is accepted until the last step completes.
     ///
-    /// Until the last step is done, messages with the old key are still accepted.
+    /// # Compromised keys
+    /// The new key is encrypted with the old key, and sent to members that lack it. While both keys are
+    /// accepted, it is also sent to nodes that join with the old key.
     ///
-    /// A member that is dead when the old key is removed could not come back. So the rotation also stops at members
-    /// that only others know as dead, because this node joined later, and names them: see [`Rollout::members`]. It does
-    /// not wait for members that have left. Those that are only restarted would miss it, and need the new key in their
-    /// configuration: see [`Cluster::expected_back`] first.
+    /// If the old key is compromised, first [`install`](Self::install) the new key manually on every node.
+    /// This node never sends a key that was installed manually, and the rotation stops if a member lacks that
+    /// key.
     ///
-    /// Run one rotation at a time. Of two with different keys neither may end well, and each may remove a key that
-    /// the other still needs. In that case repeat the first one, with its key, on the node that it began on.
+    /// # Absent members
+    /// A member that is dead when the old key is removed cannot rejoin. The rotation therefore stops and
+    /// reports dead members, including members that died before this node joined; see [`Rollout::members`].
+    ///
+    /// The rotation does not wait for members that have left. A member that is restarting misses the
+    /// rotation, and needs the new key in its configuration. Check [`Cluster::expected_back`] before you
+    /// begin.
+    ///
+    /// # Concurrent rotations
+    /// Run only one rotation at a time. Two rotations to different keys may both fail, and each may remove a
+    /// key that the other needs. To recover, repeat the first rotation with the same key on the same node.
     ///
     /// # Errors
-    /// The step that some nodes have not applied, those nodes, and the reasons. Dead members are among them.
+    /// Returns a [`Rollout`] with the step that failed, the nodes that did not apply it (including dead
+    /// members), and the reasons.
     pub async fn rotate_cluster(&self, c: &Cluster, to: Key, within: Duration) -> Result<Rollout, Rollout> {
         c.rotate(rotation::to_key(to), within).await
     }
 }
 
 impl Cluster {
-    /// The members that are away and may come back: the dead, and those that left in the last five minutes, as members
-    /// do that are restarted. A change of the key, the label or the encryption would lock them out.
-    /// [`force_leave`](Cluster::force_leave) declares that one will not come back.
+    /// Returns the absent members that may rejoin: dead members, and members that left in the last five
+    /// minutes and may be restarting.
+    ///
+    /// Changing the key, the label or the encryption mode would lock these members out. Use
+    /// [`force_leave`](Cluster::force_leave) to declare that a member will not return.
     pub fn expected_back(&self) -> Vec<Arc<Member>> {
         let (view, now) = (self.view(), now());
         let is_expected = |member: &&Arc<Member>| match member.state {
             MemberState::Alive | MemberState::Suspect => false,
             MemberState::Dead => true,
             MemberState::Left => {
-                now.saturating_duration_since(member.since) < RESTART
+                now.saturating_duration_since(member.since) < RESTART_GRACE_PERIOD
                     && member.id != view.local().id
                     && !self.node().is_declared_gone(member.name())
             }
@@ -63,26 +73,32 @@ impl Cluster {
         view.all().filter(is_expected).cloned().collect()
     }
 
-    /// Enables encryption in a running cluster without it. All nodes have the key that this one has in
-    /// use, and are [`Off`](crate::EncryptionMode::Off) so far; then all encrypt, and then all
-    /// require encryption. Nodes that already do more are left as they are. It works like
-    /// [`Keyring::rotate_cluster`], except that newcomers do not get the change. So start nodes that
-    /// join or return later with
+    /// Enables encryption in a running, unencrypted cluster.
+    ///
+    /// Every node must already have this node's primary key. Starting from
+    /// [`Off`](crate::EncryptionMode::Off), all nodes first encrypt outgoing traffic, and then require
+    /// incoming traffic to be encrypted. Nodes that are already in a stricter mode keep that mode.
+    ///
+    /// The steps are coordinated as in [`Keyring::rotate_cluster`], except that nodes which join later do not
+    /// receive the change. Start those nodes with both
     /// [`Config::gossip_verify_outgoing`](crate::Config::gossip_verify_outgoing) and
-    /// [`gossip_verify_incoming`](crate::Config::gossip_verify_incoming) as they are at the end.
+    /// [`gossip_verify_incoming`](crate::Config::gossip_verify_incoming) enabled.
     ///
     /// # Errors
-    /// The step that some nodes have not applied, those nodes, and the reasons.
+    /// Returns a [`Rollout`] with the step that failed, the nodes that did not apply it, and the reasons.
+    #[doc(alias = "enable_encryption")]
     pub async fn seal_cluster(&self, within: Duration) -> Result<Rollout, Rollout> {
         let steps = self.keyring().map(|node| rotation::to_encryption(&node)).unwrap_or_default();
         self.rotate(steps, within).await
     }
 
-    /// Changes the label of a running, encrypted cluster in steps: all nodes accept the new one too, all send it, all
-    /// accept it alone. It works like [`Keyring::rotate_cluster`].
+    /// Changes the label of a running, encrypted cluster.
+    ///
+    /// All nodes first accept the new label, then send it, and finally stop accepting other labels. The steps
+    /// are coordinated as in [`Keyring::rotate_cluster`].
     ///
     /// # Errors
-    /// The step that some nodes have not applied, those nodes, and the reasons.
+    /// Returns a [`Rollout`] with the step that failed, the nodes that did not apply it, and the reasons.
     pub async fn relabel_cluster(&self, label: &str, within: Duration) -> Result<Rollout, Rollout> {
         self.rotate(rotation::to_label(label), within).await
     }
@@ -91,13 +107,16 @@ impl Cluster {
         let local = self.view().local().id.clone();
         let failed = |why: &str| Rollout::impossible(local.clone(), why);
         if self.keyring().is_none() {
-            return Err(failed("without a key nobody follows orders"));
+            return Err(failed("cluster-wide changes require an encryption key"));
         }
         if !self.node().config.wire.has_key_rotation() {
-            return Err(failed("HashiCorp's wire has no orders: change the keys of each node"));
+            return Err(failed(
+                "HashiCorp's wire protocol does not support cluster-wide changes; change the keys on \
+                each node",
+            ));
         }
         let rotated =
             self.node().work(rotation::rotate(self.node().joining.node.clone(), steps, within)).await;
-        rotated.ok().flatten().unwrap_or_else(|| Err(failed("this node is busy, or has stopped")))
+        rotated.ok().flatten().unwrap_or_else(|| Err(failed("this node is overloaded or has stopped")))
     }
 }

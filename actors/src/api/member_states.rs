@@ -1,4 +1,4 @@
-//! The members that alerts name: those that are dead, flap or are refused, and this node itself.
+//! Per-member metrics for alerts. They cover dead, flapping and refused members, and the local node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,40 +10,40 @@ use crate::api::handle::HandleNode;
 use crate::public_types::JoinState;
 use crate::supervisor::lock;
 
-/// The most members that are named in one state: those that entered it last.
-const NAMES: usize = 32;
+/// Maximum number of members reported per state. The most recent members are reported.
+const MAX_REPORTED_NAMES: usize = 32;
 
-/// The most names that are kept for one state, including members that are not in it any more.
-const KNOWN: usize = 256;
+/// Maximum number of names retained per state, including members that are no longer in that state.
+const MAX_RETAINED_NAMES: usize = 256;
 
-/// The longest time between two deaths that may have one cause, and the number of such deaths that
-/// makes that likely.
-const TOGETHER: Duration = Duration::from_secs(10);
-const MANY: usize = 3;
+/// Deaths probably have a common cause if at least `MIN_CORRELATED_DEATHS` of them occur, each within this
+/// interval of the previous death.
+const CORRELATION_INTERVAL: Duration = Duration::from_secs(10);
+const MIN_CORRELATED_DEATHS: usize = 3;
 
-/// The time for which a peer counts as refused. One that looks for its cluster tries again within 10 s.
-const REFUSED: Duration = Duration::from_secs(60);
+/// How long a peer counts as refused. A peer that is trying to join retries within 10 s.
+const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 
-/// The name for all refused peers that are no members: these could send any number of names.
-const STRANGER: &str = "a stranger";
+/// The label value for all refused non-members, which could otherwise create any number of time series.
+const NON_MEMBER_LABEL: &str = "a stranger";
 
-/// The names of members by state: 1 while a member is in the state, and 0 afterwards, since an exporter
-/// keeps the last value.
+/// Member names by state. The value is 1 while a member is in the state. It is then reset to 0 rather than
+/// removed, because an exporter keeps the last value.
 pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
 impl HandleNode {
-    /// The states of members as this node sees them now.
+    /// Returns the current per-member states.
     pub(super) fn member_states(&self, view: &View) -> MemberStates {
         let mut states = lock(&self.member_states);
         for names in states.values_mut() {
-            if names.len() > KNOWN - NAMES {
-                // Members that had left the state in the last metrics already.
-                names.retain(|_, is_so| *is_so > 0);
+            if names.len() > MAX_RETAINED_NAMES - MAX_REPORTED_NAMES {
+                // Forget the members that the previous snapshot already reported as 0.
+                names.retain(|_, is_active| *is_active > 0);
             }
-            names.values_mut().for_each(|is_so| *is_so = 0);
+            names.values_mut().for_each(|is_active| *is_active = 0);
         }
-        let mut note = |state, name: &Name, is_so: bool| {
-            states.entry(state).or_default().insert(name.clone(), is_so.into());
+        let mut note = |state, name: &Name, is_active: bool| {
+            states.entry(state).or_default().insert(name.clone(), is_active.into());
         };
 
         let (joined, cut_off) = self.own_state(view);
@@ -51,36 +51,39 @@ impl HandleNode {
         note("joined", local, joined);
         note("cut_off", local, cut_off);
 
-        view.on_probation().take(NAMES).for_each(|name| note("flapping", name, true));
+        view.on_probation().take(MAX_REPORTED_NAMES).for_each(|name| note("flapping", name, true));
         if view.count(MemberState::Dead) > 0 {
             let is_dead = |state, name: &str| state == MemberState::Dead && !view.is_on_probation(name);
             let mut dead: Vec<_> = view.all().filter(|member| is_dead(member.state, member.name())).collect();
             dead.sort_by_key(|member| Reverse(member.since));
-            let at_once =
-                dead.chunk_by(|late, early| late.since.saturating_duration_since(early.since) <= TOGETHER);
-            let states = at_once.flat_map(|members| {
-                let state = if members.len() < MANY { "dead" } else { "dead_together" };
+            let correlated = dead.chunk_by(|late, early| {
+                late.since.saturating_duration_since(early.since) <= CORRELATION_INTERVAL
+            });
+            let states = correlated.flat_map(|members| {
+                let state = if members.len() < MIN_CORRELATED_DEATHS { "dead" } else { "dead_together" };
                 members.iter().map(move |member| (state, member.id.shared_name()))
             });
-            states.take(NAMES).for_each(|(state, name)| note(state, name, true));
+            states.take(MAX_REPORTED_NAMES).for_each(|(state, name)| note(state, name, true));
         }
-        for who in self.refused.lately(REFUSED) {
+        for who in self.refused.lately(REFUSAL_WINDOW) {
             match who.member(view) {
                 Some(member) => note("refused", member.id.shared_name(), true),
-                None => note("refused", &STRANGER.into(), true),
+                None => note("refused", &NON_MEMBER_LABEL.into(), true),
             }
         }
         states.clone()
     }
 
-    /// Whether this node has joined, and whether it is cut off. One that has left, or has not tried all seeds yet, is neither.
+    /// Returns whether this node has joined, and whether it is isolated. Both are false if the node has left
+    /// or is still trying its seeds.
     fn own_state(&self, view: &View) -> (bool, bool) {
         match self.attempts.state(view) {
             JoinState::Joined => (true, false),
-            // The first node of a cluster misses no members, nor does the last one after all others have left.
+            // The first node of a cluster is not isolated, and neither is the last node after all peers have
+            // left.
             JoinState::Alone { failed, was_joined } => {
-                let misses = !failed.is_empty() || was_joined && view.count(MemberState::Dead) > 0;
-                (!misses, misses)
+                let is_isolated = !failed.is_empty() || was_joined && view.count(MemberState::Dead) > 0;
+                (!is_isolated, is_isolated)
             }
             JoinState::Unreachable { .. } => (false, true),
             JoinState::Joining | JoinState::Left => (false, false),

@@ -1,4 +1,4 @@
-//! **Node**, the handle of a node as an actor.
+//! **Node**, an actor that exposes the basic operations of the handle as messages.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -15,9 +15,13 @@ use crate::api::subscription::Subscription;
 use crate::public_types::{AskError, JoinError, Joined, MemberEvent, Replay, Stopped, UpdateError};
 use crate::supervisor::Child;
 
-/// The node as an actor: each method of the handle as a message.
+/// An actor that offers the basic membership operations of [`Cluster`](crate::Cluster) as actix messages. Get
+/// its address from [`Cluster::addr`](crate::Cluster::addr).
 ///
-/// After the node has stopped, messages to it are answered with `MailboxError::Closed`.
+/// The actor handles [`Join`], [`Leave`], [`ForceLeave`], [`Members`], [`SetTags`], [`Ping`], [`Subscribe`]
+/// and [`Shutdown`]. For messaging, shared state and all other operations, keep a `Cluster` in your actor.
+///
+/// After the node has stopped, sending to this actor fails with `MailboxError::Closed`.
 pub struct Node {
     pub(crate) node: Arc<HandleNode>,
 }
@@ -40,7 +44,7 @@ impl Child for Node {}
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<Joined, JoinError>")]
 pub struct Join {
-    /// Members to join through, such as `10.0.0.1:7946` or `db.example`.
+    /// The seeds to join through, such as `10.0.0.1:7946` or `db.example`.
     pub seeds: Vec<String>,
 }
 
@@ -48,20 +52,21 @@ pub struct Join {
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "Result<LeaveReport, Stopped>")]
 pub struct Leave {
-    /// Time limit.
+    /// The timeout for the whole leave.
     pub within: Duration,
 }
 
-/// Asks for all members as they are; see [`Cluster::view`](crate::Cluster::view).
+/// Requests the current membership; see [`Cluster::view`](crate::Cluster::view).
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "Result<View, Stopped>")]
 pub struct Members;
 
-/// Sets this node's metadata; see [`Cluster::set_meta`](crate::Cluster::set_meta).
+/// Sets this node's metadata; see [`Cluster::set_meta`](crate::Cluster::set_meta). Prefer [`SetTags`].
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), UpdateError>")]
+#[doc(hidden)]
 pub struct SetMeta {
-    /// At most 512 bytes together with the tags.
+    /// The new metadata. Metadata and tags share a limit of 512 bytes.
     pub meta: Bytes,
 }
 
@@ -69,16 +74,17 @@ pub struct SetMeta {
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), UpdateError>")]
 pub struct SetTags {
-    /// At most 512 bytes together with the metadata, 4 bytes each for themselves.
+    /// The new tags. Tags and metadata share a limit of 512 bytes, and each tag has 4 bytes of overhead.
     pub tags: Tags,
 }
 
-/// Sets the payload of this node's answers to pings; see
-/// [`Cluster::set_ping_payload`](crate::Cluster::set_ping_payload).
+/// Sets the payload of this node's ping acks; see
+/// [`Cluster::set_ping_payload`](crate::Cluster::set_ping_payload). Prefer [`SetTags`].
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), UpdateError>")]
+#[doc(hidden)]
 pub struct SetPingPayload {
-    /// At most 512 bytes.
+    /// The new payload, at most 512 bytes.
     pub payload: Bytes,
 }
 
@@ -88,11 +94,11 @@ pub struct SetPingPayload {
 pub struct Ping {
     /// The name of the node.
     pub name: String,
-    /// Its address.
+    /// The address of the node.
     pub addr: SocketAddr,
 }
 
-/// Declares a dead member to have left; see [`Cluster::force_leave`](crate::Cluster::force_leave).
+/// Marks a dead member as permanently left; see [`Cluster::force_leave`](crate::Cluster::force_leave).
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), UpdateError>")]
 pub struct ForceLeave {
@@ -104,9 +110,9 @@ pub struct ForceLeave {
 #[derive(Message)]
 #[rtype(result = "Result<Subscription, Stopped>")]
 pub struct Subscribe {
-    /// The actor that gets the events.
+    /// The actor that receives the events.
     pub to: Recipient<MemberEvent>,
-    /// The first events.
+    /// Selects the initial events.
     pub replay: Replay,
 }
 
@@ -116,13 +122,13 @@ impl std::fmt::Debug for Subscribe {
     }
 }
 
-/// Stops the node without sending a leave message; see [`Cluster::shutdown`](crate::Cluster::shutdown). The answer
-/// comes when the stop has begun.
+/// Stops the node without sending a leave message; see [`Cluster::shutdown`](crate::Cluster::shutdown). The
+/// response is sent as soon as the shutdown has begun.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 pub struct Shutdown;
 
-/// Answers a message with the result of a future of the node.
+/// Implements a handler that responds with the result of an async method of the node.
 macro_rules! answer_later {
     ($message:ident, |$node:ident, $m:ident| $answer:expr) => {
         impl Handler<$message> for Node {
@@ -142,7 +148,7 @@ answer_later!(SetTags, |node, m| node.update(Some(m.tags), None));
 answer_later!(Ping, |node, m| node.ping(&m.name, m.addr));
 answer_later!(ForceLeave, |node, m| node.force_leave(m.name));
 
-/// Answers a message with the result of a method of the node.
+/// Implements a handler that responds with the result of a synchronous method of the node.
 macro_rules! answer_now {
     ($message:ident, |$node:ident, $m:pat_param| $answer:expr) => {
         impl Handler<$message> for Node {

@@ -1,4 +1,4 @@
-//! The handle of another member: messages, requests, uploads and datagrams to it.
+//! The handle for sending messages, requests, uploads and datagrams to another member.
 
 use std::io;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ use crate::actor_messages::{OutboundUpload, ToTransport};
 use crate::api::handle::HandleNode;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
-use crate::public_types::upload::{BodyPiece, SENT, WAITING};
+use crate::public_types::upload::{BodyPiece, MAX_CHUNK_BYTES, WAITING};
 use crate::public_types::{AskError, NotSent, SendError, peer_message, readable};
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
@@ -28,11 +28,18 @@ use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{LinkStatus, MessageKind, OutboundMessage};
 use crate::user_messages::requests::{Outcome, Response, lost};
 
-/// The handle of another member. It does not keep the node running, and may outlive the member: then sending is an error.
+/// A handle for sending messages to one member. Get it from [`Cluster::peer`](crate::Cluster::peer) or
+/// [`Cluster::peers`](crate::Cluster::peers).
+///
+/// Use [`ask`](Self::ask) for requests, [`send`](Self::send) for reliable one-way messages,
+/// [`cast`](Self::cast) for messages that may be lost, and [`upload`](Self::upload) for streams.
+///
+/// The handle does not keep the node running. It refers to one instance of the member, so sending fails after
+/// that instance has left, died or restarted.
 #[derive(Clone)]
 pub struct Peer {
     id: NodeId,
-    /// The number of the handler that messages go to, and whether short ones may go in datagrams.
+    /// The number of the destination handler.
     number: u64,
     datagrams: bool,
     trace: TraceSource,
@@ -57,17 +64,22 @@ impl Peer {
         Self { id, number: 0, datagrams: true, trace: TraceSource::Hook, node }
     }
 
-    /// The same member, with messages for the handler that it has registered with that number
-    /// ([`Cluster::serve_at`](crate::Cluster::serve_at)); 0 is the one of [`Cluster::serve`](crate::Cluster::serve). They all
-    /// go over the link. Uploads have numbers of their own: see [`upload_at`](Self::upload_at).
+    /// Returns a handle that sends to the member's [numbered handler](crate::Cluster::serve_at). Prefer
+    /// `Services::find`, which addresses actors by name.
+    ///
+    /// Number 0 is the handler registered with [`Cluster::serve`](crate::Cluster::serve). All messages from
+    /// the returned handle use the link, never datagrams. Upload handlers are numbered separately; see
+    /// [`upload_at`](Self::upload_at).
     #[must_use]
+    #[doc(hidden)]
     pub fn at(&self, number: u64) -> Self {
         Self { number, datagrams: false, ..self.clone() }
     }
 
-    /// Returns the same peer, whose messages carry `context` instead of the context of the current span. Use
-    /// [`Cluster::trace_context`](crate::Cluster::trace_context) to save a context for a message that is sent later,
-    /// or pass `None` to keep messages out of the trace.
+    /// Returns a handle whose messages carry `context` instead of the context of the current span.
+    ///
+    /// Use [`Cluster::trace_context`](crate::Cluster::trace_context) to save a context for a message that is
+    /// sent later, or pass `None` to keep messages out of the trace.
     #[must_use]
     pub fn with_trace_context(&self, context: Option<TraceContext>) -> Self {
         Self { trace: TraceSource::Fixed(context), ..self.clone() }
@@ -80,29 +92,35 @@ impl Peer {
         }
     }
 
-    /// The name of the handler of a KIND.
+    /// Returns the name of the destination handler for `kind`.
     fn handler(&self, kind: &'static str) -> HandlerName<'static> {
-        // Bytes without a type have one handler.
+        // Handlers of untyped bytes are not numbered.
         HandlerName { kind, number: if kind.is_empty() { 0 } else { self.number } }
     }
 
-    /// The member's name and instance. After a restart a node is another instance, and another peer.
+    /// Returns the member's name and instance. A restarted node is a new instance, and needs a new `Peer`.
     pub fn id(&self) -> &NodeId {
         &self.id
     }
 
-    /// The member's record, while it is present.
+    /// Returns the member's current record, or `None` if this instance is no longer alive or suspect.
     pub fn member(&self) -> Option<Arc<Member>> {
         self.node.present(&self.id)
     }
 
-    /// Sends untyped bytes in a datagram, to the handlers of [`Cluster::serve_bytes`](crate::Cluster::serve_bytes).
-    /// Delivery is unreliable: at most once, in no order, perhaps never. memberlist's `SendBestEffort`. More than a
-    /// datagram that every path carries goes over the link.
+    /// Sends untyped bytes in a datagram, like `SendBestEffort` in HashiCorp memberlist. Prefer
+    /// [`cast`](Self::cast).
+    ///
+    /// The peer's [`Cluster::serve_bytes`](crate::Cluster::serve_bytes) handlers receive the bytes. Delivery
+    /// is at most once and unordered. A payload that may exceed the path MTU is sent over the link instead.
     ///
     /// # Errors
-    /// [`SendError::TooLarge`] for more than a packet of [`Config::udp_buffer_size`](crate::Config::udp_buffer_size)
-    /// holds, [`SendError::Gone`] when the member is not present any more, [`SendError::Full`], [`SendError::Stopped`].
+    /// - [`SendError::TooLarge`] if the bytes do not fit into a packet of
+    ///   [`Config::udp_buffer_size`](crate::Config::udp_buffer_size).
+    /// - [`SendError::Gone`] if the peer is no longer a member.
+    /// - [`SendError::Full`] if the send queue is full.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    #[doc(hidden)]
     pub fn cast_bytes(&self, bytes: Bytes) -> Result<(), SendError> {
         match self.send_datagram(None, &bytes) {
             Err(SendError::TooLarge { .. }) => {
@@ -114,15 +132,21 @@ impl Peer {
         }
     }
 
-    /// Sends a message in a datagram, to its handler there. Delivery is unreliable: at most once, in no order,
-    /// perhaps never. This never waits. Small messages that are sent shortly after each other share a packet; more
-    /// than a datagram that every path carries goes over the link.
+    /// Sends a best-effort message in a datagram. This method never blocks.
+    ///
+    /// Delivery is at most once and unordered, and the sender is not notified of a loss. Small messages that
+    /// are sent in quick succession share a packet. A message that may exceed the path MTU is sent over the
+    /// link instead.
     ///
     /// # Errors
-    /// [`SendError::TooLarge`] above [`Config::max_message_size`](crate::Config::max_message_size),
-    /// [`SendError::Encode`] when serde cannot write it, [`SendError::Gone`] when the member is not present any more,
-    /// [`SendError::Full`] when messages come faster than they leave, [`SendError::Stopped`]. It has not been sent
-    /// then.
+    /// The message is not sent if the call fails.
+    /// - [`SendError::TooLarge`] if the message exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size).
+    /// - [`SendError::Encode`] if the message cannot be encoded.
+    /// - [`SendError::Gone`] if the peer is no longer a member.
+    /// - [`SendError::Full`] if the send queue is full.
+    /// - [`SendError::Stopped`] if the node has stopped.
+    #[doc(alias = "datagram", alias = "udp")]
     pub fn cast<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
         peer_message::encode_in(msg, |bytes| {
             match self.send_datagram(Some(&MessageType::of::<M>()), bytes) {
@@ -154,95 +178,117 @@ impl Peer {
         Ok((Target { addr, id: Some(self.id.clone()), run: self.id.run() }, member))
     }
 
-    /// Sends a message over the link, to its handler there ([`Cluster::serve`](crate::Cluster::serve)); the future is
-    /// the delivery result. Messages of one [`Lane`] arrive in the order of the calls, each once, even if the
-    /// connection breaks and is made again. This never waits.
+    /// Queues a one-way message for the peer's [handler](crate::Cluster::serve). This method never blocks.
+    ///
+    /// Messages on the same [`Lane`] arrive in order and without duplicates, even across reconnections. Await
+    /// the returned [`Sent`] to learn whether the message was delivered. Use [`ask`](Self::ask) if you need
+    /// to know that the handler ran.
     ///
     /// # Errors
-    /// [`SendError::TooLarge`] above [`Config::max_message_size`](crate::Config::max_message_size),
-    /// [`SendError::Gone`] when the member is not present any more, [`SendError::Full`] when too much waits for it,
-    /// [`SendError::Encode`], [`SendError::Stopped`]. Nothing has been queued then.
+    /// The message is not queued if the call fails.
+    /// - [`SendError::TooLarge`] if the message exceeds
+    ///   [`Config::max_message_size`](crate::Config::max_message_size).
+    /// - [`SendError::Encode`] if the message cannot be encoded.
+    /// - [`SendError::Gone`] if the peer is no longer a member.
+    /// - [`SendError::Full`] if the queue for this peer is full. [`send_wait`](Self::send_wait) waits for
+    ///   capacity instead.
+    /// - [`SendError::Stopped`] if the node has stopped.
     pub fn send<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
         self.queue::<M>(peer_message::encode(msg)?)
     }
 
-    /// [`send`](Self::send) for a message that [`to_bytes`](crate::to_bytes) has encoded: several peers share the bytes.
-    /// The bytes must be those of an `M`, because the peer compares `M` with the type that it serves.
+    /// Sends a message that was encoded with [`to_bytes`](crate::to_bytes), so that several peers can share
+    /// the bytes. Prefer [`Cluster::send_all`](crate::Cluster::send_all), which also encodes only once.
+    ///
+    /// The bytes must encode an `M`, because the peer checks `M` against the type that it serves.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// Returns the same errors as [`send`](Self::send).
+    #[doc(hidden)]
     pub fn send_encoded<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        // The bytes may stem from another type that is written like this one.
+        // The bytes may come from another type with the same encoding, so `M` may not be registered yet.
         if readable::is_new::<M>() {
             MessageType::of::<M>();
         }
         self.queue::<M>(bytes)
     }
 
-    /// [`send`](Self::send) that waits for room in the queue instead of returning [`SendError::Full`].
+    /// Queues a one-way message like [`send`](Self::send), but waits for capacity if the queue is full.
     ///
     /// # Errors
-    /// As [`send`](Self::send), except [`SendError::Full`].
+    /// Returns the same errors as [`send`](Self::send), except [`SendError::Full`].
     pub async fn send_wait<M: PeerMessage>(&self, msg: &M) -> Result<Sent, SendError> {
         let bytes = peer_message::encode(msg)?;
-        self.once_there_is_room(|| self.queue::<M>(bytes.clone())).await
+        self.retry_when_full(|| self.queue::<M>(bytes.clone())).await
     }
 
-    /// Queues something, as soon as there is room.
-    async fn once_there_is_room<T>(
+    /// Retries `queue` whenever capacity is freed, until it no longer returns `Full`.
+    async fn retry_when_full<T>(
         &self,
         mut queue: impl FnMut() -> Result<T, SendError>,
     ) -> Result<T, SendError> {
         loop {
             let link = self.node.link_to(&self.id)?;
             let mut room = std::pin::pin!(link.room.notified());
-            let mut anywhere = std::pin::pin!(self.node.links.budget.room.notified());
+            let mut global_capacity = std::pin::pin!(self.node.links.budget.room.notified());
             room.as_mut().enable();
-            anywhere.as_mut().enable();
+            global_capacity.as_mut().enable();
             match queue() {
                 Err(SendError::Full) => tokio::select! {
                     () = room => {}
-                    () = anywhere => {}
+                    () = global_capacity => {}
                 },
                 queued => return queued,
             }
         }
     }
 
-    /// Sends a request to the message's handler there, and waits for the response. The handler gets it once or not at
-    /// all; there is no retry. Without a response it is unknown whether the handler got it.
+    /// Sends a request to the peer's handler, and waits for the response until the timeout `within` expires.
     ///
-    /// A handler does not start after the deadline. [`handler_fn`](crate::handler_fn),
-    /// [`concurrent_handler_fn`](crate::concurrent_handler_fn) and [`channel`](crate::channel) check it immediately
-    /// before each call. An actor is called by actix, so a timer cancels its expired requests instead. If the actor's
-    /// whole process was paused, the actor can wake up before that timer and start requests late. Where that matters,
-    /// register the actor with [`serve_requests`](crate::Cluster::serve_requests), and check
-    /// [`Request::deadline`](crate::Request::deadline) first in the handler.
+    /// The request is handled at most once, and is never retried automatically. If the call fails,
+    /// [`AskError::is_outcome_unknown`] reports whether the handler may have run.
+    ///
+    /// # Deadlines
+    /// A handler is not started after the deadline. [`handler_fn`](crate::handler_fn),
+    /// [`concurrent_handler_fn`](crate::concurrent_handler_fn) and [`channel`](crate::channel) check the
+    /// deadline immediately before each call.
+    ///
+    /// Actors are called by actix, so a timer cancels their expired requests instead. After a process pause,
+    /// an actor can wake up before that timer and start a request late. If that matters, register the actor
+    /// with [`serve_requests`](crate::Cluster::serve_requests), and check
+    /// [`Request::deadline`](crate::Request::deadline) at the start of the handler.
     ///
     /// # Errors
-    /// [`AskError::Send`] if it was not queued, [`AskError::NotSent`] if it was not delivered, [`AskError::Timeout`]
-    /// if no response came `within` that time, [`AskError::HandlerGone`], [`AskError::Reply`].
+    /// - [`AskError::Send`] if the request could not be queued.
+    /// - [`AskError::NotSent`] if delivery failed or could not be confirmed.
+    /// - [`AskError::Timeout`] if no response arrived in time.
+    /// - [`AskError::HandlerGone`] if the handler stopped or panicked.
+    /// - [`AskError::Reply`] if the response could not be encoded or decoded.
+    #[doc(alias = "request", alias = "rpc")]
     pub async fn ask<M: PeerMessage>(&self, msg: &M, within: Duration) -> Result<M::Result, AskError> {
         self.request::<M>(peer_message::encode(msg), within).await
     }
 
-    /// [`ask`](Self::ask) that waits for room in the queue instead of failing with [`SendError::Full`]. The request is queued once
-    /// this is ready; the future that it returns is the response.
+    /// Queues a request like [`ask`](Self::ask), but waits for capacity if the queue is full.
+    ///
+    /// The outer future completes when the request is queued, and returns a second future for the response.
+    /// Time spent waiting for capacity counts towards the timeout `within`.
     ///
     /// # Errors
-    /// [`SendError`], except `Full`; those of the response are those of [`ask`](Self::ask).
+    /// The outer future returns any [`SendError`] except `Full`. The response future returns the same errors
+    /// as [`ask`](Self::ask).
     pub async fn ask_wait<M: PeerMessage>(
         &self,
         msg: &M,
         within: Duration,
     ) -> Result<impl Future<Output = Result<M::Result, AskError>> + Send + use<M>, SendError> {
         let (bytes, until) = (peer_message::encode(msg)?, Instant::from_std(after(within)));
-        let answer = self.once_there_is_room(|| self.queue_request::<M>(bytes.clone(), until)).await?;
+        let answer = self.retry_when_full(|| self.queue_request::<M>(bytes.clone(), until)).await?;
         let node = self.node.clone();
         Ok(async move { node.response::<M>(answer, until).await })
     }
 
-    /// Sends a request at once, with the encoded message in `bytes`; the future is the response.
+    /// Queues an encoded request immediately, and returns a future for the response.
     pub(crate) fn request<M: PeerMessage>(
         &self,
         bytes: Result<Bytes, SendError>,
@@ -258,14 +304,18 @@ impl Peer {
         self.node.queue_request::<M>(&self.id, self.handler(M::KIND), bytes, until, self.trace_context())
     }
 
-    /// Sends a message with a body of any length to its handler there
-    /// ([`Cluster::serve_upload`](crate::Cluster::serve_upload)), on a connection of its own, and waits for the
-    /// response. The body is read as fast as the handler takes it, and dropped once the handler has answered. An
-    /// error of the body aborts the upload, and so does dropping the future.
+    /// Streams a body of any length to the peer's [upload handler](crate::Cluster::serve_upload), and waits
+    /// for the response.
+    ///
+    /// Each upload uses a dedicated connection. The body is read only as fast as the handler consumes it, and
+    /// is dropped once the handler responds. The upload is aborted if the body returns an error or the future
+    /// is dropped.
     ///
     /// # Errors
-    /// As [`ask`](Self::ask), except [`AskError::Timeout`]; [`AskError::Body`] with the body's own error;
-    /// `NotSent::Never(Busy)` when either side has no room for another stream, or the handler has 64 uploads to do.
+    /// Returns the same errors as [`ask`](Self::ask), except [`AskError::Timeout`]. In addition:
+    /// - [`AskError::Body`] if the body returned an error.
+    /// - `NotSent::Never(Busy)` if either node has reached its stream limit, or the handler has 64 pending
+    ///   uploads.
     pub async fn upload<M: PeerMessage>(
         &self,
         head: &M,
@@ -274,11 +324,12 @@ impl Peer {
         self.upload_to(0, head, body).await
     }
 
-    /// [`upload`](Self::upload) to the handler that the member has registered with that number
-    /// ([`Cluster::serve_upload_at`](crate::Cluster::serve_upload_at)).
+    /// Streams a body to the member's [numbered upload handler](crate::Cluster::serve_upload_at). Prefer
+    /// [`upload`](Self::upload), and name the destination in the head.
     ///
     /// # Errors
-    /// As [`upload`](Self::upload).
+    /// Returns the same errors as [`upload`](Self::upload).
+    #[doc(hidden)]
     pub async fn upload_at<M: PeerMessage>(
         &self,
         number: u64,
@@ -331,7 +382,7 @@ impl Peer {
                 }
                 continue;
             }
-            let piece = rest.split_to(rest.len().min(SENT));
+            let piece = rest.split_to(rest.len().min(MAX_CHUNK_BYTES));
             tokio::select! {
                 biased;
                 response = &mut answer => break response,
@@ -344,36 +395,42 @@ impl Peer {
         readable::decode_response(&bytes)
     }
 
-    /// Sends untyped bytes over the link, with the guarantees of [`send`](Self::send), to the handlers of
-    /// [`Cluster::serve_bytes`](crate::Cluster::serve_bytes). memberlist's `SendReliable`, with a delivery result.
+    /// Sends untyped bytes over the link, like `SendReliable` in HashiCorp memberlist. Prefer
+    /// [`send`](Self::send), which has the same guarantees.
+    ///
+    /// The peer's [`Cluster::serve_bytes`](crate::Cluster::serve_bytes) handlers receive the bytes.
     ///
     /// # Errors
-    /// As [`send`](Self::send).
+    /// Returns the same errors as [`send`](Self::send).
+    #[doc(hidden)]
     pub fn send_bytes(&self, bytes: Bytes) -> Result<Sent, SendError> {
         self.queue_reported("", Lane::Ordered, None, bytes)
     }
 
-    /// The longest message that keeps its place among the others of its [`Lane`], in bytes. A longer one takes a connection of its
-    /// own, where others overtake it. It is the smaller [`Config::max_ordered_size`](crate::Config::max_ordered_size) of both
-    /// nodes, as far as it is known.
+    /// Returns the size of the largest message that stays ordered within its [`Lane`], in bytes. A larger
+    /// message uses a separate connection, and later messages may overtake it.
+    ///
+    /// This is the smaller [`Config::max_ordered_size`](crate::Config::max_ordered_size) of the two nodes, or
+    /// the local setting until the peer's limit is known. Applications should rely on that setting instead.
+    #[doc(hidden)]
     pub fn max_ordered(&self) -> usize {
         let own = Limits::of(&self.node.config).over(Carrier::Main);
         let theirs = self.node.links.get(&self.id).and_then(|link| link.limits());
         theirs.map_or(own, |theirs| own.min(theirs.over(Carrier::Main)))
     }
 
-    /// The longest message or answer that this node sends or takes, in bytes: see
-    /// [`Config::max_message_size`](crate::Config::max_message_size). The member may take less.
+    /// Returns the size of the largest message or response that this node sends or accepts, in bytes; see
+    /// [`Config::max_message_size`](crate::Config::max_message_size). The peer's limit may be lower.
     pub fn max_message(&self) -> usize {
         self.node.max_message()
     }
 
-    /// The state of the link to the member; the default as long as nothing was sent.
+    /// Returns the status of the link to this member, or the default status if nothing has been sent yet.
     pub fn status(&self) -> LinkStatus {
         self.node.links.get(&self.id).map(|link| link.status()).unwrap_or_default()
     }
 
-    /// Queues a message of the type `M`.
+    /// Queues an encoded message of type `M`.
     pub(super) fn queue<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
         self.queue_reported(M::KIND, M::LANE, Some(MessageType::find::<M>), bytes)
     }
@@ -394,7 +451,7 @@ impl Peer {
         Ok(Sent(Outcome::new(report, &self.node)))
     }
 
-    /// Queues a message without a delivery result: the log says if it is lost.
+    /// Queues a message without a delivery result. A loss is logged.
     pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
         let what = MessageKind::Tell(self.handler(M::KIND));
         let message = OutboundMessage::new(what, peer_message::encode(msg)?, DeliveryReport::Log);
@@ -402,11 +459,11 @@ impl Peer {
         self.node.queue_outbound(&self.id, M::LANE, message)
     }
 
-    /// Pings the member, as [`Cluster::ping`](crate::Cluster::ping) does.
+    /// Pings the member and returns the round-trip time; see [`Cluster::ping`](crate::Cluster::ping).
     ///
     /// # Errors
-    /// Those of [`Cluster::ping`](crate::Cluster::ping); [`AskError::Send`] with [`SendError::Gone`] when the member
-    /// is not present any more.
+    /// Returns the same errors as [`Cluster::ping`](crate::Cluster::ping), or [`AskError::Send`] with
+    /// [`SendError::Gone`] if the peer is no longer a member.
     pub async fn ping(&self) -> Result<Duration, AskError> {
         let member = self.member().ok_or_else(|| AskError::Send(gone(&self.node)))?;
         self.node.ping(member.name(), member.addr).await
@@ -417,8 +474,10 @@ fn gone(core: &Core) -> SendError {
     if *core.closing.borrow() { SendError::Stopped } else { SendError::Gone }
 }
 
-/// The delivery result of a message to a peer: `Ok` when it is in the queue of a handler there, `Never` when it surely reaches
-/// none. Messages in the queue of a handler that stops are lost. Dropping this does not cancel the message.
+/// A future for the delivery result of [`Peer::send`]. Dropping it does not cancel the message.
+///
+/// `Ok` means that the message has reached the queue of the peer's handler. The message is still lost if that
+/// handler stops before processing it. [`NotSent::Never`] means that no handler will receive the message.
 #[derive(Debug)]
 pub struct Sent(Outcome);
 
@@ -430,7 +489,7 @@ impl Future for Sent {
     }
 }
 
-/// The peer as the target of an injected fault, in tests.
+/// Lets tests use the peer as the target of an injected fault.
 #[cfg(feature = "testing")]
 impl crate::network::faulty::Whom for Peer {
     fn place(&self) -> crate::network::faulty::Place {

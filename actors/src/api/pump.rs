@@ -13,16 +13,16 @@ use crate::public_types::MemberEvent;
 use crate::runtime::subscribers::{Next, Overflow};
 use crate::runtime::{Core, Follower, SubscriberQueue};
 
-/// The member events of one subscriber, in order; a snapshot stands for events that it missed.
+/// The ordered stream of member events for one subscriber. A snapshot replaces any missed events.
 pub(crate) struct Events {
     queue: Arc<SubscriberQueue<MemberEvent>>,
     view: Follower<View>,
-    /// The number of the last event that the last snapshot includes.
+    /// The number of the last event covered by the latest snapshot.
     known: u64,
 }
 
 impl Events {
-    /// The events of a new subscriber, and the queue from which it gets them.
+    /// Creates the stream for a new subscriber, and the queue that feeds it.
     pub(crate) fn new(core: &Core) -> (Self, Arc<SubscriberQueue<MemberEvent>>) {
         let queue = SubscriberQueue::new(core.config.subscriber_queue_depth, usize::MAX, Overflow::Restart);
         (Self { queue: queue.clone(), view: core.view.follow(), known: 0 }, queue)
@@ -43,7 +43,7 @@ impl Stream for Events {
                     return Poll::Ready(Some(MemberEvent::Snapshot(view)));
                 }
                 Poll::Ready(Some(Next::Item(event))) => {
-                    // The view may have been further than the queue when the last snapshot was taken.
+                    // The latest snapshot may already cover events that are still in the queue.
                     let snapshot = matches!(event, MemberEvent::Snapshot(_));
                     if event.rev() < self.known || (!snapshot && event.rev() == self.known) {
                         continue;
@@ -66,14 +66,14 @@ impl Drop for Events {
 
 pub(crate) async fn pump_events(mut events: Events, to: Recipient<MemberEvent>) {
     while let Some(event) = std::future::poll_fn(|cx| Pin::new(&mut events).poll_next(cx)).await {
-        // The future is ready once the event is handled: the mailbox holds one at a time.
+        // `send` completes when the event has been handled, so the mailbox holds one event at a time.
         if to.send(event).await.is_err() && !to.connected() {
             return;
         }
     }
 }
 
-/// Forwards a queue without snapshots to a mailbox.
+/// Forwards the items of a queue to a mailbox. Used for queues that have no snapshots.
 pub(crate) async fn pump<T>(queue: Arc<SubscriberQueue<T>>, to: Recipient<T>, core: Arc<Core>)
 where
     T: actix::Message<Result = ()> + Send,

@@ -15,7 +15,7 @@ pub(crate) struct ReadinessState {
     leaves: AtomicUsize,
 }
 
-/// Keeps a node from being ready until it is dropped.
+/// A guard that keeps the node from reporting "ready".
 pub(super) struct LeaveInProgress<'a>(&'a AtomicUsize);
 
 impl Drop for LeaveInProgress<'_> {

@@ -12,17 +12,17 @@ use crate::runtime::Restarts;
 use crate::send_queues::link::losses;
 use crate::supervisor::catch;
 
-/// The capacity of the actor's mailbox; `Recipient::do_send` ignores it.
-const MAILBOX: usize = 1024;
+/// The capacity of the forwarding actor's mailbox. `Recipient::do_send` ignores this limit.
+const MAILBOX_CAPACITY: usize = 1024;
 
 /// The actor that forwards messages to a peer.
-struct Relay {
+struct Forwarder {
     peer: Peer,
     /// Replaces the plain mailbox if the node has a trace hook.
     traced: Option<TracedMailbox<Self>>,
 }
 
-impl Actor for Relay {
+impl Actor for Forwarder {
     type Context = Context<Self>;
 
     fn started(&mut self, ctx: &mut Context<Self>) {
@@ -32,14 +32,14 @@ impl Actor for Relay {
     }
 }
 
-impl Supervised for Relay {}
+impl Supervised for Forwarder {}
 
-impl<M: PeerMessage<Result = ()>> Handler<M> for Relay {
+impl<M: PeerMessage<Result = ()>> Handler<M> for Forwarder {
     type Result = ();
 
     fn handle(&mut self, msg: M, _: &mut Context<Self>) {
         let peer = &self.peer;
-        // A panic in the user's `Serialize` is reported as the loss of this message.
+        // A panic in the application's `Serialize` is reported as the loss of this message.
         let why = match catch(|| peer.forward(&msg)) {
             Ok(Ok(())) => return,
             Ok(Err(error)) => error,
@@ -51,21 +51,26 @@ impl<M: PeerMessage<Result = ()>> Handler<M> for Relay {
 }
 
 impl Peer {
-    /// A [`Recipient`](actix::Recipient) that forwards its messages to this member, for code that expects a local actor.
-    /// Messages are sent as by [`send`](Self::send). One that does not fit into the queue, or is not delivered, is lost: a
-    /// `Recipient` of messages without a result cannot return an error. It is counted (`memberlist_dropped{reason="undelivered"}`),
-    /// and the log says why. The forwarding actor runs on the node's thread, and ends with the last address.
+    /// Returns a [`Recipient`](actix::Recipient) that forwards messages to this member, for code that expects
+    /// a local actor.
+    ///
+    /// Messages are forwarded with [`send`](Self::send), but errors cannot be returned to the caller. If the
+    /// queue is full or delivery fails, the message is dropped, logged, and counted as
+    /// `memberlist_dropped{reason="undelivered"}`.
+    ///
+    /// The forwarding actor runs on the node's thread, and stops when the last clone of the recipient is
+    /// dropped.
     ///
     /// # Errors
-    /// [`Stopped`].
+    /// Returns [`Stopped`] if the node has stopped.
     pub fn recipient<M: PeerMessage<Result = ()> + Unpin>(&self) -> Result<Recipient<M>, Stopped> {
-        let (sender, receiver) = actix::dev::channel::channel(MAILBOX);
+        let (sender, receiver) = actix::dev::channel::channel(MAILBOX_CAPACITY);
         let (addr, traced) =
-            self.node.trace_hook.is_some().then(|| TracedAddr::with_mailbox(MAILBOX)).unzip();
-        let relay = Relay { peer: self.clone(), traced };
+            self.node.trace_hook.is_some().then(|| TracedAddr::with_mailbox(MAILBOX_CAPACITY)).unzip();
+        let forwarder = Forwarder { peer: self.clone(), traced };
         let restarts = Restarts::new(&self.node.core, "recipient");
-        let relay = async move { restarts.spawn_actor(relay, receiver) };
-        let work = ToDelegates::Work(Box::pin(relay));
+        let forwarder = async move { restarts.spawn_actor(forwarder, receiver) };
+        let work = ToDelegates::Work(Box::pin(forwarder));
         self.node.mailboxes.delegates.insist(work).map_err(|_| Stopped)?;
         Ok(addr.map_or_else(|| actix::Addr::new(sender).recipient(), Recipient::from))
     }

@@ -1,5 +1,5 @@
-//! The registration of the program's actors with a node, for events and messages, or to share their state. The
-//! builder uses it before the start, and the handle after it.
+//! Registrations of the application's actors for events, messages and shared state. Both the builder and the
+//! handle of a running node use them.
 
 use std::sync::Arc;
 
@@ -21,19 +21,19 @@ use crate::runtime::subscribers::Overflow;
 use crate::runtime::trace_hook::SpanLabel;
 use crate::runtime::{Pump, SubscriberQueue, Subscribing};
 
-/// The most states that may wait to be merged.
-const MERGES: usize = 1024;
+/// Maximum number of received states queued for merging.
+const MAX_PENDING_MERGES: usize = 1024;
 
-/// The most bytes of those, and of answered probes that wait for one subscriber.
+/// Maximum size of a queue of received states or of ping events, in bytes.
 const MAX_BYTES: usize = 4 << 20;
 
-/// The constructor of the message that registers an actor with Delegates, with the number of the registration.
+/// Builds the message that registers an actor with Delegates, given the registration number.
 type MessageConstructor = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>;
 
-/// An actor to be registered, and the events or messages that it is to get.
+/// A pending registration of an actor for events or messages.
 pub(crate) struct Registration {
     purpose: String,
-    /// The type of the messages that it is to get, or with `true` of the heads of uploads.
+    /// The message type that the actor serves, and whether that type is the head of an upload.
     serves: Option<(MessageType, bool)>,
     connected: Box<dyn Fn() -> bool + Send>,
     message: MessageConstructor,
@@ -56,7 +56,7 @@ impl Registration {
         }
     }
 
-    /// A handler of the messages of type `M`, or of uploads with such heads.
+    /// Creates the registration of a handler for messages, or upload heads, of type `M`.
     fn handler<M: PeerMessage, T: Message<Result: Send> + Send + 'static>(
         to: Recipient<T>,
         uploads: bool,
@@ -69,7 +69,7 @@ impl Registration {
         Self { serves, ..handler }
     }
 
-    /// Two different types with the same KIND among these registrations, if there are any.
+    /// Returns two different types that are registered with the same `KIND`, if any.
     pub(crate) fn conflict(all: &[Self]) -> Option<(&MessageType, &MessageType)> {
         let served = || all.iter().filter_map(|registration| registration.serves.as_ref());
         let is_other = |(a, of): &(MessageType, bool), (b, other): &(MessageType, bool)| {
@@ -80,7 +80,7 @@ impl Registration {
         })
     }
 
-    /// The purpose of the registration, if its actor has stopped.
+    /// Returns the purpose of the registration if its actor has stopped.
     pub(crate) fn gone(&self) -> Option<&str> {
         (!(self.connected)()).then_some(&self.purpose)
     }
@@ -116,14 +116,15 @@ impl Registration {
     }
 
     pub(crate) fn pings(to: Recipient<Pinged>) -> Self {
-        Self::new("answered probes", to.clone(), move |node, number| {
+        Self::new("ping events", to.clone(), move |node, number| {
             let queue = SubscriberQueue::new(node.config.subscriber_queue_depth, MAX_BYTES, Overflow::Refuse);
             node.pings.add(number, queue.clone(), None);
             ToDelegates::Run(Box::pin(pump::pump(queue, to, node.core.clone())))
         })
     }
 
-    /// The handler `at` that number; 0 is that of all messages without one. The log shows the name.
+    /// Creates the registration of handler number `at`, where 0 is the default handler. `name` appears in
+    /// logs.
     pub(crate) fn messages<M: PeerMessage>(at: u64, name: Option<Arc<str>>, to: Recipient<M>) -> Self {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::typed(number, at, name, to))
     }
@@ -158,7 +159,7 @@ impl Registration {
     }
 
     pub(crate) fn bytes(to: Recipient<UserBytes>) -> Self {
-        Self::new("users' bytes", to.clone(), |_, number| {
+        Self::new("untyped bytes", to.clone(), |_, number| {
             ToDelegates::Serve(HandlerRegistration::bytes(number, to))
         })
     }
@@ -167,12 +168,13 @@ impl Registration {
         Self::share_as(to, None)
     }
 
-    /// A shared state whose type, if given, is compared with that of other nodes before each merge.
+    /// Creates the registration of a shared state. If a type is given, it is checked against the sender's
+    /// type before each merge.
     pub(crate) fn share_as<S: SharedState>(to: Addr<S>, of: Option<MessageType>) -> Self {
-        const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "a key has 1 to 255 bytes") };
+        const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "KEY must be 1 to 255 bytes long") };
         let (export, merge) = (to.clone().recipient(), to.recipient());
         Self::new(S::KEY, export.clone(), move |node, number| {
-            let merges = SubscriberQueue::new(MERGES, MAX_BYTES, Overflow::Refuse);
+            let merges = SubscriberQueue::new(MAX_PENDING_MERGES, MAX_BYTES, Overflow::Refuse);
             let pump: Pump = Box::pin(pump::pump(merges.clone(), merge, node.core.clone()));
             ToDelegates::Share(Sharing {
                 number,

@@ -1,4 +1,5 @@
-//! The requests of the handle to the actors of a node. They may come from any thread, and each has a response or an error.
+//! Requests from the handle to the node's actors. They can be made from any thread, and always end with a
+//! response or an error.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -27,22 +28,23 @@ use crate::public_types::{
 use crate::runtime::{InboxRefusal, Pump, Reply, after, now};
 use crate::supervisor::lock;
 
-/// The result of leaving.
+/// The result of [`Cluster::leave`](crate::Cluster::leave) or of a graceful shutdown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LeaveReport {
-    /// True if the leave message was sent to others, or there were none.
+    /// Whether the leave message was sent to at least one peer. Also true if there were no peers.
     pub announced: bool,
-    /// The number of queued messages that were still delivered.
+    /// The number of queued messages that were delivered during the leave.
     pub drained: u64,
     /// The number of queued messages that were abandoned.
     pub discarded: u64,
-    /// The number of keyed actors' states that were lost during the leave: no successor was found, the time was too
-    /// short, or the successor could not read them. The log names each reason.
+    /// The number of keyed actor states lost during the leave, because no successor was found, time ran out,
+    /// or the successor could not decode them. Each reason is logged.
     pub lost_states: u64,
-    /// The names of the shared maps, sets, cells and counters whose entries are lost when this node stops: no member
-    /// that stays has confirmed its copy, and no file has it. A successor only takes over the values that it has
-    /// open, so open them at startup.
+    /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
+    /// stops, because no remaining member has confirmed a copy and no file stores them.
+    ///
+    /// A successor accepts only the values that it has opened, so open shared values at startup.
     pub lost_maps: Vec<String>,
     /// True if a graceful shutdown stopped waiting for the server's open requests. Always false for a plain leave.
     pub requests_abandoned: bool,
@@ -70,8 +72,8 @@ impl HandleNode {
         *self.closing.borrow()
     }
 
-    /// Runs a future on the node's thread until it is done or the caller stops waiting. Returns `None` if a
-    /// panic has ended it.
+    /// Runs a future on the node's thread until it completes or the caller stops waiting. Returns `None` if
+    /// the future panics.
     pub(crate) async fn work<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -106,14 +108,14 @@ impl HandleNode {
         if len > MAX_META {
             return Err(UpdateError::TooLarge { len, max: MAX_META });
         }
-        let said = Box::new(OwnUpdate { tags, meta, ip: None });
-        self.request_update(|reply| ToState::Update { update: said, reply }).await
+        let own_update = Box::new(OwnUpdate { tags, meta, ip: None });
+        self.request_update(|reply| ToState::Update { update: own_update, reply }).await
     }
 
     pub(crate) async fn force_leave(self: &Arc<Self>, name: String) -> Result<(), UpdateError> {
         let is_remembered = self.view().get(&name).is_none() && self.remembered().contains(&*name);
         if is_remembered {
-            // This node has not met it since its start, and others may list it as dead.
+            // This node has not seen the member since startup, but peers may list it as dead.
             let _ = self.work(dead::ask_once(self.joining.node.clone())).await;
         }
         self.request_update(|reply| ToState::ForceLeave { name: name.into(), reply }).await
@@ -166,7 +168,7 @@ impl HandleNode {
         answer.await.map_err(|_| self.lost_answer())
     }
 
-    /// The error for an actor that has stopped or panicked before its answer.
+    /// Returns the error for an actor that stopped or panicked before responding.
     fn lost_answer(&self) -> AskError {
         let cause = if self.is_stopped() { Cause::Stopped } else { Cause::Lost };
         AskError::NotSent(NotSent::Unknown(cause))
@@ -178,13 +180,13 @@ impl HandleNode {
         let leave = async move {
             let end = after(within);
             let (lost_before, _) = node.counters.keyed.lost_and_held_states();
-            node.let_actors_hand_over(within / 4 * 3).await;
+            node.notify_before_leave(within / 4 * 3).await;
             let (_refused, lost_maps) =
                 node.replicas.hand_over(end.saturating_duration_since(now()) / 2).await;
             let view = node.view.borrow().clone();
             let others = view.alive().any(|m| m.id != view.local().id);
-            // Half of the time that is left is for messages that wait already, and for changes of
-            // shared states that only this node has.
+            // Spend half of the remaining time on queued messages, and on shared state changes that only this
+            // node has.
             let deadline = after(end.saturating_duration_since(now()) / 2);
             let handed_over = async {
                 let flushed = async {
@@ -214,14 +216,15 @@ impl HandleNode {
                 sent.await.ok()
             };
             let sent = tokio::time::timeout_at(end.into(), sent).await.ok().flatten();
-            // The leave message is a datagram. Where UDP may be blocked, some members get it over streams and gossip it.
+            // The leave message is a datagram. If UDP may be blocked, also send it over streams to a few
+            // members, which gossip it.
             if node.counters.udp_lost.load(Relaxed) > 0 {
                 let _ = tokio::time::timeout_at(end.into(), push_pull_before_leave(&node)).await;
             }
             let (lost, held) = node.counters.keyed.lost_and_held_states();
             if held > 0 {
                 let (node, states) = (&view.local().id, held);
-                tracing::warn!(%node, states, "leaving with states of keyed actors, because their thread is blocked");
+                tracing::warn!(%node, states, "leaving without handing off keyed actor states because their thread is blocked");
             }
             let lost_states = lost - lost_before + held;
             LeaveReport {
@@ -235,8 +238,8 @@ impl HandleNode {
         Ok(self.work(leave).await?.unwrap_or(LeaveReport::new(false)))
     }
 
-    /// Tells the actors that have asked for it that the node is about to leave, and waits for them.
-    async fn let_actors_hand_over(&self, within: Duration) {
+    /// Sends `BeforeLeave` to the registered actors, and waits for their responses.
+    async fn notify_before_leave(&self, within: Duration) {
         let deadline = after(within);
         let actors = lock(&self.before_leave).clone();
         let answers: Vec<_> =
@@ -246,7 +249,7 @@ impl HandleNode {
         }
     }
 
-    /// Registers an actor for as long as its subscription lasts.
+    /// Registers an actor until the returned subscription is dropped.
     pub(crate) fn register(self: &Arc<Self>, registration: Registration) -> Result<Subscription, Stopped> {
         let number = self.number();
         let message = registration.into_message(self, number);

@@ -1,10 +1,11 @@
-//! Key rotation, and changes of the label or the encryption mode of a whole cluster, step by step.
+//! Coordinates a cluster-wide change of the key, the label or the encryption mode.
 //!
-//! A rotation has steps such as: all nodes accept the new key too; all encrypt with it; all remove the
-//! others. No node is cut off as long as all nodes have applied a step before the next one begins. So a
-//! step that fails at a single member ends the rotation, with that member's name. Dead members must be
-//! able to come back: the first step, which removes nothing, also fails as long as any member knows a
-//! dead one.
+//! A key rotation, for example, has three steps: install the new key, encrypt with it, and remove the old
+//! keys. No node is disconnected as long as every node applies a step before the next step begins. A step
+//! that fails on any member therefore ends the rotation, and the report names that member.
+//!
+//! Dead members must be able to rejoin. The first step removes nothing, and fails while any member knows of a
+//! dead member.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -26,32 +27,38 @@ use crate::send_queues::answers::{PendingAnswer, poll_first};
 
 pub(crate) mod dead;
 
-/// The most members that get a command at once.
-const AT_ONCE: usize = 64;
+/// Maximum number of commands in flight.
+const MAX_CONCURRENT_COMMANDS: usize = 64;
 
-/// The pause before a command is repeated to members that have not applied it.
-const PAUSE: Duration = Duration::from_millis(500);
+/// The delay before a command is resent to a member that has not applied it.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The result of a key rotation, or of another change of the whole cluster.
+/// The result of a key rotation or another cluster-wide change.
 #[derive(Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rollout {
-    /// The last step that was tried: "install", "use", "remove" of a key; "hear", "say", "hear only" of a label;
-    /// "seal", "require seals".
+    /// The last step that was attempted.
+    ///
+    /// - Key rotation: `"install"`, `"use"`, `"remove"`.
+    /// - Label change: `"hear"` (accept the new label), `"say"` (send it), `"hear only"` (reject other
+    ///   labels).
+    /// - Enabling encryption: `"use"`, `"seal"` (encrypt outgoing traffic), `"require seals"` (reject
+    ///   plaintext).
+    /// - `"nothing"` if the change could not be started.
     pub step: &'static str,
-    /// The number of nodes that have to apply the step, this one included: all members except those
-    /// that have left. Dead members count, even those that only other members have known, because they
-    /// may come back. Declare those that will not come back to have left
-    /// ([`Cluster::force_leave`](crate::Cluster::force_leave)).
+    /// The number of nodes that must apply the step: this node, and all members that have not left.
+    ///
+    /// Dead members are included because they may rejoin, even if only other members know of them. Use
+    /// [`Cluster::force_leave`](crate::Cluster::force_leave) for members that will not return.
     pub members: usize,
-    /// The number of nodes that have applied it.
+    /// The number of nodes that have applied the step.
     pub acknowledged: usize,
-    /// The nodes that have not applied it, with the reasons.
+    /// The nodes that have not applied the step, each with the reason.
     pub failed: BTreeMap<NodeId, String>,
 }
 
 impl Rollout {
-    /// The result of a change that this node could not begin.
+    /// Returns the result of a change that this node could not start.
     pub(crate) fn impossible(local: NodeId, why: &str) -> Self {
         Self { step: "nothing", members: 1, acknowledged: 0, failed: [(local, why.to_owned())].into() }
     }
@@ -60,7 +67,7 @@ impl Rollout {
 impl std::fmt::Display for Rollout {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "the step {:?} was applied on {} of {} nodes", self.step, self.acknowledged, self.members)?;
-        self.failed.iter().try_for_each(|(id, why)| write!(f, "; not on {id}: {why}"))
+        self.failed.iter().try_for_each(|(id, why)| write!(f, "; failed on {id}: {why}"))
     }
 }
 
@@ -79,15 +86,15 @@ pub(crate) fn to_label(label: &str) -> Vec<RotationCommand> {
         .into()
 }
 
-/// The steps to encryption, for a cluster whose nodes have the key in use here, but do not encrypt yet.
+/// Returns the steps that enable encryption. Every node must already have this node's primary key.
 pub(crate) fn to_encryption(keyring: &Keyring) -> Vec<RotationCommand> {
     let steps = [EncryptionMode::Outgoing, EncryptionMode::Required].map(RotationCommand::Seal);
-    // A node without the key is found before anything changes.
+    // This first step detects a node without the key before anything changes.
     let key = keyring.list().first().map(|key| RotationCommand::Use(key.id()));
     key.into_iter().chain(steps).collect()
 }
 
-/// Takes the cluster through `steps` before the time-out.
+/// Applies `steps` to the whole cluster in order, within the timeout.
 pub(crate) async fn rotate(
     node: Arc<NodeShared>,
     steps: Vec<RotationCommand>,
@@ -107,8 +114,8 @@ pub(crate) async fn rotate(
     Ok(report)
 }
 
-/// One step of a rotation: a command that is repeated to each member until all have applied it, or time
-/// is up. A member that does not answer does not delay the others.
+/// One step of a rotation. The command is retried on each member until all members have applied it or the
+/// deadline passes. An unresponsive member does not delay the rest.
 struct Step<'a> {
     node: &'a Arc<NodeShared>,
     command: &'a RotationCommand,
@@ -116,9 +123,10 @@ struct Step<'a> {
     report: Rollout,
     /// The members that have applied the command.
     applied: BTreeSet<NodeId>,
-    /// True while each member is asked once more for its status: one may have restarted meanwhile.
+    /// Whether the status of each member is being checked again, because a member may have restarted since it
+    /// applied the command.
     verifying: bool,
-    /// True once newcomers had the time to become known here.
+    /// Whether the step has waited for updates about recently joined nodes.
     settled: bool,
     pending: Vec<PendingAnswer<'a, Answer<RotationStatus>>>,
     /// The earliest time for the next request to a member that has not applied the command.
@@ -132,7 +140,7 @@ impl<'a> Step<'a> {
         Self { node, command, deadline, report, applied, verifying: false, settled: false, pending, retry_at }
     }
 
-    /// True if the command removes something. Then this node applies it only after all others.
+    /// Returns whether the command removes a key or a label. This node applies such a command last.
     fn removes(&self) -> bool {
         matches!(self.command, RotationCommand::Keep(_) | RotationCommand::HearOnly(_))
     }
@@ -162,8 +170,9 @@ impl<'a> Step<'a> {
                 continue;
             }
             if missing.is_empty() && self.removes() && !std::mem::replace(&mut self.settled, true) {
-                // A node may have joined elsewhere with what was just removed, and be known here in a moment.
-                sleep_until(self.deadline.min(Instant::now() + PAUSE)).await;
+                // A node may have just joined through a peer with the removed key or label. Wait for the
+                // update about it.
+                sleep_until(self.deadline.min(Instant::now() + RETRY_INTERVAL)).await;
                 continue;
             }
             if missing.is_empty() {
@@ -179,16 +188,19 @@ impl<'a> Step<'a> {
                 (id, answer) = poll_fn(|cx| poll_first(&mut self.pending, cx)) => self.handle(&members, id, answer),
                 // A member has joined or left.
                 _ = changes.changed() => {}
-                () = sleep_until(self.deadline.min(now + PAUSE)) => {}
+                () = sleep_until(self.deadline.min(now + RETRY_INTERVAL)) => {}
             }
         }
     }
 
-    /// Sends the command, or a request for the status, to members that are due.
+    /// Sends the command, or a status request, to each member whose retry delay has expired.
     fn ask(&mut self, missing: &[&Arc<Member>], now: Instant) {
         for member in missing {
             let waits = self.retry_at.get(&member.id).is_some_and(|then| *then > now);
-            if self.pending.len() < AT_ONCE && !waits && self.pending.iter().all(|(id, _)| *id != member.id) {
+            if self.pending.len() < MAX_CONCURRENT_COMMANDS
+                && !waits
+                && self.pending.iter().all(|(id, _)| *id != member.id)
+            {
                 let command = if self.verifying { RotationCommand::Tell } else { self.command.clone() };
                 let answer = Box::pin(ask(self.node.clone(), Arc::clone(member), command, self.deadline));
                 self.pending.push((member.id.clone(), answer));
@@ -203,20 +215,20 @@ impl<'a> Step<'a> {
                 self.applied.insert(id);
                 return;
             }
-            Ok(status) => status.refused.unwrap_or_else(|| "it has not followed".into()),
+            Ok(status) => status.refused.unwrap_or_else(|| "the step was not applied".into()),
             Err(why) => {
                 let dead = members.iter().any(|m| m.id == id && m.state == MemberState::Dead);
-                if dead { format!("dead, and {why}") } else { why }
+                if dead { format!("member is dead: {why}") } else { why }
             }
         };
-        // A member that was only asked for its status gets the command at once.
+        // If the member failed only the status check, resend the command without a delay.
         if !std::mem::take(&mut self.verifying) {
-            self.retry_at.insert(id.clone(), Instant::now() + PAUSE);
+            self.retry_at.insert(id.clone(), Instant::now() + RETRY_INTERVAL);
         }
         self.report.failed.insert(id, why);
     }
 
-    /// The report of a step that all other members have applied.
+    /// Completes a step that all other members have applied, and returns the report.
     async fn finish(mut self, local: NodeId) -> Rollout {
         self.report.failed.clear();
         match if self.removes() { self.node.credentials.apply(self.command).await } else { Ok(()) } {
@@ -226,17 +238,18 @@ impl<'a> Step<'a> {
         self.report
     }
 
-    /// The report of a step that some members have not applied in time.
+    /// Returns the report of a step that timed out.
     fn time_out(mut self, missing: &[&Arc<Member>], local: NodeId) -> Rollout {
         self.report.failed.retain(|id, _| missing.iter().any(|member| member.id == *id));
         for member in missing {
             let asked = self.pending.iter().any(|(id, _)| *id == member.id);
-            let why = if asked { "no answer in time" } else { "it was not asked in time" };
-            let why = if member.state == MemberState::Dead { format!("dead, and {why}") } else { why.into() };
+            let why = if asked { "timed out" } else { "timed out before the command was sent" };
+            let why =
+                if member.state == MemberState::Dead { format!("member is dead: {why}") } else { why.into() };
             self.report.failed.entry(member.id.clone()).or_insert(why);
         }
         if self.removes() {
-            self.report.failed.insert(local, "it waits for the others".into());
+            self.report.failed.insert(local, "waiting for the other nodes".into());
         } else {
             self.report.acknowledged += 1;
         }
@@ -244,15 +257,17 @@ impl<'a> Step<'a> {
     }
 }
 
-/// All members except this one and those that have left.
+/// Returns all other members that have not left.
 fn others(node: &NodeShared) -> Vec<Arc<Member>> {
     let view = node.view.borrow();
     let local = &view.local().id;
     view.all().filter(|m| m.id != *local && m.state != MemberState::Left).cloned().collect()
 }
 
-/// Asks a member to apply a command. A key is sent only to members that do not have it, and not at all
-/// if it was installed by hand: a member without it may then be an intruder who knows only the old one.
+/// Asks a member to apply a command.
+///
+/// A key is sent only to members that lack it. A manually installed key is never sent, because a member
+/// without it may be an intruder that knows only the old key.
 async fn ask(
     node: Arc<NodeShared>,
     member: Arc<Member>,
@@ -266,8 +281,8 @@ async fn ask(
         }
         let id = key.id();
         if !node.credentials.may_be_sent(id) {
-            let why = "which was installed by hand here: install it there";
-            return Err(format!("it does not have the key {id}, {why}"));
+            let why = "which was installed manually and is never sent; install it on that node";
+            return Err(format!("the node lacks key {id}, {why}"));
         }
     }
     send_command(&node, member, command, deadline).await
@@ -291,11 +306,11 @@ async fn send<T>(
     let (reply, answer) = oneshot::channel();
     if node.mailboxes.transport.command(ToTransport::Command { member, command: request(reply) }).is_err() {
         node.counters.drop(DropReason::InboxControl);
-        return Err("this node is busy, or stops".into());
+        return Err("this node is overloaded or stopping".into());
     }
     match timeout_at(deadline, answer).await {
         Ok(Ok(answer)) => answer,
-        Ok(Err(_)) => Err("this node is busy, or stops".into()),
-        Err(_) => Err("no answer in time".into()),
+        Ok(Err(_)) => Err("this node is overloaded or stopping".into()),
+        Err(_) => Err("timed out".into()),
     }
 }

@@ -1,4 +1,5 @@
-//! Opens shared maps, sets, cells and counters. The handles are typed views of the copies that Replicator keeps in step.
+//! Opens shared maps, sets, cells and counters. The handles are typed views of the local copies that
+//! Replicator keeps in sync.
 
 use actix::Addr;
 use memberlist_protocol::wire::schema::Schema;
@@ -26,12 +27,15 @@ pub use self::set::SharedSet;
 pub use self::watch::{MapEvents, Watcher};
 
 impl Cluster {
-    /// Opens the map of that name, which is shared by all nodes that open it. Open it at startup, because a node only
-    /// takes over the maps that it has open.
+    /// Opens the replicated map called `name`. This is the usual way to share state between nodes.
     ///
-    /// This waits for up to ten seconds until the node has joined and has the entries of the other holders. If that
-    /// fails, the map opens with what has arrived, and [`sync_state`](SharedMap::sync_state) is `Unsynced`. A
-    /// [graceful shutdown](crate::GracefulShutdown) shortens the wait to one second.
+    /// Every node that opens the map is a *holder*, and keeps a full copy. Open maps at startup, because a
+    /// node accepts handoffs only for maps that it has open.
+    ///
+    /// This method waits for up to ten seconds until the node has joined and received the entries of the
+    /// other holders. After that timeout, the map opens with the entries received so far, and
+    /// [`sync_state`](SharedMap::sync_state) is `Unsynced`. A [graceful shutdown](crate::GracefulShutdown)
+    /// shortens the wait to one second.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -47,10 +51,11 @@ impl Cluster {
     ///
     /// # Errors
     /// - [`ShareError::OtherTypes`] if the map's holders have incompatible types.
-    /// - [`ShareError::File`] if the map's file is damaged, foreign, locked or not writable.
-    /// - [`ShareError::Options`] if the options are invalid, or differ from those of an earlier call on this node.
+    /// - [`ShareError::File`] if the map's file is damaged, locked or not writable, or does not belong to
+    ///   this map.
+    /// - [`ShareError::Options`] if the options are invalid, or differ from an earlier call on this node.
     /// - [`ShareError::UnorderedKey`] if `K` is a `HashMap` or a `HashSet`.
-    /// - The errors of [`shared_map`](Self::shared_map).
+    /// - Any error of [`shared_map`](Self::shared_map).
     pub async fn shared_map_with<K: Shareable, V: Shareable>(
         &self,
         name: &str,
@@ -63,10 +68,11 @@ impl Cluster {
         self.open_map(name, Some(options)).await
     }
 
-    /// Opens a set, as [`shared_map_with`](Self::shared_map_with) opens a map.
+    /// Opens the replicated set called `name`. See [`shared_map_with`](Self::shared_map_with) for the initial
+    /// sync.
     ///
     /// # Errors
-    /// The same errors as [`shared_map_with`](Self::shared_map_with).
+    /// Returns the same errors as [`shared_map_with`](Self::shared_map_with).
     pub async fn shared_set_with<T: Shareable>(
         &self,
         name: &str,
@@ -75,10 +81,11 @@ impl Cluster {
         self.shared_map_with(name, options).await.map(SharedSet)
     }
 
-    /// Opens a cell, as [`shared_map_with`](Self::shared_map_with) opens a map.
+    /// Opens the replicated single value called `name`. See [`shared_map_with`](Self::shared_map_with) for
+    /// the initial sync.
     ///
     /// # Errors
-    /// The same errors as [`shared_map_with`](Self::shared_map_with).
+    /// Returns the same errors as [`shared_map_with`](Self::shared_map_with).
     pub async fn shared_cell_with<T: Shareable>(
         &self,
         name: &str,
@@ -87,10 +94,12 @@ impl Cluster {
         self.shared_map_with(name, options).await.map(SharedCell)
     }
 
-    /// Opens a counter, as [`shared_map_with`](Self::shared_map_with) opens a map.
+    /// Opens the replicated counter called `name`. See [`shared_map_with`](Self::shared_map_with) for the
+    /// initial sync.
     ///
     /// # Errors
-    /// The same errors as [`shared_map_with`](Self::shared_map_with). A TTL is [`ShareError::Options`].
+    /// Returns the same errors as [`shared_map_with`](Self::shared_map_with), or [`ShareError::Options`] if
+    /// the options include a TTL.
     pub async fn shared_counter_with(
         &self,
         name: &str,
@@ -100,16 +109,18 @@ impl Cluster {
         SharedCounter::new(self.shared_map_with(name, options).await?)
     }
 
-    /// Opens a map without options. If this node has the name open already, returns that map, whatever its options.
+    /// Opens a replicated map without options. If the map is already open on this node, returns that map with
+    /// its existing options.
     ///
-    /// Unlike with [`shared_map_with`](Self::shared_map_with), all such values share the budget
-    /// [`Config::max_shared_state`](crate::Config::max_shared_state), and holders with incompatible types cause only a
-    /// warning.
+    /// Prefer [`shared_map_with`](Self::shared_map_with). Values opened without options share one size limit,
+    /// [`Config::max_shared_state`](crate::Config::max_shared_state), and holders with incompatible types
+    /// cause only a warning.
     ///
     /// # Errors
-    /// - [`ShareError::Name`] and [`ShareError::TooMany`].
-    /// - [`ShareError::Taken`] if this node has the name open with other types.
-    /// - [`ShareError::Send`] after a shutdown, and on HashiCorp's wire.
+    /// - [`ShareError::Name`] if the name is empty or too long.
+    /// - [`ShareError::TooMany`] if too many shared values are open.
+    /// - [`ShareError::Taken`] if the name is open on this node with different types.
+    /// - [`ShareError::Send`] if the node has stopped, or uses HashiCorp's wire protocol.
     pub async fn shared_map<K: Shareable, V: Shareable>(
         &self,
         name: &str,
@@ -117,26 +128,26 @@ impl Cluster {
         self.open_map(name, None).await
     }
 
-    /// Opens a set, as [`shared_map`](Self::shared_map) opens a map.
+    /// Opens a replicated set without options; see [`shared_map`](Self::shared_map).
     ///
     /// # Errors
-    /// The same errors as [`shared_map`](Self::shared_map).
+    /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_set<T: Shareable>(&self, name: &str) -> Result<SharedSet<T>, ShareError> {
         self.shared_map(name).await.map(SharedSet)
     }
 
-    /// Opens a cell, as [`shared_map`](Self::shared_map) opens a map.
+    /// Opens a replicated single value without options; see [`shared_map`](Self::shared_map).
     ///
     /// # Errors
-    /// The same errors as [`shared_map`](Self::shared_map).
+    /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_cell<T: Shareable>(&self, name: &str) -> Result<SharedCell<T>, ShareError> {
         self.shared_map(name).await.map(SharedCell)
     }
 
-    /// Opens a counter, as [`shared_map`](Self::shared_map) opens a map.
+    /// Opens a replicated counter without options; see [`shared_map`](Self::shared_map).
     ///
     /// # Errors
-    /// The same errors as [`shared_map`](Self::shared_map).
+    /// Returns the same errors as [`shared_map`](Self::shared_map).
     pub async fn shared_counter(&self, name: &str) -> Result<SharedCounter, ShareError> {
         SharedCounter::new(self.shared_map(name).await?)
     }
@@ -160,7 +171,8 @@ impl Cluster {
     }
 }
 
-/// Replicator is connected when the first map is opened, so that nodes without maps send and store nothing for them.
+/// Returns the registrations of Replicator. They are made when the first map is opened, so that a node
+/// without maps has no replication overhead.
 fn registrations(replicator: Addr<Replicator>) -> [Registration; 10] {
     [
         Registration::messages::<wire::Greet>(0, None, replicator.clone().recipient()),

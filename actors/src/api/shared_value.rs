@@ -1,4 +1,5 @@
-//! Replicated values: each node has its own copy, changes are broadcast, and copies merge.
+//! Custom CRDTs. Each node keeps a copy of the value, broadcasts its changes, and merges the copies of its
+//! peers.
 
 use std::cell::Cell;
 use std::fmt;
@@ -24,18 +25,20 @@ use crate::public_types::{Export, Merge, SendError, ShareError, SharedState, pee
 use crate::runtime::{LogLine, Restarts, log, thread};
 use crate::supervisor::{catch, lock};
 
-/// A type whose values all nodes share, in a [`Shared`].
+/// A custom CRDT (conflict-free replicated data type) that can be replicated with [`Shared`].
 ///
-/// A change is a value of the same type: a map with the new entry alone, a set with one element. Changes come repeatedly and
-/// in any order, so merging must be commutative, associative and idempotent (the type is a CRDT): where two values exclude
-/// each other, let the newer one win by a time or a number that is part of the entry.
+/// Prefer [`SharedMap`](crate::SharedMap) and its relatives unless you need your own merge function.
+///
+/// A change is a value of the same type, such as a map that contains only the new entry. Changes may arrive
+/// more than once and in any order, so [`merge`](Self::merge) must be commutative, associative and
+/// idempotent. To resolve conflicts, store a timestamp or a version in each entry, and keep the newer entry.
 ///
 /// ```
 /// use std::collections::BTreeMap;
 /// use actix_memberlist::SharedValue;
 /// use serde::{Deserialize, Serialize};
 ///
-/// /// Texts by name, each with the time when it was written.
+/// /// Notes by name, each with the time at which it was written.
 /// #[derive(Default, Serialize, Deserialize)]
 /// struct Notes(BTreeMap<String, (u64, String)>);
 ///
@@ -51,48 +54,57 @@ use crate::supervisor::{catch, lock};
 /// }
 /// ```
 pub trait SharedValue: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// The name of the value on the wire: 1 to 64 bytes, the same on all nodes, and no other message's
-    /// [`KIND`](PeerMessage::KIND). Nodes refuse the values of a peer whose type has incompatible fields, so a changed
-    /// type needs another name. To add fields under the same name, keep them in a [`Json`](crate::Json).
+    /// The name of the value on the wire, 1 to 64 bytes long. It must be the same on all nodes, and must
+    /// differ from the [`KIND`](PeerMessage::KIND) of every message.
+    ///
+    /// Nodes refuse values whose type has incompatible fields, so a changed type needs a new name. To add
+    /// fields under the same name, keep them in a [`Json`](crate::Json).
     const KEY: &'static str;
 
-    /// Merges another copy, or a change, into this one.
+    /// Merges a peer's copy, or a single change, into this value.
     fn merge(&mut self, other: Self);
 }
 
-/// A value that all nodes share. Clones are the same value.
+/// A handle to a replicated custom CRDT; see [`SharedValue`]. Clones refer to the same value.
 ///
-/// Give it to the [builder](crate::ClusterBuilder::share_value), or to a running [node](crate::Cluster::share_value).
-/// A node that joins gets the whole value of the others, and gives its own.
+/// Prefer [`SharedMap`](crate::SharedMap) and its relatives unless you need your own merge function.
 ///
-/// The value takes at most [`Config::max_shared_state`](crate::Config::max_shared_state) bytes as bincode writes it,
-/// 8 MiB by default, together with all other states that the node shares, and half of
-/// [`Config::max_state_size`](crate::Config::max_state_size). A change that might not fit is refused.
+/// To start replication, pass the handle to
+/// [`ClusterBuilder::share_value`](crate::ClusterBuilder::share_value) or
+/// [`Cluster::share_value`](crate::Cluster::share_value). A joining node exchanges the whole value with its
+/// peers.
+///
+/// The encoded size of all shared state on a node is limited to
+/// [`Config::max_shared_state`](crate::Config::max_shared_state) (8 MiB by default), and to half of
+/// [`Config::max_state_size`](crate::Config::max_state_size). A change that could exceed the limit is
+/// refused.
+#[doc(alias = "CRDT")]
 pub struct Shared<T: SharedValue>(Arc<SharedValueState<T>>);
 
-/// The node that shares a value, and the actor of the value there.
+/// The node that replicates a value, and the value's actor on that node.
 type SharingNode<T> = (Arc<HandleNode>, WeakAddr<SharedValueActor<T>>);
 
 struct SharedValueState<T: SharedValue> {
     value: RwLock<T>,
     node: RwLock<Option<SharingNode<T>>>,
     size: Mutex<SizeEstimate>,
-    unsent: Mutex<Unsent>,
+    unsent: Mutex<UnsentChanges>,
 }
 
-/// Changes that are still to be broadcast, each encoded.
+/// Encoded changes that have not been broadcast yet.
 #[derive(Default)]
-struct Unsent {
+struct UnsentChanges {
     changes: Vec<Bytes>,
     bytes: usize,
-    /// True if the actor will look for more.
-    expected: bool,
+    /// Whether the actor is already scheduled to send these changes.
+    is_send_scheduled: bool,
 }
 
-/// The most bytes of changes that wait to be sent. A program that makes more in a fifth of a second needs back-pressure.
+/// Maximum size of the unsent changes, in bytes. An application that writes more within one gossip interval
+/// gets backpressure.
 const MAX_UNSENT: usize = 8 << 20;
 
-/// An upper limit for the encoded size of a value.
+/// An upper bound on the encoded size of a value.
 #[derive(Clone, Copy, Debug)]
 struct SizeEstimate {
     bytes: usize,
@@ -119,11 +131,11 @@ impl<T: SharedValue + Default> Default for Shared<T> {
 }
 
 thread_local! {
-    /// The value that this thread is reading, by its address.
+    /// The address of the value that this thread is reading.
     static READING: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The guard of a read: it restores the value that the thread was reading before.
+/// A guard that restores the previous value of `READING` when a read ends.
 struct Reading(usize);
 
 impl Drop for Reading {
@@ -133,34 +145,41 @@ impl Drop for Reading {
 }
 
 impl<T: SharedValue> Shared<T> {
-    /// A value that only this program has, until a node shares it.
+    /// Creates a value. It stays local until it is passed to [`share_value`](crate::Cluster::share_value).
     pub fn new(value: T) -> Self {
-        const { assert!(!T::KEY.is_empty() && T::KEY.len() <= MAX_KIND, "a KEY has 1 to 64 bytes") };
+        const { assert!(!T::KEY.is_empty() && T::KEY.len() <= MAX_KIND, "KEY must be 1 to 64 bytes long") };
         let size = Mutex::new(SizeEstimate { bytes: usize::MAX, exact: false });
         let (node, unsent) = Default::default();
         Self(Arc::new(SharedValueState { value: RwLock::new(value), node, size, unsent }))
     }
 
-    /// Reads this node's copy of the value. Changes wait meanwhile, so `look` should be short, and must not read the
-    /// value again.
+    /// Calls `look` with the local copy of the value, and returns its result.
+    ///
+    /// The closure runs under a read lock that blocks changes. It should be short, and must not read the same
+    /// value again, which could deadlock.
     pub fn read<R>(&self, look: impl FnOnce(&T) -> R) -> R {
         let value = self.0.value.read().unwrap_or_else(PoisonError::into_inner);
         let _reading = Reading(READING.replace(self.address()));
         look(&value)
     }
 
-    /// The identity of this value.
+    /// Returns the address that identifies this value.
     fn address(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }
 
-    /// Merges a change into the value, here and on all other nodes. It is broadcast at once; changes that follow
-    /// within a [`gossip_interval`](crate::Config::gossip_interval) are sent together. A node that the broadcast does
-    /// not reach gets the change with the next push/pull.
+    /// Merges a change into the local copy, and replicates the change to all other nodes.
+    ///
+    /// The change is broadcast immediately. Further changes within one
+    /// [`gossip_interval`](crate::Config::gossip_interval) are batched. A node that misses the broadcast
+    /// receives the change with the next push/pull.
     ///
     /// # Errors
-    /// [`ShareError`]; nothing has changed then. It is also an error once the node has left or stopped, because the
-    /// change could not be sent.
+    /// The value is unchanged if the call fails.
+    /// - [`ShareError::TooLarge`] if the merged value could exceed the size limit.
+    /// - [`ShareError::Reading`] if called from inside [`read`](Self::read).
+    /// - [`ShareError::Send`] if the change cannot be encoded, too many changes are unsent, or the node has
+    ///   left or stopped.
     pub fn merge(&self, change: T) -> Result<(), ShareError> {
         if READING.get() == self.address() {
             return Err(ShareError::Reading);
@@ -177,36 +196,36 @@ impl<T: SharedValue> Shared<T> {
         if node.links.is_leaving() {
             return Err(SendError::Leaving.into());
         }
-        self.check_room(len, node.max_share(T::KEY))?;
-        // A single change may exceed the bound, or it could never be sent.
+        self.check_capacity(len, node.max_share(T::KEY))?;
+        // Allow a single change to exceed the limit, because it could never be sent otherwise.
         let waiting = lock(&self.0.unsent).bytes;
         if waiting > 0 && waiting + len > MAX_UNSENT {
             return Err(SendError::Full.into());
         }
-        // First, so that a change whose merge panics is not sent.
+        // Merge before queueing, so that a change whose merge panics is not sent.
         self.merge_in(change.0, len);
-        let expected = {
+        let is_send_scheduled = {
             let mut unsent = lock(&self.0.unsent);
             unsent.changes.push(bytes);
             unsent.bytes += len;
-            std::mem::replace(&mut unsent.expected, true)
+            std::mem::replace(&mut unsent.is_send_scheduled, true)
         };
-        if !expected {
+        if !is_send_scheduled {
             actor.do_send(SendChanges);
         }
         Ok(())
     }
 
-    /// Checks that the value and `more` fit into `max` bytes. Merged they take at most the sum; only where that is
-    /// too much the value is measured.
-    fn check_room(&self, more: usize, max: usize) -> Result<(), ShareError> {
+    /// Checks that the value plus `more` bytes fits into `max` bytes. A merged value is at most as large as
+    /// the sum of its parts, so the value is measured only if that estimate is too large.
+    fn check_capacity(&self, more: usize, max: usize) -> Result<(), ShareError> {
         let size = *lock(&self.0.size);
-        let room = |bytes: usize| bytes.saturating_add(more) <= max;
-        if room(size.bytes) {
+        let fits = |bytes: usize| bytes.saturating_add(more) <= max;
+        if fits(size.bytes) {
             return Ok(());
         }
         let len = if size.exact { size.bytes } else { self.export()?.len() };
-        if room(len) { Ok(()) } else { Err(ShareError::TooLarge { len: len.saturating_add(more), max }) }
+        if fits(len) { Ok(()) } else { Err(ShareError::TooLarge { len: len.saturating_add(more), max }) }
     }
 
     fn merge_in(&self, other: T, len: usize) {
@@ -224,7 +243,7 @@ impl<T: SharedValue> Shared<T> {
         Ok(bytes.into())
     }
 
-    /// Lets a node share the value, once it has registered the actors that this returns.
+    /// Attaches the value to a node. Replication starts when the caller registers the returned actors.
     pub(crate) fn attach(&self, node: Arc<HandleNode>) -> Result<[Registration; 2], ShareError> {
         let value = self.export()?;
         readable::check::<Change<T>>(&value).map_err(SendError::Encode)?;
@@ -244,7 +263,7 @@ impl<T: SharedValue> Shared<T> {
         let (sender, receiver) = channel::channel(0);
         let actor = Addr::new(sender);
         run(SharedValueActor { shared: self.clone(), node: node.clone() }, receiver, &node)?;
-        *lock(&self.0.unsent) = Unsent::default();
+        *lock(&self.0.unsent) = UnsentChanges::default();
         *place = Some((node, actor.downgrade()));
         Ok([
             Registration::share_as(actor.clone(), Some(MessageType::of::<Change<T>>())),
@@ -253,8 +272,10 @@ impl<T: SharedValue> Shared<T> {
     }
 }
 
-/// Runs the actor of a value for as long as the node uses it: on a thread of its own, because merging is the
-/// program's code, or with the node if the program has chosen that thread.
+/// Runs the actor of a value until the node releases it.
+///
+/// Merging runs application code, so the actor gets a dedicated thread. If the application chose the node's
+/// arbiter, the actor runs there instead.
 fn run<T: SharedValue>(
     actor: SharedValueActor<T>,
     receiver: AddressReceiver<SharedValueActor<T>>,
@@ -273,7 +294,7 @@ fn run<T: SharedValue>(
     }
 }
 
-/// A change on its way to the other nodes.
+/// The message that carries a change to peers.
 #[derive(Serialize, Deserialize)]
 #[serde(transparent)]
 #[serde(bound = "T: SharedValue")]
@@ -294,11 +315,12 @@ struct SharedValueActor<T: SharedValue> {
 }
 
 impl<T: SharedValue> SharedValueActor<T> {
-    /// Merges what another node has sent. Concurrent changes in several places may exceed the limit for sending, but
-    /// honest ones do not reach twice that. A panic of the program's code costs only the value that caused it.
+    /// Merges a value from a peer. A panic in the application's `merge` loses only that value.
+    ///
+    /// Concurrent changes on several nodes may exceed the size limit, so up to twice the limit is accepted.
     fn merge_in(&self, other: T, len: usize) {
         let max = self.node.max_share(T::KEY).saturating_mul(2);
-        if !matches!(catch(|| self.shared.check_room(len, max)), Ok(Ok(()))) {
+        if !matches!(catch(|| self.shared.check_capacity(len, max)), Ok(Ok(()))) {
             return self.node.counters.drop(DropReason::Unshared);
         }
         if let Err(panic) = catch(|| self.shared.merge_in(other, len)) {
@@ -308,7 +330,7 @@ impl<T: SharedValue> SharedValueActor<T> {
     }
 }
 
-/// The message to broadcast the changes that wait.
+/// Tells the actor to broadcast the unsent changes.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct SendChanges;
@@ -319,29 +341,29 @@ impl<T: SharedValue> Handler<SendChanges> for SharedValueActor<T> {
         let changes = {
             let mut unsent = lock(&self.shared.0.unsent);
             unsent.bytes = 0;
-            unsent.expected = !unsent.changes.is_empty();
+            unsent.is_send_scheduled = !unsent.changes.is_empty();
             std::mem::take(&mut unsent.changes)
         };
         if changes.is_empty() {
             return;
         }
-        // HashiCorp's wire has no typed messages: there values are sent by push/pull alone.
+        // HashiCorp's wire protocol has no typed messages, so values replicate only by push/pull there.
         if self.node.config.wire.has_typed_messages() {
             let bytes = catch(|| merge_changes::<T>(changes)).ok().flatten();
             let send = |bytes| self.node.broadcast_checked(&MessageType::of::<Change<T>>(), bytes).ok();
             if bytes.and_then(send).is_none() {
-                // The others get it with the next push/pull.
+                // Peers receive the changes with the next push/pull.
                 self.node.counters.drop(DropReason::Undelivered);
             }
         }
-        ctx.notify_later(SendChanges, self.node.config.gossip_interval.max(PAUSE));
+        ctx.notify_later(SendChanges, self.node.config.gossip_interval.max(MIN_BROADCAST_INTERVAL));
     }
 }
 
-/// The shortest time between two broadcasts of changes.
-const PAUSE: Duration = Duration::from_millis(10);
+/// Minimum interval between two broadcasts of changes.
+const MIN_BROADCAST_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Several changes merged into one.
+/// Merges several encoded changes into a single change.
 fn merge_changes<T: SharedValue>(changes: Vec<Bytes>) -> Option<Bytes> {
     if let [one] = &changes[..] {
         return Some(one.clone());
@@ -389,7 +411,7 @@ impl<T: SharedValue> Handler<Merge> for SharedValueActor<T> {
                     warn,
                     key,
                     why = readable::why_not::<T>(&merge.state),
-                    "a shared value is none of the type that is shared here"
+                    "cannot decode a shared value from a peer as the local type"
                 );
             }
         }

@@ -23,24 +23,25 @@ const DEFAULT_DRAIN_DELAY: Duration = Duration::from_secs(3);
 /// A longer deadline could overflow the clock.
 const MAX_DEADLINE: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The time for the leave after Ctrl-C has cut the shutdown short.
+/// The leave timeout after Ctrl-C has interrupted the shutdown.
 const HURRIED_LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The time that an idle server needs to stop. The server gets it even after Ctrl-C, or after the deadline.
+/// The time that an idle server needs to stop. It is granted even after Ctrl-C or the deadline.
 const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Shuts a service down so that a deploy causes no client error and loses no state. It works with any server that can
-/// stop on a future, such as actix-web and axum.
+/// Shuts a service down without failing client requests or losing state during a rolling deploy. It works
+/// with any server that can stop on a future, such as actix-web and axum.
 ///
 /// 1. [`Cluster::readiness`] reports "shutting down".
-/// 2. The server keeps serving for the [drain delay](Self::drain_delay), while the load balancer notices.
+/// 2. The server keeps serving for the [drain delay](Self::drain_delay), so that the load balancer can remove
+///    the replica.
 /// 3. The server stops. Open requests get up to half of the remaining time.
-/// 4. The node [leaves](Cluster::leave) in the rest of the time: jobs finish their runs, and keyed actors and shared
-///    maps are handed over.
+/// 4. The node [leaves](Cluster::leave) in the remaining time. Jobs finish their runs, and keyed actors and
+///    shared maps are handed off.
 ///
-/// One [deadline](Self::deadline) covers all steps. The library never ends the process, so the deadline cannot interrupt
-/// your own code before or after [`run`](Self::run). In particular, tokio keeps `main` from returning while a
-/// `spawn_blocking` task is still running.
+/// One [deadline](Self::deadline) covers all steps. The library never exits the process, so the deadline
+/// cannot interrupt your own code before or after [`run`](Self::run). In particular, tokio keeps `main` from
+/// returning while a `spawn_blocking` task is still running.
 ///
 /// ```no_run
 /// use actix_memberlist::{ClusterBuilder, GracefulShutdown};
@@ -59,14 +60,14 @@ const MIN_REQUESTS_TIMEOUT: Duration = Duration::from_millis(250);
 ///
 /// Clones control the same shutdown, and keep the node running.
 #[derive(Clone)]
-#[must_use = "nothing is shut down without `run`"]
+#[must_use = "a GracefulShutdown does nothing until `run` is called"]
 #[doc(alias = "SIGTERM", alias = "drain")]
 pub struct GracefulShutdown {
     node: Cluster,
     progress: Arc<Latest<Progress>>,
     deadline: Duration,
     drain_delay: Duration,
-    /// Dropping the last clone of this ends the thread that waits for signals.
+    /// Dropping the last clone of this sender stops the signal thread.
     _signal_thread: Option<Arc<oneshot::Sender<()>>>,
 }
 
@@ -84,7 +85,7 @@ pub enum ShutdownError {
     /// The signal handlers could not be installed.
     #[error("cannot listen for signals: {0}")]
     Signals(#[source] io::Error),
-    /// The server has failed. The node has still left the cluster.
+    /// The server failed. The node has still left the cluster.
     #[error("the server failed: {0}")]
     Server(#[source] io::Error),
     /// The node stopped before it could leave, for example after too many panics. The server was stopped too.
@@ -104,19 +105,21 @@ impl fmt::Debug for GracefulShutdown {
 }
 
 impl GracefulShutdown {
-    /// Returns a shutdown that begins on SIGTERM or SIGINT (Ctrl-C). From this call on, those signals no longer end
-    /// the process. Call it right after the node has started, so that a signal during the startup also leads to a leave.
+    /// Creates a shutdown that begins on SIGTERM or SIGINT (Ctrl-C).
     ///
-    /// Ctrl-C during the shutdown skips the waits, and leaves in about a second. A repeated SIGTERM has no effect,
-    /// because some process managers send it twice.
+    /// After this call, those signals no longer terminate the process. Call it right after the node has
+    /// started, so that a signal during the rest of startup also leads to a graceful leave.
+    ///
+    /// Ctrl-C during the shutdown skips the waits, and the node leaves in about a second. A repeated SIGTERM
+    /// has no effect, because some process managers send it twice.
     ///
     /// # Errors
-    /// [`ShutdownError::Signals`].
+    /// Returns [`ShutdownError::Signals`] if the signal handlers cannot be installed.
     pub fn on_signal(node: &Cluster) -> Result<Self, ShutdownError> {
         let shutdown = Self::manual(node);
         let (node, progress) = (node.downgrade(), shutdown.progress.clone());
         let ((report, listening), (keep_running, dropped)) = (mpsc::channel(), oneshot::channel());
-        // On its own thread, a signal is noticed even while the application blocks or has no runtime.
+        // A dedicated thread receives signals even while the application blocks or has no runtime.
         let listen = async move || match Signals::listen() {
             Err(error) => drop(report.send(Err(error))),
             Ok(signals) => {
@@ -133,7 +136,7 @@ impl GracefulShutdown {
         Ok(Self { _signal_thread: Some(Arc::new(keep_running)), ..shutdown })
     }
 
-    /// Returns a shutdown that ignores signals, and waits for [`begin`](Self::begin).
+    /// Creates a shutdown that ignores signals, and waits for [`begin`](Self::begin).
     pub fn manual(node: &Cluster) -> Self {
         Self {
             node: node.clone(),
@@ -144,14 +147,18 @@ impl GracefulShutdown {
         }
     }
 
-    /// Sets the time from the signal until the node has stopped. The default is 25 s. Keep it a few seconds below the
-    /// time after which the platform kills the process, such as `terminationGracePeriodSeconds`.
+    /// Sets the maximum time from the signal until the node has stopped. The default is 25 s.
+    ///
+    /// Keep the deadline a few seconds below the platform's kill timeout, such as
+    /// `terminationGracePeriodSeconds`.
     pub fn deadline(self, deadline: Duration) -> Self {
         Self { deadline: deadline.min(MAX_DEADLINE), ..self }
     }
 
-    /// Sets how long the server keeps serving after the signal. The default is 3 s. It must be longer than the load
-    /// balancer takes to remove the replica. It is cut to half of the deadline, with a warning.
+    /// Sets how long the server keeps serving after the signal. The default is 3 s.
+    ///
+    /// The delay must be longer than the load balancer needs to remove the replica. A delay above half of the
+    /// deadline is reduced to that limit, with a warning.
     pub fn drain_delay(self, drain_delay: Duration) -> Self {
         Self { drain_delay, ..self }
     }
@@ -173,13 +180,14 @@ impl GracefulShutdown {
         self.until(|progress| progress.should_stop_serving)
     }
 
-    /// Runs the server until the shutdown begins, performs all steps, and stops the node. If the server ends by itself,
-    /// the node leaves immediately. The future needs tokio's timers.
+    /// Runs the server until the shutdown begins, performs all shutdown steps, and stops the node. If the
+    /// server exits first, the node leaves immediately. The future requires tokio's timers.
     ///
-    /// Every loss is logged, and listed in the report.
+    /// Any lost state or abandoned requests are logged, and listed in the report.
     ///
     /// # Errors
-    /// [`ShutdownError::Server`] and [`ShutdownError::Stopped`].
+    /// - [`ShutdownError::Server`] if the server failed.
+    /// - [`ShutdownError::Stopped`] if the node stopped before it could leave.
     pub async fn run(
         &self,
         server: impl IntoFuture<Output = io::Result<()>>,
@@ -207,12 +215,12 @@ impl GracefulShutdown {
         let began = begin(&self.node, &self.progress);
         let drain_delay = self.drain_delay.min(self.deadline / 2);
         if drain_delay < self.drain_delay {
-            tracing::warn!(?drain_delay, "the drain delay is cut to half of the shutdown deadline");
+            tracing::warn!(?drain_delay, "drain delay reduced to half of the shutdown deadline");
         }
         tokio::select! {
             biased;
             result = &mut server => {
-                tracing::warn!("the server ended during the drain delay; give it GracefulShutdown::stop_serving");
+                tracing::warn!("the server exited during the drain delay; pass it GracefulShutdown::stop_serving");
                 return Some(result);
             }
             () = self.until(|progress| progress.is_hurried) => {}
@@ -255,7 +263,7 @@ impl GracefulShutdown {
     }
 }
 
-/// Begins the shutdown unless it has begun, and returns the time at which it began.
+/// Begins the shutdown if necessary, and returns the time at which it began.
 fn begin(node: &Cluster, progress: &Latest<Progress>) -> Instant {
     node.node().readiness.begin_shutdown();
     node.node().replicas.begin_shutdown();

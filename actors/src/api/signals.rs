@@ -1,4 +1,4 @@
-//! The signals that end a process, and a shutdown on them for applications without a load balancer.
+//! Termination signals, and a simple shutdown for applications without a load balancer.
 
 use std::io;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use crate::api::requests::LeaveReport;
 use crate::public_types::Stopped;
 use crate::runtime::{after, now, thread};
 
-/// The share of the time in which requests may end. The rest is for the leave.
-const REQUESTS: f64 = 0.75;
+/// The fraction of the shutdown timeout that open requests may use. The rest is reserved for the leave.
+const REQUEST_TIME_FRACTION: f64 = 0.75;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Signal {
@@ -21,7 +21,7 @@ pub(super) enum Signal {
     Interrupt,
 }
 
-/// The signals that end a process: SIGTERM and SIGINT, or Ctrl-C on Windows.
+/// Listens for SIGTERM and SIGINT, or for Ctrl-C on Windows.
 #[cfg(unix)]
 pub(super) struct Signals {
     terminate: tokio::signal::unix::Signal,
@@ -58,7 +58,8 @@ impl Signals {
     }
 }
 
-/// Reports a signal, and then the end of the time for requests, or a second signal if that is earlier.
+/// Reports the first signal through `signal`. Then drops `end` when the request timeout expires or a second
+/// signal arrives.
 async fn watch(
     mut signal: oneshot::Sender<io::Result<()>>,
     mut end: oneshot::Sender<()>,
@@ -81,15 +82,17 @@ async fn watch(
 }
 
 impl Cluster {
-    /// Shuts a service down gracefully on SIGTERM or SIGINT (Ctrl-C). It calls `stop_serving`, which ends when all
-    /// requests are answered; then the node [leaves](Cluster::leave) and [shuts down](Cluster::shutdown). In this
-    /// order no change that a request has made is lost: a node that leaves first cannot send it any more.
+    /// Waits for SIGTERM or SIGINT (Ctrl-C), and then shuts the service down gracefully.
     ///
-    /// Behind a load balancer, use [`GracefulShutdown`](crate::GracefulShutdown) instead, which keeps serving until the
-    /// balancer has noticed.
+    /// Behind a load balancer, use [`GracefulShutdown`](crate::GracefulShutdown) instead, which keeps serving
+    /// until the balancer has removed the replica.
     ///
-    /// The shutdown takes at most `within`, of which requests may take three quarters; after that, or at a second signal,
-    /// they are abandoned. Once this was polled, signals do not end the process by themselves any more.
+    /// After the signal, this method awaits `stop_serving`, which should complete when all requests have
+    /// finished. The node then [leaves](Cluster::leave) and [shuts down](Cluster::shutdown). This order
+    /// ensures that changes made by the last requests are still replicated.
+    ///
+    /// The shutdown lasts at most `within`. Open requests are abandoned after three quarters of that time, or
+    /// on a second signal. Once the future has been polled, these signals no longer terminate the process.
     ///
     /// ```
     /// # use {actix_memberlist::Cluster, std::time::Duration};
@@ -103,7 +106,8 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// The node has stopped by itself, or the system does not deliver signals. Before a signal, `stop_serving` is not called.
+    /// Returns an error if the node stops before it can leave, or the signal handlers cannot be installed.
+    /// `stop_serving` is called only after a signal.
     pub async fn shutdown_on_signal<F: Future>(
         &self,
         within: Duration,
@@ -111,8 +115,9 @@ impl Cluster {
     ) -> io::Result<LeaveReport> {
         let (signal, signalled) = oneshot::channel();
         let (end, ended) = oneshot::channel::<()>();
-        // Signals and timers need a runtime: the caller may have none, and the node's ends with the node.
-        thread::start("signals", move || watch(signal, end, within.mul_f64(REQUESTS)))?;
+        // Signals and timers need a runtime. The caller may not have one, and the node's runtime ends with
+        // the node.
+        thread::start("signals", move || watch(signal, end, within.mul_f64(REQUEST_TIME_FRACTION)))?;
         let mut closing = self.node().closing.follow();
         tokio::select! {
             biased;
@@ -127,7 +132,7 @@ impl Cluster {
             _ = ended => true,
         };
         if requests_abandoned {
-            tracing::warn!("requests are still open: the node leaves without waiting for them");
+            tracing::warn!("leaving the cluster with open requests");
         }
         let report = self.leave(deadline.saturating_duration_since(now())).await;
         self.shutdown().await;

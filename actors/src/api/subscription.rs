@@ -1,15 +1,17 @@
-//! The subscription of an actor to events of a node.
+//! The guard that keeps a subscription or a handler registered.
 
 use std::sync::{Arc, Weak};
 
 use crate::actor_messages::ToDelegates;
 use crate::runtime::Inbox;
 
-/// A subscription. Dropping it ends it, unless it is [detached](Subscription::detach).
+/// Keeps a subscriber or a handler registered. Dropping this value cancels the registration, unless it was
+/// [detached](Subscription::detach).
 ///
-/// An actor that keeps its own subscription keeps itself alive, since the subscription holds its address:
-/// detach it, or keep it elsewhere.
-#[must_use = "a subscription ends when it is dropped, with `let _ =` too: keep it in a variable, or call `.detach()`"]
+/// The node holds the actor's address while the subscription exists, so an actor that stores its own
+/// subscription keeps itself alive. Detach the subscription, or store it elsewhere.
+#[must_use = "a subscription is cancelled when it is dropped, including by `let _ =`; keep it in a variable, or \
+    call `.detach()`"]
 pub struct Subscription {
     number: u64,
     node: Option<Weak<Inbox<ToDelegates>>>,
@@ -26,7 +28,7 @@ impl Subscription {
         Self { number, node: Some(Arc::downgrade(node)) }
     }
 
-    /// Keeps the subscription for as long as the node and the subscriber run.
+    /// Keeps the registration until the node or the subscriber stops.
     pub fn detach(mut self) {
         self.node = None;
     }

@@ -1,7 +1,7 @@
 //! A second mailbox for an actor, whose messages are handled inside their spans.
 //!
-//! actix has no hook between its mailbox and a handler, and a `Recipient` hides the type of its actor. So a future in
-//! the actor's context empties this mailbox, and calls the handlers itself.
+//! actix has no hook between its mailbox and a handler, and a `Recipient` hides the type of its actor. A
+//! future in the actor's context therefore drains this mailbox, and calls the handlers directly.
 
 use std::fmt;
 use std::pin::Pin;
@@ -20,7 +20,7 @@ use crate::handlers::Deadline;
 use crate::public_types::handler_span::HandlerSpan;
 use crate::supervisor::lock;
 
-/// The number of messages after which other tasks get a turn, as in actix's mailbox.
+/// The number of messages to handle before yielding to other tasks, as in actix's mailbox.
 const MAX_MESSAGES_PER_POLL: usize = 256;
 
 /// The address of an actor whose handlers run inside the `tracing` span of each message.
@@ -153,7 +153,8 @@ impl<A: Actor<Context = Context<A>>> ActorFuture<A> for Attached<A> {
 /// Handles one message.
 type Call<A> = Box<dyn FnOnce(&mut A, &mut Context<A>) + Send>;
 
-/// Poses as the actor of the address, so that this module can pack the envelopes. It never runs.
+/// Stands in for the actor type of the address, so that this module can pack the envelopes. It is never
+/// started.
 struct Proxy<A: Actor<Context = Context<A>>>(Option<Call<A>>);
 
 impl<A: Actor<Context = Context<A>>> Actor for Proxy<A> {

@@ -1,4 +1,4 @@
-//! The configuration and the start of a node.
+//! The builder that configures and starts a node.
 
 use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use crate::api::cluster::Cluster;
 use crate::api::registration::Registration;
 use crate::api::shared_value::{Shared, SharedValue};
-use crate::assembly::plan::Plan;
+use crate::assembly::plan::StartPlan;
 use crate::assembly::{environment, start};
 use crate::joining::discover::{Discover, SeedSource};
 use crate::joining::resolve;
@@ -34,33 +34,43 @@ use crate::security::keyring::KeyringFile;
 use crate::test_hooks::fail_points::Hooks;
 use crate::test_hooks::process::Process;
 
-/// The port of an address that names none: 7946, as in memberlist.
+/// The default port for an address without a port. HashiCorp memberlist also uses 7946.
 pub const DEFAULT_PORT: u16 = memberlist_protocol::config::address::DEFAULT_PORT;
 
 impl Cluster {
-    /// The builder of a node called `name`. The name must be unique in the cluster: 1 to 255 bytes without control characters.
+    /// Returns a builder for a node called `name`.
+    ///
+    /// The name must be unique in the cluster, 1 to 255 bytes long, and free of control characters. To
+    /// configure the node from environment variables, use [`ClusterBuilder::from_env`].
     pub fn builder(name: impl Into<String>) -> ClusterBuilder {
         ClusterBuilder::new(name.into())
     }
 }
 
-/// A node that is not started yet. The default is a node of a LAN on `127.0.0.1:7946`.
-#[must_use = "a node runs once it is started"]
+/// Configures and starts a node.
+///
+/// Most services use [`from_env`](Self::from_env). To configure a node in code, call [`Cluster::builder`],
+/// and set a [preset](Self::config), the [bind address](Self::bind_addr), the encryption [key](Self::key) and
+/// the [seeds](Self::seeds). By default, the node uses the LAN preset and binds to `127.0.0.1:7946`.
+///
+/// Register subscribers and handlers on the builder, so that they receive everything from startup onwards.
+/// These registrations last until the node or the actor stops.
+#[must_use = "a builder does nothing until `start` is called"]
 pub struct ClusterBuilder {
-    pub(super) plan: Plan,
+    pub(super) plan: StartPlan,
     arbiter: Option<ArbiterHandle>,
 }
 
 impl std::fmt::Debug for ClusterBuilder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Plan { name, bind, .. } = &self.plan;
+        let StartPlan { name, bind, .. } = &self.plan;
         f.debug_struct("ClusterBuilder").field("name", name).field("bind", bind).finish_non_exhaustive()
     }
 }
 
 impl ClusterBuilder {
     pub(crate) fn new(name: String) -> Self {
-        let plan = Plan {
+        let plan = StartPlan {
             name,
             config: Arc::new(Config::lan()),
             bind: (Ipv4Addr::LOCALHOST, DEFAULT_PORT).into(),
@@ -92,26 +102,33 @@ impl ClusterBuilder {
         Self { plan, arbiter: None }
     }
 
-    /// The settings; [`Config::lan`] by default.
+    /// Sets the protocol settings, usually to one of the presets [`Config::lan`], [`Config::wan`] or
+    /// [`Config::local`]. The default is `lan`.
     pub fn config(mut self, c: Config) -> Self {
         self.plan.config = Arc::new(c);
         self
     }
 
-    /// The local address for datagrams and streams; `127.0.0.1:7946` by default. Port 0 selects one port that is free for both.
-    ///
-    /// A node that is bound to all addresses of its host, `0.0.0.0` or `::`, and has no address to
-    /// [advertise](Self::advertise), advertises the one of the host's default route, or else the host's first private
-    /// address. The start fails if there is neither. When the host's addresses change, the advertised one follows.
+    /// Sets the bind address from a `SocketAddr`. Prefer [`bind_addr`](Self::bind_addr), which also accepts
+    /// strings.
+    #[doc(hidden)]
     pub fn bind(mut self, a: SocketAddr) -> Self {
         self.plan.bind = a;
         self
     }
 
-    /// [`bind`](Self::bind) with an address in any form that `HttpServer::bind` takes: `"10.0.0.1"`,
-    /// `"0.0.0.0:7946"`, `":7946"`, `("0.0.0.0", 7946)`; see [`BindAddr`]. The default port is 7946. A name is
-    /// resolved at once, on the calling thread; its first IPv4 address is used, or else its first address. An invalid
-    /// address is an error of [`start`](Self::start).
+    /// Sets the local address for UDP and TCP. The default is `127.0.0.1:7946`.
+    ///
+    /// Accepts a `SocketAddr`, or forms such as `"10.0.0.1"`, `"0.0.0.0:7946"`, `":7946"` and
+    /// `("0.0.0.0", 7946)`; see [`BindAddr`]. The default port is 7946. Port 0 selects a port that is free
+    /// for both protocols. An invalid address makes [`start`](Self::start) fail.
+    ///
+    /// A host name is resolved immediately, which blocks the calling thread. Its first IPv4 address is used,
+    /// or its first address if there is no IPv4 address.
+    ///
+    /// If the node binds to `0.0.0.0` or `::` without an [`advertise_addr`](Self::advertise_addr), it
+    /// advertises the address of the host's default route, or failing that, the host's first private address.
+    /// Startup fails if neither exists. The advertised address is updated when the host's addresses change.
     pub fn bind_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, a: A) -> Self {
         if let Some(addr) = self.address("bind", a.try_into(), DEFAULT_PORT) {
             self.plan.bind = addr;
@@ -119,25 +136,35 @@ impl ClusterBuilder {
         self
     }
 
-    /// The address at which the others reach the node, if it differs from the bound one; port 0 stands for the bound
-    /// port. It never changes.
-    ///
-    /// The start fails if no other node could use the address: an unspecified, multicast or broadcast one, loopback while the
-    /// node is bound elsewhere, link-local in IPv6 (which needs an interface beside it). It logs a warning if only some could:
-    /// loopback while the node is bound to all addresses, link-local in IPv4, or a documentation address.
+    /// Sets the advertised address from a `SocketAddr`. Prefer [`advertise_addr`](Self::advertise_addr),
+    /// which also accepts strings.
+    #[doc(hidden)]
     pub fn advertise(mut self, a: SocketAddr) -> Self {
         self.plan.advertise = Some(a);
         self
     }
 
-    /// [`advertise`](Self::advertise) with an address in any form that [`bind_addr`](Self::bind_addr) takes. The
-    /// default port is the bound one.
+    /// Sets the address at which peers reach this node, if it differs from the bind address, for example
+    /// behind NAT.
+    ///
+    /// Accepts the same forms as [`bind_addr`](Self::bind_addr). A missing port or port 0 means the bound
+    /// port. The address stays fixed while the node runs.
+    ///
+    /// Startup fails if no peer could use the address:
+    ///
+    /// - an unspecified, multicast or broadcast address;
+    /// - a loopback address, if the node is bound to a different address;
+    /// - an IPv6 link-local address, which requires an interface.
+    ///
+    /// The node logs a warning if only some peers could use the address. That applies to IPv4 link-local
+    /// addresses, to addresses reserved for documentation, and to loopback if the node is bound to all
+    /// addresses.
     pub fn advertise_addr<A: TryInto<BindAddr, Error: Into<AddressError>>>(mut self, a: A) -> Self {
         self.plan.advertise = self.address("advertise", a.try_into(), 0).or(self.plan.advertise);
         self
     }
 
-    /// The socket address of an argument. An invalid one is kept as the error of the start.
+    /// Resolves an address argument. If the argument is invalid, stores the error for `start` to return.
     fn address(
         &mut self,
         field: &'static str,
@@ -152,7 +179,7 @@ impl ClusterBuilder {
                 let found = (name.as_str(), own.unwrap_or(port)).to_socket_addrs().map(Vec::from_iter);
                 match found.map(|found| found.iter().find(|addr| addr.is_ipv4()).or(found.first()).copied()) {
                     Ok(Some(addr)) => return Some(addr),
-                    Ok(None) => (name, "that name has none".to_owned()),
+                    Ok(None) => (name, "the name resolves to no address".to_owned()),
                     Err(error) => (name, error.to_string()),
                 }
             }
@@ -163,134 +190,157 @@ impl ClusterBuilder {
         None
     }
 
-    /// The cluster's label, at most 255 bytes. Nodes with different labels ignore each other, so that two clusters
-    /// never merge by accident. It is no secret.
+    /// Sets the cluster label, at most 255 bytes. The default is empty.
+    ///
+    /// Nodes with different labels ignore each other, which prevents two clusters from merging by accident.
+    /// The label is not secret, and is no substitute for a [`key`](Self::key).
     pub fn label(mut self, l: impl Into<String>) -> Self {
         self.plan.labels.own = l.into();
         self
     }
 
-    /// Labels that the node accepts besides its own, 16 at most; the empty one is that of nodes without a label. A
-    /// cluster changes its label in three steps: all nodes accept the new one, all send it, all accept it alone.
+    /// Sets up to 16 additional labels that the node accepts. The empty string matches nodes without a label.
+    ///
+    /// Use this to change the label in a rolling deploy: all nodes first accept the new label, then send it,
+    /// and finally stop accepting the old label.
     pub fn accept_labels<I: IntoIterator<Item = String>>(mut self, l: I) -> Self {
         self.plan.labels.accepted = l.into_iter().collect();
         self
     }
 
-    /// The cluster's encryption key; with it all traffic is encrypted. Short for [`keyring`](Self::keyring) with one key.
+    /// Sets the cluster's encryption key, which enables encryption of all traffic. This is shorthand for
+    /// [`keyring`](Self::keyring) with a single key.
+    ///
+    /// A node on a non-loopback address requires a key, unless you call [`plaintext`](Self::plaintext).
     pub fn key(self, k: Key) -> Self {
         self.keyring(Keyring::new(k))
     }
 
-    /// The cluster's encryption keys. Later changes of the keyring apply to this node.
+    /// Sets the cluster's encryption keys. Later changes to the keyring also apply to this node.
     pub fn keyring(mut self, k: Keyring) -> Self {
         self.plan.keyring = Some(k);
         self
     }
 
-    /// The file that keeps the cluster's keys over a restart. Each node needs its own, in a directory that exists.
+    /// Persists the encryption keys in a file, so that a key rotation survives a restart. Each node needs its
+    /// own file, in an existing directory.
     ///
-    /// The first start writes the configured [`key`](Self::key) or [`keyring`](Self::keyring) to it. From then on the
-    /// file takes precedence, because it is newer: it is written whenever a key is installed, used or removed, by
-    /// hand or by a key rotation, before that counts as done. If the configuration still has another key in use, a
-    /// warning in the log names both by their ids; later starts need no configured key at all.
+    /// The first start writes the configured [`key`](Self::key) or [`keyring`](Self::keyring) to the file.
+    /// From then on the file takes precedence, and no key needs to be configured. If the configured primary
+    /// key differs from the file's primary key, the node logs a warning with both key ids.
     ///
-    /// Where the others refuse the key of the file, a node that is alone uses the configured one if they have that: it
-    /// was corrected, or has come with a rotation that the node has missed. Keys that were replaced on this node are
-    /// excepted. Their ids are in another file beside this one, whose name ends in `.replaced`.
+    /// The file is written before any change to the keys takes effect, whether the change is manual or part
+    /// of a rotation. If the write fails, the change returns an error and the keys stay unchanged.
     ///
-    /// The file is a JSON list of keys in base64, the primary one first, as in Serf and Consul, and only its owner
-    /// may read it. A file with one key a line, in base64 or hexadecimal digits, is read too.
+    /// If the node is alone because peers refuse the file's key, it falls back to the configured key,
+    /// provided that the peers have it. This covers a corrected configuration and a missed rotation. The node
+    /// never falls back to a key that it has replaced. The ids of replaced keys are kept in a second file,
+    /// with the suffix `.replaced`.
     ///
-    /// A node that cannot read its file does not start ([`StartError::KeyringFile`]): the configured key may be one
-    /// that was stolen. If the file cannot be written, the keys stay as they are, and the change returns an error.
+    /// The file is a JSON array of base64 keys with the primary key first, as in Serf and Consul. Only its
+    /// owner may read it. A file with one base64 or hexadecimal key per line is also accepted.
+    ///
+    /// If the file cannot be read, startup fails with [`StartError::KeyringFile`], because the configured key
+    /// may have been compromised.
     pub fn keyring_file(mut self, p: impl Into<PathBuf>) -> Self {
         self.plan.keyring_file = Some(KeyringFile::new(p.into()));
         self
     }
 
-    /// [`keyring_file`](Self::keyring_file) in memory.
+    /// Replaces the [`keyring_file`](Self::keyring_file) with an in-memory store, for tests.
     #[cfg(feature = "testing")]
     pub fn memory_keyring(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.keyring_file = Some(KeyringFile::Memory(s.clone()));
         self
     }
 
-    /// Allows the node to start on an address other than loopback without full encryption: anyone who reaches its
-    /// port can read and forge messages, and join.
+    /// Allows the node to start on a non-loopback address without requiring encryption.
+    ///
+    /// Anyone who can reach the node's port can then join the cluster, and read or forge messages.
     pub fn plaintext(mut self) -> Self {
         self.plan.plaintext = true;
         self
     }
 
-    /// Metadata that the others see, at most 512 bytes together with the tags.
+    /// Sets the node's opaque metadata, like `NodeMeta` in HashiCorp memberlist. Prefer [`tag`](Self::tag).
+    /// Metadata and tags share a limit of 512 bytes.
+    #[doc(hidden)]
     pub fn meta(mut self, m: Bytes) -> Self {
         self.plan.meta = m;
         self
     }
 
-    /// A tag that the others see. Tags share 512 bytes with the metadata; each takes four bytes besides its key and its value.
+    /// Adds a tag that all members can see. Tags are the usual way to publish facts about a node, such as its
+    /// role or zone.
+    ///
+    /// Tags and any metadata share a limit of 512 bytes. Each tag uses 4 bytes in addition to its key and
+    /// value. Use [`Cluster::set_tags`] to change the tags later.
     pub fn tag(mut self, k: impl Into<String>, v: impl Into<String>) -> Self {
         self.plan.tags.insert(k.into(), v.into());
         self
     }
 
-    /// The actor that admits or refuses new members; by default all are admitted. See [`Admit`].
+    /// Sets the actor that decides whether to admit new members; see [`Admit`]. By default, all members are
+    /// admitted.
     pub fn admit(mut self, to: Recipient<Admit>) -> Self {
         self.plan.admit = Some(to);
         self
     }
 
-    /// Enables distributed tracing: messages carry the sender's trace context, and their handlers get a span. Off by
-    /// default. Peers without a hook, including releases up to 0.1.2, handle the same messages without a span.
+    /// Enables distributed tracing, so that messages carry the sender's trace context and their handlers get
+    /// a span. Tracing is off by default.
+    ///
+    /// Peers without a hook, including releases up to 0.1.2, handle the same messages without a span.
     pub fn trace_hook(mut self, hook: impl TraceHook) -> Self {
         self.plan.trace_hook = Some(Box::new(hook));
         self
     }
 
-    /// Sends each member event to an actor, from the first one on; see [`Cluster::subscribe`]. This registration and
-    /// those below last as long as the node and the actor.
+    /// Subscribes an actor to membership events from startup; see [`Cluster::subscribe`].
     pub fn subscribe(self, to: Recipient<MemberEvent>, replay: Replay) -> Self {
         self.register(Registration::events(to, replay))
     }
 
-    /// Sends the events of the node itself to an actor, from the first one on; see [`Cluster::subscribe_node`].
+    /// Subscribes an actor to events about this node from startup; see [`Cluster::subscribe_node`].
     pub fn subscribe_node(self, to: Recipient<NodeEvent>) -> Self {
         self.register(Registration::node_events(to))
     }
 
-    /// Sends an actor the messages of one type, from the first one on; see [`Cluster::serve`].
+    /// Registers the handler for messages of type `M` from startup; see [`Cluster::serve`].
     pub fn serve<M: PeerMessage>(self, to: Recipient<M>) -> Self {
         self.register(Registration::messages(0, None, to))
     }
 
-    /// Sends an actor the messages of one type with their senders; see [`Cluster::serve_from`].
+    /// Registers a handler that receives each message with its sender; see [`Cluster::serve_from`].
     pub fn serve_from<M: PeerMessage>(self, to: Recipient<FromPeer<M>>) -> Self {
         self.register(Registration::messages_from(0, to))
     }
 
-    /// Sends an actor the messages of one type with their senders and deadlines; see [`Cluster::serve_requests`].
+    /// Registers a handler that receives each message with its sender and deadline; see
+    /// [`Cluster::serve_requests`].
     pub fn serve_requests<M: PeerMessage>(self, to: Recipient<Request<M>>) -> Self {
         self.register(Registration::requests(0, to))
     }
 
-    /// Sends an actor the messages of one type that have a body, from the first one on; see [`Cluster::serve_upload`].
+    /// Registers the handler for uploads whose head has type `M`; see [`Cluster::serve_upload`].
     pub fn serve_upload<M: PeerMessage>(self, to: Recipient<Upload<M>>) -> Self {
         self.register(Registration::uploads(0, to))
     }
 
-    /// Sends an actor users' untyped bytes, from the first ones on; see [`Cluster::serve_bytes`].
+    /// Registers a handler for untyped bytes; see [`Cluster::serve_bytes`]. Prefer [`serve`](Self::serve).
+    #[doc(hidden)]
     pub fn serve_bytes(self, to: Recipient<UserBytes>) -> Self {
         self.register(Registration::bytes(to))
     }
 
-    /// Shares the state of an actor from the first push/pull on, which is that of the join; see
-    /// [`Cluster::share`].
+    /// Exchanges an actor's state, starting with the push/pull of the join; see [`Cluster::share`]. Prefer a
+    /// [`SharedMap`](crate::SharedMap) or [`share_value`](Self::share_value).
+    #[doc(hidden)]
     pub fn share<S: SharedState>(self, to: Addr<S>) -> Self {
         self.register(Registration::share(to))
     }
 
-    /// Shares a value from the first push/pull on, which is that of the join.
+    /// Replicates a custom CRDT, starting with the push/pull of the join; see [`Cluster::share_value`].
     pub fn share_value<T: SharedValue>(mut self, value: &Shared<T>) -> Self {
         let value = value.clone();
         self.plan.shared_values.push((T::KEY, Box::new(move |node| value.attach(node))));
@@ -302,113 +352,132 @@ impl ClusterBuilder {
         self
     }
 
-    /// The payload of the node's answers to pings, at most 512 bytes; see [`Cluster::set_ping_payload`].
+    /// Sets the payload of the node's ping acks, at most 512 bytes; see [`Cluster::set_ping_payload`]. Prefer
+    /// [`tag`](Self::tag).
+    #[doc(hidden)]
     pub fn ping_payload(mut self, p: impl Into<Bytes>) -> Self {
         self.plan.ping_payload = p.into();
         self
     }
 
-    /// The thread for the node's actors. By default they get one of their own with its own actix system, so that the
-    /// node outlives the program's system and can still [leave](Cluster::leave). On this one the node ends with the
-    /// arbiter. Nothing may block there. Many nodes may share one.
+    /// Runs the node's actors on the given arbiter.
+    ///
+    /// By default, the node has a dedicated thread and actix system, so it outlives the application's system
+    /// and can still [leave](Cluster::leave). On a custom arbiter, the node stops with the arbiter. Several
+    /// nodes may share an arbiter, but no code on that arbiter may block.
     pub fn arbiter(mut self, a: ArbiterHandle) -> Self {
         self.arbiter = Some(a);
         self
     }
 
-    /// The network; [`SystemNetwork`] by default.
+    /// Sets the network implementation (the transport). The default is [`SystemNetwork`].
+    #[doc(alias = "transport")]
     pub fn network<N: Network>(mut self, n: N) -> Self {
         self.plan.network = Arc::new(n);
         self
     }
 
-    /// Puts all streams under TLS, over any network. Datagrams are not covered: they still need a [`key`](Self::key),
-    /// and without one a start on another address than loopback still fails. See [`tls`](crate::security::tls).
+    /// Enables TLS for all streams, on any network; see [`tls`](crate::security::tls).
     ///
-    /// A node with TLS and one without it can neither push/pull nor have a link with each other; both log that.
+    /// TLS does not protect datagrams, so a node on a non-loopback address still requires a
+    /// [`key`](Self::key). A node with TLS cannot push/pull or open a link with a node without TLS. Both
+    /// nodes log the mismatch.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, t: crate::Tls) -> Self {
         self.plan.tls = Some(t);
         self
     }
 
-    /// The resolver of host names; by default `DnsResolver::system`, or [`SystemResolver`](crate::SystemResolver)
-    /// without the feature `dns`.
+    /// Sets the resolver for host names. The default is `DnsResolver::system`, or
+    /// [`SystemResolver`](crate::SystemResolver) if the `dns` feature is disabled.
     pub fn resolver<R: Resolver>(mut self, r: R) -> Self {
         self.plan.resolver = Arc::new(r);
         self
     }
 
-    /// A source of seeds: an address, a text with one or more seeds, a list of them, or a custom
-    /// [discovery](crate::joining::discover). The node queries it at the start and for as long as it runs, and joins the seeds
-    /// that are not members; see [`discover`](crate::joining::discover). Each call adds a source, 16 at most.
+    /// Adds a source of seeds. This is the usual way to join a cluster.
+    ///
+    /// A source can be an address, a string with one or more seeds, a list of seeds, or a custom
+    /// [discovery](crate::joining::discover) source. The node queries each source at startup and repeatedly
+    /// afterwards, and joins any seed that is not yet a member. A node can have up to 16 sources.
+    ///
+    /// See [`Cluster::join`] for the seed formats.
     pub fn seeds<D: Discover>(mut self, d: D) -> Self {
         self.plan.sources.push(SeedSource::new(d));
         self
     }
 
-    /// The snapshot file with this node's incarnation and the members that it knew, with which it rejoins after a
-    /// restart without any seed: see [`store`](crate::runtime::store). Its directory must exist. It needs no secrecy
-    /// beyond that of the members' addresses.
+    /// Persists the known members and this node's incarnation in a file, so that the node can rejoin after a
+    /// restart without seeds; see [`store`](crate::runtime::store).
     ///
-    /// A damaged or missing file does not prevent the start. A disk that does not answer delays the start by a
-    /// second, the end by half a second, and nothing else.
+    /// The directory must exist. The file contains member addresses, but no secrets.
+    ///
+    /// A damaged or missing file does not prevent startup. An unresponsive disk delays startup by one second
+    /// and shutdown by half a second, and has no other effect.
+    #[doc(alias = "snapshot")]
     pub fn rejoin_file(self, p: impl Into<PathBuf>) -> Self {
         self.store(FileStore::new(p))
     }
 
-    /// [`rejoin_file`](Self::rejoin_file) with another store than a file.
+    /// Replaces the [`rejoin_file`](Self::rejoin_file) with a custom store.
     pub fn store<S: Store>(mut self, s: S) -> Self {
         self.plan.store = Some(StorePlace::new(s));
         self
     }
 
-    /// [`rejoin_file`](Self::rejoin_file) in memory.
+    /// Replaces the [`rejoin_file`](Self::rejoin_file) with an in-memory store, for tests.
     #[cfg(feature = "testing")]
     pub fn memory_store(mut self, s: &crate::runtime::store::MemoryStore) -> Self {
         self.plan.store = Some(StorePlace::Memory(s.clone()));
         self
     }
 
-    /// The seed of the random generator, for tests only; by default it comes from the system. Never set it where a
-    /// key protects the cluster: two starts with the same seed encrypt different messages alike, and an eavesdropper
-    /// can then read and forge them.
+    /// Seeds the random number generator, for deterministic tests. By default, the operating system provides
+    /// the seed.
     ///
-    /// A node that is started again on the same `MemoryNetwork` with the same seed is
-    /// a new instance, as any restarted node is, and the same one in each run of the test. Other networks may know nothing of
-    /// the last start ([`Network::note_start`](crate::network::Network::note_start)): give each start another seed there.
+    /// **Never set this in a cluster that relies on encryption.** Two starts with the same seed reuse
+    /// encryption state, which lets an eavesdropper read and forge messages.
+    ///
+    /// A node that restarts on the same `MemoryNetwork` with the same seed becomes a new instance, whose id
+    /// is the same in every test run. Other networks may not track restarts (see
+    /// [`Network::note_start`](crate::network::Network::note_start)), so use a different seed for each start
+    /// on those networks.
     pub fn rng_seed(mut self, s: u64) -> Self {
         self.plan.seed = Some(s);
         self
     }
 
-    /// [`rng_seed`](Self::rng_seed) under its first name, which is easily mistaken for [`seeds`](Self::seeds).
+    /// Seeds the random number generator. Prefer [`rng_seed`](Self::rng_seed), because this name is easily
+    /// confused with [`seeds`](Self::seeds).
+    #[doc(hidden)]
     pub fn seed(self, s: u64) -> Self {
         self.rng_seed(s)
     }
 
-    /// Panics that a test injects. This also disables the watchdog, which uses real time only.
+    /// Injects panics at fail points, for tests. This also disables the watchdog, which does not support
+    /// virtual time.
     #[cfg(feature = "testing")]
+    #[doc(alias = "fail_points")]
     pub fn strikes(mut self, s: crate::test_hooks::fail_points::testing::Strikes) -> Self {
         self.plan.hooks.strikes = Some(s);
         self.without_watchdog()
     }
 
-    /// The trace that records the node's events and restarts in a test. This also disables the watchdog.
+    /// Records the node's events and restarts in a trace, for tests. This also disables the watchdog.
     #[cfg(feature = "testing")]
     pub fn trace(mut self, t: crate::test_hooks::trace::Trace) -> Self {
         self.plan.hooks.trace = Some(t);
         self.without_watchdog()
     }
 
-    /// Disables the watchdog, which uses real time only.
+    /// Disables the watchdog for stalled handlers, which does not support virtual time.
     #[cfg(feature = "testing")]
     pub fn without_watchdog(mut self) -> Self {
         self.plan.watchdog = false;
         self
     }
 
-    /// Starts the node as one of the first release, which understands version 1 of the protocol alone.
+    /// Makes the node advertise only version 1 of the wire protocol, for compatibility tests.
     #[cfg(feature = "testing")]
     pub fn of_version_1(self) -> Self {
         self.max_wire_version(1)
@@ -422,11 +491,14 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the node, from any async runtime. When this returns, the node is bound and answers, and the registered
-    /// actors miss nothing.
+    /// Starts the node. This can be called from any async runtime.
+    ///
+    /// When the future completes, the node has bound its sockets and responds to peers. Actors registered on
+    /// the builder receive every event and message.
     ///
     /// # Errors
-    /// [`StartError`]. Nothing is left running or bound then, nor when the future is dropped.
+    /// Returns a [`StartError`] if, for example, a setting is invalid or the address is in use. If startup
+    /// fails or the future is dropped, no tasks or sockets are left behind.
     pub async fn start(self) -> Result<Cluster, StartError> {
         let advertised = self
             .plan

@@ -1,4 +1,4 @@
-//! The end of a node: on request, by a panic of its actors, or together with the thread that it ran on.
+//! Stops a node on request, after repeated panics, or when its arbiter exits.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -17,10 +17,11 @@ use crate::runtime::logs;
 use crate::supervisor::{Ended, Supervisor};
 use crate::{delegates, node_state};
 
-/// The time that the last events of a stopping node have to reach their subscribers.
-const LAST_EVENTS: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for its final events to reach subscribers.
+const FINAL_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends the leave message to some members directly. The actors are not involved, since they may be the cause of the end.
+/// Sends the leave message directly to a few members. This bypasses the actors, because their failure may be
+/// the reason for the stop.
 pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state::MembershipState>>) {
     let Ok(state) = state.try_borrow() else { return };
     let mut buf = vec![0; node.config.udp_buffer_size];
@@ -38,22 +39,22 @@ pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state
     }
 }
 
-/// A guard that closes the queues to callers and subscribers when the node ends, in whatever way.
-pub(crate) struct Closing {
+/// A guard that closes the queues of callers and subscribers, however the node stops.
+pub(crate) struct CloseGuard {
     node: Arc<HandleNode>,
     delegates: Rc<RefCell<delegates::DelegatesState>>,
     handlers: Rc<Handlers>,
-    /// A flag that the log has the reason for the end.
-    explained: bool,
+    /// Whether the reason for the stop has been logged.
+    is_reason_logged: bool,
 }
 
-impl Closing {
+impl CloseGuard {
     pub(crate) fn new(
         node: Arc<HandleNode>,
         delegates: Rc<RefCell<delegates::DelegatesState>>,
         handlers: Rc<Handlers>,
     ) -> Self {
-        Self { node, delegates, handlers, explained: false }
+        Self { node, delegates, handlers, is_reason_logged: false }
     }
 
     fn close(&self) {
@@ -68,14 +69,14 @@ impl Closing {
     }
 }
 
-impl Drop for Closing {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
-        // A request to stop may have come too late to be handled.
-        if !self.explained && !pin!(self.node.stop.notified()).enable() {
+        // A stop request may have arrived too late to be handled.
+        if !self.is_reason_logged && !pin!(self.node.stop.notified()).enable() {
             tracing::error!(
                 node = %self.node.logs.node(),
-                "the actix system that the node ran on has ended, and the node with it, without a leave: the others will \
-                 hold it for dead"
+                "the node's actix system has stopped before the node left; peers will declare this \
+                    node dead"
             );
         }
         self.close();
@@ -83,9 +84,9 @@ impl Drop for Closing {
     }
 }
 
-/// Waits for the end of the node, logs its reason, and closes what is left.
+/// Waits until the node stops, logs the reason, and releases the remaining resources.
 pub(crate) async fn run_until_end(
-    mut closing: Closing,
+    mut closing: CloseGuard,
     node: Rc<NodeLocal>,
     snapshots: Option<Rc<SnapshotWriter>>,
     supervisor: Supervisor,
@@ -94,7 +95,7 @@ pub(crate) async fn run_until_end(
     let ended = tokio::select! {
         biased;
         () = closing.node.stop.notified() => {
-            closing.explained = true;
+            closing.is_reason_logged = true;
             supervisor.stop().await;
             Ended::Stopped
         }
@@ -106,15 +107,16 @@ pub(crate) async fn run_until_end(
         let panic = logs::text(panic);
         tracing::error!(
             node = %name, %panic,
-            "the supervisor panicked: the node stops. It is no member any more until it is started again"
+            "the supervisor panicked; the node is stopping, and must be restarted to rejoin the \
+                cluster"
         );
         node.node_events.publish(&NodeEvent::GaveUp { actor: "Supervisor" });
     }
-    closing.explained = ended != Ended::ArbiterGone;
+    closing.is_reason_logged = ended != Ended::ArbiterGone;
     let view = node.view();
     if ended == Ended::Stopped && view.alive_count() > 1 && !view.local().state.is_gone() {
-        tracing::info!(node = %name, "the node has stopped without a leave: the others will hold it for dead");
-    } else if closing.explained {
+        tracing::info!(node = %name, "the node has stopped without leaving; peers will declare it dead");
+    } else if closing.is_reason_logged {
         tracing::info!(node = %name, "the node has stopped");
     }
     if let Some(snapshots) = snapshots {
@@ -124,7 +126,7 @@ pub(crate) async fn run_until_end(
     drop(node);
     closing.close();
     if own_thread {
-        // The forwarding tasks of the last events need the thread.
-        let _ = tokio::time::timeout(LAST_EVENTS, pumps.until(|running| *running == 0)).await;
+        // Keep the thread alive while the final events are forwarded.
+        let _ = tokio::time::timeout(FINAL_EVENTS_TIMEOUT, pumps.until(|running| *running == 0)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! A builder from the environment variables that the `memberlist agent` command also reads.
+//! Configures a builder from the environment variables that `memberlist agent` also reads.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -33,34 +33,38 @@ const HOSTNAME: &str = "HOSTNAME";
 
 const PREFIX: &str = "MEMBERLIST_";
 
-/// The variables by which the CLI finds a node, which may be set beside an application, and the seed of tests.
+/// Variables that are not mistakes although this module ignores them: the CLI's connection settings, and the
+/// test seed.
 const OTHER_SUFFIXES: [&str; 6] = ["NODE", "SOCKET", "URL", "TOKEN", "TOKEN_FILE", "TEST_SEED"];
 
-/// A key takes less than 100 bytes. The limit stops the reading of a device or of a wrong file.
+/// A key is shorter than 100 bytes. The limit prevents reading a device or a large unrelated file.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 const MAX_SHOWN_PATH_CHARS: usize = 300;
 
 impl ClusterBuilder {
-    /// Returns a builder that is configured by environment variables. They have the same names and formats as those
-    /// of the `memberlist agent` command. Later calls of the builder override them, except that `seeds` adds seeds.
+    /// Returns a builder that is configured from environment variables. This is the usual way to configure a
+    /// service.
+    ///
+    /// The variables have the same names and formats as for the `memberlist agent` command. Later builder
+    /// calls override the variables, except that `seeds` adds to the configured seeds.
     ///
     /// | variable | value | default |
     /// |---|---|---|
-    /// | `MEMBERLIST_NAME` | a name that is unique in the cluster | `HOSTNAME`, which containers have |
+    /// | `MEMBERLIST_NAME` | a name that is unique in the cluster | `HOSTNAME`, which container runtimes set |
     /// | `MEMBERLIST_BIND` | the [address](Self::bind_addr) for UDP and TCP | `127.0.0.1:7946` |
-    /// | `MEMBERLIST_ADVERTISE` | the [address](Self::advertise_addr) at which peers reach the node | derived from the bound one |
+    /// | `MEMBERLIST_ADVERTISE` | the [address](Self::advertise_addr) at which peers reach the node | derived from the bind address |
     /// | `MEMBERLIST_JOIN` | [seeds](Self::seeds), separated by commas or spaces | none |
     /// | `MEMBERLIST_KEY` | the cluster's [key](Self::key), from `openssl rand -hex 32` | none, which is allowed only on loopback |
-    /// | `MEMBERLIST_KEY_FILE` | a file with that key, which takes precedence | none |
+    /// | `MEMBERLIST_KEY_FILE` | a file that contains the key; overrides `MEMBERLIST_KEY` | none |
     /// | `MEMBERLIST_LABEL` | the cluster's [label](Self::label) | empty |
     /// | `MEMBERLIST_PRESET` | `lan`, `wan` or `local` | `lan` |
     /// | `MEMBERLIST_KEYRING_FILE` | a [keyring file](Self::keyring_file) | none |
     /// | `MEMBERLIST_REJOIN_FILE` | a [rejoin file](Self::rejoin_file) | none |
     ///
-    /// A name, label or path with quotes or whitespace at its ends is an error. An unknown variable that starts with
-    /// `MEMBERLIST_` is logged as a warning. That includes the agent's settings file, log level and HTTP address, which
-    /// do not apply to an application.
+    /// A name, label or path is rejected if it is enclosed in quotes, or has leading or trailing whitespace.
+    /// Unknown variables that start with `MEMBERLIST_` are logged as warnings. That includes the agent's
+    /// variables for its settings file, log level and HTTP address, which do not apply to an application.
     ///
     /// ```no_run
     /// use actix_memberlist::ClusterBuilder;
@@ -72,8 +76,9 @@ impl ClusterBuilder {
     /// ```
     ///
     /// # Errors
-    /// [`EnvError`] names every variable that is missing or wrong. Problems that depend on later calls, such as a
-    /// missing key, are errors of [`start`](Self::start), and also name the variable.
+    /// Returns an [`EnvError`] that lists every missing or invalid variable. Problems that depend on later
+    /// builder calls, such as a missing key, are reported by [`start`](Self::start), whose error also names
+    /// the variable.
     pub fn from_env() -> Result<Self, EnvError> {
         Variables::new(std::env::vars_os()).into_builder()
     }
@@ -86,7 +91,7 @@ pub struct EnvError {
 }
 
 impl EnvError {
-    /// Returns the names of the variables that are missing or wrong.
+    /// Returns the names of the missing or invalid variables.
     pub fn variables(&self) -> impl Iterator<Item = &str> {
         self.problems.iter().map(|(variable, _)| *variable)
     }
@@ -103,7 +108,7 @@ memberlist_protocol::debug_as_display!(EnvError);
 
 impl std::error::Error for EnvError {}
 
-/// Adds the name of the variable to an error of the start.
+/// Adds the name of the relevant environment variable to a startup error.
 pub(super) fn name_variable(error: ConfigError) -> ConfigError {
     let variable = match error.field {
         "key" => {
@@ -121,7 +126,7 @@ pub(super) fn name_variable(error: ConfigError) -> ConfigError {
     ConfigError::new(error.field, error.value, format!("{} (see {variable})", error.limit))
 }
 
-/// The variables that have not been read yet, and the problems of those that have.
+/// The unread variables, and the problems found so far.
 struct Variables {
     unread: BTreeMap<String, OsString>,
     problems: Vec<(&'static str, String)>,
@@ -181,7 +186,7 @@ impl Variables {
     ) -> ClusterBuilder {
         let Some(address) = self.parse(variable, str::parse) else { return builder };
         let mut builder = set(builder, address);
-        // The builder has resolved a host name, and would report a failure only at the start.
+        // The builder has resolved the host name, but would report a failure only from `start`.
         if let Some(error) = builder.plan.bad_argument.take() {
             self.reject::<()>(variable, error);
         }

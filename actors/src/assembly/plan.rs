@@ -1,4 +1,5 @@
-//! The plan of a node: its settings and parts as the builder has collected them, and the checks before a socket is bound.
+//! The settings and components that the builder has collected, and their validation before any socket is
+//! bound.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,11 +29,11 @@ use crate::security::Keyring;
 use crate::security::keyring::KeyringFile;
 use crate::test_hooks::fail_points::Hooks;
 
-/// The function that shares a value once there is a node.
+/// Attaches a `Shared` value to the node once the node exists.
 pub(super) type Attach = Box<dyn FnOnce(Arc<HandleNode>) -> Result<[Registration; 2], ShareError> + Send>;
 
-/// The plan of one node.
-pub(crate) struct Plan {
+/// Everything that is needed to start a node.
+pub(crate) struct StartPlan {
     pub(crate) name: String,
     pub(crate) config: Arc<Config>,
     pub(crate) bind: SocketAddr,
@@ -58,15 +59,15 @@ pub(crate) struct Plan {
     pub(crate) trace_hook: Option<Box<dyn TraceHook>>,
     pub(crate) admit: Option<Recipient<Admit>>,
     pub(crate) registrations: Vec<Registration>,
-    /// The values to be shared, by their names.
+    /// The `Shared` values to attach, with their keys.
     pub(crate) shared_values: Vec<(&'static str, Attach)>,
-    /// The first argument of the builder that could not be read.
+    /// The error for the first invalid builder argument.
     pub(crate) bad_argument: Option<ConfigError>,
     /// Whether errors should name environment variables.
     pub(crate) is_from_env: bool,
 }
 
-impl Plan {
+impl StartPlan {
     /// Checks all settings, and returns the address to advertise.
     pub(crate) fn check(&self) -> Result<Advertised, ConfigError> {
         if let Some(error) = &self.bad_argument {
@@ -99,8 +100,8 @@ impl Plan {
         if !wire.has_tags() && !self.meta.is_empty() && !self.tags.is_empty() {
             return Err(ConfigError::new(
                 "meta",
-                "set beside tags",
-                "one of the two on HashiCorp's wire, where tags are metadata",
+                "set together with tags",
+                "either meta or tags, because HashiCorp's wire protocol stores tags in the metadata",
             ));
         }
         let (tags, meta) = wire.own_words(Some(self.tags.clone()), Some(self.meta.clone()));
@@ -109,7 +110,7 @@ impl Plan {
             return Err(ConfigError::new(
                 "meta",
                 MemberError::MetaTooLarge { len }.to_string(),
-                "512 bytes together with the tags, 4 bytes each for those",
+                "512 bytes for tags and metadata together, including 4 bytes of overhead per tag",
             ));
         }
         Ok(())
@@ -125,38 +126,39 @@ impl Plan {
                 seed::parse(seed, memberlist_protocol::config::address::DEFAULT_PORT)
             {
                 let why = why(&seed, reason);
-                let limit = format!("what leads to a node, such as 10.0.0.1:7946 or db.example ({why})");
+                let limit = format!("a node address such as 10.0.0.1:7946 or db.example ({why})");
                 return Err(ConfigError::new("seeds", format!("{seed:?}"), limit));
             }
         }
         Ok(())
     }
 
-    /// Checks that a node which others can reach is encrypted, or is to be plain on purpose.
+    /// Checks that a node which other hosts can reach requires encryption, unless plaintext was explicitly
+    /// allowed.
     fn check_encryption(&self, advertised: SocketAddr) -> Result<(), ConfigError> {
-        // Either address off loopback is enough for strangers to reach the node.
+        // Other hosts can reach the node if either address is not loopback.
         let open = [advertised, self.bind].into_iter().find(|addr| !canonical(*addr).ip().is_loopback());
         let Some(open) = open.filter(|_| !self.plaintext) else { return Ok(()) };
         if self.keyring.is_none() && self.keyring_file.is_none() {
             return Err(ConfigError::new(
                 "key",
-                format!("none, and {open} is not on loopback{}", self.but_tls()),
-                "off loopback with .key(..), or else with .plaintext(): whoever reaches the port can then join \
-                 and forge",
+                format!("not set, and {open} is not on loopback{}", self.tls_hint()),
+                "a key, set with .key(..), or .plaintext(), which lets anyone who can reach the port \
+                    join and forge messages",
             ));
         }
         if self.config.sealing() != EncryptionMode::Required {
             return Err(ConfigError::new(
                 "gossip_verify_incoming",
                 format!("false, and {open} is not on loopback"),
-                "off loopback true, or else with .plaintext(): whoever reaches the port can join and forge as long \
-                 as what is not sealed is taken in",
+                "true, or false with .plaintext(), which lets anyone who can reach the port join and \
+                    forge messages",
             ));
         }
         Ok(())
     }
 
-    /// Adds fault injection to the network of each node in a test, so that the program under test needs no change for it.
+    /// Wraps the network for fault injection, so that the application under test needs no changes.
     #[cfg(feature = "testing")]
     pub(crate) fn with_faults(mut self) -> Self {
         use crate::network::faulty::Faulty;
@@ -172,17 +174,19 @@ impl Plan {
         self
     }
 
-    /// The hint for a user who has set TLS, but no key.
-    fn but_tls(&self) -> &'static str {
+    /// Returns a hint for the case that TLS is configured without a key.
+    fn tls_hint(&self) -> &'static str {
         #[cfg(feature = "tls")]
         if self.tls.is_some() {
-            return " (TLS is for streams: datagrams need the key)";
+            return " (TLS protects only streams; datagrams require a key)";
         }
         ""
     }
 
-    /// The random generator of the node, from the operating system or from its seed. With that, the first start is a function
-    /// of the seed alone, and each further one on the same network has a generator of its own.
+    /// Creates the node's random number generator, from the operating system or from the configured seed.
+    ///
+    /// With a seed, the first start depends only on that seed, and each restart on the same network gets a
+    /// different generator.
     pub(crate) fn rng(&self) -> Result<Xoshiro256PlusPlus, StartError> {
         let Some(seed) = self.seed else {
             return Xoshiro256PlusPlus::try_from_rng(&mut rand::rngs::SysRng)

@@ -1,4 +1,4 @@
-//! The start of a node: it binds the network, restores what the last instance has left, and starts the actors.
+//! Node startup: binds the sockets, restores the state saved by the previous instance, and starts the actors.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -21,8 +21,8 @@ use tokio::sync::oneshot;
 use crate::api::handle::HandleNode;
 use crate::api::node::Node;
 use crate::api::registration::Registration;
-use crate::assembly::end::{Closing, run_until_end};
-use crate::assembly::plan::{Attach, Plan};
+use crate::assembly::end::{CloseGuard, run_until_end};
+use crate::assembly::plan::{Attach, StartPlan};
 use crate::assembly::supervised::{ActorStates, start_actors};
 use crate::delegates::DelegatesState;
 use crate::handlers::Handlers;
@@ -38,17 +38,17 @@ use crate::runtime::timers::Timers;
 use crate::runtime::{Core, now, store};
 use crate::security::{Credentials, Keyring, keyring};
 
-/// A running node, which stops again unless its starter takes it.
-pub(crate) struct Started(Option<(Arc<HandleNode>, Addr<Node>)>);
+/// A guard for a newly started node. It stops the node if it is dropped before `take` is called.
+pub(crate) struct StartedNode(Option<(Arc<HandleNode>, Addr<Node>)>);
 
-impl Started {
-    /// Takes the node, which then goes on running.
+impl StartedNode {
+    /// Takes the node out of the guard, so that it keeps running.
     pub(crate) fn take(mut self) -> Option<(Arc<HandleNode>, Addr<Node>)> {
         self.0.take()
     }
 }
 
-impl Drop for Started {
+impl Drop for StartedNode {
     fn drop(&mut self) {
         if let Some((shared, _)) = &self.0 {
             shared.stop.notify_one();
@@ -56,12 +56,12 @@ impl Drop for Started {
     }
 }
 
-/// Runs a node on a thread of its own, until it ends. `starter` gets the result of the start; if it stops waiting for that,
-/// the node does not start.
+/// Runs a node on its dedicated thread until the node stops. The startup result is sent to `starter`, and
+/// startup is cancelled if the receiver is dropped.
 pub(crate) async fn run(
-    plan: Plan,
+    plan: StartPlan,
     advertised: Advertised,
-    mut starter: oneshot::Sender<Result<Started, StartError>>,
+    mut starter: oneshot::Sender<Result<StartedNode, StartError>>,
 ) {
     let started = tokio::select! {
         biased;
@@ -78,17 +78,17 @@ pub(crate) async fn run(
 
 /// Starts a node on this thread. With `own_thread`, the thread ends with the node.
 pub(crate) async fn start(
-    mut plan: Plan,
+    mut plan: StartPlan,
     advertised: Advertised,
     own_thread: bool,
-) -> Result<Started, StartError> {
+) -> Result<StartedNode, StartError> {
     let bind = plan.bind;
     plan.config = Arc::new(Config::clone(&plan.config).on_its_wire());
     if let Some(file) = plan.keyring_file.take() {
         plan.keyring = Some(keyring::open(file, plan.keyring.take(), &plan.name).await?);
     }
     let store = plan.store.take().map(store::RunningStore::start).transpose().map_err(StartError::Thread)?;
-    let remembered = match store {
+    let restored = match store {
         Some(store) => Some(snapshot::read(store, &plan.name, &plan.labels, &plan.config).await),
         None => None,
     };
@@ -103,20 +103,21 @@ pub(crate) async fn start(
     let mut rng = plan.rng()?;
     let start = now();
     let addr = advertise(&advertised, canonical(endpoint.local_addr()));
-    // The threads of sources end if this function returns an error.
+    // The threads of the seed sources exit if this function returns an error.
     let sources = std::mem::take(&mut plan.sources).into_iter().filter(|source| !source.is_empty());
     let sources = sources.map(|source| source.start(plan.config.join_timeout));
     let sources: Vec<_> = sources.collect::<Result<_, _>>().map_err(StartError::Thread)?;
 
-    let local = local_member(&mut plan, addr, remembered.as_ref(), &mut rng, start);
+    let local = local_member(&mut plan, addr, restored.as_ref(), &mut rng, start);
     let members = Members::new(plan.config.clone(), local, rng.random());
     let view = members.view();
-    // A generator of their own for callers on other threads: their draws must not shift those of the node.
+    // Callers on other threads use a separate generator, so that they do not disturb the node's random
+    // sequence.
     let mut shared_rng = Xoshiro256PlusPlus::seed_from_u64(rng.clone().random());
     let searches: Vec<_> =
         sources.into_iter().map(|source| (source, Xoshiro256PlusPlus::from_rng(&mut shared_rng))).collect();
-    let snapshot_rng = remembered.is_some().then(|| Xoshiro256PlusPlus::from_rng(&mut shared_rng));
-    let (codec, credentials) = encryption(&mut plan, remembered.as_ref(), &mut rng)?;
+    let snapshot_rng = restored.is_some().then(|| Xoshiro256PlusPlus::from_rng(&mut shared_rng));
+    let (codec, credentials) = encryption(&mut plan, restored.as_ref(), &mut rng)?;
     let timers = Timers::new().map_err(StartError::Thread)?;
     let network = plan.network.clone();
     let time_of_day = Box::new(move || network.time_of_day());
@@ -126,7 +127,7 @@ pub(crate) async fn start(
     #[cfg(feature = "testing")]
     let shared = shared.with_faults(faults);
     let shared = Arc::new(shared);
-    // A port that the system has chosen is that of no other node.
+    // A port chosen by the operating system is useless as the default port of seeds.
     let chosen = bind.port() == 0 && advertised.addr.port() == 0;
     let seed_port = if chosen { DEFAULT_PORT } else { addr.port() };
     let joining = Arc::new(JoiningNode::new(shared.clone(), plan.resolver, seed_port));
@@ -144,7 +145,7 @@ pub(crate) async fn start(
     let node = Rc::new(NodeLocal::new(shared.clone(), codec, endpoint, rng));
     let delegates = Rc::new(RefCell::new(DelegatesState::new(view, plan.admit)));
     let handlers = Rc::<Handlers>::default();
-    let (membership, last_run) = (state, remembered.as_ref().and_then(|remembered| remembered.run));
+    let (membership, last_run) = (state, restored.as_ref().and_then(|restored| restored.run));
     let states = ActorStates {
         handle: handle.clone(),
         membership,
@@ -155,7 +156,7 @@ pub(crate) async fn start(
     };
     let (supervisor, actor) = start_actors(&node, states, registrations, plan.watchdog, start);
 
-    let snapshots = remembered.and_then(|remembered| remembered.resume(&joining, &node, snapshot_rng));
+    let snapshots = restored.and_then(|restored| restored.resume(&joining, &node, snapshot_rng));
     if let Some(mut choice) = advertised.choice {
         let (joining, network) = (joining.clone(), plan.network);
         node.spawn_restarting("address", async move || {
@@ -172,12 +173,12 @@ pub(crate) async fn start(
         discover::spawn_search(&node, joining.clone(), source, requester, rng);
     }
     joining.attempts.publish(&shared, &shared.view());
-    let closing = Closing::new(handle.clone(), delegates, handlers);
+    let closing = CloseGuard::new(handle.clone(), delegates, handlers);
     supervisor.spawn("keeper", run_until_end(closing, node, snapshots, supervisor.clone(), own_thread));
-    Ok(Started(Some((handle, actor))))
+    Ok(StartedNode(Some((handle, actor))))
 }
 
-/// Shares the values of the plan, and returns what their actors subscribe to, after the other registrations.
+/// Attaches the `Shared` values, and appends their actors' registrations to `registrations`.
 fn share_values(
     shared: &Arc<HandleNode>,
     mut registrations: Vec<Registration>,
@@ -187,7 +188,7 @@ fn share_values(
         match share(shared.clone()) {
             Ok(more) => registrations.extend(more),
             Err(error) => {
-                // This frees the values before this one, so that another node can share them.
+                // Release the values that are already attached, so that another node can share them.
                 shared.close();
                 return Err(StartError::Share(key, error));
             }
@@ -196,35 +197,36 @@ fn share_values(
     Ok(registrations)
 }
 
-/// The advertised address. Logs how it was chosen, and a warning if hardly any other node can reach it.
+/// Returns the advertised address. Logs how it was chosen, and warns if peers are unlikely to reach it.
 fn advertise(advertised: &Advertised, bound: SocketAddr) -> SocketAddr {
     let mut addr = advertised.addr;
     if addr.port() == 0 {
         addr.set_port(bound.port());
     }
     if let Some(choice) = &advertised.choice {
-        tracing::info!(%addr, "bound to all addresses of its host, the node is known by that of {choice}");
+        tracing::info!(%addr, "bound to all addresses; advertising the address of {choice}");
     }
     if let Some(warning) = advertised.warning {
-        tracing::warn!(%addr, "not everybody can reach the address that this node is known by: {warning}");
+        tracing::warn!(%addr, "some peers may be unable to reach the advertised address: {warning}");
     }
     addr
 }
 
-/// The node's own record, with a higher incarnation than that of its last instance, if there is a snapshot.
+/// Creates the local member record. If there is a snapshot, the incarnation is higher than that of the
+/// previous instance.
 fn local_member(
-    plan: &mut Plan,
+    plan: &mut StartPlan,
     addr: SocketAddr,
-    remembered: Option<&RestoredSnapshot>,
+    restored: Option<&RestoredSnapshot>,
     rng: &mut Xoshiro256PlusPlus,
     start: Instant,
 ) -> Member {
     let wire = plan.config.wire;
     let mut id = wire.identify(plan.name.as_str(), rng);
-    while wire.has_instances() && remembered.is_some_and(|last| last.run == Some(id.run())) {
+    while wire.has_instances() && restored.is_some_and(|last| last.run == Some(id.run())) {
         id = wire.identify(plan.name.as_str(), rng);
     }
-    let mut local = Member::new(id, addr, remembered.map_or(1, |last| last.incarnation), start);
+    let mut local = Member::new(id, addr, restored.map_or(1, |last| last.incarnation), start);
     let (tags, meta) =
         wire.own_words(Some(std::mem::take(&mut plan.tags)), Some(std::mem::take(&mut plan.meta)));
     (local.tags, local.meta) = (tags.unwrap_or_default().into(), meta.unwrap_or_default().into());
@@ -239,14 +241,14 @@ fn local_member(
     local
 }
 
-/// The packet codec, and the keys and labels that it uses.
+/// Creates the packet codec, and the keys and labels that it uses.
 fn encryption(
-    plan: &mut Plan,
-    remembered: Option<&RestoredSnapshot>,
+    plan: &mut StartPlan,
+    restored: Option<&RestoredSnapshot>,
     rng: &mut Xoshiro256PlusPlus,
 ) -> Result<(PacketCodec, Credentials), StartError> {
     let configured = std::mem::replace(&mut plan.labels, Labels::new(""));
-    let labels = remembered.map_or_else(|| configured.clone(), |last| last.labels.clone());
+    let labels = restored.map_or_else(|| configured.clone(), |last| last.labels.clone());
     let mode: EncryptionMode = plan.config.sealing();
     let keys: Option<Vec<Key>> = plan.keyring.as_ref().map(Keyring::list);
     let mut codec = PacketCodec::new(&plan.config, labels.clone(), keys.as_deref(), mode)?;

@@ -1,4 +1,5 @@
-//! The actors of a node under their supervisor. The state of each lives outside of it, and so survives its restarts.
+//! Starts a node's actors under their supervisor. Each actor's state is stored outside the actor, so that it
+//! survives restarts.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -35,18 +36,18 @@ use crate::transport::{Transport, TransportNode, TransportState};
 use crate::user_messages::broadcasts::SeenBroadcasts;
 use crate::user_messages::senders::Senders;
 
-/// The states and parts of actors that are made before them.
+/// The actor state that is created before the actors start.
 pub(super) struct ActorStates {
     pub(super) handle: Arc<HandleNode>,
     pub(super) membership: Rc<RefCell<MembershipState>>,
     pub(super) delegates: Rc<RefCell<DelegatesState>>,
     pub(super) detector: Detector,
     pub(super) handlers: Rc<Handlers>,
-    /// The last instance of this node, if it is known.
+    /// The instance id of this node's previous start, if known.
     pub(super) last_run: Option<u64>,
 }
 
-/// Starts the actors, in the order in which they restart when all do. They stop in reverse.
+/// Starts the actors. A full restart uses the same order, and a stop uses the reverse order.
 pub(super) fn start_actors(
     node: &Rc<NodeLocal>,
     ActorStates { handle, membership, delegates, detector, handlers, last_run }: ActorStates,
@@ -54,7 +55,7 @@ pub(super) fn start_actors(
     watchdog: bool,
     start: Instant,
 ) -> (Supervisor, Addr<Node>) {
-    // State that two or three actors need for each packet, without a wait for another actor.
+    // Several actors need this state for every packet, so they share it rather than exchange messages.
     let detector = Rc::new(RefCell::new(detector));
     let relays = Rc::new(RefCell::new(Relays::new(&node.config)));
     let (seen_broadcasts, senders) = (Rc::<SeenBroadcasts>::default(), Rc::<Senders>::default());
@@ -86,7 +87,7 @@ pub(super) fn start_actors(
         seen_broadcasts: seen_broadcasts.clone(),
         shares: handle.shares.clone(),
     });
-    // The handlers of the builder are there before anything is read from the network.
+    // Register the builder's handlers before anything is read from the network.
     let first = Delegates::new(delegates_node.clone(), delegates.clone());
     for registration in registrations {
         first.on_message(registration.into_message(&node.shared, node.number()));
@@ -129,14 +130,14 @@ pub(super) fn start_actors(
     (supervisor, actor)
 }
 
-/// Starts the supervisor, whose events are logged, counted and published as those of the node.
+/// Starts the supervisor. Its events are logged, counted, and published as node events.
 fn supervise(node: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>, watchdog: bool) -> Supervisor {
     let pulse = watchdog.then(|| {
         let core = Arc::downgrade(&node.core);
         let report = move |actor, since| {
             if let Some(core) = core.upgrade() {
                 up(&core.counters.stalls);
-                log!(core, LogLine::Stalled, warn, actor, ?since, "a handler of the node hangs");
+                log!(core, LogLine::Stalled, warn, actor, ?since, "an internal handler has stalled");
                 core.node_events.publish(&NodeEvent::Stalled { actor, since });
             }
         };
@@ -167,7 +168,8 @@ fn supervise(node: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>, watchdo
                 let panic = logs::text(panic);
                 tracing::error!(
                     node = %node.logs.node(), actor, %panic,
-                    "panics too often: the node gives up, and stops. It is no member any more until it is started again"
+                    "too many panics; the node is stopping, and must be restarted to rejoin the \
+                        cluster"
                 );
                 node.node_events.publish(&NodeEvent::GaveUp { actor });
                 announce_leave(&node, &state);

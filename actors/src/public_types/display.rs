@@ -1,4 +1,4 @@
-//! Events and join results as sentences, for logs and terminals.
+//! `Display` implementations for events and join results, for logs and terminals.
 
 use std::fmt;
 use std::fmt::Display;
@@ -10,13 +10,15 @@ use crate::public_types::errors::failures;
 use crate::public_types::events::{MemberEvent, NodeEvent};
 use crate::public_types::join_state::{JoinState, Joined};
 
-/// Characters of metadata that are shown.
-const META: usize = 80;
+/// Maximum number of metadata characters to display.
+const MAX_META_CHARS: usize = 80;
 
-/// Characters of a panic that are shown: its place comes last.
-const PANIC: usize = 600;
+/// Maximum number of characters to display for a panic. The limit is generous because the source location
+/// comes last.
+const MAX_PANIC_CHARS: usize = 600;
 
-/// A sentence such as `n4 is dead: accused by n3, confirmed by n5 and n2: its host refused the connection`.
+/// Formats the event as one line of text that includes the member's name, such as
+/// `n4 joined at 10.0.0.4:7946`.
 impl Display for MemberEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(member) = self.member() {
@@ -32,11 +34,11 @@ impl Display for MemberEvent {
             Self::Left { why, .. } => match why.evidence {
                 Evidence::Announced => f.write_str("left"),
                 Evidence::ForceLeave => write!(f, "left: {why}"),
-                // Nobody has accused it.
+                // A member that left was not suspected, so show only the evidence.
                 evidence => write!(f, "left: {evidence}"),
             },
             Self::Dead { why, .. } => write!(f, "is dead: {why}"),
-            Self::Reaped { id, .. } => write!(f, "{} is forgotten", name(id.name())),
+            Self::Reaped { id, .. } => write!(f, "{} was removed from the member list", name(id.name())),
             Self::Conflict { kept, other, .. } => {
                 write!(f, "at {} keeps its name, which a node at {other} claims too", kept.addr)
             }
@@ -44,7 +46,7 @@ impl Display for MemberEvent {
     }
 }
 
-/// The changes of a member: `changed its tags: role=web and no zone; its metadata: "v2"`.
+/// Formats the changes of a member, such as `changed its tags: role=web and no zone; its metadata: "v2"`.
 fn changes(f: &mut fmt::Formatter<'_>, member: &Member, before: &Member) -> fmt::Result {
     let mut parts = Vec::new();
     if member.addr != before.addr {
@@ -60,7 +62,7 @@ fn changes(f: &mut fmt::Formatter<'_>, member: &Member, before: &Member) -> fmt:
     }
     if member.meta != before.meta {
         parts.push(match str::from_utf8(member.meta()) {
-            Ok(text) => format!("its metadata: \"{}\"", Shown(text, META)),
+            Ok(text) => format!("its metadata: \"{}\"", Shown(text, MAX_META_CHARS)),
             Err(_) => format!("its metadata: {} bytes", member.meta().len()),
         });
     }
@@ -74,29 +76,37 @@ fn changes(f: &mut fmt::Formatter<'_>, member: &Member, before: &Member) -> fmt:
     write!(f, "changed {}", parts.join("; "))
 }
 
-/// A sentence such as `NodeState panicked and runs again (panic 2): index out of bounds at src/state.rs:7:1`.
+/// Formats the event as one line of text, such as `this node has joined: it sees 3 members`.
 impl Display for NodeEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Joined { members } => write!(f, "this node has joined: it sees {members} members"),
             Self::Alone { failed } if failed.is_empty() => f.write_str("this node is alone"),
             Self::Alone { failed } => write!(f, "this node is alone: {}", failures(failed)),
-            Self::Unreachable { why } => write!(f, "nobody reaches this node: {}", Unreachable(why)),
-            Self::Reachable => f.write_str("this node is reached again"),
+            Self::Unreachable { why } => write!(f, "peers cannot reach this node: {}", Unreachable(why)),
+            Self::Reachable => f.write_str("this node is reachable again"),
             Self::Oldest { member: Some(member) } => {
                 write!(f, "{} is the oldest member", name(member.name()))
             }
             Self::Oldest { member: None } => f.write_str("no member is known to be the oldest"),
             Self::NotShared { key, len, max } => {
-                write!(f, "{key} is not shared any more: its {len} bytes have no room within {max}")
+                write!(
+                    f,
+                    "{key} is no longer shared: {len} bytes exceed the remaining capacity (max {max} in \
+                    total)"
+                )
             }
             Self::Restarted { actor, panic, nth } => {
-                write!(f, "{actor} panicked and runs again (panic {nth}): {}", Shown(panic, PANIC))
+                write!(
+                    f,
+                    "{actor} panicked and was restarted (panic {nth}): {}",
+                    Shown(panic, MAX_PANIC_CHARS)
+                )
             }
             Self::Stalled { actor, since } => {
                 write!(f, "a handler of {actor} has been running for {since:.1?}")
             }
-            Self::GaveUp { actor } => write!(f, "the node stops: {actor} has panicked too often"),
+            Self::GaveUp { actor } => write!(f, "the node is stopping: {actor} has panicked too often"),
             Self::Stopped => f.write_str("the node has stopped"),
         }
     }
@@ -115,19 +125,19 @@ impl Display for JoinState {
     }
 }
 
-/// The reason of an unreachable node: `3 members hold this node for dead (n3, n5 and n2); they look for it at 10.0.0.2:7946`.
+/// Formats the reason why this node is unreachable: the members that declared it dead, and the evidence.
 pub(crate) struct Unreachable<'a>(pub(crate) &'a Accusation);
 
 impl Display for Unreachable<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Accusation { by, confirmed_by, evidence, .. } = self.0;
         let all: Vec<_> = std::iter::once(by).chain(confirmed_by).map(|by| name(by)).collect();
-        let hold = if all.len() == 1 { "member holds" } else { "members hold" };
-        write!(f, "{} {hold} this node for dead ({}); {evidence}", all.len(), list(all.iter()))
+        let noun = if all.len() == 1 { "member" } else { "members" };
+        write!(f, "{} {noun} declared this node dead ({}); {evidence}", all.len(), list(all.iter()))
     }
 }
 
-/// A phrase such as `joined through n1 and n2; failed: 10.0.0.9:7946: no answer in time`.
+/// Formats the result as text such as `joined through n1 and n2; failed: 10.0.0.9:7946: timed out`.
 impl Display for Joined {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "joined through {}", list(self.reached.iter().map(|id| name(id.name()))))?;
@@ -168,7 +178,7 @@ mod tests {
         let silent = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 2, healthy: true };
         let mut roster = MemberMap::new(1);
         roster.put(member.clone());
-        for (event, says) in [
+        for (event, expected) in [
             (MemberEvent::Snapshot(View::new(rev, member.clone(), roster)), "1 member alive"),
             (MemberEvent::Joined { rev, member: member.clone() }, "n4 joined at 10.0.0.4:7946"),
             (
@@ -192,13 +202,13 @@ mod tests {
                 "n4 is dead: accused by n3, confirmed by n5 and n2: its host refused the connection",
             ),
             (dead(why("n4", &[], Evidence::Replaced)), "n4 is dead: a new run has taken its name"),
-            (MemberEvent::Reaped { rev, id: member.id.clone() }, "n4 is forgotten"),
+            (MemberEvent::Reaped { rev, id: member.id.clone() }, "n4 was removed from the member list"),
             (
                 MemberEvent::Conflict { rev, kept: member.clone(), other },
                 "n4 at 10.0.0.4:7946 keeps its name, which a node at 10.0.0.9:7946 claims too",
             ),
         ] {
-            assert_eq!(event.to_string(), says);
+            assert_eq!(event.to_string(), expected);
         }
     }
 
@@ -209,15 +219,15 @@ mod tests {
         };
         let mut before = member("n4");
         before.tags = tags(&[("zone", "b"), ("rack", "7")]).into();
-        let says = |change: &dyn Fn(&mut Member)| {
+        let expected = |change: &dyn Fn(&mut Member)| {
             let mut member = before.clone();
             change(&mut member);
             MemberEvent::Updated { rev: 5, member: member.into(), before: before.clone().into() }.to_string()
         };
-        assert_eq!(says(&|_| ()), "n4 was updated");
+        assert_eq!(expected(&|_| ()), "n4 was updated");
         let more = tags(&[("zone", "b"), ("rack", "7"), ("role", "web")]);
-        assert_eq!(says(&|member| member.tags = more.clone().into()), "n4 changed its tags: role=web");
-        let all = says(&|member| {
+        assert_eq!(expected(&|member| member.tags = more.clone().into()), "n4 changed its tags: role=web");
+        let all = expected(&|member| {
             member.addr = "10.0.0.5:7946".parse().unwrap();
             member.tags = tags(&[("zone", "c\n")]).into();
             member.meta = Bytes::from("v2\u{1b}").into();
@@ -228,10 +238,10 @@ mod tests {
             "n4 changed its address: 10.0.0.5:7946; its tags: zone=c\\n and no rack; its metadata: \"v2\\u{1b}\"; \
              its versions: protocol 1, delegate 2"
         );
-        let bytes = says(&|member| member.meta = Bytes::from_static(b"\xff\x00").into());
+        let bytes = expected(&|member| member.meta = Bytes::from_static(b"\xff\x00").into());
         assert_eq!(bytes, "n4 changed its metadata: 2 bytes");
         let many: Tags = (0..40).map(|i| (format!("{i:02}"), "x".repeat(1000))).collect();
-        let long = says(&|member| member.tags = many.clone().into());
+        let long = expected(&|member| member.tags = many.clone().into());
         assert!(long.len() < 500 && long.ends_with("… and 37 more"), "{} bytes: {long}", long.len());
     }
 
@@ -241,34 +251,34 @@ mod tests {
         let failed = vec![("db".to_owned(), JoinError::Timeout)];
         let at = "10.0.0.2:7946".parse().unwrap();
         let misplaced = Evidence::Unreachable { at, here: false, port: 7946 };
-        for (event, says) in [
+        for (event, expected) in [
             (NodeEvent::Joined { members: 3 }, "this node has joined: it sees 3 members"),
             (NodeEvent::Alone { failed: Vec::new() }, "this node is alone"),
-            (NodeEvent::Alone { failed }, "this node is alone: db: no answer in time"),
+            (NodeEvent::Alone { failed }, "this node is alone: db: timed out"),
             (
                 NodeEvent::Unreachable { why: why("n3", &["n5", "n2"], misplaced) },
-                "nobody reaches this node: 3 members hold this node for dead (n3, n5 and n2); they look for it at \
-                 10.0.0.2:7946, which is not an address of this host",
+                "peers cannot reach this node: 3 members declared this node dead (n3, n5 and n2); \
+                    they look for it at 10.0.0.2:7946, which is not an address of this host",
             ),
-            (NodeEvent::Reachable, "this node is reached again"),
+            (NodeEvent::Reachable, "this node is reachable again"),
             (NodeEvent::Oldest { member: Some(member("n4").into()) }, "n4 is the oldest member"),
             (NodeEvent::Oldest { member: None }, "no member is known to be the oldest"),
             (
                 NodeEvent::NotShared { key: "items/1", len: 9, max: 8 },
-                "items/1 is not shared any more: its 9 bytes have no room within 8",
+                "items/1 is no longer shared: 9 bytes exceed the remaining capacity (max 8 in total)",
             ),
             (
                 NodeEvent::Restarted { actor, panic, nth: 2 },
-                "NodeState panicked and runs again (panic 2): out of\\nbounds at src/state.rs:7:1",
+                "NodeState panicked and was restarted (panic 2): out of\\nbounds at src/state.rs:7:1",
             ),
             (
                 NodeEvent::Stalled { actor, since: Duration::from_millis(5_040) },
                 "a handler of NodeState has been running for 5.0s",
             ),
-            (NodeEvent::GaveUp { actor }, "the node stops: NodeState has panicked too often"),
+            (NodeEvent::GaveUp { actor }, "the node is stopping: NodeState has panicked too often"),
             (NodeEvent::Stopped, "the node has stopped"),
         ] {
-            assert_eq!(event.to_string(), says);
+            assert_eq!(event.to_string(), expected);
         }
     }
 
@@ -283,8 +293,8 @@ mod tests {
         assert_eq!(joined(&[], 0), "joined through nobody");
         assert_eq!(
             joined(&["n1", "n2\t"], 2),
-            "joined through n1 and n2\\t; failed: 10.0.0.1:7946: no answer in time; 10.0.0.2:7946: no answer in time"
+            "joined through n1 and n2\\t; failed: 10.0.0.1:7946: timed out; 10.0.0.2:7946: timed out"
         );
-        assert!(joined(&["n1"], 200).ends_with("10.0.0.10:7946: no answer in time; and 190 more"));
+        assert!(joined(&["n1"], 200).ends_with("10.0.0.10:7946: timed out; and 190 more"));
     }
 }

@@ -1,4 +1,4 @@
-//! The errors that a program can get, one type for each kind of call.
+//! The public error types, one for each kind of operation.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,42 +9,44 @@ pub use memberlist_protocol::membership::member::MemberError;
 use memberlist_protocol::util::text::Shown;
 pub use memberlist_protocol::wire::state::Refusal;
 
-/// The error of a start. Nothing of the node is left running or bound.
+/// An error from starting a node. No tasks or sockets are left behind.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// An invalid setting.
+    /// A setting is invalid.
     #[error("bad setting: {0}")]
     Config(#[from] ConfigError),
-    /// The keyring file cannot be used. The node does not start with its configured key instead, which may be an old one.
+    /// The keyring file cannot be used. The node does not fall back to the configured key, which may be
+    /// outdated.
     #[error("the keyring file {file} {why}")]
     KeyringFile {
         /// The path of the file.
         file: String,
-        /// The reason, and the remedy. It contains no key.
+        /// The cause and the suggested fix. It never contains a key.
         why: String,
     },
     /// The address could not be bound.
     #[error("cannot bind {0}: {1}; choose a free port on an address of this host")]
     Bind(SocketAddr, #[source] io::Error),
-    /// Never returned: a start needs no actix system.
+    /// Never returned, because starting a node does not require an actix system.
     #[doc(hidden)]
     #[error("no actix system runs on this thread")]
     NoSystem,
-    /// A value cannot be shared: its key, and the reason.
+    /// A [`Shared`](crate::Shared) value cannot be replicated. Contains the value's key and the cause.
     #[error("cannot share {0:?}: {1}")]
     Share(&'static str, #[source] ShareError),
-    /// An actor that was given to the builder does not run: the messages or events that it was for.
+    /// An actor registered on the builder has stopped. Contains a description of the messages or events that
+    /// it was registered for.
     #[error(
         "the actor for {0} has stopped; start it in an actix system that keeps running, for example with #[actix::main]"
     )]
     ActorStopped(String),
-    /// Two types of messages that are to be served have the same [`KIND`](crate::PeerMessage::KIND) and other fields.
-    #[error("{} and {} are both called {kind:?}: give one of them a KIND of its own", .types[0], .types[1])]
+    /// Two served message types have the same [`KIND`](crate::PeerMessage::KIND) but different fields.
+    #[error("{} and {} have the same KIND {kind:?}; give each type a unique KIND", .types[0], .types[1])]
     SameKind {
-        /// Their KIND.
+        /// The duplicate `KIND`.
         kind: &'static str,
-        /// Their names.
+        /// The names of the two types.
         types: [&'static str; 2],
     },
     /// The node's thread could not be started, or has stopped.
@@ -54,58 +56,64 @@ pub enum StartError {
 
 memberlist_protocol::debug_as_display!(StartError);
 
-/// The error of joining one seed, or all of them.
+/// An error from joining a single seed, or from the join as a whole.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {
-    /// There were no seeds.
+    /// No seeds were given.
     #[error("no seeds were given")]
     NoSeeds,
-    /// A seed is not `host:port`, `host` or `name/host:port`.
+    /// A seed does not have the form `host:port`, `host` or `name/host:port`.
     #[error("bad seed {seed:?}: {}", why(.seed, .reason))]
     BadSeed {
-        /// The seed, cut to 300 characters.
+        /// The seed, truncated to 300 characters.
         seed: String,
-        /// The mistake in it.
+        /// The reason why the seed is invalid.
         reason: &'static str,
     },
-    /// A source of seeds returned none.
+    /// A seed source returned no seeds.
     #[error("the seed source returned no seeds: {0}")]
     Source(String),
     /// The name could not be resolved.
     #[error("cannot resolve {0}")]
     Resolve(String),
-    /// The address is outside [`Config::cidrs_allowed`](crate::Config::cidrs_allowed). It was not dialled.
-    #[error("{0} is outside the networks that cidrs_allowed names")]
+    /// The address is outside [`Config::cidrs_allowed`](crate::Config::cidrs_allowed), so no connection was
+    /// attempted.
+    #[error("{0} is outside the networks in cidrs_allowed")]
     NotAllowed(SocketAddr),
     /// The address could not be reached.
     #[error("{0} cannot be reached: {1}")]
     Unreachable(SocketAddr, String),
-    /// The other node closed the connection without an answer, as nodes do that have another label or key.
-    #[error("{0} closed the connection without an answer: check wire, label, key and version on both sides")]
+    /// The seed closed the connection without responding. This usually means that it has a different label or
+    /// key.
+    #[error(
+        "{0} closed the connection without responding; check that both nodes use the same wire protocol, \
+        label, key and version"
+    )]
     NoAnswer(SocketAddr),
-    /// The answer was not understood.
-    #[error("the answer of {0} was not understood: {1}")]
+    /// The seed's response could not be decoded.
+    #[error("cannot decode the response from {0}: {1}")]
     Garbled(SocketAddr, String),
-    /// There is no TLS between the two nodes: one of them does not use it, or does not accept the other's certificate.
-    #[error("no TLS with {0}: {1}")]
+    /// TLS could not be established, because one node does not use TLS or rejects the other node's
+    /// certificate.
+    #[error("cannot establish TLS with {0}: {1}")]
     Tls(SocketAddr, String),
-    /// The other node, or this one, has refused the join.
+    /// The seed or this node refused the join.
     #[error("refused: {0}")]
     Refused(Refusal),
     /// The seed is this node itself.
     #[error("the seed is this node itself")]
     Oneself,
-    /// There was no answer in time.
-    #[error("no answer in time")]
+    /// The seed did not respond in time.
+    #[error("timed out")]
     Timeout,
-    /// No seed could be joined; each with its error.
+    /// No seed could be joined. Contains each seed with its error.
     #[error("no seed could be joined: {}", failures(.0))]
     NoneReached(Vec<(String, JoinError)>),
-    /// The node is overloaded. Try again.
+    /// The node is overloaded. Retry later.
     #[error("the node is overloaded; retry later")]
     Busy,
-    /// The request was lost when an actor of the node was restarted. Try again.
+    /// The operation was lost when an internal actor restarted. It is safe to retry.
     #[error("the operation was lost when an internal actor restarted")]
     Lost,
     /// The node has stopped.
@@ -115,70 +123,68 @@ pub enum JoinError {
 
 memberlist_protocol::debug_as_display!(JoinError);
 
-/// The reason why a seed is invalid, with the correct form.
+/// Returns the reason why a seed is invalid, with the correct form if it is known.
 pub(crate) fn why(seed: &str, reason: &str) -> String {
     match seed.parse::<memberlist_protocol::config::address::Seed>() {
         Err(error) if error.reason == reason => error.why(),
-        // It has been cut.
+        // The seed was truncated, so parsing it again gives a different result.
         _ => reason.to_owned(),
     }
 }
 
-/// The first seeds and their errors, each cut where a log line would get too long.
+/// Formats the first few seeds and their errors, truncated to fit into a log line.
 pub(crate) fn failures(failed: &[(String, JoinError)]) -> String {
-    /// Seeds that a line names.
-    const MAX: usize = 10;
-    /// Characters of a seed.
-    const SEED: usize = 80;
-    /// Characters of its error.
-    const ERROR: usize = 200;
+    /// Maximum number of seeds to list.
+    const MAX_SEEDS: usize = 10;
+    const MAX_SEED_CHARS: usize = 80;
+    const MAX_ERROR_CHARS: usize = 200;
     let mut text: Vec<String> = failed
         .iter()
-        .take(MAX)
+        .take(MAX_SEEDS)
         .map(|(seed, error)| match error.to_string() {
-            // Most seeds are addresses, and some errors begin with theirs.
-            error if error.starts_with(&format!("{seed} ")) => Shown(&error, ERROR).to_string(),
-            error => format!("{}: {}", Shown(seed, SEED), Shown(&error, ERROR)),
+            // Some errors already begin with the seed's address. Do not repeat it.
+            error if error.starts_with(&format!("{seed} ")) => Shown(&error, MAX_ERROR_CHARS).to_string(),
+            error => format!("{}: {}", Shown(seed, MAX_SEED_CHARS), Shown(&error, MAX_ERROR_CHARS)),
         })
         .collect();
-    if failed.len() > MAX {
-        text.push(format!("and {} more", failed.len() - MAX));
+    if failed.len() > MAX_SEEDS {
+        text.push(format!("and {} more", failed.len() - MAX_SEEDS));
     }
     text.join("; ")
 }
 
-/// The node has stopped.
+/// The error returned when an operation fails because the node has stopped.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the node has stopped")]
 pub struct Stopped;
 
 memberlist_protocol::debug_as_display!(Stopped);
 
-/// The error of a change of this node's own record, or of a dead member's.
+/// An error from updating this node's record, or from [`Cluster::force_leave`](crate::Cluster::force_leave).
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum UpdateError {
-    /// Metadata and tags together are too large, or a ping's payload is. Nothing has changed.
+    /// The tags and metadata, or the ping payload, exceed the size limit. Nothing was changed.
     #[error("the tags and metadata, or the ping payload, are too large: {len} bytes (max {max})")]
     TooLarge {
-        /// Bytes on the wire.
+        /// The encoded size, in bytes.
         len: usize,
-        /// Bytes allowed.
+        /// The limit, in bytes.
         max: usize,
     },
-    /// The node has left. It can change its record once it has joined again.
+    /// This node has left the cluster, and must join again first.
     #[error("the node has left the cluster; join again first")]
     Left,
-    /// There is no member of that name. Nothing has changed.
+    /// No member has that name. Nothing was changed.
     #[error("there is no member of that name")]
     Unknown,
-    /// The member is alive, may still refute, or is this node itself. Nothing has changed.
+    /// The member is alive or suspect, or is this node. Nothing was changed.
     #[error("the member has not been declared dead; stop it, and retry when it is dead")]
     StillAlive,
-    /// The node is overloaded. Nothing has changed; try again.
+    /// The node is overloaded. Nothing was changed; retry later.
     #[error("the node is overloaded; retry later")]
     Busy,
-    /// The request was lost when an actor of the node was restarted. Nothing has changed; try again.
+    /// The operation was lost when an internal actor restarted. Nothing was changed, so it is safe to retry.
     #[error("the operation was lost when an internal actor restarted")]
     Lost,
     /// The node has stopped.
@@ -188,34 +194,36 @@ pub enum UpdateError {
 
 memberlist_protocol::debug_as_display!(UpdateError);
 
-/// The error of a message that was not queued.
+/// An error from queueing a message. The message was not sent.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The queue is full: back-pressure, not a failure. Try again.
+    /// The send queue is full. This is backpressure: retry later, or use
+    /// [`Peer::send_wait`](crate::Peer::send_wait).
     #[error("the send queue is full; retry later")]
     Full,
-    /// The message is larger than ever allowed.
-    #[error("the message has {len} bytes; at most {max} fit")]
+    /// The message exceeds the size limit.
+    #[error("the message is too large: {len} bytes (max {max})")]
     TooLarge {
-        /// Bytes of the message.
+        /// The size of the message, in bytes.
         len: usize,
-        /// Bytes allowed.
+        /// The limit, in bytes.
         max: usize,
     },
     /// The address is outside the networks of [`Config::cidrs_allowed`](crate::Config::cidrs_allowed).
     #[error("{0} is outside the networks in cidrs_allowed")]
     NotAllowed(SocketAddr),
-    /// The message has a type, and the cluster uses HashiCorp's wire ([`Wire`](crate::Wire)), which has none. Send bytes.
+    /// The cluster uses HashiCorp's [wire protocol](crate::Wire), which does not support typed messages.
+    /// Contains the message's `KIND`. See `docs/from-memberlist.md` for sending untyped bytes.
     #[error("cannot send the typed message {0} over HashiCorp's wire protocol; send bytes instead")]
     Untyped(&'static str),
-    /// The peer is not present any more.
+    /// The peer is no longer a member: it has left, died or restarted.
     #[error("the peer is no longer a member of the cluster")]
     Gone,
-    /// This node is leaving the cluster: only what was sent before is still delivered.
+    /// This node is leaving the cluster. Only messages that were queued earlier are still delivered.
     #[error("this node is leaving the cluster")]
     Leaving,
-    /// The message could not be encoded, with the error of its `Serialize`; or no node could decode it, with the reason.
+    /// The message's `Serialize` failed, or produced bytes that no node could decode. Contains the reason.
     #[error("the message cannot be encoded: {0}")]
     Encode(String),
     /// The node has stopped.
@@ -231,51 +239,54 @@ impl From<TooLarge> for SendError {
     }
 }
 
-/// The error of sharing a value or changing it. Nothing has changed then.
+/// An error from opening or changing a shared value. The value is unchanged.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShareError {
-    /// The value might not fit: see [`Shared`](crate::Shared). Or one entry of a map is too large.
+    /// A [`Shared`](crate::Shared) value could exceed its size limit, or a single map entry is too large.
     #[error("the shared value or its entry is too large: up to {len} bytes (max {max})")]
     TooLarge {
-        /// The most bytes that the value and the change may take together.
+        /// An upper bound on the size after the change, in bytes.
         len: usize,
-        /// Bytes allowed.
+        /// The limit, in bytes.
         max: usize,
     },
-    /// The write would exceed the [budget](crate::MapOptions::max_bytes) of the map, or else
-    /// [`Config::max_shared_state`](crate::Config::max_shared_state).
+    /// The write would exceed the map's [size limit](crate::MapOptions::max_bytes). For a map without
+    /// options, the limit is [`Config::max_shared_state`](crate::Config::max_shared_state).
     #[error(
         "the shared value is full: its budget is {max} bytes, and {tombstones} removed keys count until their \
          tombstones expire; set a TTL, or raise max_bytes (max_shared_state for a value without options)"
     )]
     Full {
-        /// Bytes allowed.
+        /// The limit, in bytes.
         max: usize,
-        /// The number of removed keys that still take room.
+        /// The number of removed keys that still count towards the limit.
         tombstones: usize,
     },
-    /// The node has that many maps, sets, cells and counters already.
+    /// The node has reached the maximum number of open maps, sets, cells and counters. Contains that maximum.
     #[error("too many shared maps, sets, cells and counters (max {0}); close or combine some")]
     TooMany(usize),
     /// The name is empty or too long.
     #[error("invalid name of a shared value: {len} bytes (allowed: 1 to {max})")]
     Name {
-        /// Its bytes.
+        /// The length of the name, in bytes.
         len: usize,
-        /// Bytes allowed.
+        /// The maximum length, in bytes.
         max: usize,
     },
-    /// The value is shared by another node, or this node shares another one with the same [`KEY`](crate::SharedValue::KEY),
-    /// or with the same name and other types.
+    /// The value or its name is already in use. One of the following applies:
+    ///
+    /// - The `Shared` value is attached to another running node.
+    /// - This node shares another value with the same [`KEY`](crate::SharedValue::KEY).
+    /// - This node has the same name open with different types.
     #[error(
         "this value is already shared, or its name is in use with other types or options; use another name"
     )]
     Taken,
-    /// The change was made inside of [`Shared::read`](crate::Shared::read), which would wait for itself.
-    #[error("a shared value cannot change while it is read")]
+    /// The value was changed from inside [`Shared::read`](crate::Shared::read), which would deadlock.
+    #[error("cannot change a shared value from inside `read`")]
     Reading,
-    /// The thread that merges could not be started.
+    /// The thread that merges changes could not be started.
     #[error("cannot start the thread of the shared value: {0}")]
     Thread(String),
     /// The holders of the map have incompatible key or value types.
@@ -286,12 +297,13 @@ pub enum ShareError {
     OtherTypes {
         /// The name of the map.
         name: String,
-        /// One member that has the other types.
+        /// A member that has the incompatible types.
         holder: String,
-        /// The first difference.
+        /// The first difference between the types.
         why: String,
     },
-    /// The map's [file](crate::MapOptions::persist) is damaged, foreign, locked or not writable.
+    /// The map's [file](crate::MapOptions::persist) is damaged, locked or not writable, or does not belong to
+    /// this map.
     #[error("cannot use the file {path} for a shared value: {why}")]
     File {
         /// The path of the file.
@@ -299,68 +311,107 @@ pub enum ShareError {
         /// The cause.
         why: String,
     },
-    /// The [options](crate::MapOptions) cannot be used, for the given reason.
+    /// The [options](crate::MapOptions) are invalid. Contains the reason.
     #[error("invalid options for a shared value: {0}")]
     Options(&'static str),
-    /// The key type, which is named, contains a `HashMap` or a `HashSet`.
+    /// The key type contains a `HashMap` or a `HashSet`. Contains the name of the type.
     #[error("equal keys of type {0} have different encodings; use BTreeMap or BTreeSet in keys")]
     UnorderedKey(&'static str),
     /// The value was [closed](crate::SharedMap::close) on this node.
     #[error("the shared value is closed on this node")]
     Closed,
-    /// No later write time exists, because this node's clock is at the end of its range.
+    /// The write cannot be given a timestamp, because this node's clock is at the end of its range.
     #[error("cannot write to the shared value: this host's clock is out of range")]
     Clock,
-    /// The change cannot be sent to the others.
+    /// The change cannot be sent to peers.
     #[error(transparent)]
     Send(#[from] SendError),
 }
 
 memberlist_protocol::debug_as_display!(ShareError);
 
-/// The error of a request without a response.
+/// An error from a request, an upload or a ping.
+///
+/// Check [`is_outcome_unknown`](Self::is_outcome_unknown) before you retry an operation that is not
+/// idempotent.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AskError {
     /// The request was not queued.
     #[error("the request was not sent: {0}")]
     Send(SendError),
-    /// The request was queued, but not delivered.
+    /// The request was queued, but delivery failed or could not be confirmed.
     #[error(transparent)]
     NotSent(NotSent),
-    /// There was no response in time. The request may have been handled all the same, or still be: a handler does not begin
-    /// after the deadline, but what it has begun goes on.
+    /// No response arrived in time. The handler may have run, or may still be running: a handler is not
+    /// started after the deadline, but a running handler is not cancelled.
     #[error("the request timed out; the peer may have handled it")]
     Timeout,
-    /// The peer's handler stopped, or panicked, before it answered.
+    /// The peer's handler stopped or panicked before it responded.
     #[error("the peer's handler stopped or panicked before it replied")]
     HandlerGone,
-    /// The body of an upload failed, with its own error.
-    #[error("the body cannot be read: {0}")]
+    /// The body stream of an upload returned an error. The handler may have received the head and part of the
+    /// body.
+    #[error("cannot read the upload body: {0}")]
     Body(String),
-    /// The response is not a `Result` of the message's type here, with the reason.
-    #[error("the answer cannot be read: {0}")]
+    /// The handler ran, but its response was too large, or could not be encoded or decoded. Contains the
+    /// reason.
+    #[error("cannot read the response: {0}")]
     Reply(String),
-    /// No node can have the name or the address. Nothing was sent.
+    /// The target's name or address is invalid. Nothing was sent.
     #[error("invalid target of the request: {0}")]
     Target(MemberError),
 }
 
 memberlist_protocol::debug_as_display!(AskError);
 
-/// The error of a message that was queued, but not delivered.
+impl AskError {
+    /// Returns `true` if the handler may have run, and `false` if it definitely did not.
+    ///
+    /// If this returns `true`, retry only if the operation is idempotent. If it returns `false`, a retry
+    /// cannot execute the operation twice, although it may fail again for the same reason.
+    #[doc(alias = "retry", alias = "idempotent")]
+    pub fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Self::Send(_) | Self::Target(_) => false,
+            Self::NotSent(not_sent) => not_sent.is_outcome_unknown(),
+            // The handler of an upload starts before the body has been read to its end.
+            Self::Timeout | Self::HandlerGone | Self::Body(_) | Self::Reply(_) => true,
+        }
+    }
+}
+
+/// An error for a message that was queued, but whose delivery failed or could not be confirmed.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSent {
-    /// The message was surely not delivered; a broadcast, not to each member.
+    /// The message was definitely not delivered. For a broadcast, this means only that it was not delivered
+    /// to every member.
     #[error("not sent: {0}")]
     Never(Cause),
-    /// The message may have been delivered.
+    /// The message may or may not have been delivered.
     #[error("delivery unknown: {0}")]
     Unknown(Cause),
 }
 
 memberlist_protocol::debug_as_display!(NotSent);
+
+impl NotSent {
+    /// Returns `true` if the peer's handler may have run, and `false` if it definitely did not.
+    ///
+    /// If this returns `true`, retry only if the operation is idempotent.
+    ///
+    /// This applies to messages for a single peer. For a [broadcast](crate::Cluster::broadcast), `false`
+    /// means only that not every member received the message. Other members may have handled it, so repeat a
+    /// broadcast only if it is idempotent.
+    #[doc(alias = "retry", alias = "idempotent")]
+    pub fn is_outcome_unknown(&self) -> bool {
+        match self {
+            Self::Never(_) => false,
+            Self::Unknown(_) => true,
+        }
+    }
+}
 
 /// The reason why a message was not delivered.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
@@ -369,12 +420,14 @@ pub enum Cause {
     /// A queue was full.
     #[error("a queue is full")]
     Busy,
-    /// The peer has no handler for such messages; or only handlers that need the sender
-    /// ([`Cluster::serve_from`](crate::Cluster::serve_from)), and it has had no answer from this node at the address
-    /// that the messages come from.
+    /// The peer has no handler for this message type.
+    ///
+    /// This is also reported if the handler requires the sender
+    /// ([`Cluster::serve_from`](crate::Cluster::serve_from)), and the peer has not yet verified that this
+    /// node responds at the message's source address.
     #[error("the peer has no handler for the message, or none that accepts it from this address")]
     NoHandler,
-    /// The handler there has another type, which the bytes do not fit.
+    /// The peer's handler uses an incompatible type, and cannot decode the message.
     #[error("the peer cannot decode the message; check that both nodes use compatible types")]
     Undecodable,
     /// The peer could not be reached, or the connection broke.
@@ -386,29 +439,29 @@ pub enum Cause {
     /// The peer is dead.
     #[error("the peer is dead")]
     PeerDead,
-    /// Another instance of the peer has taken its place.
+    /// The peer has restarted as a new instance.
     #[error("the peer has restarted")]
     Replaced,
-    /// The message is larger than the peer allows: its limits are lower than this node's.
+    /// The message exceeds the peer's size limit, which is lower than this node's limit.
     #[error("the message exceeds the peer's size limit")]
     TooLarge,
     /// The deadline of the message has passed.
     #[error("the deadline of the message has passed")]
     Expired,
-    /// The network did not take the message.
+    /// The network rejected the message.
     #[error("the network rejected the message")]
     Network,
     /// A newer broadcast has replaced the message.
     #[error("a newer broadcast has replaced the message")]
     Invalidated,
-    /// The message was lost when an actor was restarted.
+    /// The message was lost when an internal actor restarted.
     #[error("the operation was lost when an internal actor restarted")]
     Lost,
     /// The node has stopped.
     #[error("the node has stopped")]
     Stopped,
     /// The peer is unreachable: see [`View::is_unreachable`](crate::View::is_unreachable).
-    #[error("the peer is unreachable: its host is silent")]
+    #[error("the peer is unreachable: its host is not responding")]
     Unreachable,
 }
 
@@ -419,7 +472,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn join_error_names_each_seed_with_its_reason_and_is_cut() {
+    fn outcome_is_unknown_only_if_the_handler_may_have_run() {
+        let (never, unknown) = (NotSent::Never(Cause::LinkLost), NotSent::Unknown(Cause::LinkLost));
+        assert!(!never.is_outcome_unknown());
+        assert!(unknown.is_outcome_unknown());
+        for (error, expected) in [
+            (AskError::Send(SendError::Full), false),
+            (AskError::Target(MemberError::MetaTooLarge { len: 513 }), false),
+            (AskError::NotSent(never), false),
+            (AskError::NotSent(unknown), true),
+            (AskError::Timeout, true),
+            (AskError::HandlerGone, true),
+            (AskError::Body("read error".into()), true),
+            (AskError::Reply("truncated".into()), true),
+        ] {
+            assert_eq!(error.is_outcome_unknown(), expected, "{error}");
+        }
+    }
+
+    #[test]
+    fn join_error_lists_each_seed_and_is_truncated() {
         let resolve = JoinError::Resolve("db: no such name".into());
         let refused = JoinError::Unreachable("10.0.0.2:7".parse().unwrap(), "refused".into());
         let some = vec![
@@ -429,8 +501,8 @@ mod tests {
         ];
         assert_eq!(
             JoinError::NoneReached(some).to_string(),
-            "no seed could be joined: db:1: cannot resolve db: no such name; 10.0.0.1: no answer in time; \
-             10.0.0.2:7 cannot be reached: refused"
+            "no seed could be joined: db:1: cannot resolve db: no such name; 10.0.0.1: timed out; \
+                10.0.0.2:7 cannot be reached: refused"
         );
         let long = || ("x ".repeat(10_000), JoinError::Resolve("y".repeat(10_000)));
         let text = JoinError::NoneReached((0..1000).map(|_| long()).collect()).to_string();

@@ -1,4 +1,4 @@
-//! The events that a program can subscribe to.
+//! The events that an application can subscribe to.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,99 +12,109 @@ use memberlist_protocol::membership::{Accusation, Member, NodeId, View};
 
 use crate::public_types::errors::{Cause, JoinError, Refusal};
 
-/// A change of a member, this node included. Events are numbered consecutively.
+/// A change in the membership, including changes to the local node. Events are numbered consecutively.
+///
+/// Subscribe with [`Cluster::events`](crate::Cluster::events) or
+/// [`Cluster::subscribe`](crate::Cluster::subscribe).
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub enum MemberEvent {
-    /// All members as they are now. It comes first if it was asked for, and in place of events when the subscriber
-    /// has lagged behind. The next event has the number after the view's.
+    /// The complete current membership.
+    ///
+    /// A snapshot is the first event if the subscriber requested [`Replay::Snapshot`]. It also replaces the
+    /// missed events when a subscriber falls behind. Numbering continues from the view's revision.
     Snapshot(View),
-    /// A member is new, or back.
+    /// A member has joined or rejoined.
     Joined {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
         /// The member.
         member: Arc<Member>,
     },
     /// A member has changed its metadata, tags or versions.
     Updated {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
-        /// The member.
+        /// The member after the change.
         member: Arc<Member>,
-        /// The member as it was.
+        /// The member before the change.
         before: Arc<Member>,
     },
-    /// A member was accused of being dead. It still counts as present, and may refute. The event is repeated if a
-    /// suspect is accused in a higher incarnation: it has refuted in between, which this node has missed.
+    /// A member is suspected of having failed. It remains a member, and may refute the suspicion.
+    ///
+    /// The event is repeated if the member is suspected again at a higher incarnation, which means that this
+    /// node missed a refutation.
     Suspected {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
         /// The member.
         member: Arc<Member>,
-        /// The accuser and the evidence.
+        /// The node that raised the suspicion, and the evidence.
         why: Accusation,
     },
-    /// A suspect is unreachable: its host answered no ping and took no connection, not even of the other members that
-    /// tried. That is known within about a second. Send requests to others until [`Refuted`](Self::Refuted) says that
-    /// it is back, or [`Dead`](Self::Dead) that it is not: see [`View::is_unreachable`].
+    /// A suspected member is unreachable: its host responds to neither pings nor connection attempts, from
+    /// any member that tried.
+    ///
+    /// This is detected within about a second. Route requests to other members until
+    /// [`Refuted`](Self::Refuted) or [`Dead`](Self::Dead) follows; see [`View::is_unreachable`].
     Unreachable {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
         /// The member.
         member: Arc<Member>,
-        /// The accusers and the evidence.
+        /// The nodes that suspect the member, and the evidence.
         why: Accusation,
     },
-    /// A suspect has refuted the accusation: it is alive.
+    /// A suspected member has refuted the suspicion, and is alive.
     Refuted {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
         /// The member.
         member: Arc<Member>,
     },
     /// A member has left.
     Left {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
         /// The member.
         member: Arc<Member>,
-        /// The source of the leave: the member itself, an operator ([`Evidence::ForceLeave`]), or another node's full
-        /// state, which does not name the source.
+        /// The origin of the leave: the member itself, an operator ([`Evidence::ForceLeave`]), or a
+        /// push/pull, which does not record the origin.
         ///
         /// [`Evidence::ForceLeave`]: crate::Evidence::ForceLeave
         why: Accusation,
     },
-    /// A member is dead.
+    /// A member has been declared dead.
     Dead {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
         /// The member.
         member: Arc<Member>,
-        /// The first accuser, those who confirmed, and the evidence.
+        /// The node that raised the suspicion, the nodes that confirmed it, and the evidence.
         why: Accusation,
     },
-    /// A member that was dead or left for long was removed from the records.
+    /// A dead or left member was removed from the member list after its retention period.
     Reaped {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
-        /// Its name and instance.
+        /// The name and instance of the member.
         id: NodeId,
     },
-    /// Another node claims the name of a present member, at another address. It is not admitted.
+    /// A node at a different address uses the name of an existing member. That node is not admitted.
     Conflict {
-        /// Number of the event.
+        /// The sequence number of the event.
         rev: u64,
         /// The member that keeps the name.
         kept: Arc<Member>,
-        /// The address of the other node.
+        /// The address of the rejected node.
         other: SocketAddr,
     },
 }
 
 impl MemberEvent {
-    /// The number of the event; of a snapshot, that of the last event in it.
+    /// Returns the sequence number of the event. For a snapshot, this is the number of the last event that it
+    /// covers.
     pub fn rev(&self) -> u64 {
         match self {
             Self::Snapshot(view) => view.rev(),
@@ -120,7 +130,7 @@ impl MemberEvent {
         }
     }
 
-    /// The name of the event in JSON: `joined`, `dead`, and so on.
+    /// Returns the name of the event as used in JSON, such as `joined` or `dead`.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Snapshot(_) => "snapshot",
@@ -136,8 +146,8 @@ impl MemberEvent {
         }
     }
 
-    /// The member that the event is about; of a conflict, the one that keeps the name. None for a snapshot, which is
-    /// about all, and for a reaped member, of which only the id is left.
+    /// Returns the member that the event is about, or `None` for `Snapshot` and `Reaped`. For `Conflict`,
+    /// this is the member that keeps the name.
     pub fn member(&self) -> Option<&Arc<Member>> {
         match self {
             Self::Snapshot(_) | Self::Reaped { .. } => None,
@@ -169,7 +179,7 @@ impl MemberEvent {
     }
 }
 
-/// A change of the node itself.
+/// An event about the local node. Subscribe with [`Cluster::subscribe_node`](crate::Cluster::subscribe_node).
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 #[non_exhaustive]
@@ -178,66 +188,69 @@ pub enum NodeEvent {
     Restarted {
         /// The name of the actor or task.
         actor: &'static str,
-        /// The panic's message and place.
+        /// The panic's message and source location.
         panic: String,
-        /// The number of its panics so far.
+        /// The number of times that this actor or task has panicked.
         nth: u32,
     },
-    /// A handler of one of the node's actors has been running for too long.
+    /// A handler in one of the node's internal actors has been running for longer than
+    /// [`Config::stall_after`](crate::Config::stall_after).
     Stalled {
         /// The name of the actor.
         actor: &'static str,
-        /// The time that it has been running.
+        /// How long the handler has been running.
         since: Duration,
     },
-    /// The node's actors panicked too often: it stops.
+    /// The node is stopping, because its actors panicked too often.
     GaveUp {
         /// The actor that panicked last.
         actor: &'static str,
     },
-    /// The node has stopped. The last event.
+    /// The node has stopped. This is the last event.
     Stopped,
-    /// The node sees other members, and did not before.
+    /// The node has found other members after starting or being alone.
     Joined {
-        /// The number of members, the node itself included.
+        /// The number of members, including this node.
         members: usize,
     },
-    /// The node sees no other member, or the reason has changed.
+    /// The node sees no other member. The event is repeated if the reason changes.
     Alone {
-        /// Each seed that was tried last, and why it was not joined. Empty if the node was given no other seed than itself.
+        /// The seeds of the last attempt, each with its error. Empty if the node has no seeds other than
+        /// itself.
         failed: Vec<(String, JoinError)>,
     },
-    /// Others declare the node dead again and again, and no member has reached it for a while: check its advertised
-    /// address, and whether UDP and TCP get through to it.
+    /// Peers repeatedly declare this node dead, and no member has reached it recently. Check the advertised
+    /// address, and that the network allows inbound UDP and TCP.
     Unreachable {
-        /// The accuser, and the address at which it looks for the node.
+        /// The peer that declared this node dead, and the address that it tried.
         why: Accusation,
     },
-    /// Another member has reached the node again.
+    /// A member has reached this node again.
     Reachable,
-    /// Another member is the [oldest](View::oldest) now, or there is none any more.
+    /// The [oldest](View::oldest) member has changed.
     Oldest {
-        /// The oldest member.
+        /// The oldest member, or `None` if it is unknown.
         member: Option<Arc<Member>>,
     },
-    /// A state that the program shares does not fit into a push/pull: newcomers do not get it. The
-    /// event is repeated only after the state did fit.
+    /// A shared state is too large for push/pull, so joining nodes will not receive it. The event is not
+    /// repeated unless the state fits again in between.
     NotShared {
-        /// Its key.
+        /// The key of the state.
         key: &'static str,
-        /// Its size in bytes.
+        /// The size of the state, in bytes.
         len: usize,
-        /// The bytes for all shared states together: [`Config::max_shared_state`](crate::Config::max_shared_state),
-        /// and at most half of [`Config::max_state_size`](crate::Config::max_state_size).
+        /// The limit for all shared state together, in bytes. It is the smaller of
+        /// [`Config::max_shared_state`](crate::Config::max_shared_state) and half of
+        /// [`Config::max_state_size`](crate::Config::max_state_size).
         max: usize,
     },
 }
 
 impl NodeEvent {
-    /// The name of the event in JSON: `restarted`, `stopped`, and so on.
+    /// Returns the name of the event as used in JSON, such as `restarted` or `stopped`.
     pub fn kind(&self) -> &'static str {
         match self {
-            // Other than that of a member that has joined.
+            // The name must differ from that of `MemberEvent::Joined`.
             Self::Joined { .. } => "found_cluster",
             Self::Alone { .. } => "alone",
             Self::Unreachable { .. } => "unreachable",
@@ -252,108 +265,117 @@ impl NodeEvent {
     }
 }
 
-/// A change of a link to a peer: see [`Cluster::subscribe_links`](crate::Cluster::subscribe_links).
+/// A diagnostic event about a link to a peer; see
+/// [`Cluster::subscribe_links`](crate::Cluster::subscribe_links).
 #[derive(Message, Clone, Debug, PartialEq, Eq)]
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub enum LinkEvent {
-    /// A link has a connection.
+    /// The link has connected.
     Up {
         /// The peer.
         peer: NodeId,
         /// The peer's address.
         remote: SocketAddr,
     },
-    /// A link has no connection any more. While the peer is present, the link reconnects when it has something to send.
+    /// The link has disconnected. While the peer is a member, the link reconnects as soon as there is a
+    /// message to send.
     Down {
         /// The peer.
         peer: NodeId,
         /// The reason.
         cause: Cause,
     },
-    /// Queued messages were not delivered, or it is not known whether they were.
+    /// Queued messages were not delivered, or their delivery could not be confirmed.
     Dropped {
-        /// The peer that they were for.
+        /// The destination of the messages.
         peer: NodeId,
-        /// Their lane.
+        /// The lane of the messages.
         lane: Lane,
         /// The number of messages.
         count: u64,
-        /// Their size in bytes.
+        /// The total size of the messages, in bytes.
         bytes: u64,
         /// The reason.
         cause: Cause,
     },
-    /// A peer has refused a connection of this node, or this node one of a peer.
+    /// A connection was refused, either by the peer or by this node.
     Refused {
-        /// The peer, by the name that it gives.
+        /// The identity that the peer claims.
         peer: NodeId,
         /// The peer's address.
         remote: SocketAddr,
         /// The reason.
         why: Refusal,
     },
-    /// According to a peer, this node has left or was declared to have left: the other members ignore it.
+    /// A peer reports that this node has left or was forced to leave. Other members ignore this node.
     Removed {
-        /// The peer that says so.
+        /// The reporting peer.
         by: NodeId,
     },
 }
 
-/// A member's answer to one of this node's probes. Only answers to the direct ping within
-/// [`Config::probe_timeout`](crate::Config::probe_timeout) count: a late one, one that another member relayed, or one
-/// over a stream says little about the path between the two.
+/// A diagnostic event for an acknowledged probe; see
+/// [`Cluster::subscribe_pings`](crate::Cluster::subscribe_pings).
+///
+/// Only direct acks within [`Config::probe_timeout`](crate::Config::probe_timeout) are reported. Late acks,
+/// relayed acks and acks over a stream are omitted, because they do not measure the direct path.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub struct Pinged {
-    /// The member, as it is known now.
+    /// The current record of the member.
     pub member: Arc<Member>,
     /// The round-trip time.
     pub rtt: Duration,
-    /// The payload that it has set with `set_ping_payload`, at most 512 bytes.
+    /// The payload of the ack, at most 512 bytes. Empty unless the member has set an ack payload, as
+    /// HashiCorp memberlist allows.
     pub payload: Bytes,
 }
 
-/// The notice that this node is about to leave, for the actors that were given to
-/// [`Cluster::before_leave`](crate::Cluster::before_leave). The node waits for their answers.
+/// Notifies an actor that this node is about to leave; see
+/// [`Cluster::before_leave`](crate::Cluster::before_leave). The node waits for the actor's response.
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "()")]
 #[non_exhaustive]
 pub struct BeforeLeave {
-    /// The longest time that the node waits, counted from the start of the leave.
+    /// The maximum time that the node waits, measured from the start of the leave.
     pub within: Duration,
-    /// The end of that time. Use this if the message may have waited in a mailbox.
+    /// The time at which the node stops waiting. Use this if the message may have been delayed in a mailbox.
     pub deadline: std::time::Instant,
 }
 
-/// Untyped bytes from a user of another node.
+/// Untyped bytes from another node, for [`Cluster::serve_bytes`](crate::Cluster::serve_bytes). Prefer typed
+/// messages and [`Cluster::serve`](crate::Cluster::serve).
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
 #[non_exhaustive]
+#[doc(hidden)]
 pub struct UserBytes {
-    /// The node that sent them first.
+    /// The originating node.
     pub from: Sender,
-    /// The bytes.
+    /// The payload.
     pub bytes: Bytes,
-    /// True if they came over a stream.
+    /// Whether the payload arrived over a stream.
     pub reliable: bool,
 }
 
-/// The sender of a message.
+/// The sender of [`UserBytes`]. Typed handlers get the sender from [`Request`](crate::Request) instead.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum Sender {
-    /// A member, by the name that it gives; a message from one node to another has to come from the member's host.
-    /// Without encryption, anyone who can send from that host can claim to be the member.
+    /// A member, identified by the name that it claims. A direct message must also come from that member's
+    /// host. Without encryption, anyone who can send from that host can impersonate the member.
     Member(NodeId),
-    /// A node that is not a member here, by the name that it gives: it has broadcast something, which members have passed on.
+    /// A node that this node does not list as a member, identified by the name that it claims. Its broadcast
+    /// was relayed by members.
     Stranger(NodeId),
-    /// A node of which only the address is known.
+    /// A sender that is known only by its address.
     Address(SocketAddr),
 }
 
 impl Sender {
-    /// The name of the sender, if it is known.
+    /// Returns the identity of the sender, if known.
     pub(crate) fn id(&self) -> Option<&NodeId> {
         match self {
             Self::Member(id) | Self::Stranger(id) => Some(id),
@@ -362,13 +384,14 @@ impl Sender {
     }
 }
 
-/// The first events of a new subscription, in place of those before it.
+/// Selects how a new subscriber learns about the existing members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Replay {
-    /// All members as they are, in one [`MemberEvent::Snapshot`].
+    /// Start with one [`MemberEvent::Snapshot`] of the current membership.
     Snapshot,
-    /// A [`MemberEvent::Joined`] for each present member, all with the number of the last event before the subscription.
+    /// Start with a [`MemberEvent::Joined`] for each alive or suspect member. All of these events have the
+    /// number of the last event before the subscription.
     Events,
-    /// Nothing.
+    /// Receive only future events.
     None,
 }

@@ -1,7 +1,7 @@
-//! The span of a received message, and its way into the mailbox of the handler.
+//! Passes the span of a received message to the handler's mailbox.
 //!
-//! `Recipient::send` has no parameter for a span. It packs the envelope on the calling thread, so the library's own
-//! mailboxes read the span from a thread-local.
+//! `Recipient::send` has no parameter for a span. It packs the envelope on the calling thread, so the
+//! library's own mailboxes read the span from a thread-local.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -14,7 +14,8 @@ thread_local! {
     static OFFERED: RefCell<HandlerSpan> = const { RefCell::new(HandlerSpan::NONE) };
 }
 
-/// An optional span. It takes one word in the queues, and does not remove `UnwindSafe` from the public types.
+/// An optional span. It occupies one word in the queues, and does not remove `UnwindSafe` from the public
+/// types.
 #[derive(Clone)]
 pub(crate) struct HandlerSpan(Option<Arc<AssertUnwindSafe<Span>>>);
 

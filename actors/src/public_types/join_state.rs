@@ -1,4 +1,4 @@
-//! The state and the result of a join, and the conditions that a program can wait for.
+//! Join states and results, and the conditions that an application can wait for.
 
 use std::time::Duration;
 
@@ -6,27 +6,32 @@ use memberlist_protocol::membership::{Accusation, NodeId, View};
 
 use crate::public_types::errors::JoinError;
 
-/// The progress of a node in joining its cluster.
+/// The progress of a node in joining its cluster. Returned by
+/// [`Cluster::join_state`](crate::Cluster::join_state).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum JoinState {
-    /// The node tries its [seeds](crate::ClusterBuilder::seeds) for the first time, and has reached none yet.
+    /// The first attempt to reach the [seeds](crate::ClusterBuilder::seeds) is still in progress.
     Joining,
-    /// The node has reached a seed, or has none, and sees other members.
+    /// The node sees other members, and has either reached a seed or has no seeds.
     Joined,
-    /// The node sees no other member, or only some that it has met while none of its seeds was reached.
+    /// The node sees no other member. This also applies if the node has met other members, but has not
+    /// reached any of its seeds.
     Alone {
-        /// Each seed that was tried last, and why it was not joined. Empty if the node was given no other seed than
-        /// itself, and is meant to be the first.
+        /// The seeds of the last attempt, each with its error. Empty if the node has no seeds other than
+        /// itself, which makes it the first node of the cluster.
         failed: Vec<(String, JoinError)>,
-        /// True if the node has seen others before: it is the last one, or cut off. This outlasts a restart with a
-        /// [rejoin file](crate::ClusterBuilder::rejoin_file), unless others are there and refuse the node.
+        /// Whether the node has seen other members before, in which case it is the last member or is
+        /// partitioned.
+        ///
+        /// With a [rejoin file](crate::ClusterBuilder::rejoin_file), this flag survives a restart, unless
+        /// running peers refuse the node.
         was_joined: bool,
     },
-    /// The node sees others, which declare it dead again and again: no member has reached it for a while. This ends
-    /// by itself when one does.
+    /// The node sees other members, but they repeatedly declare it dead because they cannot reach it. The
+    /// state clears as soon as a member reaches the node.
     Unreachable {
-        /// The accuser, and the address at which it looks for the node.
+        /// The peer that declared this node dead, and the address that it tried.
         why: Accusation,
     },
     /// The node has left.
@@ -34,8 +39,8 @@ pub enum JoinState {
 }
 
 impl JoinState {
-    /// The answer for a readiness probe: true if the node has joined and can be reached, or is the first one, or the
-    /// last one that is left.
+    /// Returns whether the membership state allows the node to serve requests. That is the case if the node
+    /// has joined and is reachable, or is the first or the last remaining node.
     pub fn is_ready(&self) -> bool {
         match self {
             Self::Joined => true,
@@ -45,11 +50,11 @@ impl JoinState {
     }
 }
 
-/// The result of a join.
+/// The result of a successful [`Cluster::join`](crate::Cluster::join).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Joined {
-    /// Nodes whose state was merged, each once. This node itself is never among them.
+    /// The nodes whose state was merged, without duplicates. This node is never included.
     pub reached: Vec<NodeId>,
     /// Seeds that could not be joined, with their errors.
     pub failed: Vec<(String, JoinError)>,
@@ -58,16 +63,17 @@ pub struct Joined {
 /// A condition for [`Cluster::ready`](crate::Cluster::ready).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
-    /// At least so many members are present, this node included.
+    /// At least this many members are alive or suspect, including this node.
     Members(usize),
-    /// No member has changed for some time.
+    /// The membership has not changed for the given duration.
     Settled {
-        /// That time.
+        /// The required duration without changes.
         quiet: Duration,
     },
 }
 
-/// The argument of [`Cluster::ready`](crate::Cluster::ready): an [`Until`], or any condition on the [`View`].
+/// The argument of [`Cluster::ready`](crate::Cluster::ready). It converts from an [`Until`], or from any
+/// predicate on the [`View`].
 pub struct Condition(pub(crate) Awaited);
 
 pub(crate) enum Awaited {
@@ -91,7 +97,7 @@ impl From<Until> for Condition {
 }
 
 impl<F: FnMut(&View) -> bool + Send + 'static> From<F> for Condition {
-    fn from(is_so: F) -> Self {
-        Self(Awaited::View(Box::new(is_so)))
+    fn from(predicate: F) -> Self {
+        Self(Awaited::View(Box::new(predicate)))
     }
 }

@@ -1,5 +1,5 @@
-//! Descriptions of message types. The two ends of a link compare them, and so notice two types that
-//! share a KIND by mistake.
+//! Descriptions of message types. The two ends of a link compare descriptions to detect incompatible types
+//! with the same `KIND`.
 
 use std::any::{TypeId, type_name};
 use std::collections::HashMap;
@@ -15,9 +15,10 @@ use serde::de::DeserializeOwned;
 use crate::public_types::peer_message::PeerMessage;
 use crate::supervisor::{catch, lock};
 
-/// A type of messages: its name, its KIND, and the fields that it and its result have on the wire.
+/// A description (schema) of a message type: its name, its `KIND`, and the encoded fields of the message and
+/// its result.
 ///
-/// A test can hold a changed type against the one that nodes of the last release have:
+/// Use it in a test to check that a changed type is compatible with the previous release:
 ///
 /// ```
 /// # use actix::Message;
@@ -37,6 +38,7 @@ use crate::supervisor::{catch, lock};
 /// assert_eq!(differs.as_deref(), Some("`from` is written as number 1 and read as number 2"));
 /// ```
 #[derive(Clone)]
+#[doc(alias = "schema")]
 pub struct MessageType(Arc<Described>);
 
 struct Described {
@@ -49,19 +51,21 @@ struct Described {
     tagged_kind: Option<String>,
 }
 
-/// The types that this program has described.
+/// The descriptions of all types that this process has used.
 static KNOWN: Mutex<Option<HashMap<TypeId, MessageType>>> = Mutex::new(None);
 
 fn known() -> MutexGuard<'static, Option<HashMap<TypeId, MessageType>>> {
     lock(&KNOWN)
 }
 
-/// The look-up of a type that was [described](MessageType::of) before.
+/// A function that looks up a previously [described](MessageType::of) type.
 pub(crate) type FindType = fn() -> Option<MessageType>;
 
 impl MessageType {
-    /// The type `M`. Its fields are found by reading small values with its `Deserialize`. Fields that
-    /// this does not show are unknown, and match any other.
+    /// Returns the description of `M`.
+    ///
+    /// The fields are discovered by running the type's `Deserialize` on sample values. Fields that cannot be
+    /// discovered this way are unknown, and match any type.
     pub fn of<M: PeerMessage>() -> Self {
         if let Some(known) = Self::find::<M>() {
             return known;
@@ -69,7 +73,7 @@ impl MessageType {
         let (name, message, result) = (type_name::<M>(), shape::<M>(), shape::<M::Result>());
         let schema = Schema { name: name.into(), message, result };
         let bytes = schema.to_bytes();
-        // As the other side reads it.
+        // Decode the schema again, so that it is identical to what a peer sees.
         let schema = Schema::read(&bytes).unwrap_or(schema);
         let (id, tagged_kind) = (TypeId::of::<M>(), tagged_kind::tag(M::KIND, &schema.message));
         let new = Self(Arc::new(Described {
@@ -84,7 +88,7 @@ impl MessageType {
         known().get_or_insert_default().entry(new.0.id).or_insert(new).clone()
     }
 
-    /// The type `M`, if it is known.
+    /// Returns the description of `M` if it has already been created.
     pub(crate) fn find<M: PeerMessage>() -> Option<Self> {
         known().as_ref()?.get(&TypeId::of::<M>()).cloned()
     }
@@ -94,40 +98,47 @@ impl MessageType {
         known().as_ref()?.values().find(|of| of.tagged_kind().map(str::as_bytes) == Some(tagged)).cloned()
     }
 
-    /// Returns the KIND with the fingerprint of the fields, or `None` if the KIND is too long for one.
+    /// Returns the `KIND` with a fingerprint of the fields appended, or `None` if the `KIND` is too long for
+    /// that.
     pub(crate) fn tagged_kind(&self) -> Option<&str> {
         self.0.tagged_kind.as_deref()
     }
 
-    /// The name of the type, with its path.
+    /// Returns the Rust name of the type, including its module path.
     pub fn name(&self) -> &'static str {
         self.0.name
     }
 
-    /// Its [`KIND`](PeerMessage::KIND).
+    /// Returns the [`KIND`](PeerMessage::KIND) of the type.
     pub fn kind(&self) -> &'static str {
         self.0.kind
     }
 
-    /// The reason why a node whose handler is for the type `served` refuses messages of this type, or
-    /// only requests; `None` if it accepts both. The KINDs are not compared.
+    /// Returns the reason why a node that serves the type `served` would refuse this type, or `None` if the
+    /// types are compatible.
+    ///
+    /// A difference in the result type affects only requests. The `KIND`s are not compared.
     pub fn differs_from(&self, served: &Self) -> Option<String> {
         let Mismatch { message, result, .. } = self.0.schema.against(&served.0.schema);
         message.map(|why| why.to_string()).or_else(|| Some(format!("in the result {}", result?)))
     }
 
-    /// Returns the encoded description of the type's fields. Store or send it beside encoded values, so that a later
-    /// release can [check](Self::check_written_as) it before it decodes them.
+    /// Returns the encoded description of the type's fields.
+    ///
+    /// Store or send the description with encoded values, so that a later release can
+    /// [check](Self::check_written_as) compatibility before decoding.
     pub fn description(&self) -> &[u8] {
         &self.0.bytes
     }
 
-    /// Checks that values of the type with this [`description`](Self::description) cannot be misread as this type.
-    /// Results of requests are not compared. An empty or unreadable description matches any type, because its writer
-    /// may be an earlier or a later release.
+    /// Checks that values of the type with this [`description`](Self::description) cannot be misread as this
+    /// type.
+    ///
+    /// Result types are not compared. An empty or unreadable description matches any type, because it may
+    /// come from an earlier or a later release.
     ///
     /// # Errors
-    /// The first difference that would give a wrong value, with the name of the field.
+    /// Returns the first difference that would produce a wrong value, with the name of the field.
     pub fn check_written_as(&self, description: &[u8]) -> Result<(), String> {
         if description == self.description() {
             return Ok(());
@@ -136,12 +147,12 @@ impl MessageType {
         written.against(&self.0.schema).message.map_or(Ok(()), |difference| Err(difference.to_string()))
     }
 
-    /// Whether both have the same fields, whatever the types are called.
+    /// Returns whether both types have the same fields and result, regardless of the type names.
     pub fn is_like(&self, other: &Self) -> bool {
         self.0.id == other.0.id || self.0.schema.against(&other.0.schema) == Mismatch::default()
     }
 
-    /// Compares two versions of this type. One of them is its own schema.
+    /// Compares two versions of this type. Either `sent` or `served` is the local schema.
     pub(crate) fn compare(&self, sent: &Schema, served: &Schema) -> Mismatch {
         let mut mismatch = sent.against(served);
         // In an `Option` that is always `None`, a missing last field would never be noticed.
@@ -184,10 +195,10 @@ fn payloads(envelope: &Schema) -> Option<Schema> {
     })
 }
 
-/// The shape of a type, as far as it can be seen.
+/// Traces the shape of a type, as far as its `Deserialize` reveals it.
 pub(crate) fn shape<T: DeserializeOwned>() -> Shape {
     let mut tracer = Tracer::default();
-    // After a panic of the type's `Deserialize` the rest is unknown.
+    // If the type's `Deserialize` panics, the rest of the shape stays unknown.
     while catch(|| tracer.pass::<T>()).unwrap_or(false) {}
     tracer.shape()
 }
@@ -234,7 +245,11 @@ mod tests {
         assert_eq!((add.kind(), add.name().ends_with("::Add")), ("a/1", true));
         assert!(add.is_like(&add) && add.is_like(&MessageType::of::<Copied>()));
         assert!(!add.is_like(&MessageType::of::<Other>()) && !add.is_like(&MessageType::of::<Answers>()));
-        assert_eq!(add.differs_from(&MessageType::of::<Other>()), None, "nobody can say that it is wrong");
+        assert_eq!(
+            add.differs_from(&MessageType::of::<Other>()),
+            None,
+            "renamed fields are not provably incompatible"
+        );
         assert_eq!(
             add.differs_from(&MessageType::of::<Answers>()).as_deref(),
             Some("in the result `it` is written as text and read as u64")

@@ -1,4 +1,4 @@
-//! Messages of the program's own types, between nodes.
+//! The application's message types, and their encoding.
 
 use std::cell::Cell;
 use std::time::Instant;
@@ -18,7 +18,10 @@ use crate::public_types::message_type::MessageType;
 use crate::public_types::{SendError, readable};
 use crate::supervisor::catch;
 
-/// A message to actors on other nodes: an actix message that serde can encode, with a name.
+/// An actix message that can be sent to other nodes. The type must be serializable, and have a name on the
+/// wire.
+///
+/// Use the [derive macro](macro@crate::PeerMessage), or implement the trait manually:
 ///
 /// ```
 /// use actix::Message;
@@ -34,28 +37,31 @@ use crate::supervisor::catch;
 /// }
 /// ```
 ///
-/// Messages are encoded with bincode, which is short and fast, but does not describe the fields. If the
-/// fields of a type change, it is another type: give it another [`KIND`](Self::KIND)
-/// (`"cache.lookup/2"`), and serve both while there are nodes with the old one. A peer
-/// [refuses](crate::Cause::Undecodable) messages that it would read as something else.
+/// # Changing a type
+/// Messages are encoded with bincode, which is compact and fast but not self-describing. If the fields
+/// change, give the type a new [`KIND`](Self::KIND), such as `"cache.lookup/2"`, and serve both versions
+/// during the rolling deploy. A peer [refuses](crate::Cause::Undecodable) messages that it would misread.
+/// Alternatively, wrap a field or the whole message in [`Json`](crate::Json), which lets you add fields
+/// without a new `KIND`.
 ///
-/// Fields of many bytes should be [`Bytes`] with that crate's feature `serde` (or `serde_bytes`), not
-/// `Vec<u8>`: 64 KiB take less than 1 µs so, and 76 µs as a `Vec<u8>`.
+/// # Encoding limits
+/// bincode cannot decode `serde_json::Value`, types that use serde's `tag`, `untagged` or `flatten`, or
+/// fields omitted by `skip_serializing_if`. Sending such a type fails with
+/// [`SendError::Encode`](crate::SendError::Encode), which names the cause. Wrap the type in `Json` to use
+/// these features.
 ///
-/// bincode cannot read everything back that it writes: not `serde_json::Value`, nor types with serde's `tag`, `untagged` or
-/// `flatten`, or a field that `skip_serializing_if` leaves out. Sending one is a
-/// [`SendError::Encode`](crate::SendError::Encode) that names the cause. Wrap such a field, or the whole message, in
-/// [`Json`](crate::Json), which also lets you add fields without a new `KIND`.
+/// For large binary fields, use [`Bytes`] with that crate's `serde` feature, or use `serde_bytes`. Encoding
+/// 64 KiB takes less than 1 µs that way, compared with 76 µs for a `Vec<u8>`.
 ///
-/// Messages are decoded, and the results of handlers encoded, on the node's own thread: their `Deserialize` and
-/// `Serialize` must do nothing but convert the value. If they panic, only that message is lost.
+/// Messages are decoded, and responses are encoded, on the node's thread. `Serialize` and `Deserialize` must
+/// therefore only convert the value, and must not block. If either panics, only the affected message is lost.
 pub trait PeerMessage:
     Message<Result: Serialize + DeserializeOwned + Send> + Serialize + DeserializeOwned + Send + 'static
 {
-    /// The name of the type between nodes: 1 to 64 bytes, the same on all of them.
+    /// The name of the type on the wire. It must be 1 to 64 bytes long, and the same on all nodes.
     const KIND: &'static str;
 
-    /// The priority class of the message: see [`Lane`].
+    /// The priority class of the message; see [`Lane`]. The default is `Ordered`.
     const LANE: Lane = Lane::Ordered;
 
     /// Whether the message and its result only carry encoded payloads. The last field of each is then an `Option` that
@@ -88,16 +94,15 @@ impl<M: Message> Message for MaybeFromPeer<M> {
     type Result = M::Result;
 }
 
-/// A message together with its sender and the time until which the sender waits for the answer, for
-/// handlers that were registered with [`Cluster::serve_requests`](crate::Cluster::serve_requests).
+/// A message with its sender and deadline, for handlers registered with
+/// [`Cluster::serve_requests`](crate::Cluster::serve_requests).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Request<M> {
     /// The sender.
     pub from: NodeId,
-    /// The time until which the sender waits for the answer, by this node's clock. It is inexact by the
-    /// latency between the two nodes. A message that was sent without [`ask`](crate::Peer::ask) has
-    /// none.
+    /// The time at which the sender stops waiting for the response, on this node's clock. It is accurate only
+    /// to within the network latency. `None` unless the message was sent with [`ask`](crate::Peer::ask).
     pub deadline: Option<Instant>,
     /// The message.
     pub msg: M,
@@ -115,9 +120,9 @@ impl<M: PeerMessage> Message for Request<M> {
     type Result = M::Result;
 }
 
-/// The result of a message without an answer: `()`.
+/// A marker for the result type of a one-way message. It is implemented only for `()`.
 ///
-/// A message with another result does not compile as a broadcast:
+/// Broadcasting a message with any other result type does not compile:
 ///
 /// ```compile_fail
 /// # use actix::Message;
@@ -133,42 +138,42 @@ impl<M: PeerMessage> Message for Request<M> {
 /// }
 /// ```
 #[diagnostic::on_unimplemented(
-    message = "a broadcast has no answer, and the result of this message is `{Self}`",
-    label = "this message wants an answer",
-    note = "ask each member with `Cluster::ask_all`, or give the message the result `()`"
+    message = "a broadcast has no response, but the result type of this message is `{Self}`",
+    label = "this message expects a response",
+    note = "use `Cluster::ask_all`, or change the result type to `()`"
 )]
 pub trait NoResult {}
 
 impl NoResult for () {}
 
-/// A check at compile time that a KIND is valid.
+/// Checks at compile time that the `KIND` has a valid length.
 pub(crate) const fn check<M: PeerMessage>() {
-    const { assert!(!M::KIND.is_empty() && M::KIND.len() <= MAX_KIND, "a KIND has 1 to 64 bytes") };
+    const { assert!(!M::KIND.is_empty() && M::KIND.len() <= MAX_KIND, "KIND must be 1 to 64 bytes long") };
 }
 
-/// A check at compile time that a KIND has room for a number.
+/// Checks at compile time that the `KIND` leaves space for a handler number.
 pub(crate) const fn check_numbered<M: PeerMessage>() {
     const {
         assert!(
             M::KIND.len() <= MAX_NUMBERED_KIND,
-            "the KIND of a handler with a number has at most 46 bytes"
+            "the KIND of a numbered handler must be at most 46 bytes long"
         )
     };
 }
 
-/// The bytes of a message as they travel between nodes. [`from_bytes`](crate::from_bytes) reads them.
+/// Encodes a message in the format that nodes exchange. Use [`from_bytes`](crate::from_bytes) to decode it.
 ///
-/// The bytes do not describe the type. If another release will read them, encode a [`Json`](crate::Json), or store the
-/// [description](MessageType::description) beside them.
+/// The encoding is not self-describing. If another release will read the bytes, encode a
+/// [`Json`](crate::Json), or store the type's [description](MessageType::description) with them.
 ///
 /// # Errors
-/// [`SendError::Encode`].
-// A short one gets memory of exactly its length.
+/// Returns [`SendError::Encode`] if the message cannot be encoded.
+// A short message is copied into an allocation of its exact length.
 pub fn encode<M: PeerMessage>(msg: &M) -> Result<Bytes, SendError> {
     check::<M>();
     let mut bytes = take_buffer();
     write(msg, &mut bytes)?;
-    if bytes.len() > KEPT {
+    if bytes.len() > MAX_RETAINED_BUFFER_BYTES {
         return Ok(bytes.into());
     }
     let short = Bytes::copy_from_slice(&bytes);
@@ -176,12 +181,12 @@ pub fn encode<M: PeerMessage>(msg: &M) -> Result<Bytes, SendError> {
     Ok(short)
 }
 
-/// Reads a message from its bytes.
+/// Decodes a message that was encoded with [`to_bytes`](crate::to_bytes).
 ///
 /// # Errors
-/// The reason, if they are none of that type.
+/// Returns the reason if the bytes are not a valid `M`.
 pub fn decode<M: PeerMessage>(bytes: &[u8]) -> Result<M, String> {
-    // `Deserialize` is the program's, and may panic.
+    // `Deserialize` is application code, and may panic.
     let read = catch(|| codec::decode_payload(bytes))?;
     read.map_err(|error| readable::why_not::<M>(bytes).unwrap_or_else(|| error.to_string()))
 }
@@ -195,15 +200,14 @@ fn write<M: PeerMessage>(msg: &M, out: &mut Vec<u8>) -> Result<(), SendError> {
     Ok(())
 }
 
-/// The most memory that a thread keeps for the next message, in bytes.
-const KEPT: usize = 16 << 10;
+/// Maximum capacity of the encoding buffer that a thread retains, in bytes.
+const MAX_RETAINED_BUFFER_BYTES: usize = 16 << 10;
 
 thread_local! {
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// The buffer of this thread for the next message. A `Serialize` that sends a message itself gets
-/// another buffer.
+/// Takes this thread's encoding buffer. A `Serialize` that itself sends a message gets a new buffer.
 fn take_buffer() -> Vec<u8> {
     let mut bytes = BUFFER.try_with(Cell::take).unwrap_or_default();
     bytes.clear();
@@ -211,12 +215,12 @@ fn take_buffer() -> Vec<u8> {
 }
 
 fn keep_buffer(bytes: Vec<u8>) {
-    if bytes.capacity() <= KEPT {
+    if bytes.capacity() <= MAX_RETAINED_BUFFER_BYTES {
         let _ = BUFFER.try_with(|buffer| buffer.set(bytes));
     }
 }
 
-/// Encodes a message into memory that is used again, and passes the bytes to `then`.
+/// Encodes a message into a reusable buffer, and passes the bytes to `then`.
 pub(crate) fn encode_in<M: PeerMessage, T>(msg: &M, then: impl FnOnce(&[u8]) -> T) -> Result<T, SendError> {
     check::<M>();
     let mut bytes = take_buffer();

@@ -1,5 +1,7 @@
-//! The questions that a node asks the program's actors. Each is a message with a deadline, so that the program's code
-//! does not run in the node. Without an answer the node does what is safe.
+//! Requests from a node to the application's actors.
+//!
+//! Each request is a message with a deadline, so application code never runs on the node's thread. If there
+//! is no response, the node uses a safe default.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,51 +10,60 @@ use actix::{Actor, Context, Handler, Message};
 use bytes::Bytes;
 use memberlist_protocol::membership::{Member, NodeId};
 
-/// A request to admit a member. The answer is due within [`Config::question_timeout`](crate::Config::question_timeout); no
-/// answer, or a late one, is a refusal. The other node gets the reason of a refusal, cut to 200 characters.
+/// Asks the application whether to admit a member; see
+/// [`ClusterBuilder::admit`](crate::ClusterBuilder::admit).
+///
+/// Respond within [`Config::question_timeout`](crate::Config::question_timeout). A missing or late response
+/// counts as a refusal. The refused node receives the reason, truncated to 200 characters.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "Result<(), String>")]
 #[non_exhaustive]
 pub enum Admit {
-    /// A member with a new name, one that comes back from dead or left, or one that has moved to another address.
-    /// Only the updates about this member wait for the answer. A refusal holds for a minute, or until the member
-    /// comes back with a higher incarnation. It keeps the member out of this node's view only: each node asks its own
-    /// application. Later changes of an admitted member, such as new tags, are events and not asked about.
+    /// A member is new, returns after being dead or left, or has changed its address.
+    ///
+    /// Only updates about this member wait for the response. A refusal lasts for one minute, or until the
+    /// member returns with a higher incarnation. It affects only this node's view, because each node asks its
+    /// own application. Later changes to an admitted member, such as new tags, do not require admission.
     Member(Arc<Member>),
-    /// A join, on both sides of it. A refusal by either side cancels the join on both. A joining node is asked about
-    /// at each join, also as a member.
+    /// A join is in progress. Both nodes ask their applications, and a refusal by either node cancels the
+    /// join. This is asked for every join, even if the joining node is already a member.
     Merge {
-        /// The address of the other side.
+        /// The address of the other node.
         from: SocketAddr,
-        /// All members that it knows, the node itself first.
+        /// All members that the other node knows, starting with that node.
         members: Vec<Arc<Member>>,
     },
 }
 
-/// A request for the state that this application shares, at each push/pull with another node. No answer
-/// counts as an empty state, which is not sent.
+/// Asks a [`SharedState`] actor for its state, at each push/pull. A missing response counts as an empty
+/// state, which is not sent. Prefer [`Shared`](crate::Shared).
 #[derive(Message, Clone, Copy, Debug, PartialEq, Eq)]
 #[rtype(result = "Bytes")]
+#[doc(hidden)]
 pub struct Export {
-    /// True if one of the two nodes joins the other.
+    /// Whether the push/pull is part of a join.
     pub joining: bool,
 }
 
-/// The state that the application of another node shares. Merging must be commutative, associative and idempotent:
-/// states come repeatedly, in any order.
+/// Delivers a peer's state to a [`SharedState`] actor. Prefer [`Shared`](crate::Shared).
+///
+/// States arrive repeatedly and in any order, so merging must be commutative, associative and idempotent.
 #[derive(Message, Clone, Debug)]
 #[rtype(result = "()")]
+#[doc(hidden)]
 pub struct Merge {
-    /// The other node.
+    /// The peer that sent the state.
     pub from: NodeId,
-    /// True if one of the two nodes joins the other.
+    /// Whether the push/pull is part of a join.
     pub joining: bool,
-    /// Its answer to [`Export`]; never empty.
+    /// The peer's response to [`Export`]. It is never empty.
     pub state: Bytes,
 }
 
-/// An actor whose state all nodes share: it is exchanged along with the members, about every
-/// [`Config::push_pull_interval`](crate::Config::push_pull_interval) and at each join.
+/// An actor whose state is exchanged with peers at each join, and about once per
+/// [`Config::push_pull_interval`](crate::Config::push_pull_interval).
+///
+/// Prefer a [`SharedMap`](crate::SharedMap), or [`Shared`](crate::Shared) for a custom CRDT.
 ///
 /// ```
 /// use actix::prelude::*;
@@ -81,8 +92,11 @@ pub struct Merge {
 ///     const KEY: &'static str = "highest/1";
 /// }
 /// ```
+#[doc(hidden)]
 pub trait SharedState: Actor<Context = Context<Self>> + Handler<Export> + Handler<Merge> {
-    /// The name of the state on the wire: 1 to 255 bytes, checked when the program is compiled; the same on all
-    /// nodes. At most 64 keys are shared; states beyond that are not sent, and counted.
+    /// The name of the state on the wire. It must be 1 to 255 bytes long, which is checked at compile time,
+    /// and the same on all nodes.
+    ///
+    /// At most 64 keys are exchanged. Further states are dropped and counted.
     const KEY: &'static str;
 }

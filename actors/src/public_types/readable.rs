@@ -1,9 +1,8 @@
-//! A check that the receiver will be able to read a message.
+//! Checks on the sender that the receiver will be able to decode a message.
 //!
-//! bincode, the wire's format, writes some types that it cannot read: those whose `Deserialize` expects
-//! the bytes to describe their types. The receiver of such a message can only say that it is not of the
-//! type. So the sender reads back the first message of each type, and the first one that looks
-//! different, such as another variant of an enum.
+//! bincode can encode types that it cannot decode, namely types whose `Deserialize` requires a
+//! self-describing format. The receiver could report only a type mismatch. The sender therefore decodes the
+//! first message of each type, and the first message of each new sample class, such as another enum variant.
 
 use std::any::TypeId;
 use std::cell::RefCell;
@@ -19,14 +18,15 @@ use crate::public_types::AskError;
 use crate::public_types::json::errors::is_decoding_error;
 use crate::supervisor::catch;
 
-/// The number of different looks of one type's messages that are distinguished: a bit for each.
-const LOOKS: usize = u64::BITS as usize;
+/// The number of sample classes per type. Each class is one bit of a `u64`.
+const SAMPLE_CLASSES: usize = u64::BITS as usize;
 
-/// The longest message of a known type that is still read back: longer ones take time, and short ones show as much.
-const LONG: usize = 4096;
+/// Maximum size of a message that is decoded again once its type is known, in bytes. Larger messages are slow
+/// to decode, and reveal no more than small messages.
+const MAX_SAMPLE_BYTES: usize = 4096;
 
-/// A hasher that returns the id of a type, which is a hash already. A look-up costs 3 ns so; a tree or another hash takes as
-/// long as to write a short message.
+/// A pass-through hasher for `TypeId`, which is already a hash. A lookup then takes 3 ns, whereas a tree or a
+/// general hash function takes as long as encoding a short message.
 #[derive(Default)]
 struct TypeIdHasher(u64);
 
@@ -45,25 +45,26 @@ impl Hasher for TypeIdHasher {
 }
 
 thread_local! {
-    /// The looks of the messages that this thread has read back, by type.
+    /// The sample classes that this thread has checked, by type.
     static READ_BACK: RefCell<HashMap<TypeId, u64, BuildHasherDefault<TypeIdHasher>>> = RefCell::default();
 }
 
-/// Reads a message back if none of its type has looked like it. Returns whether it is the first one of its type on this thread.
+/// Decodes a message if its sample class has not been checked yet. Returns whether this is the first check of
+/// the type on this thread.
 ///
 /// # Errors
-/// The reason why no node can read it.
+/// Returns the reason why no node could decode the message.
 pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool, String> {
     // Variants of an enum differ in the first byte, optional fields in the length.
     let first = bytes.first().copied().unwrap_or_default();
-    let look = 1 << ((usize::from(first) * 7 + bytes.len()) % LOOKS);
+    let class = 1 << ((usize::from(first) * 7 + bytes.len()) % SAMPLE_CLASSES);
     let id = TypeId::of::<T>();
-    // The table is gone when the thread is ending.
+    // The thread-local is unavailable while the thread exits.
     let known = READ_BACK.try_with(|types| types.borrow().get(&id).copied().unwrap_or_default());
-    if known.map_or(true, |known| known & look != 0 || known != 0 && bytes.len() > LONG) {
+    if known.map_or(true, |known| known & class != 0 || known != 0 && bytes.len() > MAX_SAMPLE_BYTES) {
         return Ok(false);
     }
-    // The type's `Deserialize` is the program's, and may panic here.
+    // `Deserialize` is application code, and may panic.
     match catch(|| codec::diagnose::<T>(bytes)) {
         Ok(Ok(Some(why))) => return Err(format!("{} ({})", unsupported(why), std::any::type_name::<T>())),
         Ok(Err(why)) if is_decoding_error(&why) => {
@@ -71,11 +72,11 @@ pub(crate) fn check<T: DeserializeOwned + 'static>(bytes: &[u8]) -> Result<bool,
         }
         _ => {}
     }
-    let _ = READ_BACK.try_with(|types| *types.borrow_mut().entry(id).or_default() |= look);
+    let _ = READ_BACK.try_with(|types| *types.borrow_mut().entry(id).or_default() |= class);
     Ok(known == Ok(0))
 }
 
-/// Whether a type is new on this thread.
+/// Records a type, and returns whether it is new to this thread.
 pub(crate) fn is_new<T: 'static>() -> bool {
     let add = |types: &RefCell<HashMap<_, _, _>>| match types.borrow_mut().entry(TypeId::of::<T>()) {
         Entry::Vacant(new) => *new.insert(0) == 0,
@@ -84,7 +85,7 @@ pub(crate) fn is_new<T: 'static>() -> bool {
     READ_BACK.try_with(add).unwrap_or(true)
 }
 
-/// Reads the answer to a request.
+/// Decodes the response to a request.
 pub(crate) fn decode_response<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, AskError> {
     codec::decode_payload(bytes).map_err(|error| {
         let why = why_not::<R>(bytes).unwrap_or_else(|| error.to_string());
@@ -92,10 +93,10 @@ pub(crate) fn decode_response<R: DeserializeOwned>(bytes: &[u8]) -> Result<R, As
     })
 }
 
-/// The reason why bytes could not be read, if it lies in the type or in a [`Json`](crate::Json) value.
+/// Explains a decoding failure, if the cause is an unsupported type or a [`Json`](crate::Json) value.
 pub(crate) fn why_not<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
     match catch(|| codec::diagnose::<T>(bytes)).ok()? {
-        // Other failures may also mean that the bytes are of another type.
+        // Other failures may simply mean that the bytes encode a different type.
         Ok(why) => why.filter(|why| *why == Unreadable::Undescribed).map(unsupported),
         // Errors of the application's own `Deserialize` may quote values.
         Err(why) => is_decoding_error(&why).then_some(why),
@@ -105,5 +106,5 @@ pub(crate) fn why_not<T: DeserializeOwned>(bytes: &[u8]) -> Option<String> {
 fn unsupported(why: Unreadable) -> String {
     // The remedy for `Uneven` is to fix the type's attributes.
     let remedy = if why == Unreadable::Undescribed { "; wrap it in `Json`" } else { "" };
-    format!("bincode, the wire's format, cannot read it back: {why}{remedy}")
+    format!("bincode cannot decode this type: {why}{remedy}")
 }

@@ -1,11 +1,11 @@
-//! Whether a replica should receive requests, and the checks that delay that after its start.
+//! Readiness of a replica, and the checks that must pass after startup.
 
 use std::fmt;
 use std::sync::Arc;
 
 use crate::public_types::join_state::JoinState;
 
-/// The answer for a readiness probe: see [`Cluster::readiness`](crate::Cluster::readiness).
+/// The result of a readiness probe; see [`Cluster::readiness`](crate::Cluster::readiness).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Readiness {
@@ -40,11 +40,11 @@ impl fmt::Display for Readiness {
     }
 }
 
-/// A condition that must be true once before a replica is ready: see
+/// A condition that must be true once before a replica is ready; see
 /// [`Cluster::add_readiness_check`](crate::Cluster::add_readiness_check).
 ///
-/// References to shared maps, sets, cells and counters convert into checks. So do references to keyed actors, to the
-/// session store and to a Raft voter.
+/// References to shared maps, sets, cells, counters, keyed actors, the session store and Raft voters all
+/// convert into checks.
 #[derive(Clone)]
 pub struct ReadinessCheck {
     description: Arc<str>,
@@ -52,10 +52,11 @@ pub struct ReadinessCheck {
 }
 
 impl ReadinessCheck {
-    /// Creates a check. The description completes "waiting for", as in "the database".
+    /// Creates a check. The description follows the words "waiting for" in the probe's output, as in "waiting
+    /// for the database".
     ///
-    /// Each probe calls `condition` until it returns true, so it must not block. If it needs the node, give it a
-    /// [`WeakCluster`](crate::WeakCluster), because the node keeps the check.
+    /// Each probe calls `condition` until it returns true, so the closure must not block. The node owns the
+    /// check, so capture a [`WeakCluster`](crate::WeakCluster) rather than a `Cluster`.
     pub fn new(description: impl Into<String>, condition: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { description: description.into().into(), condition: Arc::new(condition) }
     }

@@ -1,20 +1,20 @@
-//! The reports of a shared map about its replication.
+//! Replication states, reports and events of shared values.
 
 use memberlist_protocol::membership::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// Whether this node's copy of a shared value has been filled. This distinguishes an empty value from one that has not
-/// arrived yet.
+/// Whether the local copy of a shared value has completed its initial sync. This distinguishes an empty value
+/// from a value that has not been received yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum SyncState {
-    /// The copy has received all entries of a synced holder.
+    /// The local copy has received all entries from a synced holder.
     Synced,
-    /// The node has asked the present members, and none had a synced copy. The value is new, or this node has restored
-    /// it from a file.
+    /// The node has asked all current members, and none had a synced copy. The value is new, or this node has
+    /// restored it from a file.
     First,
-    /// The node has not joined its cluster, a member has not answered, or some entries were refused. Entries may be
-    /// missing. The node keeps trying.
+    /// Entries may be missing, because the node has not joined its cluster, a member has not responded, or
+    /// some entries were refused. The node keeps retrying.
     Unsynced,
 }
 
@@ -32,11 +32,12 @@ impl SyncState {
 pub struct FlushReport {
     /// The holders that have the writes.
     pub confirmed: Vec<NodeId>,
-    /// The reachable holders that have not confirmed the writes, with the reasons. The node keeps trying.
+    /// The reachable holders that have not confirmed the writes, each with the reason. The node keeps
+    /// retrying.
     pub missing: Vec<(NodeId, MissingReason)>,
     /// The holders that were not awaited, because they are [unreachable](crate::View::is_unreachable).
     pub unreachable: Vec<NodeId>,
-    /// The reason why the file of a persisted value does not have the writes.
+    /// The error from saving a persisted value to its file, if any.
     pub save_error: Option<String>,
     /// The state of this node's copy. An unsynced node may not know all holders. A closed value and a stopped node
     /// report `Unsynced`.
@@ -44,7 +45,7 @@ pub struct FlushReport {
 }
 
 impl FlushReport {
-    /// A report that confirms nothing.
+    /// Returns a report that confirms nothing.
     pub(crate) fn empty(sync_state: SyncState) -> Self {
         Self {
             confirmed: Vec::new(),
@@ -69,13 +70,14 @@ pub enum MissingReason {
     /// The holder has not confirmed the write in time. It may have the write nevertheless.
     #[error("no confirmation in time")]
     Timeout,
-    /// The holder's copy has no room.
+    /// The holder's copy has reached its size limit.
     #[error("the receiving copy is full: raise max_bytes or max_shared_state")]
     Full,
     /// An entry is larger than the holder accepts.
     #[error("an entry exceeds 1 MiB or the receiver's max_message_size")]
     TooLarge,
-    /// The holder has deferred the write, because its time is more than an hour in the future there.
+    /// The holder has deferred the write, because its timestamp is more than an hour ahead of the holder's
+    /// clock.
     #[error("writes are more than an hour in the future: check the clocks of both hosts")]
     Deferred,
     /// The write has already expired on the holder, or the clocks of the two nodes differ by more than the TTL.

@@ -1,5 +1,5 @@
-//! Events and join results as data, such as JSON. They are written by hand, since a format like MessagePack writes derived
-//! structs without the names of their fields.
+//! `Serialize` implementations for events and join results. They are written by hand, because formats such as
+//! MessagePack omit the field names of derived structs.
 
 use serde::ser::{SerializeMap, SerializeStruct};
 use serde::{Serialize, Serializer};
@@ -8,11 +8,13 @@ use crate::public_types::errors::JoinError;
 use crate::public_types::events::{MemberEvent, NodeEvent};
 use crate::public_types::join_state::{JoinState, Joined};
 
-/// An object such as `{"event":"joined","rev":5,"member":{..}}`.
+/// Serializes as an object such as `{"event":"joined","rev":5,"member":{..}}`.
 ///
-/// Other fields: `before`, the former member, in `updated`; `why`, an accusation, in `suspected`, `left` and `dead`;
-/// `other`, the other node's address, in `conflict`. The member of `reaped` has `name` and `run` alone. `snapshot`
-/// has a `view` in place of a member.
+/// - `updated` adds `before`, the previous member record.
+/// - `suspected`, `unreachable`, `left` and `dead` add `why`, an [`Accusation`](crate::Accusation).
+/// - `conflict` adds `other`, the address of the rejected node.
+/// - In `reaped`, `member` has only `name` and `run`.
+/// - `snapshot` has `view` instead of `member`.
 impl Serialize for MemberEvent {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut event = to.serialize_map(None)?;
@@ -38,8 +40,9 @@ impl Serialize for MemberEvent {
     }
 }
 
-/// An object: `{"event":"restarted","actor":"NodeState","panic":"..","nth":2}`,
-/// `{"event":"stalled","actor":"Transport","seconds":5.0}`, `{"event":"gave_up","actor":"NodeState"}`, `{"event":"stopped"}`.
+/// Serializes as an object such as `{"event":"stopped"}` or
+/// `{"event":"stalled","actor":"Transport","seconds":5.0}`. The `event` field is the
+/// [`kind`](NodeEvent::kind).
 impl Serialize for NodeEvent {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut event = to.serialize_map(None)?;
@@ -70,7 +73,7 @@ impl Serialize for NodeEvent {
     }
 }
 
-/// Seeds with their errors: `[{"seed":"10.0.0.9:7946","error":"no answer in time"}]`.
+/// Serializes seeds with their errors as `[{"seed":"10.0.0.9:7946","error":"timed out"}]`.
 struct Failures<'a>(&'a [(String, JoinError)]);
 
 impl Serialize for Failures<'_> {
@@ -84,7 +87,8 @@ impl Serialize for Failures<'_> {
     }
 }
 
-/// An object: `{"reached":[{"name":"n1","run":".."}],"failed":[{"seed":"10.0.0.9:7946","error":"no answer in time"}]}`.
+/// Serializes as an object such as
+/// `{"reached":[{"name":"n1","run":".."}],"failed":[{"seed":"10.0.0.9:7946","error":"timed out"}]}`.
 impl Serialize for Joined {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut joined = to.serialize_struct("Joined", 2)?;
@@ -94,7 +98,8 @@ impl Serialize for Joined {
     }
 }
 
-/// An object: `{"state":"alone","failed":[..]}`, `{"state":"unreachable","why":{..}}`; the other states have `state` alone.
+/// Serializes as an object with a `state` field. The state `alone` adds `failed`, and `unreachable` adds
+/// `why`.
 impl Serialize for JoinState {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let (state, failed) = match self {
@@ -139,7 +144,7 @@ mod tests {
 
     #[test]
     fn member_event_serializes_with_kind_number_member_and_details() {
-        // What is still to come was no time ago: spans are zero.
+        // A timestamp in the future makes all elapsed times zero.
         let (rev, later) = (5, Instant::now() + Duration::from_secs(3600));
         let addr = "10.0.0.4:7946".parse().unwrap();
         let member = Arc::new(Member::new(NodeId::new("n4", 7), addr, 3, later));
@@ -192,7 +197,7 @@ mod tests {
     fn node_event_serializes_with_kind_and_details() {
         let (actor, panic, since) = ("NodeState", "boom\n".to_owned(), Duration::from_millis(5_500));
         let failed = vec![("db".to_owned(), JoinError::Timeout)];
-        let failures = json!([{ "seed": "db", "error": "no answer in time" }]);
+        let failures = json!([{ "seed": "db", "error": "timed out" }]);
         assert_eq!(
             read(&JoinState::Alone { failed: failed.clone(), was_joined: false }),
             json!({ "state": "alone", "failed": failures })
@@ -228,7 +233,7 @@ mod tests {
             read(&Joined { reached: vec![NodeId::new("n1", 1)], failed }),
             json!({
                 "reached": [{ "name": "n1", "run": "0000000000000001" }],
-                "failed": [{ "seed": "10.0.0.9:7946", "error": "no answer in time" }],
+                "failed": [{ "seed": "10.0.0.9:7946", "error": "timed out" }],
             })
         );
     }

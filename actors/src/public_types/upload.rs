@@ -1,4 +1,4 @@
-//! The body of an upload, in pieces between a stream and the program.
+//! The body of an upload, passed in chunks between a stream and the application.
 
 use std::io;
 use std::pin::Pin;
@@ -12,20 +12,21 @@ use tokio::sync::mpsc;
 
 use crate::public_types::peer_message::PeerMessage;
 
-/// The most pieces that wait between the stream and the program.
+/// Maximum number of chunks buffered between the stream and the application.
 pub(crate) const WAITING: usize = 4;
 
-/// The longest piece that is sent, in bytes; longer ones are cut. A small message waits for one at most, at either end.
-pub(crate) const SENT: usize = 16 * 1024;
+/// Maximum size of a chunk, in bytes. Larger chunks are split, because a small message may have to wait for
+/// one chunk at each end.
+pub(crate) const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
-/// A message with a body behind it, as its handler gets it ([`Cluster::serve_upload`](crate::Cluster::serve_upload)).
+/// An incoming upload, as received by a [`Cluster::serve_upload`](crate::Cluster::serve_upload) handler.
 #[derive(Debug)]
 pub struct Upload<M> {
     /// The sender.
     pub from: NodeId,
-    /// The message.
+    /// The message that describes the upload.
     pub head: M,
-    /// The body behind it.
+    /// The stream of data that follows the head.
     pub body: Body,
 }
 
@@ -33,15 +34,17 @@ impl<M: PeerMessage> Message for Upload<M> {
     type Result = M::Result;
 }
 
-/// The body of an upload: pieces as they come. An error says that it was cut off; without one the end is its end.
-/// It has to be read: nothing more comes while four pieces wait.
+/// The body of an upload, as a stream of chunks.
+///
+/// The stream yields an error if the upload was interrupted. If it ends without an error, the body is
+/// complete. At most four chunks are buffered, so the transfer stalls until the handler reads them.
 #[derive(Debug)]
 pub struct Body {
     pub(crate) pieces: mpsc::Receiver<BodyPiece>,
     pub(crate) over: bool,
 }
 
-/// A part of a body, or its end.
+/// A chunk of a body, or the end marker.
 #[derive(Debug)]
 pub(crate) enum BodyPiece {
     Bytes(Bytes),
@@ -60,7 +63,7 @@ impl Stream for Body {
         Poll::Ready(match piece {
             Some(BodyPiece::Bytes(bytes)) => Some(Ok(bytes)),
             Some(BodyPiece::End) => None,
-            None => Some(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the upload was cut off"))),
+            None => Some(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the upload was interrupted"))),
         })
     }
 }

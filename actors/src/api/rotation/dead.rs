@@ -1,5 +1,5 @@
-//! The search for dead members that only others know, because they died before this node joined. Without it a key
-//! rotation would lock them out unnoticed.
+//! Finds members that died before this node joined, and that only its peers know of. Without this search, a
+//! key rotation would silently lock those members out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -8,53 +8,56 @@ use std::sync::Arc;
 use memberlist_protocol::membership::{Member, NodeId};
 use tokio::time::{Instant, sleep_until};
 
-use super::{PAUSE, Rollout, others, send};
+use super::{RETRY_INTERVAL, Rollout, others, send};
 use crate::actor_messages::{Answer, MemberCommand};
 use crate::node_context::NodeShared;
 use crate::runtime::logs;
 use crate::send_queues::answers::{PendingAnswer, poll_first};
 use crate::supervisor::lock;
 
-/// The most members that are asked: those that were started first, which have seen most of the others die.
-const WITNESSES: usize = 64;
+/// Maximum number of members to query. The oldest members are chosen, because they have seen the most deaths.
+const MAX_QUERIED_PEERS: usize = 64;
 
-/// Repeats the search until there is no dead member that this node does not know, or time is up.
+/// Repeats the search until it finds no unknown dead member, or the deadline passes.
 pub(super) async fn check(node: &Arc<NodeShared>, first: Rollout, deadline: Instant) -> Rollout {
     let mut done = BTreeSet::new();
     loop {
-        let (silent, unknown) = ask(node, &mut done, deadline).await;
-        if silent.is_empty() && unknown.is_empty() {
+        let (unresponsive, unknown) = ask(node, &mut done, deadline).await;
+        if unresponsive.is_empty() && unknown.is_empty() {
             return first;
         }
-        if Instant::now() + PAUSE < deadline {
-            // The dead member may be back, or have been declared to have left, which not all members know yet.
-            sleep_until(Instant::now() + PAUSE).await;
+        if Instant::now() + RETRY_INTERVAL < deadline {
+            // The dead member may have rejoined or been forced to leave, and that update may still be
+            // spreading.
+            sleep_until(Instant::now() + RETRY_INTERVAL).await;
             continue;
         }
-        let (members, missing) = (1 + others(node).len() + unknown.len(), silent.len() + unknown.len());
+        let (members, missing) = (1 + others(node).len() + unknown.len(), unresponsive.len() + unknown.len());
         let dead = |(id, (_, by)): (NodeId, (_, NodeId))| {
-            (id, format!("dead, as {} knows; this node has never met it", logs::node(&by)))
+            (id, format!("reported dead by {}; this node has never seen the member", logs::node(&by)))
         };
-        let failed = silent.into_iter().chain(unknown.into_iter().map(dead)).collect();
+        let failed = unresponsive.into_iter().chain(unknown.into_iter().map(dead)).collect();
         return Rollout { step: first.step, members, acknowledged: members.saturating_sub(missing), failed };
     }
 }
 
-/// Members that have not answered, with the reasons.
-type Silent = BTreeMap<NodeId, String>;
+/// The members that did not respond, each with the reason.
+type Unresponsive = BTreeMap<NodeId, String>;
 
-/// Dead members that this node has never met, each with the member that knows it.
+/// The dead members that this node has never seen, each with the member that reported it.
 type Unknown = BTreeMap<NodeId, (Arc<Member>, NodeId)>;
 
-/// Asks the other members for dead ones that this node has never met. A member that knows none is added
-/// to `done`, and not asked again.
-async fn ask(node: &Arc<NodeShared>, done: &mut BTreeSet<NodeId>, deadline: Instant) -> (Silent, Unknown) {
-    let (mut silent, mut unknown) = (Silent::new(), Unknown::new());
-    let witnesses = witnesses(node).into_iter().filter(|witness| !done.contains(&witness.id));
-    let mut pending: Vec<PendingAnswer<'_, Answer<Vec<Arc<Member>>>>> = witnesses
-        .map(|witness| {
-            (witness.id.clone(), Box::pin(send(node, witness, MemberCommand::Dead, deadline)) as _)
-        })
+/// Queries peers for dead members that this node has never seen. A peer that reports none is added to `done`,
+/// and is not queried again.
+async fn ask(
+    node: &Arc<NodeShared>,
+    done: &mut BTreeSet<NodeId>,
+    deadline: Instant,
+) -> (Unresponsive, Unknown) {
+    let (mut unresponsive, mut unknown) = (Unresponsive::new(), Unknown::new());
+    let oldest_peers = oldest_peers(node).into_iter().filter(|peer| !done.contains(&peer.id));
+    let mut pending: Vec<PendingAnswer<'_, Answer<Vec<Arc<Member>>>>> = oldest_peers
+        .map(|peer| (peer.id.clone(), Box::pin(send(node, peer, MemberCommand::Dead, deadline)) as _))
         .collect();
     while !pending.is_empty() {
         match poll_fn(|cx| poll_first(&mut pending, cx)).await {
@@ -62,24 +65,26 @@ async fn ask(node: &Arc<NodeShared>, done: &mut BTreeSet<NodeId>, deadline: Inst
             (id, Ok(dead)) => {
                 unknown.extend(dead.into_iter().map(|dead| (dead.id.clone(), (dead, id.clone()))))
             }
-            (id, Err(why)) => drop(silent.insert(id, format!("who is dead to it is not known: {why}"))),
+            (id, Err(why)) => {
+                drop(unresponsive.insert(id, format!("cannot fetch its list of dead members: {why}")))
+            }
         }
     }
     *lock(&node.unmet) = unknown.values().map(|(dead, _)| dead.clone()).collect();
-    (silent, unknown)
+    (unresponsive, unknown)
 }
 
-/// Asks the other members once, so that an operator can declare that a member has left which only they know.
+/// Queries peers once, so that an operator can force-leave a member that only those peers know of.
 pub(crate) async fn ask_once(node: Arc<NodeShared>) {
     ask(&node, &mut BTreeSet::new(), Instant::now() + node.config.tcp_timeout).await;
 }
 
-/// The other members that have been present for longest. Those that do not say since when run older releases, or have
-/// no room for it.
-fn witnesses(node: &NodeShared) -> Vec<Arc<Member>> {
-    let mut witnesses = others(node);
-    witnesses.retain(|member| member.state.is_present());
-    witnesses.sort_by_cached_key(|member| (member.started(), member.id.clone()));
-    witnesses.truncate(WITNESSES);
-    witnesses
+/// Returns the oldest peers. A peer without a start time runs an older release, or has no space for the time
+/// in its record.
+fn oldest_peers(node: &NodeShared) -> Vec<Arc<Member>> {
+    let mut oldest_peers = others(node);
+    oldest_peers.retain(|member| member.state.is_present());
+    oldest_peers.sort_by_cached_key(|member| (member.started(), member.id.clone()));
+    oldest_peers.truncate(MAX_QUERIED_PEERS);
+    oldest_peers
 }

@@ -8,12 +8,14 @@ use super::replication::replication_methods;
 use crate::public_types::ShareError;
 use crate::replicator::Replica;
 
-/// One replicated value, a last-write-wins register: see [`Cluster::shared_cell_with`](crate::Cluster::shared_cell_with).
-/// It is a [`SharedMap`] with a single key.
+/// A single replicated value, in which the last write wins. Open it with
+/// [`Cluster::shared_cell_with`](crate::Cluster::shared_cell_with).
+///
+/// A cell behaves like a [`SharedMap`] with one key.
 pub struct SharedCell<T>(pub(super) SharedMap<(), T>);
 
 impl<T: Shareable> SharedCell<T> {
-    /// Returns the value that was set last, if any.
+    /// Returns the current value, or `None` if the cell is empty.
     pub fn get(&self) -> Option<T> {
         self.0.get(&())
     }

@@ -11,15 +11,18 @@ use super::replication::replication_methods;
 use crate::public_types::ShareError;
 use crate::replicator::{MapOptions, Replica};
 
-/// A number that all nodes add to: see [`Cluster::shared_counter_with`](crate::Cluster::shared_counter_with).
-/// Concurrent additions all count, also on both sides of a partition.
+/// A replicated counter that every node can add to. Open it with
+/// [`Cluster::shared_counter_with`](crate::Cluster::shared_counter_with).
 ///
-/// It is a [`SharedMap`] with one share for each process that has added to it. Shares stay when their processes are
-/// gone, so a counter grows with every restart. [`clear`](Self::clear) and [`close`](Self::close) free them.
+/// Concurrent additions are all counted, even on both sides of a partition.
+///
+/// The counter is a [`SharedMap`] with one subtotal for each process that has added to it. A subtotal remains
+/// after its process exits, so memory use grows with every restart. [`clear`](Self::clear) and
+/// [`close`](Self::close) free the subtotals.
 #[derive(Clone)]
 pub struct SharedCounter {
     shares: SharedMap<u64, i64>,
-    /// The encoded key of this node's share.
+    /// The encoded key of this node's subtotal.
     own_share: Arc<[u8]>,
 }
 
@@ -27,7 +30,7 @@ impl SharedCounter {
     pub(super) fn check_options(options: &MapOptions) -> Result<(), ShareError> {
         match options.ttl {
             Some(_) => Err(ShareError::Options(
-                "a counter cannot have a TTL, because its shares would expire separately",
+                "a counter cannot have a TTL, because its per-node subtotals would expire separately",
             )),
             None => Ok(()),
         }
@@ -44,7 +47,7 @@ impl SharedCounter {
         self.shares.replica()
     }
 
-    /// Returns the sum of all additions that this node knows. It saturates at the limits of `i64`.
+    /// Returns the sum of all additions that this node has seen. The sum saturates at the limits of `i64`.
     pub fn get(&self) -> i64 {
         let shares: Vec<_> = self.replica().read(|map| map.entries().collect());
         let sum: i128 = shares
@@ -70,8 +73,9 @@ impl SharedCounter {
         })
     }
 
-    /// Resets the counter to zero on all holders. Several nodes may do this concurrently. A node that adds before it has
-    /// received the reset keeps its whole share.
+    /// Resets the counter to zero on all holders. Several nodes may reset it concurrently.
+    ///
+    /// If a node adds to the counter before it receives the reset, that node's whole subtotal survives.
     ///
     /// # Errors
     /// The same errors as [`SharedMap::remove`].

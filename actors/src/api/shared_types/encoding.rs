@@ -1,4 +1,4 @@
-//! The encoding of keys and values, and the checks that they can be found and read again.
+//! Encoding of keys and values, with checks that keys are stable and values can be decoded.
 
 use memberlist_protocol::wire::native;
 use memberlist_protocol::wire::schema::{Scalar, Shape};
@@ -14,9 +14,10 @@ use crate::supervisor::catch;
 /// Each `HashMap` has its own order, so a few round trips show a difference with high probability.
 const ROUND_TRIPS: usize = 4;
 
-/// A key or a value of a [`SharedMap`](crate::SharedMap): any type that serde writes and reads, as in a
-/// [`PeerMessage`](trait@crate::PeerMessage). Wrap values in [`Json`](crate::Json) if their type may change between
-/// releases.
+/// A type that can be a key or a value of a [`SharedMap`](crate::SharedMap). It is implemented for every
+/// serde type, and has the same encoding limits as a [`PeerMessage`](trait@crate::PeerMessage).
+///
+/// Wrap values in [`Json`](crate::Json) if their type may change between releases.
 pub trait Shareable: Serialize + DeserializeOwned + 'static {}
 
 impl<T: Serialize + DeserializeOwned + 'static> Shareable for T {}
@@ -31,7 +32,8 @@ pub(super) fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, SendEr
 /// can be nested too deeply. For other types, samples are enough.
 pub(super) fn encode_readable<T: Shareable>(value: &T, is_recursive: bool) -> Result<Vec<u8>, SendError> {
     let bytes = encode(value)?;
-    // `T` may also be a message, whose first check has a meaning for links. The tuple is a different type.
+    // Check the tuple `(T,)` because `T` may also be a message type, whose first check registers it for
+    // links.
     readable::check::<(T,)>(&bytes).map_err(SendError::Encode)?;
     if is_recursive
         && matches!(catch(|| native::diagnose::<T>(&bytes)), Ok(Err(why)) if why.contains("nested too deep"))
@@ -55,7 +57,7 @@ pub(super) fn decode<T: DeserializeOwned>(replica: &Replica, bytes: &[u8]) -> Op
             name,
             read,
             why = readable::why_not::<T>(bytes),
-            "an entry of a shared value cannot be read"
+            "cannot decode an entry of a shared value"
         );
     }
     decoded
@@ -85,7 +87,8 @@ fn has_part(shape: &Shape, is_wanted: &impl Fn(&Shape) -> bool) -> bool {
         }
 }
 
-/// A type's name shows its generic arguments, but not its fields.
+/// Returns whether the name of `K` mentions a hash collection. The name shows generic arguments, but not
+/// fields.
 pub(super) fn names_unordered_collection<K>() -> bool {
     ["::HashMap<", "::HashSet<"].iter().any(|collection| std::any::type_name::<K>().contains(collection))
 }

@@ -13,15 +13,18 @@ use super::watch::MapEvents;
 use crate::public_types::{FlushReport, ShareError};
 use crate::replicator::Replica;
 
-/// A map that is replicated to all nodes that open it: see
+/// An eventually consistent map that is replicated to every node that opens it. Open it with
 /// [`Cluster::shared_map_with`](crate::Cluster::shared_map_with). Clones refer to the same map.
 ///
-/// Reads and writes use this node's copy, and wait for no other node. Writes reach the other holders within moments,
-/// or when a partition heals; [`flush`](Self::flush) waits for that. Of two concurrent writes to a key, the later one
-/// wins, by the clocks of their hosts. A write always wins over those that its node has seen.
+/// Reads and writes use the local copy, and never wait for the network. Writes reach the other *holders*
+/// (nodes that have the map open) in the background, or after a partition heals. Use [`flush`](Self::flush)
+/// to wait for replication.
 ///
-/// A removal leaves a tombstone for one TTL, or else for [`Config::dead_retention`](crate::Config::dead_retention).
-/// Tombstones count towards the map's budget.
+/// If two nodes write a key concurrently, the last write wins according to the hosts' clocks. A write always
+/// overrides the writes that its node has already seen.
+///
+/// A removal leaves a tombstone for one TTL, or for [`Config::dead_retention`](crate::Config::dead_retention)
+/// if the map has no TTL. Tombstones count towards the map's size limit.
 ///
 /// Keys are compared by their encoding, so they must not contain a `HashMap` or a `HashSet`.
 pub struct SharedMap<K, V> {
@@ -30,7 +33,7 @@ pub struct SharedMap<K, V> {
     types: PhantomData<fn() -> (K, V)>,
 }
 
-/// The checks that each insertion needs, because of the types.
+/// The checks that the key and value types require on each insertion.
 #[derive(Clone, Copy)]
 struct Checks {
     is_key_recursive: bool,
@@ -73,9 +76,11 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
     /// Sets the value of a key, and restarts its TTL.
     ///
     /// # Errors
-    /// Nothing has changed after an error.
-    /// - [`ShareError::Full`] beyond the map's budget, and [`ShareError::TooLarge`] for an entry over 1 MiB.
-    /// - [`ShareError::Send`] for a value that cannot be encoded or read back, and once the node leaves or has stopped.
+    /// The map is unchanged if the call fails.
+    /// - [`ShareError::Full`] if the write would exceed the map's size limit.
+    /// - [`ShareError::TooLarge`] if the entry exceeds 1 MiB.
+    /// - [`ShareError::Send`] if the value cannot be encoded or decoded, or the node is leaving or has
+    ///   stopped.
     /// - [`ShareError::Closed`] after [`close`](Self::close).
     pub fn insert(&self, key: K, value: V) -> Result<(), ShareError> {
         let key = encode_readable(&key, self.checks.is_key_recursive)?;
@@ -86,16 +91,16 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
         self.replica.write(&key, |_| Some(value))
     }
 
-    /// Removes a key. This also overrides earlier writes to it that this node has not seen yet.
+    /// Removes a key. The removal also overrides earlier writes to the key that this node has not seen yet.
     ///
     /// # Errors
-    /// The same errors as [`insert`](Self::insert). A full map can still remove the keys that it has.
+    /// The same errors as [`insert`](Self::insert). Existing keys can be removed even if the map is full.
     pub fn remove<Q: ToOwned<Owned = K> + Serialize + ?Sized>(&self, key: &Q) -> Result<(), ShareError> {
         self.replica.write(&encode(key)?, |_| None)
     }
 
-    /// Removes, on all holders, every key that this node's copy has now. Each key leaves a tombstone. Keys that this
-    /// node has not seen yet stay.
+    /// Removes every key in the local copy from all holders. Each key leaves a tombstone. Keys that this node
+    /// has not seen yet are not removed.
     ///
     /// # Errors
     /// The same errors as [`remove`](Self::remove).
@@ -124,7 +129,7 @@ impl<K: Shareable, V: Shareable> SharedMap<K, V> {
         self.len() == 0
     }
 
-    /// Returns the changes of this node's copy from now on, each with its key.
+    /// Subscribes to future changes of the local copy. Each event contains the changed key.
     #[doc(alias = "subscribe")]
     pub fn events(&self) -> MapEvents<K> {
         MapEvents::new(self.replica.clone())

@@ -1,44 +1,50 @@
 //! The methods that maps, sets, cells and counters have in common.
 
-/// Implements them for a handle with a `replica` method.
+/// Implements the common methods for a handle type that has a `replica` method.
 macro_rules! replication_methods {
     ($handle:ident $(<$($element:ident),+>)?) => {
         impl$(<$($element),+>)? $handle$(<$($element),+>)? {
-            /// Returns whether this node's copy has been filled.
+            /// Returns whether the local copy has completed its initial sync.
             pub fn sync_state(&self) -> $crate::SyncState {
                 self.replica().sync_state()
             }
 
-            /// Waits until [`sync_state`](Self::sync_state) is not `Unsynced`. This has no time limit.
+            /// Waits until [`sync_state`](Self::sync_state) is no longer `Unsynced`. There is no timeout.
             ///
             /// # Errors
-            /// [`Stopped`](crate::Stopped) if the node stops or the value is closed first.
+            /// Returns [`Stopped`](crate::Stopped) if the node stops or the value is closed first.
             pub async fn synced(&self) -> Result<(), $crate::Stopped> {
                 self.replica().synced().await
             }
 
-            /// Waits until every reachable holder, and the file if there is one, has the writes that this node has made
-            /// so far. After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder sees
-            /// them, or later writes.
+            /// Waits until this node's earlier writes have reached every reachable holder, and the file if
+            /// the value is persisted.
             ///
-            /// This waits for at most `within`. It does not wait for a holder that is unreachable, or whose last request
-            /// has failed. Writes continue to replicate after a flush that is incomplete or cancelled.
+            /// After a [complete](crate::FlushReport::is_complete) flush, a read on any reachable holder sees
+            /// these writes or later writes.
+            ///
+            /// The flush waits for at most `within`. It does not wait for a holder that is unreachable, or
+            /// whose last request has failed. Writes continue to replicate after an incomplete or cancelled
+            /// flush.
             #[doc(alias = "read_your_writes")]
             pub async fn flush(&self, within: std::time::Duration) -> $crate::FlushReport {
                 self.replica().flush(within).await
             }
 
-            /// Flushes and hands over this node's copy for at most `within`, and then frees its memory, its name and its
-            /// file lock. Other holders keep their copies, and a file stays on the disk. If this node is the last holder
-            /// and has no file, the entries are gone.
+            /// Flushes and hands off the local copy for at most `within`, and then releases its memory, name
+            /// and file lock.
+            ///
+            /// Other holders keep their copies, and the file stays on disk. If this node is the last holder
+            /// and has no file, the entries are lost.
             ///
             /// All clones are closed too: they read as empty, and writes fail with
-            /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping handles does not close a value.
+            /// [`ShareError::Closed`](crate::ShareError::Closed). Dropping the handles does not close a
+            /// value.
             pub async fn close(&self, within: std::time::Duration) -> $crate::FlushReport {
                 self.replica().close(within).await
             }
 
-            /// Returns a watcher of the changes from now on, whichever node makes them.
+            /// Returns a watcher that reports future changes made by any node.
             pub fn watch(&self) -> $crate::Watcher {
                 $crate::Watcher::new(self.replica())
             }

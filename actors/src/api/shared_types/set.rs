@@ -11,12 +11,14 @@ use super::watch::MapEvents;
 use crate::public_types::ShareError;
 use crate::replicator::Replica;
 
-/// A replicated set: see [`Cluster::shared_set_with`](crate::Cluster::shared_set_with). It is a [`SharedMap`] without
-/// values, so the later of an insertion and a removal wins.
+/// A replicated set. Open it with [`Cluster::shared_set_with`](crate::Cluster::shared_set_with).
+///
+/// A set behaves like a [`SharedMap`] without values. If an insertion and a removal conflict, the later
+/// operation wins.
 pub struct SharedSet<T>(pub(super) SharedMap<T, ()>);
 
 impl<T: Shareable> SharedSet<T> {
-    /// Returns whether the set has an element.
+    /// Returns whether the set contains the element.
     pub fn contains<Q: ToOwned<Owned = T> + Serialize + ?Sized>(&self, element: &Q) -> bool {
         self.0.contains_key(element)
     }
@@ -60,7 +62,7 @@ impl<T: Shareable> SharedSet<T> {
         self.0.is_empty()
     }
 
-    /// Returns the changes of this node's copy from now on, each with its element.
+    /// Subscribes to future changes of the local copy. Each event contains the changed element.
     pub fn events(&self) -> MapEvents<T> {
         self.0.events()
     }

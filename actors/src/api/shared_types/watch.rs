@@ -1,4 +1,4 @@
-//! Waits for changes of a shared value.
+//! Change notifications for shared values.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -14,7 +14,7 @@ use crate::public_types::{MapEvent, Stopped};
 use crate::replicator::{Replica, Status};
 use crate::runtime::Follower;
 
-/// Reports that a shared value has changed: see [`SharedMap::watch`](crate::SharedMap::watch).
+/// Reports that a shared value has changed. Created by [`SharedMap::watch`](crate::SharedMap::watch).
 pub struct Watcher {
     changed: Follower<()>,
     status: Follower<Status>,
@@ -30,11 +30,13 @@ impl Watcher {
         }
     }
 
-    /// Waits until an entry has been written, removed or has expired since the last call. Several changes may count as
-    /// one, and writes that change nothing do not count. This is cancel safe.
+    /// Waits until an entry has been written, has been removed or has expired since the last call.
+    ///
+    /// Several changes may be coalesced into one notification. Writes that change nothing are not reported.
+    /// This method is cancel safe.
     ///
     /// # Errors
-    /// [`Stopped`] once the node has stopped or the value is closed.
+    /// Returns [`Stopped`] once the node has stopped or the value is closed.
     pub async fn changed(&mut self) -> Result<(), Stopped> {
         tokio::select! {
             biased;
@@ -51,10 +53,11 @@ impl fmt::Debug for Watcher {
     }
 }
 
-/// The changes of a shared map or set, with their keys: see [`SharedMap::events`](crate::SharedMap::events).
+/// Receives the changes of a shared map or set, with their keys. Created by
+/// [`SharedMap::events`](crate::SharedMap::events).
 ///
-/// Events follow this node's copy. Several writes to a key on another node may arrive as one. Up to 1,024 events wait
-/// for the receiver; beyond that, the oldest are replaced by [`MapEvent::Lagged`].
+/// Events describe the local copy, so several writes to a key on another node may arrive as one event. Up to
+/// 1,024 events are buffered. Beyond that, the oldest events are replaced by [`MapEvent::Lagged`].
 pub struct MapEvents<K> {
     replica: Arc<Replica>,
     events: Receiver<MapEvent<Key>>,

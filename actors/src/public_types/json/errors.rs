@@ -1,5 +1,5 @@
-//! Error texts of [`Json`](super::Json). Decoding errors are logged, so they must not quote values, which may be
-//! secrets. serde's own messages do quote them.
+//! Error messages of [`Json`](super::Json). Decoding errors are logged, so they must not quote values, which
+//! may be secrets. serde's own messages do quote values.
 
 use std::any::type_name;
 
@@ -42,7 +42,7 @@ pub(crate) fn is_decoding_error(message: &str) -> bool {
 
 fn redacted(error: &Error) -> String {
     let message = error.to_string();
-    // Syntax errors are constant texts with a position.
+    // Syntax errors consist of a constant message and a position.
     if !error.is_data() || WITHOUT_VALUES.iter().any(|start| message.starts_with(start)) {
         return message;
     }
@@ -56,7 +56,7 @@ fn redacted(error: &Error) -> String {
     let rest = message[problem.len()..].trim_start_matches([':', ' ']);
     let kind = VALUE_KINDS.iter().find(|kind| rest.starts_with(*kind));
     let kind = kind.map(|kind| format!(": {kind}")).unwrap_or_default();
-    // The value may contain these separators too, but only before the real one.
+    // The value may also contain these separators, so search from the end.
     let expected = rest.rfind(", expected ").max(rest.rfind(", there are no "));
     format!("{problem}{kind}{}", expected.map_or("", |at| &rest[at..]))
 }
