@@ -59,9 +59,12 @@ impl Services {
     /// # use actix_memberlist_services::{RegisterError, Services};
     /// # async fn forward_next_event() {}
     /// # async fn example(services: Services) -> Result<(), RegisterError> {
-    /// services.while_claimed("outbox", async || loop {
-    ///     forward_next_event().await;
-    /// }).await
+    /// let relay_outbox = async || {
+    ///     loop {
+    ///         forward_next_event().await;
+    ///     }
+    /// };
+    /// services.while_claimed("outbox", relay_outbox).await
     /// # }
     /// ```
     ///

@@ -294,7 +294,7 @@ impl Services {
     }
 }
 
-/// Sends a watcher its events, one at a time.
+/// Delivers events to a watcher sequentially.
 async fn pump(inner: Weak<Inner>, pattern: Pattern, queue: Arc<WatchQueue>, to: Recipient<ServiceEvent>) {
     loop {
         let event = match queue.next().await {

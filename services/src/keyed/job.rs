@@ -103,9 +103,12 @@ impl Numbered {
     /// # use actix_memberlist_services::{MemoryRegister, RegisterError, Services, Term};
     /// # async fn forward_next_event(_: Term) {}
     /// # async fn example(services: Services, register: MemoryRegister) -> Result<(), RegisterError> {
-    /// services.numbered(register).while_claimed("outbox", async |term| loop {
-    ///     forward_next_event(term).await;
-    /// }).await
+    /// let relay_outbox = async |term: Term| {
+    ///     loop {
+    ///         forward_next_event(term).await;
+    ///     }
+    /// };
+    /// services.numbered(register).while_claimed("outbox", relay_outbox).await
     /// # }
     /// ```
     ///

@@ -99,7 +99,7 @@ pub(super) struct Release {
 #[derive(Default, MessageResponse, Serialize, Deserialize)]
 pub(super) struct Releases(pub(super) Vec<Released>);
 
-/// A [`Release`] whose response describes the types of its states. Hosts of release 0.1.2 have no handler for it.
+/// A [`Release`] whose response includes the schemas of the states. Version 0.1.2 has no handler for it.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "TypedReleases")]
 #[peer_message(kind = "services.release/2")]
@@ -135,7 +135,7 @@ impl From<TypedReleases> for Releases {
     }
 }
 
-/// Tells the sender of states how many of them the receiver cannot read. It precedes their acknowledgement.
+/// Reports how many handed-off states the new owner cannot read. This message precedes the acknowledgement.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "services.states-refused/1")]

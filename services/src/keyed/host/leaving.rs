@@ -153,7 +153,7 @@ impl Host {
         let is_drained = self.slots.is_drained() && !may_receive;
         let Some(leaving) = &mut self.leaving else { return false };
         leaving.drained_since = is_drained.then(|| leaving.drained_since.unwrap_or(now));
-        // Peers may still send requests here. If the node left meanwhile, the outcome of those would be unknown.
+        // Peers may still send requests here. If the node left first, their outcome would be unknown.
         let may_get_requests = !self.settings.served.is_empty() && self.hosts.all.len() > 1;
         let linger = if may_get_requests && leaving.has_deadline() { ANNOUNCEMENT_TIME } else { LINGER };
         match (leaving.drained_since, &self.source) {
