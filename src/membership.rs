@@ -1,4 +1,4 @@
-//! Membership: the table, the rules that change it, and the accusations against each member.
+//! Membership: the member table, the rules for updating it, and the history of suspicions.
 
 pub mod accusation;
 pub mod admission;

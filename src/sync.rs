@@ -1,5 +1,5 @@
-//! Synchronisation of what gossip has not brought into line: push/pull exchanges of full states or
-//! of their differences, anti-entropy, reconnects after a partition, and copies of shared maps.
+//! State synchronization that repairs what gossip has missed: full and incremental push/pull, anti-entropy,
+//! reconnection after a partition, and replicated maps.
 
 pub mod anti_entropy;
 pub mod differences;

@@ -28,6 +28,7 @@ const MAX_MESSAGE_LEN: usize = 1024;
 
 /// The byte budget for the responses to one datagram.
 #[derive(Clone, Copy, Debug)]
+#[doc(alias = "amplification limit")]
 pub struct Allowance {
     wire: Wire,
     /// Remaining budget, in bytes.

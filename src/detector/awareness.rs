@@ -6,6 +6,7 @@ use std::time::Duration;
 /// The local health score, a saturating counter where 0 means healthy. The failure detector multiplies its
 /// timeouts by `score + 1`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(alias = "local health")]
 pub struct Awareness {
     score: u32,
     max: u32,

@@ -46,6 +46,7 @@ impl RoundTrip {
 
     /// Returns the median of the recent samples, including late acks, or zero if there are none. A few slow
     /// members do not affect the median.
+    #[doc(alias = "median")]
     pub fn usual(&self) -> Duration {
         self.usual
     }

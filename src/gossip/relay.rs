@@ -50,6 +50,7 @@ const MAX_ADOPTED: usize = 1024;
 const MAX_REPEATS: u32 = 5;
 
 /// The node state that [`Relays`] needs access to.
+#[doc(alias = "context")]
 pub struct Surroundings<'a, R: ?Sized> {
     /// The current membership view.
     pub view: &'a View,
@@ -192,6 +193,7 @@ impl<T> Relays<T> {
 
     /// Schedules an announcement that this node has the broadcast `id`. The short delay lets most members
     /// receive the broadcast first, and lets announcements share packets.
+    #[doc(alias = "announce")]
     pub fn tell(&mut self, id: BroadcastId, now: Instant) {
         self.unannounced.push(id);
         let due = if self.unannounced.len() > MAX_ANNOUNCE_BATCH { now } else { now + self.ack_timeout / 2 };

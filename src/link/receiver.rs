@@ -168,6 +168,7 @@ impl LinkReceiver {
 
     /// Returns `true` if an acknowledgement must be sent before the next message is handled. Another refusal
     /// would otherwise evict a refusal that has not been reported yet.
+    #[doc(alias = "needs_ack")]
     pub fn is_sated(&self, lane: Lane) -> bool {
         let track = &self.tracks[lane as usize];
         track.refused.len() == MAX_REFUSED && track.refused.front().is_some_and(|(n, _)| *n >= track.acked)

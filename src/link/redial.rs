@@ -39,6 +39,7 @@ impl RedialBackoff {
     }
 
     /// Ends and resets the backoff. Call this when the peer is known to be reachable again.
+    #[doc(alias = "reset")]
     pub fn hurry(&mut self, now: Instant) {
         self.failures = 0;
         self.due = self.due.map(|due| due.min(now));

@@ -266,6 +266,7 @@ impl<T> LinkSender<T> {
 
     /// Abandons the sent but unsettled messages of `carrier`, and reports them as
     /// [`DeliveryOutcome::InDoubt`].
+    #[doc(alias = "abandon")]
     pub fn give_up(&mut self, carrier: Carrier, mut report: impl FnMut(T, (Lane, u64), DeliveryOutcome)) {
         for lane in carrier.lanes() {
             self.settle_in_doubt(*lane, &mut report);

@@ -1,5 +1,5 @@
-//! Accusations: who accuses a member of being gone, on what evidence, and with what outcome. That
-//! is an operator's first question.
+//! Records who reported a member as suspect or dead, on what evidence, and with what outcome. Operators use
+//! this history to find out why a member was removed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -9,53 +9,53 @@ use crate::membership::{Name, NodeId};
 
 old_names!(membership::accusation);
 
-/// The evidence of an accuser.
+/// The reason why a member was reported as suspect, dead or left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Evidence {
-    /// It did not answer a probe.
+    /// The member did not respond to a probe.
     NoAnswer {
-        /// Whether the direct ping could be sent at all.
+        /// Whether the direct ping was sent successfully.
         direct: bool,
-        /// Members that were asked to ping it.
+        /// The number of peers that were asked to ping the member indirectly.
         helpers: u8,
-        /// Members among these that reported that they had no answer either.
+        /// The number of those peers that also reported no response.
         nacks: u8,
-        /// Whether the accuser was in good health: its own recent probes had gone well.
+        /// Whether the reporting node was healthy, meaning that its recent probes had succeeded.
         healthy: bool,
     },
-    /// Its host refused a connection: nothing listens there.
+    /// The member's host refused a connection because nothing is listening on the port.
     Refused,
-    /// Another node's full state lists the member as suspect or dead.
+    /// A peer's push/pull state listed the member as suspect or dead.
     PushPull,
-    /// Gossip without evidence.
+    /// The report arrived by gossip and carried no evidence.
     Hearsay,
-    /// It was dead, and an operator declared it to have left.
+    /// An operator marked the dead member as left.
     ForceLeave,
-    /// The member's own leave message.
+    /// The member sent its own leave message.
     Announced,
-    /// A new instance of the same name has taken its place.
+    /// A new instance with the same name replaced the member.
     Replaced,
-    /// For this node itself: others declare it dead again and again, and no probe has reached it
-    /// for a while.
+    /// The local node appears to be unreachable. Peers keep declaring it dead, and it has received no probe
+    /// for some time.
     Unreachable {
-        /// The address that they probe.
+        /// The address that peers probe.
         at: SocketAddr,
-        /// Whether that is an address of this node's host, as far as is known.
+        /// Whether `at` belongs to this node's host, as far as the node can determine.
         here: bool,
-        /// The port at which this node listens.
+        /// The port that this node listens on.
         port: u16,
     },
-    /// Its host is silent: it answered no ping and took no connection, where even a process that is
-    /// stopped has a kernel that takes one.
+    /// The member's host is unreachable: it responded to neither pings nor connection attempts. A process
+    /// that is merely paused does not cause this, because its kernel still accepts connections.
     Silent {
-        /// Members that were asked to try, and found the same.
+        /// The number of peers that were asked to check and also found the host unreachable.
         helpers: u8,
     },
 }
 
 impl Evidence {
-    /// Its name in JSON and in metrics: `no_answer`, `refused`, and so on.
+    /// Returns the name used in JSON and metrics, such as `no_answer` or `refused`.
     pub fn kind(self) -> &'static str {
         match self {
             Self::NoAnswer { .. } => "no_answer",
@@ -70,21 +70,27 @@ impl Evidence {
         }
     }
 
-    /// Whether it says that the host is silent.
+    /// Returns `true` for [`Evidence::Silent`].
+    #[doc(alias = "is_host_unreachable")]
     pub fn is_silence(self) -> bool {
         matches!(self, Self::Silent { .. })
     }
 
-    /// Whether the accusation is broadcast. It is not if none of several helpers answered at all:
-    /// then the accuser probably receives nothing, and would only disturb the members that it can
-    /// reach.
+    /// Returns `true` if a suspicion with this evidence should be broadcast.
+    ///
+    /// Returns `false` if several helpers were asked and none responded. The reporting node has then probably
+    /// lost its own incoming traffic, and its reports would only disrupt healthy members.
+    #[doc(alias = "should_broadcast")]
     pub fn is_heard(self) -> bool {
         !matches!(self, Self::NoAnswer { helpers: 2.., nacks: 0, .. })
     }
 
-    /// Whether the evidence shows a fault of the accused, and not of its accuser or the network
-    /// around that: the accuser was in good health, and all its helpers reported that they had no
-    /// answer either; or the host itself refused the connection.
+    /// Returns `true` if the evidence shows that the member is at fault, rather than the reporting node or
+    /// its network.
+    ///
+    /// This is the case if the member's host refused a connection, or if the reporting node was healthy and
+    /// all its helpers confirmed the failure.
+    #[doc(alias = "is_conclusive")]
     pub fn is_full(self) -> bool {
         match self {
             Self::NoAnswer { direct, helpers, nacks, healthy } => {
@@ -96,7 +102,8 @@ impl Evidence {
         }
     }
 
-    /// The same evidence without what the connection has shown.
+    /// Returns this evidence without the result of the connection attempt, which turns `Silent` into
+    /// `NoAnswer`.
     pub(crate) fn without_dial(self) -> Self {
         match self {
             Self::Silent { helpers } => {
@@ -107,74 +114,75 @@ impl Evidence {
     }
 }
 
-/// One accusation against a member.
+/// A report that a member is suspect, is dead or has left.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[doc(alias = "suspicion")]
 pub struct Accusation {
-    /// The first accuser.
+    /// The node that made the first report.
     pub by: Name,
-    /// The members that confirmed it before it was decided.
+    /// The members that confirmed the report before its outcome was decided.
     pub confirmed_by: Vec<Name>,
-    /// The evidence of the first accuser.
+    /// The evidence in the first report.
     pub evidence: Evidence,
-    /// When this node received it.
+    /// The time at which this node received the report.
     pub at: Instant,
 }
 
 impl Accusation {
-    /// An accusation by one node.
+    /// Creates an unconfirmed accusation by `node`.
     pub(crate) fn by(node: &Name, evidence: Evidence, at: Instant) -> Self {
         Self { by: node.clone(), confirmed_by: Vec::new(), evidence, at }
     }
 }
 
-/// The outcome of an accusation.
+/// The outcome of an [`Accusation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccusationOutcome {
-    /// It is not decided yet.
+    /// The member is still suspect.
     Open,
-    /// The member has refuted it.
+    /// The member refuted the accusation at the given time.
     Refuted(Instant),
-    /// The member was declared dead.
+    /// The member was declared dead at the given time.
     Dead(Instant),
-    /// The member has left.
+    /// The member left at the given time.
     Left(Instant),
 }
 
-/// The last accusations against one member, the newest last.
+/// The recent accusations against one member, oldest first.
 #[derive(Clone, Debug)]
 pub struct MemberAccusations {
-    /// The instance that was accused last.
+    /// The most recently accused instance of the member.
     pub member: NodeId,
     /// The accusations with their outcomes.
     pub accusations: Vec<(Accusation, AccusationOutcome)>,
 }
 
-/// Most accusations that are kept for one member.
-const PER_MEMBER: usize = 8;
+/// Maximum number of accusations kept per member.
+const MAX_PER_MEMBER: usize = 8;
 
-/// Most members whose accusations are kept.
-const MEMBERS: usize = 1024;
+/// Maximum number of members in the history.
+const MAX_MEMBERS: usize = 1024;
 
-/// The last accusations against the members that were accused most recently.
+/// A bounded history of recent accusations, by member.
 #[derive(Clone, Debug, Default)]
 pub struct AccusationHistory {
     members: BTreeMap<Name, MemberAccusations>,
-    /// The names of these members, in the order in which they were first accused.
+    /// Member names in the order of their first accusation, for eviction.
     order: VecDeque<Name>,
 }
 
 impl AccusationHistory {
-    /// The accusations against the member `name`.
+    /// Returns the accusations against the member `name`.
     pub fn of(&self, name: &str) -> Option<&MemberAccusations> {
         self.members.get(name)
     }
 
-    /// Notes a new accusation, or the outcome of the open one.
+    /// Records a new accusation, or updates the outcome of the open accusation.
     pub fn note(&mut self, member: &NodeId, accusation: &Accusation, outcome: AccusationOutcome) {
-        let why = self.entry(member);
-        if let Some((last, state @ AccusationOutcome::Open)) = why.accusations.last_mut() {
+        let history = self.entry(member);
+        if let Some((last, state @ AccusationOutcome::Open)) = history.accusations.last_mut() {
             let same = (&last.by, last.at) == (&accusation.by, accusation.at);
-            // An accusation that begins while another one is open is about a higher incarnation.
+            // A new suspicion must be for a higher incarnation, so the open suspicion was refuted.
             *state = if same || outcome != AccusationOutcome::Open {
                 outcome
             } else {
@@ -185,17 +193,19 @@ impl AccusationHistory {
                 return;
             }
         }
-        // Another message than the open accusation has ended it, and is listed as well.
-        if why.accusations.len() == PER_MEMBER {
-            why.accusations.remove(0);
+        // If a different message closed the open accusation, that message gets its own entry.
+        if history.accusations.len() == MAX_PER_MEMBER {
+            history.accusations.remove(0);
         }
-        why.accusations.push((accusation.clone(), outcome));
+        history.accusations.push((accusation.clone(), outcome));
     }
 
-    /// Notes that the open accusation against `member` was refuted.
+    /// Records that `member` refuted its open accusation.
     pub fn refuted(&mut self, member: &NodeId, now: Instant) {
-        let why = self.members.get_mut(member.name());
-        if let Some((_, state @ AccusationOutcome::Open)) = why.and_then(|why| why.accusations.last_mut()) {
+        let history = self.members.get_mut(member.name());
+        if let Some((_, state @ AccusationOutcome::Open)) =
+            history.and_then(|history| history.accusations.last_mut())
+        {
             *state = AccusationOutcome::Refuted(now);
         }
     }
@@ -203,16 +213,16 @@ impl AccusationHistory {
     fn entry(&mut self, member: &NodeId) -> &mut MemberAccusations {
         let name = member.shared_name();
         if !self.members.contains_key(name) {
-            if self.order.len() == MEMBERS {
+            if self.order.len() == MAX_MEMBERS {
                 let first = self.order.pop_front();
                 first.map(|name| self.members.remove(&name));
             }
             self.order.push_back(name.clone());
         }
         let new = || MemberAccusations { member: member.clone(), accusations: Vec::new() };
-        let why = self.members.entry(name.clone()).or_insert_with(new);
-        why.member = member.clone();
-        why
+        let history = self.members.entry(name.clone()).or_insert_with(new);
+        history.member = member.clone();
+        history
     }
 }
 
@@ -239,15 +249,15 @@ mod tests {
         history.note(&x, &accused("a", &["b"], now), AccusationOutcome::Dead(now));
         history.note(&x, &accused("c", &[], now), AccusationOutcome::Open);
         history.refuted(&x, now);
-        let why = history.of("x").unwrap();
-        assert_eq!(why.accusations.len(), 2);
-        assert_eq!(why.accusations[0].0.confirmed_by, ["b".into()]);
-        assert_eq!(why.accusations[0].1, AccusationOutcome::Dead(now));
-        assert_eq!(why.accusations[1].1, AccusationOutcome::Refuted(now));
+        let history = history.of("x").unwrap();
+        assert_eq!(history.accusations.len(), 2);
+        assert_eq!(history.accusations[0].0.confirmed_by, ["b".into()]);
+        assert_eq!(history.accusations[0].1, AccusationOutcome::Dead(now));
+        assert_eq!(history.accusations[1].1, AccusationOutcome::Refuted(now));
     }
 
     #[test]
-    fn accusation_that_begins_while_one_is_open_refutes_that_one() {
+    fn new_accusation_marks_the_open_one_as_refuted() {
         let (mut history, now, x) = (AccusationHistory::default(), Instant::now(), NodeId::new("x", 1));
         // This also holds for two accusations by the same member.
         let (first, second) = (accused("a", &[], now), accused("a", &[], now + Duration::from_secs(1)));
@@ -266,23 +276,23 @@ mod tests {
         history.note(&x, &accused("a", &["b"], now), AccusationOutcome::Open);
         let word = Accusation { evidence: Evidence::ForceLeave, ..accused("op", &[], now) };
         history.note(&x, &word, AccusationOutcome::Left(now));
-        let why = history.of("x").unwrap();
-        assert_eq!(why.accusations[0].0.confirmed_by, ["b".into()]);
-        assert_eq!(why.accusations[0].1, AccusationOutcome::Left(now));
-        assert_eq!(why.accusations[1], (word, AccusationOutcome::Left(now)));
+        let history = history.of("x").unwrap();
+        assert_eq!(history.accusations[0].0.confirmed_by, ["b".into()]);
+        assert_eq!(history.accusations[0].1, AccusationOutcome::Left(now));
+        assert_eq!(history.accusations[1], (word, AccusationOutcome::Left(now)));
     }
 
     #[test]
     fn accusation_history_is_bounded_in_members_and_in_accusations() {
         let (mut history, now) = (AccusationHistory::default(), Instant::now());
-        for i in 0..2 * MEMBERS as u64 {
+        for i in 0..2 * MAX_MEMBERS as u64 {
             let id = NodeId::new(format!("n{i}"), 0);
             for _ in 0..20 {
                 history.note(&id, &accused("a", &[], now), AccusationOutcome::Dead(now));
             }
         }
-        assert_eq!((history.members.len(), history.order.len()), (MEMBERS, MEMBERS));
+        assert_eq!((history.members.len(), history.order.len()), (MAX_MEMBERS, MAX_MEMBERS));
         assert!(history.of("n0").is_none());
-        assert_eq!(history.of("n2047").unwrap().accusations.len(), PER_MEMBER);
+        assert_eq!(history.of("n2047").unwrap().accusations.len(), MAX_PER_MEMBER);
     }
 }

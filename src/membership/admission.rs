@@ -1,5 +1,5 @@
-//! Admission control: newcomers that the application is asked about. Each one waits here and delays
-//! nothing else.
+//! Admission control, which lets the application accept or reject joining nodes. A node that is waiting for a
+//! decision does not delay other work.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,39 +10,39 @@ use crate::wire::message::Remembered;
 
 old_names!(membership::admission);
 
-/// The time for which a refusal holds for one incarnation of a node. Gossip names it many times,
-/// and one question is enough.
-const REFUSED_FOR: Duration = Duration::from_secs(60);
+/// How long a rejection is cached for one incarnation of a node. Gossip repeats each alive message many
+/// times, and the application should be asked only once.
+const REJECTION_TTL: Duration = Duration::from_secs(60);
 
-/// The decision about a newcomer.
+/// The result of requesting admission for a joining node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
-    /// The application is to be asked, with this number.
+    /// The caller should ask the application, using this request number.
     Ask(u64),
-    /// The application is being asked already.
+    /// A request for this node name is already pending.
     Asked,
-    /// The application has refused the newcomer.
+    /// The application recently rejected the node.
     Refused,
-    /// Too many newcomers wait.
+    /// Too many requests are pending.
     Crowded,
 }
 
-/// A newcomer that waits.
+/// A joining node that is waiting for the application's decision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PendingNewcomer {
-    /// The update about it.
+    /// The update that announced the node.
     pub news: Remembered,
-    /// Whether its join is not to be broadcast.
+    /// Whether to suppress the broadcast of the node's join.
     pub quiet: bool,
     number: u64,
 }
 
-/// The newcomers that wait, and those that were refused a short while ago, at most `max` of each.
+/// Tracks pending admission requests and recent rejections, up to `max` of each.
 #[derive(Debug)]
 pub struct AdmissionControl {
     waiting: BTreeMap<Name, PendingNewcomer>,
     timeouts: TimerQueue<Name>,
-    /// The incarnation that was refused, until its timer is due.
+    /// The rejected incarnation of each node, until its entry in `expiries` fires.
     refused: BTreeMap<NodeId, u32>,
     expiries: TimerQueue<NodeId>,
     max: usize,
@@ -50,7 +50,7 @@ pub struct AdmissionControl {
 }
 
 impl AdmissionControl {
-    /// Admission control without newcomers.
+    /// Creates an empty state that tracks at most `max` pending requests and `max` rejections.
     pub fn new(max: usize) -> Self {
         Self {
             waiting: BTreeMap::new(),
@@ -62,7 +62,8 @@ impl AdmissionControl {
         }
     }
 
-    /// Requests admission for a newcomer. It is refused if there is no answer until `until`.
+    /// Requests admission for a joining node. The request is dropped if the application has not decided by
+    /// `until`.
     pub fn request(&mut self, news: Remembered, quiet: bool, until: Instant, now: Instant) -> Admission {
         let id = &news.alive.id;
         if self.refused.get(id).is_some_and(|refused| news.alive.incarnation <= *refused)
@@ -70,7 +71,7 @@ impl AdmissionControl {
         {
             return Admission::Refused;
         }
-        // The application admits the update that it was asked about. Later ones will come again.
+        // Keep the update that the application was asked about. Newer updates will be gossiped again.
         if self.waiting.contains_key(id.name()) {
             return Admission::Asked;
         }
@@ -84,13 +85,13 @@ impl AdmissionControl {
         Admission::Ask(number)
     }
 
-    /// [`AdmissionControl::request`] by its earlier name.
+    /// Alias for [`AdmissionControl::request`], kept for compatibility.
     pub fn knock(&mut self, news: Remembered, quiet: bool, until: Instant, now: Instant) -> Admission {
         self.request(news, quiet, until, now)
     }
 
-    /// Handles the application's answer to the question with that number. Returns the newcomer that
-    /// waited for it, or `None` if the answer is late.
+    /// Handles the application's decision on the request `number`. Returns the pending node, or `None` if the
+    /// request is not pending any more.
     pub fn answer(
         &mut self,
         name: &str,
@@ -116,15 +117,15 @@ impl AdmissionControl {
             self.refused.remove(&oldest);
         }
         self.refused.insert(id.clone(), incarnation);
-        self.expiries.set(id, now + REFUSED_FOR);
+        self.expiries.set(id, now + REJECTION_TTL);
     }
 
-    /// When [`AdmissionControl::on_time`] has something to do.
+    /// Returns the time at which [`AdmissionControl::on_time`] should next be called.
     pub fn due(&self) -> Option<Instant> {
         self.timeouts.next_due().into_iter().chain(self.expiries.next_due()).min()
     }
 
-    /// Refuses newcomers without an answer in time, and returns their number. Drops old refusals.
+    /// Drops timed-out requests and expired rejections. Returns the number of timed-out requests.
     pub fn on_time(&mut self, now: Instant) -> usize {
         while let Some(id) = self.expiries.pop_due(now) {
             self.refused.remove(&id);
@@ -151,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn application_is_asked_once_about_each_newcomer() {
+    fn application_is_asked_once_per_joining_node() {
         let (mut admission, now) = (AdmissionControl::new(2), Instant::now());
         let until = now + Duration::from_secs(2);
         assert_eq!(admission.request(news("a", 1, 1), false, until, now), Admission::Ask(1));
@@ -159,7 +160,7 @@ mod tests {
         assert_eq!(
             admission.request(news("a", 2, 9), false, until, now),
             Admission::Asked,
-            "another run waits its turn"
+            "another instance with the same name must wait"
         );
         assert_eq!(admission.request(news("b", 1, 1), false, until, now), Admission::Ask(2));
         assert_eq!(admission.request(news("c", 1, 1), false, until, now), Admission::Crowded);
@@ -167,7 +168,7 @@ mod tests {
         assert_eq!(
             (admitted.news.alive.incarnation, admitted.news.alive.id.run()),
             (1, 1),
-            "as it was asked about"
+            "the original update is admitted"
         );
         assert_eq!(admission.answer("a", 1, true, now), None, "once");
     }
@@ -181,7 +182,7 @@ mod tests {
         assert_eq!(admission.request(news("a", 1, 5), false, until, now), Admission::Refused);
         assert_eq!(admission.request(news("a", 1, 6), false, until, now), Admission::Ask(2));
         admission.answer("a", 2, false, now);
-        let later = now + REFUSED_FOR;
+        let later = now + REJECTION_TTL;
         assert_eq!(admission.due(), Some(later));
         assert_eq!(admission.on_time(later), 0);
         assert_eq!(
@@ -192,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn admission_without_an_answer_ends_and_leaves_nothing_behind() {
+    fn timed_out_admission_leaves_no_state() {
         let (mut admission, now) = (AdmissionControl::new(8), Instant::now());
         let until = now + Duration::from_secs(2);
         admission.request(news("a", 1, 5), false, until, now);

@@ -1,4 +1,4 @@
-//! Members: identity, address, state, and the limits of names.
+//! Member records, node identities, and validation of names and addresses.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr, SocketAddrV6};
@@ -17,17 +17,17 @@ pub use crate::membership::{
     versions::{VersionRange, Versions},
 };
 
-/// Longest name of a member, in bytes.
+/// Maximum length of a node name, in bytes.
 pub const MAX_NAME: usize = 255;
 
-/// Highest incarnation that a newcomer may have. It is so high that an honest node does not reach
-/// it, and leaves enough numbers to refute accusations.
+/// Maximum incarnation of a member when it is first seen. A well-behaved node never reaches this limit, which
+/// leaves enough higher numbers for refutations.
 pub const MAX_FIRST_INCARNATION: u32 = 1 << 30;
 
-/// The identity of an instance of a node: its name, and a random number, the run, that each start
-/// draws anew.
+/// Identifies one instance of a node by its name and a random instance number (the "run").
 ///
-/// Two starts of one name are two instances. The run is compared for equality only.
+/// A node picks a new instance number each time it starts, so a restarted node has the same name but a
+/// different `NodeId`. Instance numbers do not indicate which instance is newer.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct NodeId {
     name: Name,
@@ -35,49 +35,57 @@ pub struct NodeId {
 }
 
 impl NodeId {
-    /// The instance `run` of the node `name`.
+    /// Creates the ID for instance `run` of the node `name`.
     pub fn new(name: impl Into<Name>, run: u64) -> Self {
         Self { name: name.into(), run }
     }
 
-    /// The run in a ping for any instance of a name, which the sender need not know. No node draws
-    /// it for itself.
+    /// The wildcard instance number, which addresses a ping to any instance of a name. Random instance
+    /// numbers never have this value.
     pub const ANY_RUN: u64 = 0;
 
-    /// A new instance of the node `name`, with a random run.
+    /// Creates an ID for the node `name` with a random instance number.
+    #[doc(alias = "random")]
     pub fn drawn(name: impl Into<Name>, rng: &mut impl Rng) -> Self {
         let run: NonZeroU64 = rng.random();
         Self::new(name, run.get())
     }
 
-    /// The target of a ping for any node at an address. It has no name, and is no node.
+    /// Returns the wildcard ID, which addresses a ping to whichever node is at an address. The wildcard has
+    /// an empty name, so it never identifies a real node.
+    #[doc(alias = "wildcard")]
     pub fn anybody() -> Self {
         Self::new("", Self::ANY_RUN)
     }
 
-    /// Whether this is [`NodeId::anybody`].
+    /// Returns `true` if this is the wildcard ID, [`NodeId::anybody`].
     pub fn is_anybody(&self) -> bool {
         self.name.is_empty()
     }
 
-    /// Whether a ping to `target` is for this node: its name, and its run or [`NodeId::ANY_RUN`]; or
+    /// Returns `true` if this node should respond to a ping addressed to `target`.
+    ///
+    /// The target matches if it equals this ID, has the same name and [`NodeId::ANY_RUN`], or is
     /// [`NodeId::anybody`].
+    #[doc(alias = "matches")]
     pub fn answers_to(&self, target: &Self) -> bool {
-        let is_meant = self.name == target.name && (target.run == Self::ANY_RUN || self.run == target.run);
-        is_meant || target.is_anybody()
+        let is_match = self.name == target.name && (target.run == Self::ANY_RUN || self.run == target.run);
+        is_match || target.is_anybody()
     }
 
-    /// The name, unique in the cluster: 1 to [`MAX_NAME`] bytes without control characters.
+    /// Returns the node's name, which is unique within the cluster. A valid name has 1 to [`MAX_NAME`] bytes
+    /// and no control characters.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The name, shared.
+    /// Returns the node's name as a [`Name`], which is cheap to clone.
     pub fn shared_name(&self) -> &Name {
         &self.name
     }
 
-    /// The run: another number at each start, and at each return after a leave.
+    /// Returns the instance number, which changes whenever the node restarts or rejoins after leaving.
+    #[doc(alias = "instance")]
     pub fn run(&self) -> u64 {
         self.run
     }
@@ -95,29 +103,30 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The state of a member, as one node sees it.
+/// The state of a member, as seen by the local node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum MemberState {
-    /// It runs, as far as is known.
+    /// The member is believed to be running.
     Alive,
-    /// It did not answer a probe, and still has time to refute. It counts as a member.
+    /// The member failed a probe but still has time to refute the suspicion. A suspect still counts as a
+    /// member of the cluster.
     Suspect,
-    /// It did not answer, and did not refute in time.
+    /// The member failed a probe and did not refute the suspicion in time.
     Dead,
-    /// It left, by itself or by an operator's command.
+    /// The member left gracefully, or an operator marked it as left.
     Left,
 }
 
 impl MemberState {
-    /// All states, in the order of their numbers on both wires.
+    /// All states, ordered by their number in both wire formats.
     pub(crate) const ALL: [Self; 4] = [Self::Alive, Self::Suspect, Self::Dead, Self::Left];
 
-    /// Whether the member counts as present: alive or suspect.
+    /// Returns `true` if the state is `Alive` or `Suspect`.
     pub fn is_present(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }
 
-    /// Whether the member is gone: dead or left.
+    /// Returns `true` if the state is `Dead` or `Left`.
     pub fn is_gone(self) -> bool {
         !self.is_present()
     }
@@ -134,36 +143,38 @@ impl fmt::Display for MemberState {
     }
 }
 
-/// The record of a member, as one node knows it. It never changes: an update makes a new one.
+/// A snapshot of what the local node knows about one member.
+///
+/// Records are never modified in place. An update replaces the record with a new `Member`.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Member {
-    /// Name and run.
+    /// The member's name and instance number.
     pub id: NodeId,
-    /// The address at which it receives datagrams and streams.
+    /// The address at which the member receives datagrams and stream connections.
     pub addr: SocketAddr,
-    /// Its state.
+    /// The member's state, as seen by the local node.
     pub state: MemberState,
-    /// The version of what it says about itself, which it raises with each change and to refute.
-    /// The highest one wins.
+    /// The version number of the member's record. The member increments it to publish a change or to refute a
+    /// suspicion, and the highest incarnation wins.
     pub incarnation: u32,
-    /// Its tags.
+    /// The member's key-value tags.
     pub tags: Rare<Tags>,
-    /// Its metadata, at most [`MAX_META`] bytes together with the tags.
+    /// The member's opaque metadata. Metadata and tags together are limited to [`MAX_META`] bytes.
     pub meta: Rare<Bytes>,
-    /// Its protocol versions.
+    /// The protocol versions that the member supports.
     pub versions: Versions,
-    /// When this node saw the state change last.
+    /// The time at which the local node last saw the member's state change.
     pub since: Instant,
-    /// Whether its IPv4 address is written in sixteen bytes. On HashiCorp's wire that is another
-    /// address than the same one in four bytes.
+    /// Whether the IPv4 address was received in its 16-byte mapped form. HashiCorp's wire format treats the
+    /// 4-byte and 16-byte forms as different addresses.
     pub(crate) in_sixteen: bool,
-    /// When it was started, in seconds of Unix time; 0 if that is not known.
+    /// Start time in seconds since the Unix epoch, or 0 if unknown.
     pub(crate) started: u32,
 }
 
 impl Member {
-    /// A member that is alive.
+    /// Creates a record in the `Alive` state, without tags or metadata.
     pub fn new(id: NodeId, addr: SocketAddr, incarnation: u32, now: Instant) -> Self {
         Self {
             id,
@@ -179,27 +190,30 @@ impl Member {
         }
     }
 
-    /// The same member with the time of its start, in seconds of Unix time.
+    /// Sets the start time, in seconds since the Unix epoch.
     #[doc(hidden)]
     #[must_use]
     pub fn with_start(self, seconds: u32) -> Self {
         Self { started: seconds, ..self }
     }
 
-    /// When it was started, by its own clock. It is unknown for nodes of older releases, for nodes
-    /// on HashiCorp's wire, and for those whose tags and metadata leave no room for it.
+    /// Returns the time at which the member started, according to its own clock.
+    ///
+    /// Returns `None` if the member runs release 0.1.0, uses HashiCorp's wire format, or has tags and
+    /// metadata that leave no space for the start time.
     pub fn started(&self) -> Option<SystemTime> {
         let seconds = self.start();
         (seconds != 0).then(|| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds.into()))
     }
 
-    /// The start time in seconds of Unix time as it is broadcast; 0 for none.
+    /// Returns the start time to broadcast, in seconds since the Unix epoch, or 0 if it is unknown or does
+    /// not fit.
     pub(crate) fn start(&self) -> u32 {
         let room = meta_len(&self.meta, &self.tags) + START <= MAX_META && !self.tags.contains_key("");
         if room { self.started } else { 0 }
     }
 
-    /// The address in the form in which it was given.
+    /// Returns the address in the form in which it was received.
     pub(crate) fn addr_as_told(&self) -> SocketAddr {
         match self.addr.ip() {
             IpAddr::V4(ip) if self.in_sixteen => (ip.to_ipv6_mapped(), self.addr.port()).into(),
@@ -207,67 +221,67 @@ impl Member {
         }
     }
 
-    /// The name.
+    /// Returns the member's name.
     pub fn name(&self) -> &str {
         self.id.name()
     }
 
-    /// Its tags, as a map.
+    /// Returns the member's tags.
     pub fn tags(&self) -> &Tags {
         &self.tags
     }
 
-    /// Its metadata.
+    /// Returns the member's metadata.
     pub fn meta(&self) -> &Bytes {
         &self.meta
     }
 
-    /// The same member in another state.
+    /// Returns a copy of this record with a new state and incarnation.
     pub(crate) fn turned(&self, state: MemberState, incarnation: u32, now: Instant) -> Self {
         Self { state, incarnation, since: now, ..self.clone() }
     }
 }
 
 impl PackedTags {
-    /// The tags of a member as it broadcasts them, with the time of its start.
+    /// Packs a member's tags and start time for broadcasting.
     pub(crate) fn of(member: &Member) -> Self {
         Self::pack(&member.tags).with_start(member.start())
     }
 }
 
-/// An invalid name, address or metadata.
+/// An error caused by an invalid node name, address or metadata.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
-    /// No name at all.
+    /// The name is empty.
     #[error("the name is empty; it must have 1 to {MAX_NAME} bytes")]
     NameEmpty,
-    /// A name that does not fit.
-    #[error("the name has {len} bytes; at most {MAX_NAME} are allowed")]
+    /// The name is longer than [`MAX_NAME`] bytes.
+    #[error("the name is too long: {len} bytes (max {MAX_NAME})")]
     NameTooLong {
-        /// Bytes of the name.
+        /// Length of the name, in bytes.
         len: usize,
     },
-    /// A name with a control character, which would garble logs and terminals.
-    #[error("the name {0:?} has a control character")]
+    /// The name contains a control character, which would garble logs and terminals.
+    #[error("the name {0:?} contains a control character")]
     NameUnprintable(String),
-    /// Metadata and tags that do not fit.
-    #[error("metadata and tags take {len} bytes; at most {MAX_META} are allowed")]
+    /// The metadata and tags together exceed [`MAX_META`] bytes.
+    #[error("metadata and tags are too large: {len} bytes (max {MAX_META})")]
     MetaTooLarge {
-        /// Bytes on the wire.
+        /// Encoded size of the metadata and tags, in bytes.
         len: usize,
     },
-    /// An address that is not one host's.
+    /// The address is not a usable unicast address with a port.
     #[error("invalid node address {0}: use a unicast address with a port")]
     Address(SocketAddr),
 }
 
 crate::debug_as_display!(MemberError);
 
-/// Checks a name.
+/// Validates a node name.
 ///
 /// # Errors
-/// [`MemberError::NameEmpty`], [`MemberError::NameTooLong`] or [`MemberError::NameUnprintable`].
+/// Returns an error if the name is empty, is longer than [`MAX_NAME`] bytes, or contains a control character.
 pub fn check_name(name: &str) -> Result<(), MemberError> {
     match name.len() {
         0 => Err(MemberError::NameEmpty),
@@ -277,11 +291,13 @@ pub fn check_name(name: &str) -> Result<(), MemberError> {
     }
 }
 
-/// Checks that an address can be that of one host. Loopback is valid only if this node is on
-/// loopback itself: elsewhere it would lead each node to itself.
+/// Validates that `addr` is a unicast address with a non-zero port.
+///
+/// A loopback address is valid only if the `local` address is loopback too. Otherwise, every node that used
+/// the address would contact itself.
 ///
 /// # Errors
-/// [`MemberError::Address`].
+/// Returns [`MemberError::Address`] if the address is invalid.
 pub fn check_addr(addr: SocketAddr, local: SocketAddr) -> Result<(), MemberError> {
     let one_host = match addr.ip() {
         IpAddr::V4(ip) => !ip.is_broadcast(),
@@ -296,7 +312,8 @@ pub fn check_addr(addr: SocketAddr, local: SocketAddr) -> Result<(), MemberError
     }
 }
 
-/// The one form of an address that is compared: IPv4 in four bytes, no flow, no scope.
+/// Normalizes an address for comparison. IPv4-mapped addresses become IPv4, and the IPv6 flow info and scope
+/// ID are cleared.
 pub fn canonical(addr: SocketAddr) -> SocketAddr {
     match addr.ip().to_canonical() {
         IpAddr::V4(ip) => SocketAddr::new(ip.into(), addr.port()),
@@ -319,19 +336,19 @@ mod tests {
 
     #[test]
     fn a_record_without_metadata_and_tags_takes_120_bytes() {
-        // With the two reference counts of a shared record. A node has one record for each member.
+        // Includes the two reference counts of the `Arc`. A node stores one record per member.
         assert!(size_of::<Member>() + 16 <= 120, "{} bytes", size_of::<Member>() + 16);
     }
 
     #[test]
-    fn the_start_of_a_node_travels_as_a_tag_that_others_do_not_see() {
+    fn start_time_is_sent_as_a_hidden_tag() {
         let tags = Tags::from([("a".into(), "1".into())]);
         let member = Member::new(NodeId::new("n", 1), "10.0.0.1:1".parse().unwrap(), 1, Instant::now());
         let mut member = member.with_start(1_797_890_077);
         member.tags = tags.clone().into();
         let packed = PackedTags::of(&member);
         let on_wire = [&packed.start_on_wire().unwrap()[..], packed.as_bytes()].concat();
-        // The form in which older releases read it.
+        // Release 0.1.0 reads the start time as an ordinary tag.
         let plain = Tags::from([(String::new(), "@1797890077".into()), ("a".into(), "1".into())]);
         assert_eq!(on_wire, PackedTags::pack(&plain).as_bytes());
         let read = PackedTags::from_wire(&on_wire).unwrap();
@@ -344,7 +361,7 @@ mod tests {
         for other in ["@179789007x", "@0000000000", "1797890077", "@9999999999"] {
             let odd = Tags::from([(String::new(), other.into())]);
             let read = PackedTags::from_wire(PackedTags::pack(&odd).as_bytes()).unwrap();
-            assert_eq!((read.start(), read.unpack()), (0, odd), "somebody's own tag");
+            assert_eq!((read.start(), read.unpack()), (0, odd), "an application's own tag is preserved");
         }
     }
 

@@ -1,13 +1,14 @@
-//! The member map: the members of a node by name, as a value that is cheap to clone and shares most
-//! of its memory with its copies.
+//! A copy-on-write hash map of members, keyed by name. Clones are cheap and share most of their memory.
 //!
-//! Members are stored in pages by the hash of their name, and pages on shelves. The first change
-//! after a copy was made copies one page of some twelve members, its shelf and the list of shelves.
-//! Further changes are made in place, so many members that come at once cost little each. A lookup
-//! hashes the name once. A random member is a random place in a random page, drawn again if that
-//! place is empty. The hash is keyed, so that strangers cannot choose names that share a page. A
-//! page is one piece of memory with few free places: a node has many, and most lookups find them
-//! outside the processor's cache.
+//! Members are stored in pages (hash buckets), and pages are grouped into shelves. The first write after a
+//! clone copies one page of about twelve members, its shelf and the list of shelves. Later writes happen in
+//! place, so bulk inserts are cheap.
+//!
+//! - A lookup hashes the name once. The hash is keyed, so that an attacker cannot choose names that share a
+//!   page.
+//! - Random sampling picks a random entry in a random page, and retries if the entry is empty.
+//! - Each page is a single allocation with few empty entries, because a node has many pages and most lookups
+//!   miss the CPU cache.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -20,16 +21,17 @@ use smallvec::SmallVec;
 
 use crate::membership::{Member, MemberState};
 
-/// Average members per page above which the number of pages doubles. Each entry takes 16 bytes.
-const CROWDED: usize = 16;
+/// The page count doubles when the average number of members per page exceeds this value. Each entry uses 16
+/// bytes.
+const MAX_LOAD: usize = 16;
 
-/// The number of members from which a table is large.
-const LARGE: usize = 512;
+/// Member count at which [`MemberMap::is_large`] becomes `true`.
+const LARGE_THRESHOLD: usize = 512;
 
-/// A place in a page. A free one has no member.
+/// An entry in a page. An empty entry has no member.
 #[derive(Clone, Default)]
 struct Entry {
-    /// The hash of the name.
+    /// Hash of the member's name.
     hash: u32,
     fingerprint: u32,
     member: Option<Arc<Member>>,
@@ -37,72 +39,82 @@ struct Entry {
 
 type Page = Arc<[Entry]>;
 
-/// Places that a full page grows by.
-const GROWTH: usize = 4;
+/// Number of entries by which a full page grows.
+const PAGE_GROWTH: usize = 4;
 
-/// Pages on a shelf. A table with fewer pages has a shorter one.
-const SHELF: usize = 32;
+/// Number of pages per shelf. A map with fewer pages has a single, shorter shelf.
+const PAGES_PER_SHELF: usize = 32;
 
-/// The members by name.
+/// A map from names to member records that is cheap to clone.
 #[derive(Clone)]
 pub struct MemberMap {
     shelves: Arc<[Arc<[Page]>]>,
     key: u64,
-    longest: usize,
+    max_page_len: usize,
     counts: [usize; 4],
     digest: u32,
 }
 
 impl MemberMap {
-    /// An empty map. `key` is the secret key of the hash.
+    /// Creates an empty map. `key` is the secret hash key.
     pub fn new(key: u64) -> Self {
-        Self { shelves: Arc::new([Arc::new([Page::default()])]), key, longest: 0, counts: [0; 4], digest: 0 }
+        Self {
+            shelves: Arc::new([Arc::new([Page::default()])]),
+            key,
+            max_page_len: 0,
+            counts: [0; 4],
+            digest: 0,
+        }
     }
 
-    /// The number of members in any state.
+    /// Returns the number of members in any state.
     pub fn len(&self) -> usize {
         self.counts.iter().sum()
     }
 
-    /// Whether there is no member.
+    /// Returns `true` if the map has no members.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether there are so many members that it pays to follow changes, in place of handling all.
+    /// Returns `true` if the map is large enough that derived data should be updated incrementally instead of
+    /// being rebuilt.
     pub fn is_large(&self) -> bool {
-        self.len() >= LARGE
+        self.len() >= LARGE_THRESHOLD
     }
 
-    /// The number of members in `state`.
+    /// Returns the number of members in `state`.
     pub fn count(&self, state: MemberState) -> usize {
         self.counts[state as usize]
     }
 
-    /// The number of members that are alive or suspect.
+    /// Returns the number of members that are alive or suspect.
     pub fn present(&self) -> usize {
         self.count(MemberState::Alive) + self.count(MemberState::Suspect)
     }
 
-    /// A digest of the names, instances and incarnations of present members. Tables that agree on
-    /// these have the same digest. Tables that do not agree have the same one once in 2^32 times.
+    /// Returns a digest of the names, instances and incarnations of all alive and suspect members.
+    ///
+    /// Maps that agree on these values have the same digest. Maps that differ have the same digest with a
+    /// probability of 1 in 2^32.
     pub fn digest(&self) -> u32 {
         self.digest
     }
 
-    /// The member of that name.
+    /// Returns the member with the given name.
     pub fn get(&self, name: &str) -> Option<&Arc<Member>> {
         let hash = self.hash(name);
         let same_hash = self.page(hash).iter().filter(|entry| entry.hash == hash);
         same_hash.filter_map(|entry| entry.member.as_ref()).find(|m| m.name() == name)
     }
 
-    /// The mark of a name in this table and its copies: 4 bytes, which few names share.
+    /// Returns the "mark" of a name: a 32-bit hash that is the same in this map and its clones. Collisions
+    /// are rare but possible.
     pub fn mark(&self, name: &str) -> u32 {
         self.hash(name)
     }
 
-    /// The members with that mark, in the order of their names.
+    /// Returns the members whose names have the given [mark](Self::mark), sorted by name.
     pub fn marked(&self, mark: u32) -> SmallVec<[&Arc<Member>; 1]> {
         let mut members: SmallVec<_> = self
             .page(mark)
@@ -114,61 +126,63 @@ impl MemberMap {
         members
     }
 
-    /// Inserts a member, and returns the one of the same name that it replaces.
+    /// Inserts a member and returns the previous record with the same name, if any.
     pub fn put(&mut self, member: Arc<Member>) -> Option<Arc<Member>> {
         let hash = self.hash(member.name());
         let fingerprint = fingerprint(&member);
         self.counts[member.state as usize] += 1;
-        self.digest ^= part(member.state, fingerprint);
+        self.digest ^= digest_part(member.state, fingerprint);
         let page = self.page_mut(hash);
         let free = || page.iter().position(|entry| entry.member.is_none());
         let place = position(page, hash, member.name()).or_else(free).unwrap_or(page.len());
         if place == page.len() {
-            *page = longer(page);
+            *page = grow_page(page);
         }
         let entry = Entry { hash, fingerprint, member: Some(member) };
         let before = std::mem::replace(&mut Arc::make_mut(page)[place], entry);
         let len = page.len();
-        self.longest = self.longest.max(len);
+        self.max_page_len = self.max_page_len.max(len);
         let old = before.member;
         match &old {
             Some(old) => {
                 self.counts[old.state as usize] -= 1;
-                self.digest ^= part(old.state, before.fingerprint);
+                self.digest ^= digest_part(old.state, before.fingerprint);
             }
-            None if self.len() > self.page_count() * CROWDED => self.double(),
+            None if self.len() > self.page_count() * MAX_LOAD => self.double(),
             None => {}
         }
         old
     }
 
-    /// Removes a member.
+    /// Removes and returns the member with the given name.
     pub fn remove(&mut self, name: &str) -> Option<Arc<Member>> {
         let hash = self.hash(name);
         let at = position(self.page(hash), hash, name)?;
         let entry = std::mem::take(&mut Arc::make_mut(self.page_mut(hash))[at]);
         let old = entry.member?;
         self.counts[old.state as usize] -= 1;
-        self.digest ^= part(old.state, entry.fingerprint);
+        self.digest ^= digest_part(old.state, entry.fingerprint);
         Some(old)
     }
 
-    /// All members, in no particular order.
+    /// Iterates over all members in arbitrary order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.fingerprinted().map(|(_, member)| member)
     }
 
-    /// All members, each with a fingerprint of its name, instance, incarnation and state. Nodes
-    /// that know the same about a member have the same fingerprint. Nodes that do not have the same
-    /// one once in 2^32 times.
+    /// Iterates over all members, each with a fingerprint of its name, instance, incarnation and state.
+    ///
+    /// Nodes that agree on these values compute the same fingerprint. Nodes that disagree do so with a
+    /// probability of 1 in 2^32.
     pub(crate) fn fingerprinted(&self) -> impl Iterator<Item = (u32, &Arc<Member>)> {
         let entries = self.pages().flat_map(|page| page.iter());
         entries.filter_map(|entry| Some((entry.fingerprint, entry.member.as_ref()?)))
     }
 
-    /// The records of an earlier copy that this map does not have, and those that it has besides. It looks
-    /// only at pages that the two do not share. `None` if there are more than `max`, or the pages were
-    /// dealt anew.
+    /// Returns the records that were removed and added since the clone `old`, examining only the pages that
+    /// the maps do not share.
+    ///
+    /// Returns `None` if there are more than `max` changes or the map has been rehashed.
     pub(crate) fn changes_since<'a>(
         &'a self,
         old: &'a Self,
@@ -181,32 +195,32 @@ impl MemberMap {
         let only_in = |page, other| {
             records(page).filter(move |member| !records(other).any(|same| Arc::ptr_eq(member, same)))
         };
-        let (mut gone, mut come) = (Vec::new(), Vec::new());
+        let (mut removed, mut added) = (Vec::new(), Vec::new());
         let shelves = old.shelves.iter().zip(self.shelves.iter()).filter(|(old, new)| !Arc::ptr_eq(old, new));
         let pages = shelves.flat_map(|(old, new)| old.iter().zip(new.iter()));
         for (old, new) in pages.filter(|(old, new)| !Arc::ptr_eq(old, new)) {
-            gone.extend(only_in(old, new));
-            come.extend(only_in(new, old));
-            if gone.len() + come.len() > max {
+            removed.extend(only_in(old, new));
+            added.extend(only_in(new, old));
+            if removed.len() + added.len() > max {
                 return None;
             }
         }
-        Some([gone, come])
+        Some([removed, added])
     }
 
     fn pages(&self) -> impl Iterator<Item = &Page> {
         self.shelves.iter().flat_map(|shelf| shelf.iter())
     }
 
-    /// The number of pages. All shelves are full, or there is only one.
+    /// Returns the number of pages. Relies on all shelves having the same length.
     fn page_count(&self) -> usize {
         self.shelves.len() * self.shelves[0].len()
     }
 
-    /// Up to `k` different members for which `wanted` holds, each with the same chance.
+    /// Returns up to `k` distinct members that satisfy `wanted`, chosen uniformly at random.
     ///
-    /// Small tables are searched completely. In large ones members are drawn at random, and the
-    /// table is searched only if hardly any member is wanted.
+    /// Small maps are scanned. Large maps use rejection sampling, and fall back to a scan only if very few
+    /// members match.
     pub fn sample<R: Rng + ?Sized>(
         &self,
         k: usize,
@@ -218,7 +232,7 @@ impl MemberMap {
             return picked;
         }
         if self.len() > 8 * k {
-            // With so many draws a table is hardly ever searched if a tenth of its members are wanted.
+            // This many draws almost always avoid the scan if at least a tenth of the members match.
             for _ in 0..32 * k {
                 let Some(member) = self.draw(rng) else { continue };
                 if wanted(member) && !picked.iter().any(|p| Arc::ptr_eq(p, member)) {
@@ -237,10 +251,13 @@ impl MemberMap {
         picked
     }
 
-    /// Draws one place, at which there may be no member. Each place has the same chance.
+    /// Picks an entry uniformly at random. Returns `None` if the entry is empty.
     fn draw<R: Rng + ?Sized>(&self, rng: &mut R) -> Option<&Arc<Member>> {
         let at = rng.random_range(0..self.page_count());
-        self.shelves[at / SHELF][at % SHELF].get(rng.random_range(0..self.longest))?.member.as_ref()
+        self.shelves[at / PAGES_PER_SHELF][at % PAGES_PER_SHELF]
+            .get(rng.random_range(0..self.max_page_len))?
+            .member
+            .as_ref()
     }
 
     fn hash(&self, name: &str) -> u32 {
@@ -251,13 +268,13 @@ impl MemberMap {
 
     fn page(&self, hash: u32) -> &[Entry] {
         let at = hash as usize & (self.page_count() - 1);
-        &self.shelves[at / SHELF][at % SHELF]
+        &self.shelves[at / PAGES_PER_SHELF][at % PAGES_PER_SHELF]
     }
 
     fn page_mut(&mut self, hash: u32) -> &mut Page {
         let at = hash as usize & (self.page_count() - 1);
-        let shelf = &mut Arc::make_mut(&mut self.shelves)[at / SHELF];
-        &mut Arc::make_mut(shelf)[at % SHELF]
+        let shelf = &mut Arc::make_mut(&mut self.shelves)[at / PAGES_PER_SHELF];
+        &mut Arc::make_mut(shelf)[at % PAGES_PER_SHELF]
     }
 
     fn double(&mut self) {
@@ -266,36 +283,34 @@ impl MemberMap {
         for entry in self.pages().flat_map(|page| page.iter()).filter(|entry| entry.member.is_some()) {
             pages[entry.hash as usize & (count - 1)].push(entry.clone());
         }
-        self.longest = pages.iter().map(Vec::len).max().unwrap_or(0);
+        self.max_page_len = pages.iter().map(Vec::len).max().unwrap_or(0);
         let pages: Vec<_> = pages.into_iter().map(Page::from).collect();
-        self.shelves = pages.chunks(SHELF).map(Arc::from).collect();
+        self.shelves = pages.chunks(PAGES_PER_SHELF).map(Arc::from).collect();
     }
 }
 
-/// The place of a member in its page.
+/// Returns the index of a member within its page.
 fn position(page: &[Entry], hash: u32, name: &str) -> Option<usize> {
     page.iter()
         .position(|entry| entry.hash == hash && entry.member.as_ref().is_some_and(|m| m.name() == name))
 }
 
-/// A page with the same members and more free places. The members are moved, unless other copies
-/// share the old page.
-fn longer(page: &mut Page) -> Page {
-    let free = std::iter::repeat_n(Entry::default(), GROWTH);
+/// Returns a larger page with the same members. The members are moved, or cloned if the old page is shared.
+fn grow_page(page: &mut Page) -> Page {
+    let free = std::iter::repeat_n(Entry::default(), PAGE_GROWTH);
     match Arc::get_mut(page) {
         Some(entries) => entries.iter_mut().map(std::mem::take).chain(free).collect(),
         None => page.iter().cloned().chain(free).collect(),
     }
 }
 
-/// A member's part in the digest of its table, which does not distinguish suspects from members
-/// that are alive.
-fn part(state: MemberState, fingerprint: u32) -> u32 {
+/// Returns a member's contribution to the digest. The digest does not distinguish suspect from alive.
+fn digest_part(state: MemberState, fingerprint: u32) -> u32 {
     if state.is_gone() { 0 } else { fingerprint ^ state as u32 }
 }
 
 fn fingerprint(member: &Member) -> u32 {
-    // All nodes have to get the same result.
+    // The hash is unkeyed, because all nodes must compute the same value.
     let mut hasher = SipHasher13::new();
     hasher.write(&member.id.run().to_le_bytes());
     hasher.write(&member.incarnation.to_le_bytes());
@@ -335,7 +350,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn each_member_is_found_by_its_name_until_it_is_taken_out() {
+    fn members_are_found_by_name_until_removed() {
         let mut roster = roster(1000);
         assert_eq!((roster.len(), roster.present(), roster.iter().count()), (1000, 1000, 1000));
         for i in 0..1000 {
@@ -378,7 +393,7 @@ pub(super) mod tests {
             let sample = roster.sample(3, &mut rng, |_| true);
             assert_eq!(sample.len(), 3);
             let different: BTreeSet<_> = sample.iter().map(|member| member.name()).collect();
-            assert_eq!(different.len(), 3, "nobody is drawn twice at once");
+            assert_eq!(different.len(), 3, "a sample contains no duplicates");
             for member in sample {
                 *drawn.entry(member.name().to_owned()).or_insert(0) += 1;
             }
@@ -388,14 +403,18 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_sample_finds_the_few_that_are_wanted() {
+    fn sample_finds_rare_matches() {
         let (mut roster, mut rng) = (roster(1000), Xoshiro256PlusPlus::seed_from_u64(2));
         roster.put(member(77, MemberState::Suspect));
         let sample = roster.sample(3, &mut rng, |m| m.state == MemberState::Suspect);
         assert_eq!(sample.len(), 1);
         assert_eq!(sample[0].name(), "n77");
         let of_short_names_or_suspect = |m: &Member| m.state == MemberState::Suspect || m.name().len() == 2;
-        assert_eq!(roster.sample(100, &mut rng, of_short_names_or_suspect).len(), 11, "all that there are");
+        assert_eq!(
+            roster.sample(100, &mut rng, of_short_names_or_suspect).len(),
+            11,
+            "all matching members are returned"
+        );
         assert!(roster.sample(0, &mut rng, |_| true).is_empty());
         assert!(MemberMap::new(0).sample(3, &mut rng, |_| true).is_empty());
     }
@@ -411,8 +430,8 @@ pub(super) mod tests {
         let [a, b, c, gone] = [0, 1, 2, 9].map(|i| member(i, MemberState::Alive));
         let whole = digest(1, &[a.clone(), b.clone(), c.clone()]);
         assert_eq!(digest(2, &[gone, c.clone(), member(0, MemberState::Dead), b.clone(), a.clone()]), whole);
-        // Suspicions come and go, and do not reach all nodes; dead members are forgotten at
-        // different times.
+        // The digest ignores suspicions, which are transient and do not reach every node. It also ignores
+        // dead members, which nodes reap at different times.
         assert_eq!(digest(1, &[a.clone(), member(1, MemberState::Suspect), c.clone()]), whole);
         let dead = [member(2, MemberState::Dead), member(3, MemberState::Left)];
         let without = digest(1, &[a.clone(), b.clone()]);
@@ -424,8 +443,8 @@ pub(super) mod tests {
     #[test]
     fn ten_thousand_members_cost_at_most_64_bytes_each_beyond_their_record() {
         let roster = roster(10_000);
-        // A page has two counts in front, and the list of pages has an address and a length; 16
-        // bytes go to the allocator.
+        // Each page also costs 16 bytes of reference counts, a 16-byte slice pointer and 16 bytes of
+        // allocator overhead.
         let pages: usize = roster.pages().map(|page| size_of_val(&**page) + 16 + 16 + 16).sum();
         assert!(pages / 10_000 <= 64, "{} bytes", pages / 10_000);
     }

@@ -1,4 +1,4 @@
-//! Names of nodes.
+//! Node names.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use ecow::EcoString;
 
-/// The name of a node: a string that is cheap to clone. A node keeps the names of all members, so
-/// up to 15 bytes are stored in place, and only longer names are shared.
+/// A node name: an immutable string that is cheap to clone.
+///
+/// Names of up to 15 bytes are stored inline, which saves memory in large clusters. Longer names are
+/// reference-counted.
 #[derive(Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Name(EcoString);
 
@@ -20,7 +22,7 @@ impl Deref for Name {
     }
 }
 
-// Maps are searched by plain strings, so names are compared and hashed like these.
+// Maps are queried with `&str`, so `Name` must compare and hash like `str`.
 impl Borrow<str> for Name {
     fn borrow(&self) -> &str {
         self
@@ -64,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_takes_no_more_than_two_words_and_is_found_by_its_text() {
+    fn name_is_16_bytes_and_can_be_looked_up_as_str() {
         assert_eq!(size_of::<Name>(), 16);
         let long = "x".repeat(255);
         let names: BTreeSet<Name> = ["a", &long].map(Name::from).into();

@@ -1,7 +1,9 @@
-//! The suspicion timeout: how long a suspect has to refute (Lifeguard, section IV.B). It is long
-//! while one node alone accuses the suspect, and shorter with each node that confirms. A host that
-//! enough members found [silent](Evidence::Silent) has the time for which hosts may stand still
-//! ([`Config::frozen_host_limit`]), and nobody has less whose host refuses no connection.
+//! The suspicion timeout, which is the time that a suspect has to refute (Lifeguard, section IV.B).
+//!
+//! The timeout starts long and shrinks with each independent confirmation. If enough members find the
+//! suspect's host [unreachable](Evidence::Silent), the timeout becomes the maximum tolerated host pause,
+//! [`Config::frozen_host_limit`]. The timeout is never shorter than that limit unless the host has refused a
+//! connection.
 
 use std::time::{Duration, Instant};
 
@@ -13,24 +15,27 @@ use crate::membership::{Evidence, Name};
 /// The bounds of the suspicion timeout in a cluster of a given size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// The number of confirmations that shorten the timeout to `min`.
+    /// Number of confirmations needed to reduce the timeout to `min`.
     pub needed: u32,
-    /// Shortest timeout, with all confirmations.
+    /// The timeout after all needed confirmations have arrived.
     pub min: Duration,
-    /// Longest timeout, without confirmations.
+    /// The timeout without any confirmations.
     pub max: Duration,
-    /// Whether more accusers with full evidence than needed shorten it below `min`.
+    /// Whether additional confirmations with [full evidence](Evidence::is_full) reduce the timeout below
+    /// `min`.
     pub early: bool,
-    /// Whether enough accusers with a refused connection end the suspicion.
+    /// Whether the suspicion ends immediately once enough members report a refused connection.
     pub refusals: bool,
 }
 
 impl Bounds {
-    /// The bounds in a cluster of `members` present members, self and the suspect included.
+    /// Computes the bounds for a cluster of `members` alive or suspect members, including the local node and
+    /// the suspect.
     ///
-    /// `needed = suspicion_mult - 2`, but 0 where fewer than that many others could confirm;
-    /// `min = suspicion_mult * max(1, log10 members) * probe_interval`, the logarithm cut to three
-    /// decimals; `max = suspicion_max_timeout_mult * min`.
+    /// - `needed` is `suspicion_mult - 2`, or 0 if the cluster has too few other members to confirm.
+    /// - `min` is `suspicion_mult * max(1, log10(members)) * probe_interval`, with the logarithm truncated to
+    ///   three decimals.
+    /// - `max` is `suspicion_max_timeout_mult * min`.
     pub fn new(config: &Config, members: usize) -> Self {
         let wanted = config.suspicion_mult.saturating_sub(2);
         let others = u32::try_from(members.saturating_sub(2)).unwrap_or(u32::MAX);
@@ -47,9 +52,10 @@ impl Bounds {
         }
     }
 
-    /// Time that a suspect has in all, counted from the first accusation, after `confirmations`
-    /// others: `max - ln(confirmations + 1) / ln(needed + 1) * (max - min)`, in whole milliseconds,
-    /// at least `min`.
+    /// Returns the timeout after `confirmations` confirmations, measured from the start of the suspicion.
+    ///
+    /// The timeout is `max - ln(confirmations + 1) / ln(needed + 1) * (max - min)`, rounded down to whole
+    /// milliseconds. It is never less than `min`.
     pub fn timeout(&self, confirmations: u32) -> Duration {
         if self.needed == 0 {
             return self.min;
@@ -60,74 +66,75 @@ impl Bounds {
         Duration::from_millis(millis as u64).max(self.min)
     }
 
-    /// Most accusers that can shorten the timeout, if all have full evidence.
-    fn most(&self) -> u32 {
+    /// Returns the maximum number of accusers that can shorten the timeout, assuming that all have full
+    /// evidence.
+    fn max_effective_accusers(&self) -> u32 {
         if self.early && self.needed > 0 { 2 * (self.needed + 1) } else { self.needed + 1 }
     }
 
-    /// Time that a suspect has in all, if `witnesses` of its accusers, the first one included, have
-    /// full evidence. With more than the `needed + 1` that shorten the time to `min` it is
-    /// `min * (needed + 1) / witnesses`; with twice as many, half of `min`. It is never less,
-    /// because a member that is wrongly accused has to receive the accusation, and its refutation
-    /// has to spread.
+    /// Returns the shortened timeout if more than `needed + 1` accusers, including the first, have full
+    /// evidence.
+    ///
+    /// The timeout is `min * (needed + 1) / witnesses`, but at least half of `min`. The floor exists because
+    /// a wrongly suspected member needs time to receive the suspicion and spread its refutation.
     fn early(&self, witnesses: u32) -> Option<Duration> {
         let enough = self.needed + 1;
-        let counted = witnesses.min(self.most());
+        let counted = witnesses.min(self.max_effective_accusers());
         (self.early && self.needed > 0 && counted > enough).then(|| self.min * enough / counted)
     }
 
-    /// The shortest time after which a silent member can be declared dead.
+    /// Returns the shortest timeout after which an unresponsive member can be declared dead.
     pub(crate) fn shortest(&self) -> Duration {
-        self.early(self.most()).unwrap_or(self.min)
+        self.early(self.max_effective_accusers()).unwrap_or(self.min)
     }
 }
 
-/// Most accusers that are counted, whatever their evidence.
-const MOST: u32 = 32;
+/// Maximum number of accusers that are counted, regardless of evidence.
+const MAX_ACCUSERS: u32 = 32;
 
-/// One running suspicion.
+/// The state of one active suspicion.
 #[derive(Clone, Debug)]
 pub struct Suspicion {
     bounds: Bounds,
     start: Instant,
-    /// When the last confirmation came. The suspicion cannot have ended before.
+    /// Arrival time of the last confirmation. The deadline is never earlier than this.
     last_confirmed: Instant,
     accuser: Name,
     confirmed_by: SmallVec<[Name; 4]>,
-    /// The number of accusers, the first one included, with full evidence.
+    /// Number of accusers with full evidence, including the first accuser.
     witnesses: u32,
-    /// The accusers that were refused a connection: one bit for each, the lowest for the first accuser.
+    /// Bit set of the accusers whose connection was refused. Bit 0 is the first accuser.
     refused: u128,
-    /// The accusers that found the suspect's host silent.
+    /// Bit set of the accusers that found the suspect's host unreachable.
     silent: u128,
-    /// Most helpers of one accuser that found it silent, too.
+    /// Largest number of helpers that confirmed one accuser's report of an unreachable host.
     silent_helpers: u8,
-    /// When the first accuser found the host silent. It may have taken connections until then.
+    /// Time of the first report of an unreachable host. The host may have accepted connections until then.
     silent_since: Instant,
-    /// [`Config::frozen_limit`].
+    /// The value of [`Config::frozen_limit`].
     frozen_limit: Option<Duration>,
     /// Whether another instance claims the suspect's name.
     claimed: bool,
 }
 
-/// The bit of an accuser by its place. The limit of `suspicion_mult` keeps the number of accusers
-/// below 128.
+/// Returns the bit for the accuser at index `place`. The limit on `suspicion_mult` keeps the number of
+/// accusers below 128.
 fn bit(place: usize) -> u128 {
     1_u128.checked_shl(place as u32).unwrap_or(0)
 }
 
-/// The effect of a further accusation on a suspicion.
+/// The effect of an additional suspect message on a suspicion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Confirmation {
-    /// It counts, and is to be broadcast.
+    /// The message counts as a confirmation and should be broadcast.
     New,
-    /// It does not count: the accuser was known and has no more evidence than before, or enough
-    /// have confirmed.
+    /// The message does not count. Either its sender has already confirmed and has no new evidence, or there
+    /// are enough confirmations.
     Known,
 }
 
 impl Suspicion {
-    /// A suspicion that starts with an accusation by `accuser`.
+    /// Starts a suspicion based on a report by `accuser`.
     pub fn new(bounds: Bounds, accuser: Name, evidence: Evidence, now: Instant) -> Self {
         let mut new = Self {
             bounds,
@@ -147,14 +154,14 @@ impl Suspicion {
         new
     }
 
-    /// The same suspicion, with the time for which hosts may stand still. Without it no connection
-    /// shows that a host is silent.
+    /// Sets the maximum tolerated host pause. With `None`, reports of an unreachable host have no special
+    /// effect.
     #[must_use]
     pub fn with_frozen_limit(self, limit: Option<Duration>) -> Self {
         Self { frozen_limit: limit, ..self }
     }
 
-    /// Notes what an accuser's connection to the suspect has shown.
+    /// Records the result of an accuser's connection attempt.
     fn note_dial(&mut self, place: usize, evidence: Evidence) {
         match evidence {
             Evidence::Refused => self.refused |= bit(place),
@@ -169,28 +176,28 @@ impl Suspicion {
         }
     }
 
-    /// The place of a node among the accusers, the first one included.
+    /// Returns the index of `from` among the accusers, where the first accuser has index 0.
     fn place(&self, from: &str) -> Option<usize> {
         std::iter::once(&self.accuser).chain(&self.confirmed_by).position(|name| **name == *from)
     }
 
-    /// The effect that an accusation by `from` would have.
+    /// Returns the effect that a confirmation by `from` would have, without applying it.
     pub fn weigh(&self, from: &str, evidence: Evidence) -> Confirmation {
         let refused = self.bounds.refusals && evidence == Evidence::Refused && !self.is_refused();
         let silent = evidence.is_silence() && self.frozen_limit.is_some() && !self.is_silent();
         let counts = if let Some(place) = self.place(from) {
-            // An accuser without an answer may learn more from a connection later.
+            // A known accuser counts again if a later connection attempt gave it new evidence.
             refused && self.refused & bit(place) == 0 || silent && self.silent & bit(place) == 0
         } else {
             let accusers = self.confirmed_by.len() as u32 + 1;
             accusers <= self.bounds.needed
-                || evidence.is_full() && accusers < self.bounds.most()
-                || (refused || silent) && accusers < MOST
+                || evidence.is_full() && accusers < self.bounds.max_effective_accusers()
+                || (refused || silent) && accusers < MAX_ACCUSERS
         };
         if counts { Confirmation::New } else { Confirmation::Known }
     }
 
-    /// Adds a confirmation by `from`, unless it does not count.
+    /// Adds a confirmation by `from` if it counts, and returns its effect.
     pub fn confirm(&mut self, from: Name, evidence: Evidence, now: Instant) -> Confirmation {
         let weight = self.weigh(&from, evidence);
         if weight == Confirmation::New {
@@ -205,16 +212,17 @@ impl Suspicion {
         weight
     }
 
-    /// Notes that another instance claims the suspect's name at another address. Nodes that know
-    /// that instance do not confirm the suspicion any more, so the claim counts as all missing
-    /// confirmations.
+    /// Records that another instance at a different address claims the suspect's name.
+    ///
+    /// The claim stands in for all missing confirmations, because nodes that know the new instance will not
+    /// confirm the suspicion.
     pub fn claim(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.claimed, true) {
             self.last_confirmed = now;
         }
     }
 
-    /// When the suspect is declared dead unless it refutes.
+    /// Returns the time at which the suspect is declared dead unless it refutes.
     pub fn deadline(&self) -> Instant {
         if self.is_refused() {
             return self.last_confirmed;
@@ -225,61 +233,65 @@ impl Suspicion {
         let time = self.bounds.early(self.witnesses).map_or(usual, |early| early.min(usual));
         let time = match self.frozen_limit {
             Some(limit) if self.is_silent() => time.clamp(limit, limit + (self.silent_since - self.start)),
-            // A host that refuses a connection does not stand still.
+            // The pause limit applies only without refusals, because a paused host cannot refuse a
+            // connection.
             Some(limit) if self.refused == 0 => time.max(limit),
             _ => time,
         };
         self.last_confirmed.max(self.start + time)
     }
 
-    /// Whether enough members found the suspect's host silent: as many as would shorten the timeout
-    /// to `min`, helpers included, and never one alone, who may be at fault itself.
+    /// Returns `true` if enough members found the suspect's host unreachable.
+    ///
+    /// This requires more than `needed` members, including helpers. A single member is never enough, because
+    /// that member may be at fault itself.
     pub fn is_silent(&self) -> bool {
         let members = self.silent.count_ones() + u32::from(self.silent_helpers);
         self.frozen_limit.is_some() && self.silent > 0 && members > self.bounds.needed.max(1)
     }
 
-    /// The evidence of that, for one accuser.
+    /// Returns [`Evidence::Silent`] for a single accuser if the host counts as unreachable.
     pub(crate) fn silence(&self) -> Option<Evidence> {
         self.is_silent().then_some(Evidence::Silent { helpers: self.silent_helpers })
     }
 
-    /// Whether enough accusers were refused a connection by the suspect's host.
+    /// Returns `true` if the suspect's host has refused connections from enough accusers to end the
+    /// suspicion.
     pub fn is_refused(&self) -> bool {
         self.bounds.refusals && self.bounds.needed > 0 && self.refused.count_ones() > self.bounds.needed
     }
 
-    /// Whether at least one accuser has full evidence.
+    /// Returns `true` if at least one accuser has [full evidence](Evidence::is_full).
     pub fn is_witnessed(&self) -> bool {
         self.witnesses > 0
     }
 
-    /// Whether enough accusers have full evidence to shorten the timeout to `min`.
+    /// Returns `true` if the accusers with full evidence alone would reduce the timeout to `min`.
     pub fn is_proven(&self) -> bool {
         self.bounds.needed > 0 && self.witnesses > self.bounds.needed
     }
 
-    /// The members that have confirmed, in order.
+    /// Returns the members that confirmed the suspicion, in order of arrival.
     pub fn confirmed_by(&self) -> &[Name] {
         &self.confirmed_by
     }
 
-    /// Whether fewer members have confirmed than needed.
+    /// Returns `true` if the suspicion has fewer confirmations than needed.
     pub fn is_degraded(&self) -> bool {
         !self.claimed && (self.confirmed_by.len() as u32) < self.bounds.needed
     }
 
-    /// Restarts the timeout. Confirmations stay.
+    /// Restarts the timeout, keeping the confirmations.
     pub fn renew(&mut self, now: Instant) {
         (self.start, self.last_confirmed, self.silent_since) = (now, now, now);
     }
 
-    /// Postpones the deadline by the time in which this node itself did not run (`stood`, until
-    /// `now`) and by `grace`. Events since then are moved only by the part of that time that came
-    /// after them.
-    pub fn postpone(&mut self, stood: Duration, grace: Duration, now: Instant) {
+    /// Extends the deadline after a local stall that lasted `stall` and ended at `now`, and adds `grace`.
+    ///
+    /// Events that happened during the stall are shifted only by the part of the stall that followed them.
+    pub fn postpone(&mut self, stall: Duration, grace: Duration, now: Instant) {
         for at in [&mut self.start, &mut self.last_confirmed, &mut self.silent_since] {
-            *at += stood.min(now.saturating_duration_since(*at)) + grace;
+            *at += stall.min(now.saturating_duration_since(*at)) + grace;
         }
     }
 }
@@ -288,7 +300,7 @@ impl Suspicion {
 mod tests {
     use super::*;
 
-    const WORD: Evidence = Evidence::Hearsay;
+    const HEARSAY: Evidence = Evidence::Hearsay;
     const FULL: Evidence = Evidence::NoAnswer { direct: true, helpers: 3, nacks: 3, healthy: true };
 
     fn ms(n: u64) -> Duration {
@@ -325,12 +337,12 @@ mod tests {
     }
 
     #[test]
-    fn suspicion_waits_for_nobody_where_too_few_could_confirm() {
+    fn small_cluster_needs_no_confirmations() {
         let bounds = Bounds::new(&Config::lan(), 3);
         assert_eq!(bounds.needed, 0);
         let now = Instant::now();
-        let mut suspicion = Suspicion::new(bounds, "a".into(), WORD, now);
-        assert_eq!(suspicion.confirm("b".into(), WORD, now), Confirmation::Known);
+        let mut suspicion = Suspicion::new(bounds, "a".into(), HEARSAY, now);
+        assert_eq!(suspicion.confirm("b".into(), HEARSAY, now), Confirmation::Known);
         assert_eq!(suspicion.deadline(), suspicion.start + bounds.min);
     }
 
@@ -338,20 +350,20 @@ mod tests {
     fn repeated_and_surplus_accusers_do_not_confirm() {
         let now = Instant::now();
         let bounds = Bounds { needed: 2, min: ms(100), max: ms(1000), early: false, refusals: false };
-        let mut suspicion = Suspicion::new(bounds, "a".into(), WORD, now);
-        assert_eq!(suspicion.confirm("a".into(), WORD, now), Confirmation::Known);
+        let mut suspicion = Suspicion::new(bounds, "a".into(), HEARSAY, now);
+        assert_eq!(suspicion.confirm("a".into(), HEARSAY, now), Confirmation::Known);
         assert_eq!(suspicion.deadline(), now + ms(1000));
-        assert_eq!(suspicion.confirm("b".into(), WORD, now), Confirmation::New);
-        assert_eq!(suspicion.confirm("b".into(), WORD, now), Confirmation::Known);
+        assert_eq!(suspicion.confirm("b".into(), HEARSAY, now), Confirmation::New);
+        assert_eq!(suspicion.confirm("b".into(), HEARSAY, now), Confirmation::Known);
         assert!(suspicion.is_degraded());
-        assert_eq!(suspicion.confirm("c".into(), WORD, now), Confirmation::New);
+        assert_eq!(suspicion.confirm("c".into(), HEARSAY, now), Confirmation::New);
         assert_eq!(suspicion.deadline(), now + ms(100));
-        assert_eq!(suspicion.confirm("d".into(), WORD, now), Confirmation::Known);
+        assert_eq!(suspicion.confirm("d".into(), HEARSAY, now), Confirmation::Known);
         assert!(!suspicion.is_degraded());
     }
 
     #[test]
-    fn more_witnesses_than_are_needed_end_a_suspicion_sooner() {
+    fn extra_full_confirmations_end_a_suspicion_sooner() {
         let now = Instant::now();
         let bounds = Bounds { needed: 2, min: ms(9000), max: ms(54_000), early: true, refusals: false };
         let mut suspicion = Suspicion::new(bounds, "a".into(), FULL, now);
@@ -360,16 +372,16 @@ mod tests {
             suspicion.confirm(from.into(), FULL, now);
             times.push(suspicion.deadline() - now);
         }
-        // Three accusers shorten it to the shortest time, six to half of that, and a seventh
-        // changes nothing.
+        // Three accusers reduce the timeout to `min`, six reduce it to half of `min`, and a seventh has no
+        // effect.
         assert_eq!(times[1..], [9000, 6750, 5400, 4500, 4500].map(ms));
-        // Accusers without full evidence shorten it to the shortest time at most.
-        let mut suspicion = Suspicion::new(bounds, "a".into(), WORD, now);
+        // Accusers without full evidence cannot reduce the timeout below `min`.
+        let mut suspicion = Suspicion::new(bounds, "a".into(), HEARSAY, now);
         for from in ["b", "c", "d", "e", "f", "g"] {
-            suspicion.confirm(from.into(), WORD, now);
+            suspicion.confirm(from.into(), HEARSAY, now);
         }
         assert_eq!((suspicion.deadline() - now, suspicion.confirmed_by().len()), (ms(9000), 2));
-        // Without the setting, full evidence counts like any other.
+        // With `early` disabled, full evidence has no additional effect.
         let mut suspicion = Suspicion::new(Bounds { early: false, ..bounds }, "a".into(), FULL, now);
         for from in ["b", "c", "d", "e", "f", "g"] {
             suspicion.confirm(from.into(), FULL, now);
@@ -381,23 +393,23 @@ mod tests {
     fn a_suspicion_ends_at_once_when_enough_were_refused_a_connection() {
         let now = Instant::now();
         let bounds = Bounds { needed: 2, min: ms(9000), max: ms(54_000), early: false, refusals: true };
-        let mut suspicion = Suspicion::new(bounds, "a".into(), WORD, now);
+        let mut suspicion = Suspicion::new(bounds, "a".into(), HEARSAY, now);
         for from in ["b", "c", "d"] {
-            suspicion.confirm(from.into(), WORD, now);
+            suspicion.confirm(from.into(), HEARSAY, now);
         }
         assert_eq!(suspicion.deadline() - now, ms(9000));
-        // Accusers that were refused a connection count even if there are enough others.
+        // Refused connections count even if there are already enough confirmations.
         for (from, refused) in
             [("e", Confirmation::New), ("f", Confirmation::New), ("e", Confirmation::Known)]
         {
             assert_eq!(suspicion.confirm(from.into(), Evidence::Refused, now + ms(10)), refused);
             assert_eq!(suspicion.deadline() - now, ms(9000));
         }
-        // So does an accuser that had only missed an answer before.
+        // A known accuser counts again if it now reports a refused connection.
         assert_eq!(suspicion.confirm("b".into(), Evidence::Refused, now + ms(20)), Confirmation::New);
         assert_eq!(suspicion.deadline() - now, ms(20));
         assert_eq!(suspicion.confirm("h".into(), Evidence::Refused, now + ms(30)), Confirmation::Known);
-        // Where no other member could confirm, a refusal counts like silence.
+        // If no other member can confirm, a refusal counts like a missing ack.
         let bounds = Bounds { needed: 0, ..bounds };
         let suspicion = Suspicion::new(bounds, "a".into(), Evidence::Refused, now);
         assert_eq!(suspicion.deadline() - now, ms(9000));
@@ -405,40 +417,40 @@ mod tests {
 
     const SILENT: Evidence = Evidence::Silent { helpers: 3 };
 
-    /// A suspicion with that first evidence, in a cluster of 100 with the settings for a LAN.
+    /// Starts a suspicion in a 100-member cluster with the LAN preset and a frozen limit of `limit` ms.
     fn suspicion(evidence: Evidence, limit: u64) -> (Suspicion, Instant) {
         let (now, bounds) = (Instant::now(), Bounds::new(&Config::lan(), 100));
         (Suspicion::new(bounds, "a".into(), evidence, now).with_frozen_limit(Some(ms(limit))), now)
     }
 
     #[test]
-    fn silent_host_has_the_time_for_which_hosts_may_stand_still() {
+    fn unreachable_host_times_out_at_the_frozen_limit() {
         let (silent, now) = suspicion(SILENT, 3000);
         assert_eq!((silent.is_silent(), silent.deadline() - now), (true, ms(3000)));
         let off = silent.with_frozen_limit(None);
         assert_eq!((off.is_silent(), off.deadline() - now), (false, ms(48_000)));
-        // Nobody has less time, whatever the evidence.
+        // Even full evidence cannot reduce the timeout below the frozen limit.
         let (mut stalled, now) = suspicion(FULL, 20_000);
         for name in ["b", "c", "d", "e", "f"] {
             assert_eq!(stalled.confirm(name.into(), FULL, now), Confirmation::New);
         }
         assert_eq!((stalled.is_silent(), stalled.deadline() - now), (false, ms(20_000)));
         assert_eq!(stalled.confirm("a".into(), Evidence::Refused, now), Confirmation::New);
-        assert_eq!(stalled.deadline() - now, ms(4000), "its host runs");
+        assert_eq!(stalled.deadline() - now, ms(4000), "a refusal proves that the host is running");
     }
 
     #[test]
-    fn silence_takes_as_many_members_as_a_short_timeout() {
+    fn unreachable_host_requires_enough_confirmations() {
         let (mut alone, now) = suspicion(Evidence::Silent { helpers: 1 }, 3000);
-        assert!(!alone.is_silent(), "two of three");
+        assert!(!alone.is_silent(), "only two of the three required members");
         assert_eq!(alone.confirm("a".into(), SILENT, now), Confirmation::Known, "one accuser counts once");
         assert_eq!(alone.confirm("b".into(), SILENT, now), Confirmation::New);
         assert_eq!(alone.silence(), Some(SILENT));
-        // An accuser without an answer has learnt more since.
+        // A known accuser reports new evidence.
         let (mut usual, now) = suspicion(FULL, 3000);
         assert_eq!(usual.confirm("a".into(), SILENT, now), Confirmation::New);
         assert_eq!((usual.is_silent(), usual.confirmed_by().len()), (true, 0));
-        // Where there are three nodes, one helper is all that there can be; one node alone is not enough.
+        // A three-node cluster has only one possible helper, which suffices. The accuser alone does not.
         let bounds = Bounds::new(&Config::lan(), 3);
         for (helpers, silent) in [(1, true), (0, false)] {
             let evidence = Evidence::Silent { helpers };

@@ -1,21 +1,22 @@
-//! The membership table and its rules: what a message about a member changes, and what follows from it.
+//! The membership table and the rules for applying messages to it.
 //!
-//! Each rule first *decides*, without touching the table. The decision is then [*carried
-//! out*](Members::carry_out) in a few steps that cannot fail. A panic in between leaves the table
-//! unchanged.
+//! Each rule first returns a [`Decision`] without modifying the table. [`Members::carry_out`] then applies
+//! the decision in steps that cannot fail. A panic while deciding therefore leaves the table unchanged.
 //!
 //! ```text
 //!             alive, higher incarnation (refutes)
 //!          ┌────────────────────────────────────┐
-//!          ▼      suspect                       │  time is up, or dead
+//!          ▼      suspect                       │  timeout, or dead
 //!        Alive ───────────────────────────► Suspect ─────────────────► Dead ──┐
 //!          │ │                                  │                      ▲ │    │ retention
 //!          │ └──────────────── dead ────────────┼──────────────────────┘ │    ▼
-//!          │                                    │              left  ┌───┘ forgotten
+//!          │                                    │              left  ┌───┘ reaped
 //!          │              left                  │                    ▼    (tombstone)
 //!          └────────────────────────────────────┴────────────────► Left ──────▲
+//! ```
 //!
-//! left: a leave message, or an operator's command. Alive again: a higher incarnation, or another instance.
+//! A member becomes `Left` through its own leave message or an operator's command. A dead or left member
+//! becomes `Alive` again with a higher incarnation or as a new instance.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -56,24 +57,23 @@ use unconfirmed::UnconfirmedDeaths;
 
 old_names!(membership::table);
 
-/// The shortest time between two reports of one name conflict, and between two answers to one node
-/// with an outdated state.
+/// Minimum interval between reports of the same name conflict, and between corrections sent to the same node.
 const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The time between two searches for expired tombstones.
-const SWEEP: Duration = Duration::from_secs(60);
+/// Interval between scans for expired tombstones.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The table of one node.
+/// The membership table of one node.
 #[derive(Debug)]
 pub struct Members {
     config: Arc<Config>,
     local: Arc<Member>,
-    /// When this node was started, also in seconds of Unix time.
+    /// This node's start time, as an `Instant` and in seconds since the Unix epoch.
     start: (Instant, u32),
     members: MemberMap,
     oldest: OldestMember,
     suspicions: Suspicions,
-    /// When dead and left members are forgotten.
+    /// Timers for reaping dead and left members.
     reaping: TimerQueue<Name>,
     tombstones: Tombstones,
     unconfirmed_deaths: UnconfirmedDeaths,
@@ -81,26 +81,27 @@ pub struct Members {
     conflict_reports: KeyedRateLimit<Name>,
     answers: KeyedRateLimit<Name>,
     name_conflicts: NameConflicts,
-    /// When a member has left last, until the leaves are repeated for one that has missed them.
+    /// Time of the most recent leave. Cleared once the leaves have been rebroadcast for a member that missed
+    /// them.
     last_leave: Option<Instant>,
     leaving: bool,
     rev: u64,
     version: u64,
-    /// When the present members will not have changed for as long as updates take to spread.
+    /// Time by which the last change to the present members should have spread to all nodes.
     settled: Instant,
     next_sweep: Instant,
 }
 
 impl Members {
-    /// The table of a node that knows no other member. `key` is the secret key of the hash of names.
+    /// Creates a table that contains only the local node. `key` is the secret key for hashing names.
     pub fn new(config: Arc<Config>, mut local: Member, key: u64) -> Self {
         local.addr = canonical(local.addr);
         let since = local.since;
         let local = Arc::new(local);
         let mut members = MemberMap::new(key);
         members.put(local.clone());
-        // The interval is short enough that a node which accuses again after a probe interval gets
-        // another answer.
+        // The interval is short enough that a node that repeats its suspicion after one probe interval gets
+        // another response.
         let answers = KeyedRateLimit::new(ANSWER_INTERVAL.min(config.suspicion_base() / 2));
         Self {
             tombstones: Tombstones::new(config.max_tombstones, config.tombstone_retention),
@@ -121,36 +122,36 @@ impl Members {
             rev: 1,
             version: 1,
             settled: since,
-            next_sweep: since + SWEEP,
+            next_sweep: since + SWEEP_INTERVAL,
         }
     }
 
-    /// This node itself.
+    /// Returns the local node's record.
     pub fn local(&self) -> &Arc<Member> {
         &self.local
     }
 
-    /// Whether this node has left.
+    /// Returns `true` if the local node has left the cluster.
     pub fn is_leaving(&self) -> bool {
         self.leaving
     }
 
-    /// The settings.
+    /// Returns the configuration.
     pub fn config(&self) -> &Arc<Config> {
         &self.config
     }
 
-    /// The members.
+    /// Returns all member records, including the local node's.
     pub fn members(&self) -> &MemberMap {
         &self.members
     }
 
-    /// [`Members::members`] by its earlier name.
+    /// Alias for [`Members::members`], kept for compatibility.
     pub fn roster(&self) -> &MemberMap {
         self.members()
     }
 
-    /// A snapshot of the table.
+    /// Returns a snapshot of the table.
     pub fn view(&self) -> View {
         View::new(self.rev, self.local.clone(), self.members.clone())
             .with_probations(self.flaps.probations().clone())
@@ -159,12 +160,13 @@ impl Members {
             .settled(self.config.compare_views.then_some(self.settled))
     }
 
-    /// A number that grows with each change of a record, also with changes that are no events.
+    /// Returns a counter that increases with every change to a record, including changes that produce no
+    /// event.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// When [`Members::on_time`] has something to do.
+    /// Returns the time at which [`Members::on_time`] should next be called.
     pub fn due(&self) -> Instant {
         let (suspicions, reaping) = (self.suspicions.next_due(), self.reaping.next_due());
         [suspicions, reaping, self.unconfirmed_deaths.due(), self.flaps.due()]
@@ -173,15 +175,15 @@ impl Members {
             .fold(self.next_sweep, Instant::min)
     }
 
-    /// The next decision that is due: about a suspect whose time is up, a member whose probation is
-    /// over, or one that has been gone for long enough. Call it until it returns `None`.
+    /// Returns the next decision that a timer triggers, such as a suspicion timeout, the end of flap damping
+    /// or the reaping of a member. Call this repeatedly until it returns `None`.
     ///
-    /// When this node itself did not run for a while, suspects could not reach it: they get that
-    /// time back.
+    /// If this node was stalled, all suspicion timeouts are extended by the length of the stall, because the
+    /// node could not receive refutations.
     pub fn on_time(&mut self, now: Instant, rng: &mut impl Rng) -> Option<Decision> {
         let base = self.config.suspicion_base();
-        let stood = self.config.frozen_limit().map_or(base, |limit| base.min(limit / 4));
-        if let Some(late) = self.suspicions.overdue(now).filter(|late| *late > stood) {
+        let stall_threshold = self.config.frozen_limit().map_or(base, |limit| base.min(limit / 4));
+        if let Some(late) = self.suspicions.overdue(now).filter(|late| *late > stall_threshold) {
             self.suspicions.postpone(late, now);
         }
         while let Some(name) = self.suspicions.expired(now) {
@@ -223,7 +225,7 @@ impl Members {
         }
         if self.next_sweep <= now {
             self.tombstones.expire(now);
-            self.next_sweep = now + SWEEP;
+            self.next_sweep = now + SWEEP_INTERVAL;
         }
         None
     }
@@ -234,27 +236,28 @@ impl Members {
         let accusation = running.accusation();
         let evidence = match accusation.evidence {
             _ if running.suspicion.is_refused() => Evidence::Refused,
-            // Only a few of many accusers were refused, so the verdict does not rest on that.
+            // Too few accusers were refused for the dead message to cite refusal as its evidence.
             Evidence::Refused => Evidence::Hearsay,
             other => other,
         };
-        let verdict = self.own_verdict(record, Accusation { evidence, ..accusation }, record.incarnation);
+        let verdict =
+            self.own_dead_message(record, Accusation { evidence, ..accusation }, record.incarnation);
         self.dead(&verdict, now, rng)
     }
 
-    /// Sends a suspect the reminder that is due.
+    /// Returns the decision to send a suspect its next reminder.
     fn remind_suspect(&mut self, name: &Name, now: Instant) -> Option<Decision> {
         let record = self.members.get(name).filter(|_| !self.leaving)?;
         let mut suspect = self.suspicion_message(record);
         if self.suspicions.remind(name, now)? == Reminder::Question {
-            // Nodes of all versions answer an outdated accusation with their present incarnation.
+            // Every release responds to an outdated suspect message with its current incarnation.
             suspect.incarnation = suspect.incarnation.saturating_sub(1);
         }
         let send = Some((record.addr, record.id.run(), Message::Suspect(suspect)));
         Some(Decision { send, ..Decision::default() })
     }
 
-    /// When a dead or left member is forgotten.
+    /// Returns the time at which a dead or left member is reaped.
     fn reap_at(&self, member: &Member) -> Option<Instant> {
         let kept_for = match member.state {
             MemberState::Dead => self.config.dead_retention,
@@ -264,9 +267,10 @@ impl Members {
         Some(member.since + kept_for)
     }
 
-    /// Notes that the instance `id` has answered a ping. Returns whether it claims the name of a
-    /// member that still counts as present. Then its claim counts as all confirmations that this
-    /// member is gone.
+    /// Records that the instance `id` has acknowledged a ping.
+    ///
+    /// Returns `true` if the instance claims the name of a member that is still alive or suspect. The claim
+    /// then stands in for all confirmations of that member's suspicion.
     pub fn answered(&mut self, id: &NodeId, now: Instant) -> bool {
         let is_claimant = self.name_conflicts.answered(id, now);
         if is_claimant {

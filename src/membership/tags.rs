@@ -1,4 +1,4 @@
-//! Tags and metadata: what the application says about a member, as maps and in their encoded form.
+//! Application-defined tags and metadata of a member, and their encoding.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,14 +7,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Most bytes of metadata and tags together, encoded.
+/// Maximum combined size of a member's encoded metadata and tags, in bytes.
 pub const MAX_META: usize = 512;
 
-/// Tags of a member: short texts by name.
+/// A member's tags, as a map of short string keys and values.
 pub type Tags = BTreeMap<String, String>;
 
-/// A value that few members have. It takes 8 bytes if it is the default, and can be read as if it
-/// was there.
+/// A compact wrapper for a value that is usually empty.
+///
+/// A default value uses only 8 bytes and no allocation. `Rare<Tags>` and `Rare<Bytes>` dereference to the
+/// wrapped type.
 ///
 /// ```
 /// use memberlist_protocol::membership::member::{Rare, Tags};
@@ -80,19 +82,20 @@ where
     }
 }
 
-/// Bytes that metadata and tags take when they are encoded: each tag has four bytes of lengths.
+/// Returns the encoded size of metadata and tags, in bytes. Each tag has 4 bytes of overhead for its length
+/// fields.
 pub fn meta_len(meta: &[u8], tags: &Tags) -> usize {
     meta.len() + tags.iter().map(|(k, v)| 4 + k.len() + v.len()).sum::<usize>()
 }
 
-/// Bytes of the time of a node's start among its packed tags.
+/// Encoded size of the start time tag, in bytes.
 pub(crate) const START: usize = 15;
 
-/// Encoded tags, in the order of their keys: small, compared by their bytes, and unpacked only for
-/// a member that enters the table.
+/// Tags in their compact wire encoding, sorted by key. Packed tags are compared bytewise, and are unpacked
+/// only when the member is stored in the table.
 ///
-/// The node's start time comes first, as a tag without a name: nodes that do not know of it pass it
-/// on with the others.
+/// The node's start time is encoded first, as a tag with an empty key. Nodes that do not support start times
+/// forward it like any other tag.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PackedTags {
     start: u32,
@@ -100,7 +103,7 @@ pub struct PackedTags {
 }
 
 impl PackedTags {
-    /// Encodes tags that fit into [`MAX_META`].
+    /// Encodes tags. The caller must ensure that they fit into [`MAX_META`] bytes.
     pub fn pack(tags: &Tags) -> Self {
         let mut bytes = Vec::new();
         for text in tags.iter().flat_map(|(k, v)| [k, v]) {
@@ -110,13 +113,13 @@ impl PackedTags {
         Self { start: 0, tags: Bytes::from(bytes).into() }
     }
 
-    /// The same with the time of the node's start, in seconds of Unix time.
+    /// Sets the node's start time, in seconds since the Unix epoch.
     pub(crate) fn with_start(self, start: u32) -> Self {
         Self { start, ..self }
     }
 
-    /// Reads encoded tags of a peer. `None` unless they are complete, and each key comes once and
-    /// in order.
+    /// Parses tags received from a peer. Returns `None` if the encoding is malformed, or if the keys are
+    /// duplicated or unsorted.
     pub fn from_wire(bytes: &[u8]) -> Option<Self> {
         let (start, bytes) = split_start(bytes);
         let (mut rest, mut last) = (bytes, (start != 0).then_some(""));
@@ -131,7 +134,7 @@ impl PackedTags {
         Some(Self { start, tags: Bytes::copy_from_slice(bytes).into() })
     }
 
-    /// The tags by name.
+    /// Decodes the tags into a map.
     pub fn unpack(&self) -> Tags {
         let (mut tags, mut rest) = (Tags::new(), &self.tags[..]);
         while let Some((key, after)) = text(rest) {
@@ -142,18 +145,17 @@ impl PackedTags {
         tags
     }
 
-    /// The encoded tags without the start time.
+    /// Returns the encoded tags, excluding the start time.
     pub fn as_bytes(&self) -> &[u8] {
         &self.tags
     }
 
-    /// When the node was started, in seconds of Unix time; 0 if that is not known.
+    /// Returns the node's start time in seconds since the Unix epoch, or 0 if unknown.
     pub(crate) fn start(&self) -> u32 {
         self.start
     }
 
-    /// The encoded start time: the lengths of name and value, no name, and ten digits, which any
-    /// plausible time has.
+    /// Encodes the start time as a tag with an empty key. The value is `@` followed by ten decimal digits.
     pub(crate) fn start_on_wire(&self) -> Option<[u8; START]> {
         let (mut bytes, mut rest) = (*b"\0\0\x0b\0@0000000000", self.start);
         for digit in bytes[5..].iter_mut().rev() {
@@ -164,9 +166,9 @@ impl PackedTags {
     }
 }
 
-/// Splits the start time off encoded tags, if it is there.
+/// Splits the start time from encoded tags. The time is 0 if absent.
 fn split_start(bytes: &[u8]) -> (u32, &[u8]) {
-    // This parser is written by hand for speed: it runs with each alive message.
+    // Parsed by hand for speed, because this runs for every alive message.
     let start = |bytes: &[u8; START]| {
         let digits = bytes.strip_prefix(b"\0\0\x0b\0@")?;
         let seconds = digits.iter().try_fold(0, |seconds: u64, byte| {
@@ -195,7 +197,7 @@ mod tests {
     fn rare_value_reads_as_the_value_or_its_default() {
         let (none, some) = (Rare::from(Bytes::new()), Rare::from(Bytes::from_static(b"meta")));
         assert_eq!((none.len(), &some[..], some == "meta"), (0, &b"meta"[..], true));
-        assert_eq!(none, Rare::default(), "nothing is nothing, however it came");
+        assert_eq!(none, Rare::default(), "an empty value equals the default");
         assert_eq!(format!("{none:?} {some:?}"), "b\"\" b\"meta\"");
     }
 
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_tags_are_taken_back_only_when_they_are_whole_and_in_order() {
+    fn packed_tags_must_be_complete_and_sorted() {
         let tags = Tags::from([("a".into(), "1".into()), ("b".into(), String::new())]);
         let packed = PackedTags::pack(&tags);
         assert_eq!(PackedTags::from_wire(packed.as_bytes()), Some(packed.clone()));
@@ -219,6 +221,6 @@ mod tests {
         }
         let doubled = [bytes, bytes].concat();
         assert_eq!(PackedTags::from_wire(&doubled), None);
-        assert_eq!(PackedTags::from_wire(&[1, 0, 0xff, 0, 0]), None, "no UTF-8");
+        assert_eq!(PackedTags::from_wire(&[1, 0, 0xff, 0, 0]), None, "invalid UTF-8");
     }
 }

@@ -1,55 +1,59 @@
-//! Protocol versions: which nodes understand each other.
+//! Protocol versions and compatibility checks between nodes.
 
 use serde::{Deserialize, Serialize};
 
-/// The versions that a node can speak, and the one that it speaks.
+/// The range of versions that a node supports, and the version that it currently uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VersionRange {
-    /// Lowest version understood.
+    /// The lowest supported version.
     pub min: u8,
-    /// Highest version understood.
+    /// The highest supported version.
     pub max: u8,
-    /// The version spoken.
+    /// The version in use.
     pub current: u8,
 }
 
 impl VersionRange {
-    /// Whether the range includes the version spoken.
+    /// Returns `true` if the range includes the version in use.
+    #[doc(alias = "is_valid")]
     pub fn is_sound(self) -> bool {
         self.min <= self.current && self.current <= self.max
     }
 }
 
-/// A node's versions: of the membership protocol, and of what the application speaks on top of it.
+/// The versions that a node supports, for the membership protocol and for the application's protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// The membership protocol. None is below 1.
+    /// The membership protocol versions. Valid versions start at 1.
     pub protocol: VersionRange,
-    /// The application's own protocol; all zero when it names none.
+    /// The application's protocol versions. All fields are zero if the application does not set them.
     pub delegate: VersionRange,
 }
 
 impl Versions {
-    /// The versions of this library. It speaks version 1 of the protocol with all nodes, and also
-    /// sends the messages of versions 2 to 4 to nodes that understand them.
+    /// The versions that this library supports. It uses protocol version 1 with every node, and sends
+    /// messages from versions 2 to 4 only to nodes that support them.
     pub const CURRENT: Self = Self {
         protocol: VersionRange { min: 1, max: 4, current: 1 },
         delegate: VersionRange { min: 0, max: 0, current: 0 },
     };
 
-    /// The versions of a node that has not named any yet.
+    /// Placeholder for a node whose versions are not known yet.
     pub(crate) const UNKNOWN: Self = Self {
         protocol: VersionRange { min: 0, max: 0, current: 0 },
         delegate: VersionRange { min: 0, max: 0, current: 0 },
     };
 
-    /// Whether the ranges are valid.
+    /// Returns `true` if both ranges are valid.
+    #[doc(alias = "is_valid")]
     pub fn is_sound(self) -> bool {
         self.protocol.min > 0 && self.protocol.is_sound() && self.delegate.is_sound()
     }
 
-    /// Whether two nodes understand each other.
+    /// Returns `true` if two nodes are compatible, meaning that each supports the versions that the other
+    /// uses.
+    #[doc(alias = "is_compatible")]
     pub fn can_talk_to(self, other: Self) -> bool {
         let fits = |a: VersionRange, b: VersionRange| a.min <= b.current && b.current <= a.max;
         fits(self.protocol, other.protocol)
@@ -82,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_must_be_a_range_that_holds_the_spoken_one() {
+    fn version_range_must_contain_the_current_version() {
         assert!(Versions::CURRENT.is_sound());
         for bytes in [[0, 0, 0, 0, 0, 0], [2, 1, 1, 0, 0, 0], [1, 2, 3, 0, 0, 0], [1, 1, 1, 2, 1, 1]] {
             assert!(!Versions::from_bytes(bytes).is_sound(), "{bytes:?}");

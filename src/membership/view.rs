@@ -1,4 +1,4 @@
-//! The view: a node's knowledge of its cluster at one moment.
+//! Immutable snapshots of cluster membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,154 +9,164 @@ use crate::wire::message::Alive;
 
 old_names!(membership::view);
 
-/// A node's knowledge of its cluster at one moment. It never changes; the node makes a new view
-/// when it learns more.
+/// An immutable snapshot of the cluster's membership, as seen by the local node.
+///
+/// A view does not reflect later changes. The node creates a new view whenever the membership changes.
 #[derive(Clone, Debug)]
+#[doc(alias = "snapshot")]
 pub struct View {
     rev: u64,
     local: Arc<Member>,
     members: MemberMap,
-    /// The dead members that are on probation, each with the end of its probation.
+    /// The members on probation, with the time at which each probation ends.
     probations: Arc<BTreeMap<Name, Instant>>,
-    /// The suspects whose hosts are silent.
+    /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
     oldest: Option<Arc<Member>>,
-    /// When the table will have been stable for so long that nodes with the same updates have the
-    /// same digest.
+    /// Time from which the table has been stable long enough for digests to be comparable.
     settled: Option<Instant>,
 }
 
 impl View {
-    /// The view after event number `rev`.
+    /// Creates a view that includes all events up to revision `rev`.
     pub fn new(rev: u64, local: Arc<Member>, members: MemberMap) -> Self {
         let (probations, unreachable) = Default::default();
         Self { rev, local, members, probations, unreachable, oldest: None, settled: None }
     }
 
-    /// The same view, with a digest from the time `at` on.
+    /// Sets the time from which [`View::digest`] returns a digest. `None` disables the digest.
     #[must_use]
     pub fn settled(self, at: Option<Instant>) -> Self {
         Self { settled: at, ..self }
     }
 
-    /// The same view, with the members on probation, and when that ends unless they are accused again.
+    /// Sets the members on probation, with the time at which each probation is due to end.
     #[must_use]
     pub fn with_probations(self, probations: Arc<BTreeMap<Name, Instant>>) -> Self {
         Self { probations, ..self }
     }
 
-    /// The same view, with the unreachable members.
+    /// Sets the unreachable members.
     #[must_use]
     pub(crate) fn with_unreachable(self, unreachable: Arc<BTreeSet<Name>>) -> Self {
         Self { unreachable, ..self }
     }
 
-    /// The same view, with the names of members on probation. [`View::with_probations`] also takes
-    /// the ends.
+    /// Sets the members on probation by name only. Use [`View::with_probations`] to set the end times too.
     #[must_use]
     pub fn with_watched(self, watched: Arc<BTreeSet<Name>>) -> Self {
         let over = self.local.since;
         self.with_probations(Arc::new(watched.iter().map(|name| (name.clone(), over)).collect()))
     }
 
-    /// The same view, with the oldest member.
+    /// Sets the oldest member.
     #[doc(hidden)]
     #[must_use]
     pub fn with_oldest(self, oldest: Option<Arc<Member>>) -> Self {
         Self { oldest, ..self }
     }
 
-    /// The present member that was started first. All nodes with the same view agree on it, so it
-    /// can be the leader where two leaders for a moment do no harm. Suspects count until they are
-    /// dead. There is none among nodes that do not [say](Member::started) when they were started.
+    /// Returns the alive or suspect member that started first.
     ///
-    /// The start times are from the members' own clocks. A wrong clock makes its node older or
-    /// younger on all nodes alike.
+    /// All nodes with the same view agree on the oldest member. It can therefore serve as a leader, provided
+    /// that briefly having two leaders is harmless. Members without a known [start time](Member::started) are
+    /// ignored, and the result is `None` if no member has a start time.
+    ///
+    /// Each member reports its start time from its own clock. Clock skew can make a member appear older or
+    /// younger, but all nodes still agree on the result.
     pub fn oldest(&self) -> Option<&Arc<Member>> {
         self.oldest.as_ref()
     }
 
-    /// The number of the last event that the view includes.
+    /// Returns the revision of the last event that this view includes.
+    #[doc(alias = "revision")]
     pub fn rev(&self) -> u64 {
         self.rev
     }
 
-    /// This node itself.
+    /// Returns the local node's record.
     pub fn local(&self) -> &Arc<Member> {
         &self.local
     }
 
-    /// The member of that name, in any state.
+    /// Returns the member with the given name, in any state.
     pub fn get(&self, name: &str) -> Option<&Arc<Member>> {
         self.members.get(name)
     }
 
-    /// The present members, this node included: alive ones, and suspects, which may still refute.
-    /// In no particular order.
+    /// Iterates over the alive and suspect members, including the local node, in arbitrary order. Suspects
+    /// are included because they may still refute.
     pub fn alive(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.all().filter(|m| m.state.is_present())
     }
 
-    /// All members in the table, dead and left ones included. In no particular order.
+    /// Iterates over all members, including dead and left members, in arbitrary order.
     pub fn all(&self) -> impl Iterator<Item = &Arc<Member>> {
         self.members.iter()
     }
 
-    /// The number of members that [`View::alive`] returns, without iterating.
+    /// Returns the number of alive and suspect members, in constant time.
     pub fn alive_count(&self) -> usize {
         self.members.present()
     }
 
-    /// The number of members in `state`, without iterating.
+    /// Returns the number of members in `state`, in constant time.
     pub fn count(&self, state: MemberState) -> usize {
         self.members.count(state)
     }
 
-    /// The number of present members that come before `id` in the order of names; `None` if `id` is
-    /// not present. It is the same on all nodes with the same view, so it can stagger work among
+    /// Returns the zero-based position of `id` among the alive and suspect members, sorted by name. Returns
+    /// `None` if `id` is not one of them.
+    ///
+    /// All nodes with the same view compute the same rank, so the rank can be used to stagger work across
     /// nodes.
     pub fn rank(&self, id: &NodeId) -> Option<usize> {
         let own = self.get(id.name()).filter(|m| m.id == *id && m.state.is_present())?;
         Some(self.alive().filter(|m| m.name() < own.name()).count())
     }
 
-    /// Whether the member of that name is on probation, a quarantine: it is dead and sends messages
-    /// again, but counts as alive only after a while without a well-founded accusation, because it
-    /// has died again too soon, or was accused too often
-    /// ([`Config::flap_probation`](crate::config::Config::flap_probation)).
+    /// Returns `true` if flap damping has put the named member on probation.
+    ///
+    /// A member goes on probation if it dies again soon after returning, or is suspected too often. Although
+    /// the member is running, it stays dead until
+    /// [`Config::flap_probation`](crate::config::Config::flap_probation) has passed without a well-founded
+    /// suspicion.
+    #[doc(alias("flap damping", "quarantine"))]
     pub fn is_on_probation(&self, name: &str) -> bool {
         self.probations.contains_key(name)
     }
 
-    /// When the member of that name counts as alive again, if it is on probation and not accused
-    /// until then.
+    /// Returns the time at which the named member's probation ends, or `None` if the member is not on
+    /// probation. A new suspicion extends the probation.
     pub fn probation_end(&self, name: &str) -> Option<Instant> {
         self.probations.get(name).copied()
     }
 
-    /// The names of members on probation.
+    /// Iterates over the names of the members that flap damping has put on probation.
     pub fn on_probation(&self) -> impl ExactSizeIterator<Item = &Name> {
         self.probations.keys()
     }
 
-    /// Whether the member of that name is unreachable: its host answered no ping and took no
-    /// connection, not even of the other members that tried. That is known within about a second.
-    /// It is a suspect, and dead unless it answers within
-    /// [`Config::frozen_host_limit`](crate::config::Config::frozen_host_limit). Until then send
-    /// requests to others.
+    /// Returns `true` if the named member's host is unreachable, in which case requests should go to other
+    /// members.
+    ///
+    /// A host is unreachable if it responded to neither pings nor connection attempts from several members.
+    /// Detection takes about one second. The member is suspect, and is declared dead unless it responds
+    /// within [`Config::frozen_host_limit`](crate::config::Config::frozen_host_limit).
     pub fn is_unreachable(&self, name: &str) -> bool {
         self.unreachable.contains(name)
     }
 
-    /// The names of the unreachable members.
+    /// Iterates over the names of the [unreachable](Self::is_unreachable) members.
     pub fn unreachable(&self) -> impl ExactSizeIterator<Item = &Name> {
         self.unreachable.iter()
     }
 
-    /// Whether an alive message is an echo, of which gossip brings many: it has nothing new about a
-    /// member that is alive. It changes nothing, and
-    /// [`Members::alive`](crate::membership::table::Members::alive) drops it as
-    /// [stale](crate::membership::table::UpdateDropReason::Stale).
+    /// Returns `true` if an alive message contains nothing new about a member that is already alive.
+    ///
+    /// Gossip delivers many such duplicates. [`Members::alive`](crate::membership::table::Members::alive)
+    /// would drop the message as [stale](crate::membership::table::UpdateDropReason::Stale).
+    #[doc(alias = "is_duplicate")]
     pub fn is_echo(&self, news: &Alive) -> bool {
         self.get(news.id.name()).is_some_and(|record| {
             record.state == MemberState::Alive
@@ -168,19 +178,21 @@ impl View {
         })
     }
 
-    /// The [digest](MemberMap::digest) of the table, if the table has been stable for as long as
-    /// updates take to spread ([`Config::settling_time`](crate::config::Config::settling_time)). If
-    /// two nodes have different digests, gossip alone will not make them agree.
+    /// Returns the [digest](MemberMap::digest) of the members, or `None` if they changed within the last
+    /// [`Config::settling_time`](crate::config::Config::settling_time).
+    ///
+    /// Updates have finished spreading after that time. If two nodes still have different digests, gossip
+    /// alone will not reconcile them.
     pub fn digest(&self, now: Instant) -> Option<u32> {
         self.settled.filter(|at| now >= *at).map(|_| self.members.digest())
     }
 
-    /// The members by name.
+    /// Returns the map of all members.
     pub fn members(&self) -> &MemberMap {
         &self.members
     }
 
-    /// [`View::members`] by its earlier name.
+    /// Alias for [`View::members`], kept for compatibility.
     pub fn roster(&self) -> &MemberMap {
         self.members()
     }
@@ -203,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn rank_is_the_place_among_those_that_count() {
+    fn rank_is_the_position_among_present_members() {
         let mut members = roster(3);
         members.put(member(0, MemberState::Dead));
         let view = View::new(1, member(1, MemberState::Alive), members);
@@ -211,6 +223,6 @@ mod tests {
         assert_eq!(rank("n1", 7), Some(0));
         assert_eq!(rank("n2", 7), Some(1));
         assert_eq!(rank("n0", 7), None, "dead");
-        assert_eq!(rank("n1", 8), None, "another run");
+        assert_eq!(rank("n1", 8), None, "another instance");
     }
 }

@@ -1,20 +1,22 @@
-//! Push/pull by differences, for large clusters: two nodes find the members on which they differ, and
-//! exchange only those records.
+//! Incremental push/pull for large clusters. Two nodes determine which member records differ, and exchange
+//! only those records.
 //!
 //! ```text
-//! there:  summary     the digest of each bucket of members
-//! back:   comparison  the buckets that differ, and the marks of the present members in them
-//! there:  the own records that differ, and the names whose records it wants
-//! back:   those records
+//! initiator → peer   summary: a digest of each bucket of members
+//! peer → initiator   comparison: the buckets that differ, and the marks of their present members
+//! initiator → peer   the initiator's differing records, and the name hashes of the records it wants
+//! peer → initiator   the requested records
 //! ```
 //!
-//! A *mark* is a hash of a member's name and the fingerprint of its record; the first decides the bucket. A
-//! member that is gone has no mark: nodes of different ages know different ones, and never agree on them. Its
-//! record travels if the other node takes it for present. The dialler also asks for some of its dead, who may have
-//! left since.
+//! A *mark* consists of the hash of a member's name and the fingerprint of its record. The name hash
+//! determines the bucket.
 //!
-//! Numbers are little-endian, and lists are in ascending order. A peer whose list is not only exchanges the
-//! wrong records.
+//! Dead and left members have no mark, because nodes of different ages remember different ones and would
+//! never agree. Such a record is sent only if the other node considers the member present. The initiator also
+//! requests some of the members that it considers dead, because they may have been marked as left since.
+//!
+//! Numbers are little-endian, and lists are sorted in ascending order. An unsorted list from a peer causes no
+//! harm beyond exchanging the wrong records.
 
 use std::hash::Hasher;
 use std::sync::Arc;
@@ -28,31 +30,34 @@ use crate::membership::{Member, MemberMap, MemberState, View};
 use crate::wire::state::OwnBytes;
 use crate::wire::{Wire, WireError};
 
-/// The members in a bucket, until there are [`MAX_BUCKETS`].
-const BUCKET: usize = 32;
+/// Target number of members per bucket, until [`MAX_BUCKETS`] is reached.
+const MEMBERS_PER_BUCKET: usize = 32;
 
-/// The most buckets, so that nodes which agree send no more than 4 kB to learn that.
+/// Maximum number of buckets, which limits the summary to 4 KiB.
 const MAX_BUCKETS: usize = 1024;
 
-/// The number of its dead members that a node asks for in one exchange, about.
-const DEAD: usize = 256;
+/// Approximate maximum number of dead members to request in one exchange.
+const MAX_DEAD_REQUESTS: usize = 256;
 
-/// Whether a push/pull with that member goes by differences. A small table is sent whole, in one round trip.
+/// Returns `true` if a push/pull with `partner` should be incremental. A small table is sent in full, which
+/// needs only one round trip.
 pub fn are_exchanged(view: &View, partner: &Member, wire: Wire) -> bool {
     view.members().is_large() && [view.local(), partner].iter().all(|m| wire.has_version_3(m.versions))
 }
 
-/// The summary of a table: 4 bytes for each bucket.
+/// Returns the summary of a table, which has a 4-byte digest per bucket.
 pub fn summary(members: &MemberMap) -> Bytes {
-    let buckets = (members.present() / BUCKET).clamp(1, MAX_BUCKETS);
+    let buckets = (members.present() / MEMBERS_PER_BUCKET).clamp(1, MAX_BUCKETS);
     digests(marks(members), buckets).into_iter().flat_map(u32::to_le_bytes).collect()
 }
 
-/// The comparison of a table with a peer's [`summary`]: the number of buckets in 2 bytes, a bit for each that
-/// is set if it differs, and 8 bytes for each mark in those.
+/// Compares a table with a peer's [`summary`] and returns the encoded comparison.
+///
+/// The comparison contains the bucket count (2 bytes), a bitmap of the buckets that differ, and the marks in
+/// those buckets (8 bytes each).
 ///
 /// # Errors
-/// [`WireError::Malformed`] if it is no summary.
+/// Returns [`WireError::Malformed`] if `summary` is invalid.
 pub fn compare(members: &MemberMap, summary: &[u8]) -> Result<Bytes, WireError> {
     let (theirs, []) = summary.as_chunks() else { return Err(WireError::Malformed) };
     let mut differing = Buckets::none_of(theirs.len())?;
@@ -66,15 +71,15 @@ pub fn compare(members: &MemberMap, summary: &[u8]) -> Result<Bytes, WireError> 
     Ok(head.chain(marks.into_iter().flat_map(u64::to_le_bytes)).collect())
 }
 
-/// The own records that differ from a peer's by its [comparison](compare), and the list of the names that this
-/// node wants the peer's records of: 4 bytes for each.
+/// Evaluates a peer's [comparison](compare). Returns the local records that differ, and the list of records
+/// to request from the peer as 4-byte name hashes.
 ///
 /// # Errors
-/// [`WireError::Malformed`] if it is no comparison.
+/// Returns [`WireError::Malformed`] if `comparison` is invalid.
 pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBytes, Bytes), WireError> {
     let (differing, theirs) = Buckets::read(comparison)?;
     let (mut own, mut wanted, mut is_same) = (Vec::new(), Vec::new(), vec![false; theirs.len()]);
-    let shares = view.count(MemberState::Dead).div_ceil(DEAD) as u32;
+    let shares = view.count(MemberState::Dead).div_ceil(MAX_DEAD_REQUESTS) as u32;
     let (share, agree) = (rng.random_range(0..shares.max(1)), differing.bits.iter().all(|bits| *bits == 0));
     for (fingerprint, member) in view.members().fingerprinted().take_while(|_| !agree || shares > 0) {
         let name = hash(member.name().as_bytes());
@@ -99,7 +104,7 @@ pub fn find(view: &View, comparison: &[u8], rng: &mut impl Rng) -> Result<(OwnBy
     Ok((records(view, own.into_iter()), wanted.into_iter().flat_map(u32::to_le_bytes).collect()))
 }
 
-/// The records that a peer [wants](find), in any state.
+/// Returns the records, in any state, that a peer has [requested](find).
 pub fn wanted(view: &View, names: &[u8]) -> OwnBytes {
     let (names, _) = names.as_chunks();
     let is_wanted = |member: &&Arc<Member>| {
@@ -112,7 +117,7 @@ fn records<'a>(view: &View, members: impl Iterator<Item = &'a Arc<Member>>) -> O
     some_records(view.local(), members, Wire::Native)
 }
 
-/// Some of the buckets.
+/// A set of buckets, stored as a bitmap.
 struct Buckets {
     count: usize,
     bits: Vec<u8>,
@@ -124,7 +129,7 @@ impl Buckets {
         is_allowed.then(|| Self { count, bits: vec![0; count.div_ceil(8)] }).ok_or(WireError::Malformed)
     }
 
-    /// The buckets and the marks of a comparison.
+    /// Parses a comparison into its buckets and marks.
     fn read(comparison: &[u8]) -> Result<(Self, Vec<u64>), WireError> {
         let (count, rest) = comparison.split_first_chunk().ok_or(WireError::Malformed)?;
         let mut buckets = Self::none_of(u16::from_le_bytes(*count).into())?;
@@ -134,7 +139,7 @@ impl Buckets {
         Ok((buckets, marks.iter().copied().map(u64::from_le_bytes).collect()))
     }
 
-    /// Whether one of them is the bucket of that name.
+    /// Returns `true` if the set contains the bucket for this name hash.
     fn has(&self, name: u32) -> bool {
         let bucket = bucket(name, self.count);
         self.bits[bucket / 8] >> (bucket % 8) & 1 == 1
@@ -147,7 +152,8 @@ fn bucket(name: u32, buckets: usize) -> usize {
 
 fn digests(marks: impl Iterator<Item = u64>, buckets: usize) -> Vec<u32> {
     let mut digests = vec![0; buckets];
-    // Hashed once more: the fingerprints of two suspects differ from their former ones in the same bit.
+    // Rehash each mark. Becoming suspect flips the same fingerprint bit for every member, so two suspects
+    // would cancel out.
     marks.for_each(|mark| digests[bucket(name_of(mark), buckets)] ^= hash(&mark.to_le_bytes()));
     digests
 }
@@ -165,7 +171,7 @@ fn name_of(mark: u64) -> u32 {
     (mark >> 32) as u32
 }
 
-/// A hash that is the same on all nodes.
+/// An unkeyed hash, which is the same on all nodes.
 fn hash(bytes: &[u8]) -> u32 {
     let mut hasher = SipHasher13::new();
     hasher.write(bytes);
@@ -189,37 +195,38 @@ mod tests {
         Arc::new(Member::new(NodeId::new(format!("n{i}"), run), addr, 1, now).turned(state, incarnation, now))
     }
 
-    /// A table of `n` members that are alive, whose hash has that key.
+    /// Creates a table of `n` alive members with the given hash key.
     fn table(n: usize, key: u64) -> MemberMap {
         let mut members = MemberMap::new(key);
         (0..n).for_each(|i| drop(members.put(member(i, 7, 1, MemberState::Alive))));
         members
     }
 
-    /// The view of the node `n0`.
+    /// Creates the view of node `n0`.
     fn view(members: MemberMap) -> View {
         View::new(1, members.get("n0").unwrap().clone(), members)
     }
 
-    /// The names in a state, without that of its sender.
+    /// Returns the names in an encoded state, excluding the sender.
     fn names(own: &OwnBytes) -> BTreeSet<String> {
         let bytes = [&State::head(&own.header, 0)[..], &own.members].concat();
         let mut state = State::decode(bytes.into(), "").unwrap().unwrap();
         std::iter::from_fn(|| state.next_member()).skip(1).map(|told| told.alive.id.name().into()).collect()
     }
 
-    /// The names that go there and back in an exchange, and its bytes.
-    fn exchange(dialler: &View, peer: &View, seed: u64) -> ([BTreeSet<String>; 2], usize) {
-        let summary = summary(dialler.members());
+    /// Runs an exchange. Returns the names sent in each direction and the total size in bytes.
+    fn exchange(initiator: &View, peer: &View, seed: u64) -> ([BTreeSet<String>; 2], usize) {
+        let summary = summary(initiator.members());
         let comparison = compare(peer.members(), &summary).unwrap();
-        let (there, list) = find(dialler, &comparison, &mut Xoshiro256PlusPlus::seed_from_u64(seed)).unwrap();
+        let (there, list) =
+            find(initiator, &comparison, &mut Xoshiro256PlusPlus::seed_from_u64(seed)).unwrap();
         let back = wanted(peer, &list);
         let bytes = [&summary, &comparison, &there.members, &list, &back.members].map(Bytes::len);
         ([names(&there), names(&back)], bytes.iter().sum())
     }
 
     #[test]
-    fn only_records_travel_that_differ_where_one_is_present_or_that_the_dialler_has_as_dead() {
+    fn only_differing_and_requested_dead_records_are_sent() {
         use MemberState::{Alive, Dead, Left, Suspect};
         for seed in 0..200 {
             let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
@@ -255,7 +262,7 @@ mod tests {
     #[test]
     fn bytes_grow_with_the_differences_and_not_with_the_members() {
         let (a, mut b) = (view(table(50_000, 1)), table(50_000, 2));
-        // Only one side remembers these.
+        // Only one side remembers these members.
         (50_000..60_000).for_each(|i| drop(b.put(member(i, 7, 1, MemberState::Left))));
         let (names, bytes) = exchange(&a, &view(b.clone()), 0);
         assert!(names.iter().all(BTreeSet::is_empty) && bytes < 4500, "{bytes}");
@@ -277,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_summary_or_comparison_are_refused_or_do_no_harm() {
+    fn malformed_summary_or_comparison_is_rejected_or_harmless() {
         let (own, mut rng) = (view(table(100, 1)), Xoshiro256PlusPlus::seed_from_u64(1));
         for len in [0, 3, 5, 4 * MAX_BUCKETS + 4] {
             assert_eq!(compare(own.members(), &vec![0; len]), Err(WireError::Malformed), "{len}");

@@ -1,15 +1,15 @@
 //! A last-write-wins map of bytes: the CRDT behind shared maps, sets, cells and counters.
 //!
-//! Each key has the latest [`Write`] to it. A removal is a write without a value, a tombstone, which
-//! outranks older values until it [expires](LwwMap::expire). Merging writes is commutative,
-//! associative and idempotent, so copies that have merged the same writes are equal.
+//! The map stores the latest [`Write`] for each key. A removal is a tombstone: a write without a value, which
+//! overrides older values until it [expires](LwwMap::expire). Merging is commutative, associative and
+//! idempotent, so replicas that have merged the same writes are equal.
 //!
-//! Two copies find what differs without sending what is equal: each write falls into a bucket by
-//! its hash, and a [`Digest`] has the sum of the hashes in each bucket.
+//! Replicas find their differences by comparing digests. Each write is assigned to a bucket by its hash, and
+//! a [`Digest`] contains the sum of the hashes in each bucket.
 //!
-//! A map with a TTL [drops old writes](LwwMap::expire_writes) without tombstones, and refuses them
-//! afterwards. Copies expire writes at different moments, so they compare only the writes since a
-//! common time. All times are in microseconds since 1970.
+//! A map with a TTL [drops old writes](LwwMap::expire_writes) without tombstones, and rejects them
+//! afterwards. Replicas expire writes at different moments, so they compare only the writes after a common
+//! cutoff. All times are in microseconds since the Unix epoch.
 
 use std::collections::BTreeSet;
 use std::hash::Hasher;
@@ -27,23 +27,25 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-/// The bytes that count for a write besides its key and its value: about what it takes on the wire.
+/// Bytes added to the key and value lengths when computing a write's size. This approximates the encoding
+/// overhead.
 pub const OVERHEAD: usize = 16;
 
-/// The most buckets of a digest. Among 100,000 entries some 50 travel for one that differs.
+/// Maximum number of buckets in a digest. In a map of 100,000 entries, one differing entry causes about 50
+/// entries to be transferred.
 const BUCKETS: usize = 2048;
 
-/// The size from which a map maintains its bucket sums, which take 16 KiB. A smaller map computes
-/// them on demand. A map frees them below half of this size.
+/// Map size in bytes from which the bucket sums (16 KiB) are cached. Smaller maps compute the sums on demand.
+/// The cache is freed below half of this size.
 const CACHE_SUMS_FROM: usize = 64 << 10;
 
-/// The entries that are searched for one page, as a multiple of its size: no page takes long.
-const SEARCHED: usize = 8;
+/// Limits the bytes scanned for one page to this multiple of the page size, which bounds the time per page.
+const SCAN_FACTOR: usize = 8;
 
-/// The value of a key as of some time. Of two versions the greater one counts.
+/// A timestamped value. If two versions conflict, the greater version wins.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Version {
-    /// Microseconds since 1970.
+    /// Microseconds since the Unix epoch.
     time: u64,
     /// `None` in a tombstone.
     value: Option<EcoBytes>,
@@ -54,7 +56,7 @@ impl Version {
         OVERHEAD + key.len() + self.value.as_ref().map_or(0, |value| value.len())
     }
 
-    /// The same on all nodes: it is part of the wire.
+    /// Hashes the write. This function is part of the wire protocol and must not change.
     fn hash(&self, key: &[u8]) -> u64 {
         let mut hasher = SipHasher13::new();
         hasher.write(&self.time.to_le_bytes());
@@ -80,7 +82,7 @@ impl Deref for Key {
     }
 }
 
-/// A write to one key, or its removal. Clones share their bytes.
+/// A write that sets or removes one key. Clones share their bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
     key: EcoBytes,
@@ -96,35 +98,37 @@ impl Write {
         Self { key: key.clone(), version: version.clone() }
     }
 
-    /// The key.
+    /// Returns the key.
     pub fn key(&self) -> &[u8] {
         &self.key
     }
 
-    /// The key as an owned value that shares its bytes with this write.
+    /// Returns the key as an owned value that shares its bytes with this write.
     pub fn shared_key(&self) -> Key {
         Key(self.key.clone())
     }
 
-    /// The time of the write, in microseconds since 1970.
+    /// Returns the time of the write, in microseconds since the Unix epoch.
     pub fn time(&self) -> u64 {
         self.version.time
     }
 
-    /// The value, or `None` for a removal.
+    /// Returns the value, or `None` for a removal.
     pub fn value(&self) -> Option<&[u8]> {
         self.version.value.as_deref()
     }
 
-    /// The bytes that count for it.
+    /// Returns the size of the write in bytes: the key and value lengths plus [`OVERHEAD`].
     pub fn size(&self) -> usize {
         self.version.size(&self.key)
     }
 }
 
-/// The refusal of a write by which a map would grow more than it may.
+/// A write was rejected because the map would exceed its size limit. Contains the number of bytes by which
+/// the map would have grown.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the map is full: the write needs {0} more bytes")]
+#[doc(alias = "full")]
 pub struct NoRoom(pub usize);
 
 crate::debug_as_display!(NoRoom);
@@ -141,7 +145,7 @@ pub enum Room {
 /// The effect of [`LwwMap::apply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// The write was ignored, because the copy has this write or a later one.
+    /// The write was ignored, because the replica already has this write or a later write.
     Outdated,
     /// The write was refused, because it is older than [`LwwMap::expired_before`].
     Expired,
@@ -150,25 +154,25 @@ pub enum Applied {
     Unchanged,
     /// The key has a new value.
     Written,
-    /// The key no longer has a value.
+    /// The key's value was removed.
     Removed,
 }
 
-/// A summary of a map: the sum of the hashes in each of its buckets. The default digest differs
-/// from every map in all buckets.
+/// A summary of a map, consisting of the sum of the hashes in each bucket. The default digest differs from
+/// every map in all buckets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest(Vec<u64>);
 
-/// Some of the writes that another copy may lack, in the order of their keys.
+/// One page of the writes that another replica may be missing, in key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// The writes.
+    /// The writes in this page.
     pub writes: Vec<Write>,
-    /// The key after which the next page begins; `None` in the last page.
+    /// The key after which the next page begins, or `None` on the last page.
     pub next: Option<Vec<u8>>,
 }
 
-/// One node's copy of a map. Two copies are equal if they hold the same writes.
+/// One node's replica of a last-write-wins map. Two replicas are equal if they hold the same writes.
 #[derive(Clone, Debug, Default)]
 pub struct LwwMap {
     entries: Table,
@@ -225,61 +229,65 @@ impl LwwMap {
         Self { indexes_values: true, ..Self::default() }
     }
 
-    /// The latest write to a key, which may be its removal.
+    /// Returns the latest write to `key`, which may be a tombstone.
     pub fn get(&self, key: &[u8]) -> Option<Write> {
         self.entries.get(key).map(Write::of)
     }
 
-    /// The latest writes to the keys that have a value, in key order.
+    /// Iterates over the latest write to each key that has a value, in key order.
     pub fn entries(&self) -> impl Iterator<Item = Write> {
         self.entries.ordered(None).filter(|(_, version)| version.value.is_some()).map(Write::of)
     }
 
-    /// All values and tombstones, in key order.
+    /// Iterates over all values and tombstones, in key order.
     pub fn writes(&self) -> impl Iterator<Item = Write> {
         self.entries.ordered(None).map(Write::of)
     }
 
-    /// The number of keys that have a value.
+    /// Returns the number of keys that have a value.
     pub fn len(&self) -> usize {
         self.entries.len() - self.totals.tombstones
     }
 
-    /// Whether no key has a value.
+    /// Returns `true` if no key has a value.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The number of tombstones.
+    /// Returns the number of tombstones.
     pub fn tombstones(&self) -> usize {
         self.totals.tombstones
     }
 
-    /// The total [size](Write::size) of all values and tombstones, in bytes.
+    /// Returns the total [size](Write::size) of all values and tombstones, in bytes.
     pub fn size(&self) -> usize {
         self.totals.usage.size
     }
 
-    /// An upper bound of the map's heap memory in bytes, including spare capacity, the time index and
-    /// allocator overhead. Takes constant time. Removing a key never increases the result.
+    /// Returns an upper bound on the map's heap memory in bytes, including spare capacity, the time index and
+    /// allocator overhead.
+    ///
+    /// This method runs in constant time. Removing a key never increases the result.
     pub fn memory(&self) -> usize {
         self.totals.usage.memory(self.indexes_values)
     }
 
-    /// The time before which this copy has dropped all writes, and refuses new ones.
+    /// Returns the expiry cutoff. This replica has dropped all older writes and rejects any that arrive.
     pub fn expired_before(&self) -> u64 {
         self.expired_before
     }
 
-    /// The time of the oldest write in an [expiring](Self::expiring) map, or of the oldest tombstone
+    /// Returns the time of the oldest write in an [expiring](Self::expiring) map, or of the oldest tombstone
     /// in any other map.
     pub fn oldest_indexed(&self) -> Option<u64> {
         self.by_time.first().map(|(time, _)| *time)
     }
 
-    /// Creates a write at `now`, without [applying](Self::apply) it. The write outranks what this
-    /// copy has under the key, even if that comes from a clock that is ahead. Its time is never
-    /// below [`expired_before`](Self::expired_before).
+    /// Creates a write at time `now`, without [applying](Self::apply) it.
+    ///
+    /// The timestamp is raised if necessary, so that the write overrides the key's current entry even if that
+    /// entry came from a clock that runs ahead. The timestamp is never below
+    /// [`expired_before`](Self::expired_before).
     pub fn write(&self, key: &[u8], value: Option<&[u8]>, now: u64) -> Write {
         match self.entries.get(key) {
             // Sharing the stored key saves an allocation for as long as the caller keeps the write.
@@ -294,16 +302,17 @@ impl LwwMap {
     /// [Applies](Self::apply) a write, and returns whether it was stored.
     ///
     /// # Errors
-    /// [`NoRoom`] if [`size`](Self::size) would grow by more than `room` bytes. The map is unchanged.
+    /// Returns [`NoRoom`] and leaves the map unchanged if [`size`](Self::size) would grow by more than `room`
+    /// bytes.
     pub fn merge(&mut self, write: Write, room: usize) -> Result<bool, NoRoom> {
         Ok(!matches!(self.apply(write, Room::Size(room))?, Applied::Outdated | Applied::Expired))
     }
 
-    /// Stores a write unless it is outdated or expired, and reports its effect.
+    /// Stores a write unless it is outdated or expired, and returns its effect.
     ///
     /// # Errors
-    /// [`NoRoom`] if the map would grow by more than `room`. The map is unchanged. Removing a key
-    /// that has a value always fits.
+    /// Returns [`NoRoom`] and leaves the map unchanged if the map would grow by more than `room`. Removing a
+    /// key that has a value never fails.
     pub fn apply(&mut self, Write { key, version }: Write, room: Room) -> Result<Applied, NoRoom> {
         if version.time < self.expired_before {
             return Ok(Applied::Expired);
@@ -349,7 +358,7 @@ impl LwwMap {
         Ok(applied)
     }
 
-    /// Drops the write to a key without leaving a tombstone. Another copy can restore the write.
+    /// Drops the entry for `key` without leaving a tombstone. Another replica can restore the entry.
     pub fn forget(&mut self, key: &[u8]) {
         self.take(key);
     }
@@ -372,8 +381,8 @@ impl LwwMap {
         }
     }
 
-    /// Drops the tombstones that were written before a time. From then on, a copy that has missed
-    /// such a removal can restore the value.
+    /// Drops the tombstones older than `before`. A replica that missed one of these removals can then restore
+    /// the value.
     pub fn expire(&mut self, before: u64) {
         let mut from = Bound::Unbounded;
         while let Some((time, key)) = self.by_time.range((from, Bound::Unbounded)).next().cloned()
@@ -387,9 +396,9 @@ impl LwwMap {
         }
     }
 
-    /// Drops all values and tombstones that were written before a time, and refuses such writes from
-    /// now on. Calls `on_expired` for each dropped value. Never lowers
-    /// [`expired_before`](Self::expired_before).
+    /// Drops all values and tombstones older than `before`, and rejects such writes from then on.
+    ///
+    /// Calls `on_expired` for each dropped value. Never lowers [`expired_before`](Self::expired_before).
     pub fn expire_writes(&mut self, before: u64, mut on_expired: impl FnMut(Key)) {
         let keys: Vec<_> = self.older_than(before).map(|(key, _)| key.clone()).collect();
         self.expired_before = self.expired_before.max(before);
@@ -400,8 +409,9 @@ impl LwwMap {
         }
     }
 
-    /// Lowers [`expired_before`](Self::expired_before) to `to`, after a clock that was ahead has been
-    /// corrected. Never raises it. Other copies can then restore the dropped writes since `to`.
+    /// Lowers [`expired_before`](Self::expired_before) to `to`, and never raises it. Use this after
+    /// correcting a clock that ran ahead, so that other replicas can restore the writes that expired too
+    /// early.
     pub fn reset_expired_before(&mut self, to: u64) {
         self.expired_before = self.expired_before.min(to);
     }
@@ -417,31 +427,31 @@ impl LwwMap {
         }
     }
 
-    /// A number that is the same for equal copies, and almost surely differs for unequal copies.
+    /// Returns a checksum that is the same for equal replicas and almost certainly differs otherwise.
     pub fn checksum(&self) -> u64 {
         self.totals.checksum
     }
 
-    /// The [checksum](Self::checksum) of the writes at or after `since`.
+    /// Returns the [checksum](Self::checksum) of the writes at or after `since`.
     pub fn checksum_since(&self, since: u64) -> u64 {
         self.older_than(since)
             .fold(self.checksum(), |sum, (key, version)| sum.wrapping_sub(version.hash(key)))
     }
 
-    /// The digest, in at most `max` buckets. A small map uses fewer buckets, because a long digest
+    /// Returns a digest with at most `max` buckets. A small map uses fewer buckets, because a long digest
     /// would cost more than the entries that it saves.
     pub fn digest(&self, max: usize) -> Digest {
         self.digest_since(0, max)
     }
 
-    /// The [digest](Self::digest) of the writes at or after `since`.
+    /// Returns the [digest](Self::digest) of the writes at or after `since`.
     pub fn digest_since(&self, since: u64, max: usize) -> Digest {
         let count = self.entries.len() - self.older_than(since).count();
         let wanted = (4 * count.isqrt()).next_power_of_two();
         Digest(self.sums_since(since, wanted.min(1 << max.clamp(1, BUCKETS).ilog2())))
     }
 
-    /// The sums in `count` buckets. `count` is a power of two, and at most [`BUCKETS`].
+    /// Returns the sums for `count` buckets. `count` must be a power of two and at most [`BUCKETS`].
     fn sums(&self, count: usize) -> Vec<u64> {
         let mut sums = vec![0_u64; count];
         if self.totals.sums.is_empty() {
@@ -459,8 +469,11 @@ impl LwwMap {
         sums
     }
 
-    /// The next writes in the buckets that differ from another copy's digest: at most `max` bytes, or
-    /// a single write. A digest with an invalid number of buckets differs in all buckets.
+    /// Returns the next page of writes from the buckets that differ from another replica's digest, starting
+    /// after the key `after`.
+    ///
+    /// A page holds at most `max` bytes, or a single larger write. A digest with an invalid bucket count is
+    /// treated as differing in all buckets.
     pub fn page(&self, other: &Digest, after: Option<&[u8]>, max: usize) -> Page {
         self.page_since(0, other, after, max)
     }
@@ -483,7 +496,7 @@ impl LwwMap {
                 version.time >= since && (all_differ || differs[bucket(version.hash(key), differs.len())]);
             searched += version.size(key);
             size += if is_wanted { version.size(key) } else { 0 };
-            if (size > max || searched / SEARCHED > max) && last.is_some() {
+            if (size > max || searched / SCAN_FACTOR > max) && last.is_some() {
                 page.next = last.map(|key| key.to_vec());
                 break;
             }
@@ -496,7 +509,7 @@ impl LwwMap {
     }
 }
 
-/// The bucket of a hash among `count` buckets. `count` is a power of two, or zero for no buckets.
+/// Returns the bucket for `hash`. `count` must be a power of two, or zero if there are no buckets.
 fn bucket(hash: u64, count: usize) -> usize {
     hash as usize & count.wrapping_sub(1)
 }

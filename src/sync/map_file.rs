@@ -21,8 +21,8 @@ const MAGIC: &[u8; 8] = b"MLSHMAP\n";
 
 const VERSION: u32 = 1;
 
-/// The saved state of one copy of a map. Times and durations are in microseconds, and times count
-/// from 1970.
+/// The saved state of one replica of a map. Durations are in microseconds, and times are in microseconds
+/// since the Unix epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MapFile {
     /// The name of the map.
@@ -31,16 +31,16 @@ pub struct MapFile {
     pub label: String,
     /// The encoded schema of the map's types.
     pub types: Vec<u8>,
-    /// The TTL with which the map was open.
+    /// The TTL that the map was opened with.
     pub ttl: Option<u64>,
-    /// The copy's [`expired_before`](super::lww_map::LwwMap::expired_before).
+    /// The replica's [expiry cutoff](super::lww_map::LwwMap::expired_before).
     pub expired_before: u64,
-    /// When the copy was last known to be in sync.
+    /// The time at which the replica was last known to be in sync.
     pub last_sync: u64,
-    /// When the oldest ancestor of this copy was created.
+    /// The creation time of this replica's oldest ancestor.
     pub origin: u64,
-    /// Set if the copy was restored from a file older than the tombstone retention: the last sync of
-    /// that file, and the time before which writes are provisional.
+    /// Set if the replica was restored from a file older than the tombstone retention. Contains the last sync
+    /// time of that file, and the time before which writes are provisional.
     pub gap: Option<(u64, u64)>,
     /// All values and tombstones.
     pub writes: Vec<Write>,
@@ -89,10 +89,12 @@ impl MapFile {
         out
     }
 
-    /// Decodes a file. Memory use is proportional to the length of `bytes`, whatever they claim.
+    /// Decodes a file. Memory use is proportional to the length of `bytes`, even if the file contains false
+    /// length fields.
     ///
     /// # Errors
-    /// See [`MapFileError`].
+    /// Returns a [`MapFileError`] if the bytes are not a map file, are damaged, or have a later format
+    /// version.
     pub fn read(bytes: &[u8]) -> Result<Self, MapFileError> {
         let Some(rest) = bytes.strip_prefix(MAGIC) else {
             let is_truncated = !bytes.is_empty() && MAGIC.starts_with(bytes);

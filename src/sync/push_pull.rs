@@ -1,4 +1,4 @@
-//! Push/pull: the exchange of full states with a random member.
+//! Push/pull: the exchange of full membership state with a random peer.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -13,64 +13,66 @@ use crate::wire::Wire;
 use crate::wire::message::{Alive, Remembered};
 use crate::wire::state::{OwnBytes, Refusal, State, StateHeader};
 
-/// A node's own state as bytes, encoded anew only when it has changed.
+/// Caches the node's encoded push/pull state, and re-encodes it only after a change.
 #[derive(Debug, Default)]
 pub struct OwnState {
-    cached: Option<Written>,
+    cached: Option<EncodedState>,
 }
 
-/// An encoded state.
 #[derive(Debug)]
-struct Written {
-    /// The version of the table that the state was made from.
+struct EncodedState {
+    /// Version of the table that was encoded.
     version: u64,
-    /// When the first member is to be left out, if ever.
+    /// Time after which a member must be omitted, which invalidates this encoding.
     until: Option<Instant>,
     own: OwnBytes,
 }
 
 impl OwnState {
-    /// The encoded state with all known members. On HashiCorp's wire use [`OwnState::at`].
+    /// Returns the encoded state with all known members. For HashiCorp's wire format, use [`OwnState::at`]
+    /// instead.
     pub fn get(&mut self, members: &Members, join: bool) -> OwnBytes {
-        // At the node's start no member had been gone for long.
+        // No member can have expired by the node's own start time.
         self.at(members, join, members.local().since)
     }
 
-    /// The encoded state at the time `now`. For HashiCorp's memberlist it leaves out members that
-    /// have been gone for longer than memberlist itself remembers them.
+    /// Returns the encoded state as of `now`.
+    ///
+    /// In HashiCorp's wire format, the state omits members that have been dead or left for longer than
+    /// HashiCorp's memberlist remembers them.
     pub fn at(&mut self, members: &Members, join: bool, now: Instant) -> OwnBytes {
-        let holds = |written: &Written| {
+        let is_valid = |written: &EncodedState| {
             written.version == members.version() && written.until.is_none_or(|until| now <= until)
         };
-        let written = self.cached.take().filter(holds).unwrap_or_else(|| encode(members, now));
+        let written = self.cached.take().filter(is_valid).unwrap_or_else(|| encode(members, now));
         let mut own = written.own.clone();
         self.cached = Some(written);
         own.header.join = join;
         own
     }
 
-    /// Frees the bytes: the next exchange may be far away.
+    /// Frees the cached encoding, because the next exchange may be a long time away.
     pub fn forget(&mut self) {
         self.cached = None;
     }
 }
 
-/// Until when a member is in the state, if its time is limited.
+/// Returns the time after which `member` must be omitted from the state, if any.
 ///
-/// By then memberlist has forgotten that the member is gone. It would take the record for an
-/// update, and declare a member dead that has come back under that name.
-fn told_until(member: &Member, config: &Config) -> Option<Instant> {
+/// By then, HashiCorp's memberlist has forgotten the member's death. It would treat the record as a new
+/// update, and declare dead any member that has since rejoined under that name.
+fn included_until(member: &Member, config: &Config) -> Option<Instant> {
     let forgets = config.wire.forgets_the_dead_early() && member.state.is_gone();
     forgets.then(|| member.since + config.gossip_to_the_dead_time)
 }
 
-fn encode(members: &Members, now: Instant) -> Written {
+fn encode(members: &Members, now: Instant) -> EncodedState {
     let (local, config) = (members.local(), members.config());
     let (mut bytes, mut count, mut first) = (Vec::with_capacity(48 * members.members().len()), 0, None);
     let mut append = |member: &Member| {
         let mut alive = Alive::of(member);
         if config.wire.checks_versions_of_the_dead() && member.state != MemberState::Alive {
-            // memberlist reads these versions only to check them.
+            // HashiCorp's memberlist uses these versions only for its compatibility check.
             alive.versions = local.versions;
         }
         config.wire.append_remembered(&Remembered { alive, state: member.state }, &mut bytes);
@@ -78,23 +80,23 @@ fn encode(members: &Members, now: Instant) -> Written {
     };
     append(local);
     for member in members.members().iter().filter(|member| member.name() != local.name()) {
-        let until = told_until(member, config);
+        let until = included_until(member, config);
         if until.is_none_or(|until| now <= until) {
             first = first.into_iter().chain(until).min();
             append(member);
         }
     }
-    // In a large cluster many exchanges hold a state at once.
+    // In a large cluster, many concurrent exchanges each hold an encoded state.
     bytes.shrink_to_fit();
     let own = OwnBytes { header: header(local, count), members: bytes.into() };
-    Written { version: members.version(), until: first, own }
+    EncodedState { version: members.version(), until: first, own }
 }
 
-/// Checks a peer's versions. Only its own ones count: a member in its state with incompatible
-/// versions does not spoil the exchange.
+/// Checks that a peer's protocol versions are compatible with the local node's. Incompatible versions of
+/// other members in the peer's state do not fail the exchange.
 ///
 /// # Errors
-/// [`Refusal::Version`].
+/// Returns [`Refusal::Version`] if the peer's versions are invalid or incompatible.
 pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
     let own: Versions = members.local().versions;
     if header.from.is_anybody() {
@@ -106,19 +108,19 @@ pub fn admit(members: &Members, header: &StateHeader) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Checks that the peer's own address is among those allowed.
+/// Checks that the peer's address is within the allowed networks.
 ///
 /// # Errors
-/// [`Refusal::Address`].
+/// Returns [`Refusal::Address`] if the address is not allowed.
 pub fn admit_address(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     let ip = peer.addr.ip();
     if members.config().allows(ip) || peer.id == members.local().id { Ok(()) } else { Err(Refusal::Address) }
 }
 
-/// Checks that the peer's name is free: no other instance of that name is present at another address.
+/// Checks that the peer's name is not in use.
 ///
 /// # Errors
-/// [`Refusal::NameTaken`].
+/// Returns [`Refusal::NameTaken`] if another instance with that name is present at a different address.
 pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     let taken = members.members().get(peer.id.name()).is_some_and(|held| {
         held.state.is_present()
@@ -128,11 +130,11 @@ pub fn admit_name(members: &Members, peer: &Alive) -> Result<(), Refusal> {
     if taken { Err(Refusal::NameTaken) } else { Ok(()) }
 }
 
-/// Checks that the peer knows no other instance of this node's name that is present at another
-/// address. Otherwise its cluster would not admit this node.
+/// Checks that the peer's cluster would accept the local node's name.
 ///
 /// # Errors
-/// [`Refusal::NameTaken`].
+/// Returns [`Refusal::NameTaken`] if the peer's state lists another instance with that name as present at a
+/// different address.
 pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
     for Remembered { alive, state } in peer.namesakes() {
         let (run, own) = (alive.id.run(), local.id.run());
@@ -144,24 +146,24 @@ pub fn admit_state(local: &Member, peer: &State) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The fingerprints, of 4 bytes each and in order, of the members that a node knows. With this list
-/// it asks another node for the rest.
+/// Returns the sorted 4-byte fingerprints of all members in `view`. A node sends this list to a peer to
+/// request the [remaining members](rest).
 pub fn known(view: &View) -> Bytes {
     let mut known: Vec<u32> = view.members().fingerprinted().map(|(fingerprint, _)| fingerprint).collect();
     known.sort_unstable();
     known.into_iter().flat_map(u32::to_le_bytes).collect()
 }
 
-/// This node's state without the members that are on a peer's list of what it [knows](known).
+/// Returns this node's state, omitting the members in a peer's list of [known fingerprints](known).
 pub fn rest(members: &Members, known: &[u8]) -> OwnBytes {
     let known: Vec<u32> = known.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
-    // If a peer's list is not in order, it only gets members that it knows already.
+    // An unsorted list is harmless: the peer merely receives members that it already knows.
     let rest =
         members.members().fingerprinted().filter(|(known_as, _)| known.binary_search(known_as).is_err());
     some_records(members.local(), rest.map(|(_, member)| member), members.config().wire)
 }
 
-/// A state with this node's own record and some others.
+/// Encodes a state that contains the local node's record followed by `others`.
 pub(super) fn some_records<'a>(
     local: &Member,
     others: impl Iterator<Item = &'a Arc<Member>>,
@@ -182,7 +184,7 @@ fn header(local: &Member, members: u32) -> StateHeader {
     StateHeader { from, versions, join: false, tentative: false, members, user_len: 0 }
 }
 
-/// A random member that is alive, for the next push/pull.
+/// Picks a random alive peer for the next push/pull.
 pub fn partner<R: Rng + ?Sized>(view: &View, rng: &mut R) -> Option<Arc<Member>> {
     let local = view.local().clone();
     view.members().sample(1, rng, |m| m.state == MemberState::Alive && m.id != local.id).pop()
@@ -238,7 +240,7 @@ mod tests {
     fn rest_leaves_out_the_members_that_the_peer_knows() {
         let (table, mut rng, now) = table(10);
         let (mut other, ..) = self::table(6);
-        // One member has another state there, and one is known only there.
+        // The peer has a different state for one member, and knows one additional member.
         let told = other.dead(&Dead::farewell(other.members().get("n3").unwrap()), now, &mut rng).unwrap();
         other.apply(told, now);
         let more = Member::new(NodeId::new("more", 1), "10.0.0.99:1".parse().unwrap(), 1, now);
@@ -260,13 +262,13 @@ mod tests {
     }
 
     #[test]
-    fn a_state_tells_every_member_in_any_state() {
+    fn state_contains_every_member() {
         let (table, _, _) = table(10);
         let state = read(&OwnState::default().get(&table, true));
         assert_eq!((state.header.members, state.header.from.name()), (10, "self"));
     }
 
-    /// The members in a state as memberlist reads it, with their states and versions.
+    /// Decodes a state in HashiCorp's wire format into names, states and versions.
     fn told(own: &OwnBytes) -> Vec<(String, MemberState, Versions)> {
         let wire = Wire::HashiCorp;
         let bytes = [&State::head_on(wire, &own.header, 0)[..], &own.members].concat();
@@ -302,7 +304,7 @@ mod tests {
         assert_eq!(names(start + remembers), ["n1", "n2", "n3", "self"]);
         assert_eq!(names(start + remembers + second), ["n2", "n3", "self"]);
         assert_eq!(names(start + remembers + 11 * second), ["n3", "self"]);
-        assert_eq!(table.members().len(), 4, "here they are remembered");
+        assert_eq!(table.members().len(), 4, "the local table still has all members");
     }
 
     #[test]
@@ -349,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_of_others_do_not_spoil_an_exchange() {
+    fn admit_checks_the_versions_in_the_header() {
         let (table, _, _) = table(2);
         let header = |versions| StateHeader { versions, ..super::header(table.local(), 3) };
         assert_eq!(admit(&table, &header(Versions::CURRENT)), Ok(()));
@@ -381,12 +383,12 @@ mod tests {
         let state = read(&OwnState::default().get(&table, true));
         let me = |run, addr: &str| Member::new(NodeId::new("n1", run), addr.parse().unwrap(), 1, now);
         assert_eq!(admit_state(&me(9, "10.0.0.99:1"), &state), Err(Refusal::NameTaken));
-        assert_eq!(admit_state(&me(1, "10.0.0.99:1"), &state), Ok(()), "the same run");
-        assert_eq!(admit_state(&me(9, "10.0.0.2:1"), &state), Ok(()), "restarted at its address");
+        assert_eq!(admit_state(&me(1, "10.0.0.99:1"), &state), Ok(()), "the same instance");
+        assert_eq!(admit_state(&me(9, "10.0.0.2:1"), &state), Ok(()), "restarted at the same address");
     }
 
     #[test]
-    fn the_partner_is_alive_and_somebody_else() {
+    fn partner_is_never_the_local_node() {
         let (table, mut rng, _) = table(1);
         assert!(partner(&table.view(), &mut rng).is_none());
     }

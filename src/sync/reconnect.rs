@@ -1,20 +1,20 @@
-//! Reconnects after a partition: its halves find each other again however long it lasted, because
-//! each node keeps trying members that are dead.
+//! Reconnection after a partition. Each node keeps retrying dead members, so the two sides find each other
+//! again even after a long partition.
 //!
 //! ```text
-//!          every interval ± 50 %: a missing member                   answers, and is still missing
-//! waiting ─────────────────────────────────────────► pinged ─────────────────────────────────────► states exchanged
-//!                                                    (or dialled)     after a random moment
+//!          every interval ± 50 %: pick a missing member              responds, and is still missing
+//! waiting ─────────────────────────────────────────► pinged ─────────────────────────────────────► push/pull
+//!                                                    (or dialled)     after a random delay
 //! ```
 //!
-//! A ping comes first, since it costs little where packets vanish. Every fourth attempt goes over a
-//! stream, for networks in which no datagram gets through. The node that answers has to be the
-//! missing member, because its address may belong to another cluster by now. While a seed is
-//! missing, another attempt in four goes to it, and to the node that its [`SeedIdentity`] names.
+//! An attempt normally starts with a ping, which is cheap if packets are being dropped. Every fourth attempt
+//! uses a stream instead, for networks that block UDP. The responder must be the missing member, because its
+//! address may have been reassigned to another cluster. While a seed is missing, another one in four attempts
+//! goes to that seed, and expects the node described by its [`SeedIdentity`].
 //!
-//! Halves find each other in many places at once. So each node waits for a random time before it
-//! exchanges states: mostly another node has been faster, and gossip has spread the result. That
-//! keeps the number of exchanges the same for ten nodes and for a thousand.
+//! When a partition heals, many nodes notice at the same time. Each node therefore waits for a random delay
+//! before its push/pull. Usually another node is faster and gossip spreads the result, so the number of
+//! exchanges does not grow with the cluster size.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -32,54 +32,55 @@ pub use seeds::{MAX_SEEDS, SeedIdentity, Seeds};
 
 old_names!(sync::reconnect);
 
-/// Nodes that try one missing member within one interval. In a large cluster with few dead members
-/// each node tries less often; otherwise a single dead host would get a packet from every node for
+/// Target number of nodes that try one missing member per interval. In a large cluster with few dead members,
+/// each node tries less often. Otherwise, every node would keep sending packets to a single dead host for
 /// days.
-const SEARCHERS: usize = 20;
+const NODES_PER_TARGET: usize = 20;
 
-/// One in so many attempts goes over a stream, and another one to a seed, if any is missing.
-const EVERY: u32 = 4;
+/// Out of this many attempts, one uses a stream and another goes to a missing seed, if any.
+const ATTEMPT_CYCLE: u32 = 4;
 
-/// Most recently dead members that are tried before the others, in a random order.
-const LATEST: usize = 16;
+/// Maximum number of recently dead members that are tried with priority, in random order.
+const MAX_RECENT_DEATHS: usize = 16;
 
-/// The longest pause before an exchange, for each member of the cluster: other nodes reconnect at
+/// Maximum random delay before a push/pull, per cluster member. The delay spreads out nodes that reconnect at
 /// the same time.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(10);
 
-/// The target of a reconnect.
+/// The target of a reconnect attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ReconnectTarget {
-    /// The dead member of that name.
+    /// The dead member with this name.
     Member(Name),
-    /// The node at a seed's address: see [`SeedIdentity`].
+    /// The node at a seed address. See [`SeedIdentity`].
     Seed,
 }
 
-/// The method of a reconnect.
+/// How a reconnect attempt contacts its target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReconnectMethod {
-    /// A ping, and an exchange of states once it is answered.
+    /// Send a ping, and start a push/pull if the ping is acknowledged.
     Ping,
-    /// A stream alone.
+    /// Open a stream without pinging first.
     Dial,
 }
 
-/// One attempt to reconnect.
+/// One attempt to reconnect to a dead member or missing seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReconnectAttempt {
-    /// The target.
+    /// The member or seed to contact.
     pub whom: ReconnectTarget,
-    /// Its address.
+    /// The target's address.
     pub addr: SocketAddr,
-    /// The method.
+    /// How to contact the target.
     pub way: ReconnectMethod,
-    /// The pause before the exchange of states, if the target is still missing then.
+    /// The delay before the push/pull. The push/pull is skipped if the target has returned by then.
     pub pause: Duration,
 }
 
 impl ReconnectAttempt {
-    /// Whether the attempt has become unnecessary.
+    /// Returns `true` if the attempt is unnecessary, because the target is not missing any more or the local
+    /// node has left.
     pub fn is_over(&self, view: &View) -> bool {
         let back = match &self.whom {
             ReconnectTarget::Member(name) => {
@@ -92,25 +93,25 @@ impl ReconnectAttempt {
     }
 }
 
-/// The reconnects of one node.
+/// Schedules a node's reconnect attempts.
 #[derive(Debug)]
 pub struct Reconnect {
     interval: Duration,
     next: Option<Instant>,
     attempts: u32,
-    /// The most recently dead members. Some of them may be back, here and in `rest`.
+    /// The most recently dead members. This list and `rest` may include members that have returned.
     latest: Vec<Name>,
-    /// All members that were dead when the list was filled, the next one last.
+    /// All members that were dead when the list was built. Consumed from the end.
     rest: Vec<Name>,
-    /// Members that were found at seeds.
+    /// Cache of the members that were found at seed addresses.
     at_seeds: Vec<Name>,
 }
 
 impl Reconnect {
-    /// Reconnects whose first attempt comes after an interval, give or take a half.
+    /// Creates a schedule whose first attempt is due after one `heal_interval`, ± 50 %.
     pub fn new(config: &Config, now: Instant, rng: &mut impl Rng) -> Self {
         let interval = config.heal_interval;
-        let attempts = rng.random_range(0..EVERY);
+        let attempts = rng.random_range(0..ATTEMPT_CYCLE);
         let mut heal = Self {
             interval,
             next: None,
@@ -123,29 +124,29 @@ impl Reconnect {
         heal
     }
 
-    /// When [`Reconnect::on_time`] has something to do; `None` if the interval is zero.
+    /// Returns the time at which [`Reconnect::on_time`] should next be called, or `None` if `heal_interval`
+    /// is zero.
     pub fn due(&self) -> Option<Instant> {
         self.next
     }
 
-    /// Notes that a member has died. It is among the next to be tried, so that a short fault is
-    /// repaired early.
+    /// Records a member's death. The member is tried with priority, so that a short outage heals quickly.
     pub fn died(&mut self, name: Name, rng: &mut impl Rng) {
         if self.interval.is_zero() {
             return;
         }
-        if self.latest.len() == LATEST {
-            self.latest.swap_remove(rng.random_range(0..LATEST));
+        if self.latest.len() == MAX_RECENT_DEATHS {
+            self.latest.swap_remove(rng.random_range(0..MAX_RECENT_DEATHS));
         }
         self.latest.push(name);
     }
 
-    /// Waits for another interval because the last attempt still runs. The next target keeps its turn.
+    /// Skips one interval, for use while the previous attempt is still in progress. No target loses its turn.
     pub fn wait(&mut self, now: Instant, rng: &mut impl Rng) {
         self.schedule(now, rng);
     }
 
-    /// The attempt that is due, if any target is missing. `seeds` gives the seeds that are known.
+    /// Returns the attempt that is due, if any member or seed is missing. `seeds` supplies the known seeds.
     pub fn on_time(
         &mut self,
         view: &View,
@@ -160,26 +161,28 @@ impl Reconnect {
         if view.local().state.is_gone() {
             return None;
         }
-        // Members on probation have been found.
+        // Members on probation are reachable, so they do not count as missing.
         let dead = view.count(MemberState::Dead) - view.on_probation().len();
         let seeds = seeds().missing(view, &mut self.at_seeds);
         let missing = dead + seeds.len();
         let present = view.alive_count().max(1);
-        if missing == 0 || rng.random_range(0..present) >= SEARCHERS.saturating_mul(missing) {
+        if missing == 0 || rng.random_range(0..present) >= NODES_PER_TARGET.saturating_mul(missing) {
             return None;
         }
         self.attempts = self.attempts.wrapping_add(1);
-        let (other, seed) = (self.attempts.is_multiple_of(EVERY), self.attempts % EVERY == EVERY / 2);
+        let (other, seed) =
+            (self.attempts.is_multiple_of(ATTEMPT_CYCLE), self.attempts % ATTEMPT_CYCLE == ATTEMPT_CYCLE / 2);
         let pause = PAUSE_PER_MEMBER
             .saturating_mul(u32::try_from(present).unwrap_or(u32::MAX))
             .min(self.interval)
             .mul_f64(rng.random::<f64>());
         if !seeds.is_empty() && (dead == 0 || seed) {
-            // A node that was never a member here can be found only by its seed, and a dead member
-            // is tried by name as well.
-            let heard_of = |addr: &SocketAddr| view.all().any(|member| member.addr == *addr);
-            let strange: Vec<_> = seeds.iter().copied().filter(|addr| !heard_of(addr)).collect();
-            let seeds = if strange.is_empty() || rng.random_range(0..EVERY) == 0 { seeds } else { strange };
+            // Prefer seeds that were never members. Only a seed attempt can find them, whereas dead members
+            // are also tried by name.
+            let is_known = |addr: &SocketAddr| view.all().any(|member| member.addr == *addr);
+            let unknown: Vec<_> = seeds.iter().copied().filter(|addr| !is_known(addr)).collect();
+            let seeds =
+                if unknown.is_empty() || rng.random_range(0..ATTEMPT_CYCLE) == 0 { seeds } else { unknown };
             let addr = seeds[rng.random_range(0..seeds.len())];
             let (whom, way) = (ReconnectTarget::Seed, ReconnectMethod::Dial);
             return Some(ReconnectAttempt { whom, addr, way, pause });
@@ -189,9 +192,10 @@ impl Reconnect {
         Some(ReconnectAttempt { whom: ReconnectTarget::Member(name), addr, way, pause })
     }
 
-    /// The next dead member: every other time one of the most recently dead, and otherwise each
-    /// dead member in turn, in a random order. So none is left out, however many there are, and
-    /// even if members die all the time.
+    /// Returns the next dead member to try.
+    ///
+    /// Attempts alternate between recently dead members and a shuffled pass over all dead members. Every dead
+    /// member is therefore tried eventually, even if new deaths keep occurring.
     fn next_dead(&mut self, view: &View, rng: &mut impl Rng) -> Option<(Name, SocketAddr)> {
         let is_missing =
             |member: &&Arc<Member>| member.state == MemberState::Dead && !view.is_on_probation(member.name());

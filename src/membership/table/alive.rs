@@ -1,4 +1,5 @@
-//! Alive messages: a member joins, comes back, refutes, moves, or claims a name that is taken.
+//! Rules for alive messages, by which a member joins, returns, refutes, changes its address or claims a name
+//! that is in use.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -18,10 +19,10 @@ use crate::membership::{Accusation, Evidence, Member, MemberState, NodeId, canon
 use crate::wire::message::{Alive, Message};
 
 impl Members {
-    /// Decides about an alive message.
+    /// Decides how to handle an alive message.
     ///
     /// # Errors
-    /// The reason for which it changes nothing.
+    /// Returns the reason if the message is dropped.
     pub fn alive(&self, m: &Alive, now: Instant, rng: &mut impl Rng) -> RuleResult {
         let m = self.with_valid_address(m)?;
         let addr = canonical(m.addr);
@@ -29,15 +30,19 @@ impl Members {
             return self.alive_local(&m, now, rng);
         }
         self.check_peer(&m)?;
-        let buried = self.tombstones.covers(&m.id, m.incarnation);
+        let tombstoned = self.tombstones.covers(&m.id, m.incarnation);
         let Some(record) = self.members.get(m.id.name()) else {
-            return if buried { self.answer_buried(&m, now) } else { self.newcomer(m.into_owned(), now) };
+            return if tombstoned {
+                self.answer_tombstoned(&m, now)
+            } else {
+                self.add_member(m.into_owned(), now)
+            };
         };
         let same_run = record.id.run() == m.id.run();
-        // On a wire without instances, only another address shows that a node was restarted.
+        // If the wire format has no instance numbers, a new address is the only sign of a restart.
         let restarted = record.addr != addr && !self.config.wire.has_instances();
         if record.addr != addr && !self.may_move(record, &m, now) {
-            // The message is from before the member moved.
+            // The message predates the member's change of address.
             let outdated = same_run && self.config.wire.has_instances() && m.incarnation < record.incarnation;
             return if outdated {
                 Err(UpdateDropReason::Stale)
@@ -45,8 +50,8 @@ impl Members {
                 self.claim_name(record, m.into_owned(), now)
             };
         }
-        if !same_run && buried {
-            return self.answer_buried(&m, now);
+        if !same_run && tombstoned {
+            return self.answer_tombstoned(&m, now);
         }
         let higher = m.incarnation > record.incarnation;
         if higher && m.incarnation - record.incarnation > self.config.max_incarnation_step {
@@ -55,7 +60,7 @@ impl Members {
         if !higher && !restarted && (same_run || record.state.is_present()) {
             return self.answer_outdated(record, &m, now);
         }
-        // The reasons why it flapped at one address need not hold at another.
+        // The cause of the flapping may not apply to a new instance or address.
         let stays = same_run && record.addr == addr;
         if record.state == MemberState::Dead && stays && self.needs_probation(&m.id, now) {
             return self.hold_on_probation(m.into_owned());
@@ -63,8 +68,7 @@ impl Members {
         Ok(self.accept_alive(record, m.into_owned(), now))
     }
 
-    /// Checks the versions and the address of a message, and returns it with the address in the
-    /// form that the table uses.
+    /// Validates the versions and address in a message, and returns the message with its address normalized.
     fn with_valid_address<'a>(&self, m: &'a Alive) -> Result<Cow<'a, Alive>, UpdateDropReason> {
         if !m.versions.is_sound() {
             return Err(UpdateDropReason::Versions);
@@ -88,26 +92,28 @@ impl Members {
         if !m.versions.can_talk_to(self.local.versions) {
             return Err(UpdateDropReason::Incompatible);
         }
-        // No node starts at 0. Such a record would stay in the table without ever being alive.
+        // Incarnations start at 1. A record with incarnation 0 would stay in the table without ever being
+        // alive.
         if m.incarnation == 0 {
             return Err(UpdateDropReason::Stale);
         }
         Ok(())
     }
 
-    /// Adds a newcomer from another node's full state. Returns the number of the event, and the
-    /// member; or `None` if [`Members::alive`] has to decide.
+    /// Inserts a previously unknown member from a peer's push/pull state. This is a fast path with the same
+    /// effect as deciding on the message and applying the decision.
     ///
-    /// It has the same effect as a decision that is carried out, in a fraction of the time.
+    /// Returns the event's revision and the new record, or `None` if the message must go through
+    /// [`Members::alive`].
     pub fn learn(&mut self, m: &Alive, now: Instant) -> Option<(u64, Arc<Member>)> {
         let m = self.with_valid_address(m).ok()?;
-        let is_newcomer = m.id.name() != self.local.name()
+        let is_new = m.id.name() != self.local.name()
             && self.check_peer(&m).is_ok()
             && m.incarnation <= MAX_FIRST_INCARNATION
             && self.members.len() < self.config.max_members
             && self.members.get(m.id.name()).is_none()
             && !self.tombstones.covers(&m.id, m.incarnation);
-        if !is_newcomer {
+        if !is_new {
             return None;
         }
         let member = Arc::new(m.into_owned().into_member(now));
@@ -119,11 +125,10 @@ impl Members {
         Some((self.rev, member))
     }
 
-    /// Whether an alive message may take a name to another address.
+    /// Returns `true` if an alive message may change the address that belongs to a name.
     fn may_move(&self, record: &Member, m: &Alive, now: Instant) -> bool {
         let same_run = record.id.run() == m.id.run();
-        // The host has another address, and the instance says so with a newer incarnation than the
-        // known one.
+        // The same instance announces a new address with a higher incarnation.
         let moves = same_run && self.config.wire.has_instances() && m.incarnation > record.incarnation;
         match record.state {
             MemberState::Alive | MemberState::Suspect => moves,
@@ -136,25 +141,26 @@ impl Members {
         }
     }
 
-    /// Whether a dead member that sends messages again is to be on probation. There is no probation
-    /// where too few members could accuse it.
+    /// Returns `true` if flap damping should delay a dead member's return. Flap damping is disabled if the
+    /// cluster has too few members to confirm a suspicion.
     fn needs_probation(&self, id: &NodeId, now: Instant) -> bool {
         let present = self.members.present();
         Bounds::new(&self.config, present).needed > 0 && self.flaps.is_relapse(id, present, now)
     }
 
-    /// Keeps the alive message of a member on probation until the probation is over, and broadcasts it.
+    /// Broadcasts the alive message of a member on probation, but defers applying it until the probation
+    /// ends.
     pub(super) fn hold_on_probation(&self, m: Alive) -> RuleResult {
         if self.flaps.last_alive(&m.id).is_some_and(|last| last.incarnation >= m.incarnation) {
             return Err(UpdateDropReason::Stale);
         }
         let broadcast = Some((m.id.shared_name().clone(), Message::Alive(m.clone())));
-        let flap = Some(flap_damping::ProbationChange::Speaks(Box::new(m)));
+        let flap = Some(flap_damping::ProbationChange::Alive(Box::new(m)));
         Ok(Decision { flap, broadcast, ..Decision::default() })
     }
 
-    fn newcomer(&self, m: Alive, now: Instant) -> RuleResult {
-        // With a higher incarnation it could not refute an accusation.
+    fn add_member(&self, m: Alive, now: Instant) -> RuleResult {
+        // A higher incarnation could leave the member unable to refute.
         if m.incarnation > MAX_FIRST_INCARNATION {
             return Err(UpdateDropReason::IncarnationStep);
         }
@@ -209,8 +215,8 @@ impl Members {
         decision
     }
 
-    /// Answers a message with an outdated state. If it comes from the member itself, at its known
-    /// address, the answer is what the table has against that member, so that it can refute.
+    /// Handles an outdated alive message. If the message has the member's known address, replies with the
+    /// table's state, so that the member can refute it.
     fn answer_outdated(&self, record: &Arc<Member>, m: &Alive, now: Instant) -> RuleResult {
         let outdated = record.id != m.id || record.state != MemberState::Alive;
         let name = record.id.shared_name().clone();
@@ -220,42 +226,44 @@ impl Members {
         let reminded = self.suspicions.get(&name).and_then(|running| running.reminded);
         let message = match record.state {
             MemberState::Alive => Message::Alive(Alive::of(record)),
-            // An accusation against the previous instance does not concern this one. That its name
-            // is taken does, and it outbids that.
+            // The suspicion concerns the previous instance. Send that instance's alive message instead, so
+            // that the new instance overrides it with a higher incarnation.
             MemberState::Suspect if record.id != m.id => Message::Alive(Alive::of(record)),
-            // This is its answer: it has not refuted.
+            // This message is the reply to the reminder, and shows that the suspect has not refuted.
             MemberState::Suspect if reminded == Some(Reminder::Question) => {
                 return Err(UpdateDropReason::Stale);
             }
             MemberState::Suspect => Message::Suspect(self.suspicion_message(record)),
             MemberState::Dead | MemberState::Left => {
-                Message::Dead(self.hearsay_of_death(&record.id, record.incarnation))
+                Message::Dead(self.death_notice(&record.id, record.incarnation))
             }
         };
         let rate_limited = Some(RateLimited::Answer(name));
         Ok(Decision { send: Some((record.addr, m.id.run(), message)), rate_limited, ..Decision::default() })
     }
 
-    /// Answers an alive message of an instance that has a tombstone, because it was replaced or
-    /// forgotten. If no other instance of its name is present, it may still run, after a partition
-    /// that was longer than this node's memory. The answer says that it counts as dead, so that it
-    /// comes back with a higher incarnation.
-    fn answer_buried(&self, m: &Alive, now: Instant) -> RuleResult {
+    /// Handles an alive message from an instance that has a tombstone because it was replaced or reaped.
+    ///
+    /// If no other instance with that name is present, the sender may still be running after a partition that
+    /// outlasted its record. Replies with a dead message, so that the instance returns with a higher
+    /// incarnation.
+    fn answer_tombstoned(&self, m: &Alive, now: Instant) -> RuleResult {
         let name = m.id.shared_name();
         let taken = self.members.get(name).is_some_and(|record| record.state.is_present());
         if taken || !self.answers.allows(name, now) {
             return Err(UpdateDropReason::Tombstone);
         }
         let ended = self.tombstones.last(&m.id).unwrap_or(m.incarnation);
-        let death = self.hearsay_of_death(&m.id, ended);
+        let death = self.death_notice(&m.id, ended);
         let send = Some((canonical(m.addr), m.id.run(), Message::Dead(death)));
         let rate_limited = Some(RateLimited::Answer(name.clone()));
         Ok(Decision { send, rate_limited, ..Decision::default() })
     }
 
-    /// Handles a claim to the name of a present member. A claim of another instance is kept,
-    /// because the member may be dead without this node knowing it. An instance that is known to be
-    /// dead has no claim.
+    /// Handles a claim to the name of a present member.
+    ///
+    /// A claim by another instance is remembered, because the member may have died without this node's
+    /// knowledge. A claim by an instance with a tombstone is only reported.
     pub(super) fn claim_name(&self, holder: &Arc<Member>, m: Alive, now: Instant) -> RuleResult {
         let mut decision = self.report_conflict(holder, canonical(m.addr), now)?;
         if m.id != holder.id && !self.tombstones.covers(&m.id, m.incarnation) {

@@ -1,4 +1,4 @@
-//! Carrying out a decision: the table changes, and a list of actions says what else has to be done.
+//! Applies a decision to the table and returns the resulting actions.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,73 +12,73 @@ use crate::membership::suspicion::Suspicion;
 use crate::membership::{Accusation, Evidence, Member, Name, NodeId};
 use crate::wire::message::{Alive, Message};
 
-/// An action outside of the table that follows from a decision.
+/// An action that the caller must perform after a decision has been applied.
 #[derive(Clone, Debug)]
 pub enum MembershipAction {
     /// Publish an event to the application.
     Publish {
-        /// The number of the event: one more than that of the one before.
+        /// The event's revision, which increases by one with each event.
         rev: u64,
-        /// The event.
+        /// The event to publish.
         change: Change,
     },
-    /// Broadcast an update, in place of older ones about the same member.
+    /// Broadcast an update, replacing any queued update about the same member.
     Broadcast {
-        /// The member.
+        /// The member that the update is about.
         about: Name,
-        /// The update.
+        /// The update to broadcast.
         message: Message,
     },
-    /// Send a message to one node that has an outdated state or has missed a refutation.
+    /// Send a message to one node that has outdated state or has missed a refutation.
     Send {
-        /// Its address.
+        /// The destination address.
         to: SocketAddr,
-        /// The receiver's instance.
+        /// The destination instance.
         run: u64,
-        /// The message that it has missed.
+        /// The message to send.
         message: Message,
     },
-    /// Lower the local health, because this node has refuted an accusation and may be slow to answer.
+    /// Worsen the local health score, because having to refute suggests that this node responds slowly.
     LowerHealth,
-    /// Note in the [history](crate::membership::accusation::AccusationHistory) that another node
-    /// has confirmed an accusation.
+    /// Record a confirmation in the [accusation history](crate::membership::accusation::AccusationHistory).
     RecordConfirmation(NodeId, Accusation),
-    /// Probe a dead member that sends messages again and is on probation from now on.
+    /// Start probing a returning dead member that flap damping has put on probation.
     ProbeOnProbation(Name),
-    /// Probe a member out of turn, because another instance claims its name.
+    /// Run a liveness check on a member, because another instance claims its name.
     ProbeHolder(NodeId),
-    /// Count a suspicion that ran out with fewer confirmations than it needs to be short.
+    /// Count a suspicion that timed out with fewer than the needed confirmations.
     CountDegradedSuspicion,
-    /// Probe an instance that claims the name of a member that is suspect or has just died. If it
-    /// answers, call [`Members::answered`], and if the name is free, let it join.
+    /// Run a liveness check on an instance that claims the name of a suspect or recently dead member. If the
+    /// instance responds, call [`Members::answered`], and let the instance join if the name is free.
     ProbeClaimant(Alive),
 }
 
-/// The actions that follow from a decision, as from [`Members::carry_out`], in a field for each kind.
+/// The actions from [`Members::carry_out`], grouped into one field per kind.
 #[derive(Clone, Debug, Default)]
 pub struct Effects {
-    /// Events, each with its number.
+    /// The events to publish, each with its revision.
     pub changes: SmallVec<[(u64, Change); 2]>,
-    /// [`MembershipAction::Broadcast`].
+    /// The update to broadcast. See [`MembershipAction::Broadcast`].
     pub broadcast: Option<(Name, Message)>,
-    /// [`MembershipAction::Send`].
+    /// The message to send to one node. See [`MembershipAction::Send`].
     pub tell: Option<(SocketAddr, u64, Message)>,
-    /// [`MembershipAction::LowerHealth`].
+    /// Whether this node refuted a suspicion. See [`MembershipAction::LowerHealth`].
     pub refuted: bool,
-    /// [`MembershipAction::RecordConfirmation`].
+    /// The confirmation to record. See [`MembershipAction::RecordConfirmation`].
     pub confirmed: Option<(NodeId, Accusation)>,
+    /// Whether a suspicion timed out with too few confirmations. See
     /// [`MembershipAction::CountDegradedSuspicion`].
     pub degraded: bool,
-    /// [`MembershipAction::ProbeOnProbation`].
+    /// The member that was put on probation. See [`MembershipAction::ProbeOnProbation`].
     pub watched: Option<Name>,
-    /// [`MembershipAction::ProbeHolder`].
+    /// The member whose name is claimed. See [`MembershipAction::ProbeHolder`].
     pub claimed: Option<NodeId>,
-    /// [`MembershipAction::ProbeClaimant`].
+    /// The instance that claims a name. See [`MembershipAction::ProbeClaimant`].
     pub claimant: Option<Alive>,
 }
 
 impl Members {
-    /// Carries out a decision, and returns the actions that follow, in order. It cannot fail.
+    /// Applies a decision to the table, and returns the actions to perform, in order.
     pub fn carry_out(&mut self, decision: Decision, now: Instant) -> Vec<MembershipAction> {
         let digest = self.members.digest();
         let mut follow_ups = Vec::new();
@@ -130,7 +130,7 @@ impl Members {
         }
         self.leaving = decision.leaving.unwrap_or(self.leaving);
 
-        // Most decisions are about newcomers, with one event and one update, and many come at once.
+        // Most decisions are joins with one event and one broadcast, and joins arrive in bursts.
         let mut actions = Vec::with_capacity(decision.changes.len() + 1);
         for change in decision.changes.into_iter().chain(unreachable) {
             self.rev += 1;
@@ -145,7 +145,7 @@ impl Members {
         actions
     }
 
-    /// [`Members::carry_out`] with the actions sorted by kind.
+    /// Applies a decision like [`Members::carry_out`], but returns the actions grouped by kind.
     pub fn apply(&mut self, decision: Decision, now: Instant) -> Effects {
         let mut effects = Effects::default();
         for action in self.carry_out(decision, now) {
@@ -168,7 +168,7 @@ impl Members {
         effects
     }
 
-    /// Starts, confirms or ends the suspicion of the member that the decision is `about`.
+    /// Starts, confirms or ends the suspicion of the member named `about`.
     fn change_suspicion(
         &mut self,
         suspicion: SuspicionChange,
@@ -212,8 +212,8 @@ impl Members {
                             follow_ups.push(MembershipAction::CountDegradedSuspicion);
                         }
                         Change::Refuted(member) => {
-                            // An old message of an instance that is gone refutes as well, and no
-                            // other node will accuse that instance.
+                            // The refutation may be a stale message from an instance that is gone, and no
+                            // other node will suspect that instance.
                             if self.name_conflicts.is_claimed(name, now) {
                                 follow_ups.push(MembershipAction::ProbeHolder(member.id.clone()));
                             }
@@ -229,7 +229,7 @@ impl Members {
         }
     }
 
-    /// Keeps a claim to the name of a present member, and has that member probed.
+    /// Remembers a claim to the name of a present member, and requests a liveness check of that member.
     fn keep_claim(
         &mut self,
         claim: Alive,
@@ -252,11 +252,11 @@ impl Members {
         follow_ups.extend(claimant.map(MembershipAction::ProbeClaimant));
     }
 
-    /// Inserts a record, which replaces the one of the same name.
+    /// Inserts a record, replacing any record with the same name.
     fn put(&mut self, member: Arc<Member>, now: Instant, follow_ups: &mut Vec<MembershipAction>) {
         let name = member.id.shared_name().clone();
         self.reaping.cancel(&name);
-        // This node itself is never forgotten, not even after it has left.
+        // The local node is never reaped, even after it has left.
         if name == *self.local.id.shared_name() {
             self.local = member.clone();
         } else if let Some(at) = self.reap_at(&member) {
@@ -270,7 +270,7 @@ impl Members {
         self.version += 1;
     }
 
-    /// Removes a record, and leaves a tombstone.
+    /// Removes a record and leaves a tombstone.
     fn forget(&mut self, name: &Name, now: Instant) {
         let Some(old) = self.members.remove(name) else { return };
         self.suspicions.end(name);

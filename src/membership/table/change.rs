@@ -1,4 +1,4 @@
-//! Decisions, the changes that they make, and the reasons for which a message is dropped.
+//! Decisions, the membership changes that they produce, and the reasons for dropping a message.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,119 +14,121 @@ use crate::util::reasons::reasons;
 use crate::wire::message::{Alive, Message};
 
 reasons! {
-    /// The reason for which an update was dropped.
+    /// The reason why a membership update was dropped.
     #[derive(Debug)]
     UpdateDropReason {
-        /// It was known already, or a newer one is.
+        /// The update is a duplicate, or a newer update is known.
         Stale "stale",
-        /// It is about a node that is not in the table.
+        /// The update is about a node that is not in the table.
         Unknown "unknown_member",
-        /// It is about an instance that has been replaced.
+        /// The update is about an instance that has been replaced.
         OtherRun "other_run",
-        /// It is an old update of an instance that was replaced, or of a member that was forgotten.
+        /// The update is covered by the tombstone of a replaced instance or reaped member.
         Tombstone "tombstone",
-        /// Its incarnation is too far above the known one to be genuine.
+        /// The incarnation is implausibly far above the known incarnation.
         IncarnationStep "incarnation_step",
-        /// Its address cannot be one host's.
+        /// The address is not a usable unicast address.
         Address "address",
-        /// Its address is outside the networks that are allowed.
+        /// The address is outside the allowed networks.
         NotAllowed "not_allowed_member",
-        /// Its versions are invalid.
+        /// The protocol version range is invalid.
         Versions "versions",
-        /// Its node and this one do not understand each other's versions.
+        /// The node's protocol versions are incompatible with the local node's.
         Incompatible "incompatible",
-        /// The table is full of members that are present.
+        /// The table is full and has no dead or left member to evict.
         TableFull "table_full",
-        /// This node is leaving, and sends no more updates about itself.
+        /// The local node is leaving and sends no more updates about itself.
         Leaving "leaving",
-        /// Another instance of the same name is present, at another address.
+        /// Another instance with the same name is present at a different address.
         NameTaken "name_taken",
-        /// Too many full states wait to be merged.
+        /// Too many push/pull states are waiting to be merged.
         Merging "merging",
-        /// The application is being asked about the newcomer already.
+        /// An admission request for the joining node is already pending.
         Asked "asked",
-        /// The application has refused the newcomer.
+        /// The application rejected the joining node.
         Vetoed "vetoed",
-        /// The application is being asked about too many newcomers already.
+        /// Too many admission requests are pending.
         GateCrowded "gate_crowded",
-        /// It is an accusation by a member that counts as gone itself.
+        /// The suspect or dead message comes from a member that is itself dead or has left.
         Accuser "accuser",
     }
 }
 
-/// The reason for which a member was not declared to have left.
+/// The reason why a member could not be marked as left.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ForceLeaveError {
-    /// No member has that name.
+    /// No member has the given name.
     #[error("no member has that name")]
     Unknown,
-    /// The member is alive, still has time to refute, or is this node itself.
+    /// The member is alive or suspect, or is the local node.
     #[error("the member has not been declared dead; stop it, and retry when it is dead")]
     StillAlive,
-    /// This node has left, and can declare nothing.
+    /// The local node has left the cluster.
     #[error("this node has left the cluster; use another node")]
     Leaving,
 }
 
 crate::debug_as_display!(ForceLeaveError);
 
-/// A change of a member, which is reported to the application as an event.
+/// A membership change, which is reported to the application as an event.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// A member is new, or is back.
+    /// A new member joined, or a dead or left member returned.
     Joined(Arc<Member>),
-    /// A member has changed its tags, metadata, versions or address.
+    /// A member changed its tags, metadata, versions or address.
     Updated {
-        /// The record now.
+        /// The new record.
         member: Arc<Member>,
-        /// The record before.
+        /// The previous record.
         before: Arc<Member>,
     },
-    /// A member was accused; or, with [`Evidence::Silent`], a suspect is unreachable.
+    /// A member became suspect. This change is also reported, with [`Evidence::Silent`], when a suspect's
+    /// host is found to be unreachable.
     Suspected {
-        /// The record now.
+        /// The new record.
         member: Arc<Member>,
-        /// The accuser, and its evidence.
+        /// The node that suspects the member, and its evidence.
         why: Accusation,
     },
-    /// A member has refuted an accusation.
+    /// A member refuted a suspicion.
     Refuted(Arc<Member>),
-    /// A member left, or was declared to have left.
+    /// A member left gracefully, or an operator marked it as left.
     Left {
-        /// The record now.
+        /// The new record.
         member: Arc<Member>,
-        /// The message that said so.
+        /// The source of the report, and its evidence.
         why: Accusation,
     },
-    /// A member is dead.
+    /// A member was declared dead.
     Dead {
-        /// The record now.
+        /// The new record.
         member: Arc<Member>,
-        /// The message that said so.
+        /// The source of the report, and its evidence.
         why: Accusation,
     },
-    /// A member was forgotten.
+    /// A dead or left member was removed from the table.
     Reaped(NodeId),
     /// Another instance claims a member's name.
     Conflict {
-        /// The member that keeps it.
+        /// The member that keeps the name.
         kept: Arc<Member>,
         /// The address of the other instance.
         other: SocketAddr,
     },
 }
 
-/// A decision: what a message will change. It is a value; nothing has changed yet.
+/// The pending effects of a message. The table does not change until the decision is passed to
+/// [`Members::carry_out`](super::Members::carry_out).
 #[derive(Debug, Default)]
 pub struct Decision {
     pub(super) put: Option<Arc<Member>>,
     pub(super) evict: Option<Name>,
     pub(super) suspicion: SuspicionChange,
     pub(super) tombstone: Option<(NodeId, u32)>,
-    /// Whether this node leaves (true) or comes back (false).
+    /// `Some(true)` if the local node leaves, and `Some(false)` if it rejoins.
     pub(super) leaving: Option<bool>,
     pub(super) rate_limited: Option<RateLimited>,
-    /// Another instance's claim to the name of a present member, and how long it is kept.
+    /// Another instance's claim to the name of a present member, and how long to remember the claim.
     pub(super) claim: Option<(Box<Alive>, Duration)>,
     pub(super) changes: SmallVec<[Change; 2]>,
     pub(super) broadcast: Option<(Name, Message)>,
@@ -134,16 +136,17 @@ pub struct Decision {
     pub(super) refuted: bool,
     /// Whether the refuted message declared this node dead.
     pub(super) death_refuted: bool,
-    /// A death that another node reports of a member that is alive here.
+    /// A peer's report that a member is dead, although the member is alive in this table.
     pub(super) unconfirmed: Option<(Name, UnconfirmedDeath)>,
-    /// A change of a probation.
+    /// A change to a member's flap damping state.
     pub(super) flap: Option<flap_damping::ProbationChange>,
-    /// Whether the member is declared dead for too many accusations, although it refuted each.
+    /// Whether the member is declared dead for being suspected too often, despite refuting each time.
     pub(super) flapping: bool,
 }
 
 impl Decision {
-    /// The member that the decision admits: it is new, comes back, or moves to another address.
+    /// Returns the member that this decision would admit: a new member, a returning member, or a member with
+    /// a new address.
     pub fn introduces(&self) -> Option<&Arc<Member>> {
         self.changes.iter().find_map(|change| match change {
             Change::Joined(member) => Some(member),
@@ -152,12 +155,12 @@ impl Decision {
         })
     }
 
-    /// Whether the decision refutes an accusation against this node.
+    /// Returns `true` if this decision refutes a suspect or dead message about the local node.
     pub fn refutes(&self) -> bool {
         self.refuted
     }
 
-    /// The same decision, without the broadcast that a member has joined.
+    /// Removes the broadcast from the decision if the decision only adds a member.
     #[must_use]
     pub fn without_joins(mut self) -> Self {
         if matches!(self.changes[..], [Change::Joined(_)]) {
@@ -172,7 +175,7 @@ impl Decision {
 pub(super) enum RateLimited {
     /// A report of a name conflict.
     Conflict(Name),
-    /// An answer to a node with an outdated state.
+    /// A correction sent to a node with outdated state.
     Answer(Name),
 }
 

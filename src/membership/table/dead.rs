@@ -1,5 +1,5 @@
-//! Dead messages: verdicts, leave messages, and an operator's command that declares a member to
-//! have left.
+//! Rules for dead messages, which declare a member dead, announce a graceful leave, or carry an operator's
+//! force-leave.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,12 +15,13 @@ use crate::membership::{Accusation, Evidence, Member, MemberState, Name, NodeId}
 use crate::wire::message::{Dead, Message, Suspect};
 
 impl Members {
-    /// Decides about a verdict, a leave message, or an operator's command that a member has left.
-    /// At the same incarnation "left" wins over "dead" in whichever order they come, so that all
-    /// nodes end up with the same state.
+    /// Decides how to handle a dead, leave or force-leave message.
+    ///
+    /// At the same incarnation, `Left` takes precedence over `Dead` regardless of arrival order, so that all
+    /// nodes converge on the same state.
     ///
     /// # Errors
-    /// The reason for which it changes nothing.
+    /// Returns the reason if the message is dropped.
     pub fn dead(&self, m: &Dead, now: Instant, rng: &mut impl Rng) -> RuleResult {
         if m.id.name() == self.local.name() && m.id.run() != self.local.id.run() && !self.leaving {
             return self.repeat_alive(now);
@@ -38,7 +39,7 @@ impl Members {
             return self.raise_incarnation(record, m.incarnation);
         }
         if self.config.own_verdicts && state == MemberState::Dead && m.from != *self.local.id.shared_name() {
-            return self.weigh_verdict(record, m, now, rng);
+            return self.dead_as_suspicions(record, m, now, rng);
         }
         let name = record.id.shared_name();
         let member = Arc::new(record.turned(state, m.incarnation, now));
@@ -48,8 +49,8 @@ impl Members {
             evidence: m.evidence,
             at: now,
         };
-        // A verdict is broadcast only if its accuser seems to receive packets, or others have
-        // confirmed it.
+        // Broadcast a death only if the accuser appears to receive packets or other members have confirmed
+        // it.
         let shared = self.is_shared(m.evidence) || !m.confirmed_by.is_empty();
         let change = if state == MemberState::Left {
             Change::Left { member: member.clone(), why: reported() }
@@ -70,11 +71,19 @@ impl Members {
         })
     }
 
-    /// Decides about another node's verdict on a present member, which counts as the accusations
-    /// behind it. A node whose packets were lost for a while sends its accusations and its verdict
-    /// at once, and the accused has had no time to refute.
-    fn weigh_verdict(&self, record: &Arc<Member>, m: &Dead, now: Instant, rng: &mut impl Rng) -> RuleResult {
-        // A verdict has this evidence only if enough of its accusers were refused: see `expire`.
+    /// Treats a peer's dead message about a present member as suspect messages from the accusers that it
+    /// lists.
+    ///
+    /// The message is not trusted outright. After an outage, a node sends its suspect and dead messages
+    /// together, so the member has had no time to refute.
+    fn dead_as_suspicions(
+        &self,
+        record: &Arc<Member>,
+        m: &Dead,
+        now: Instant,
+        rng: &mut impl Rng,
+    ) -> RuleResult {
+        // A dead message cites `Refused` only if enough of its accusers were refused. See `expire`.
         let of_others = if m.evidence == Evidence::Refused { m.evidence } else { Evidence::Hearsay };
         let broadcast = Some((record.id.shared_name().clone(), Message::Dead(m.clone())));
         let mut accusers =
@@ -88,7 +97,7 @@ impl Members {
                 for by in accusers {
                     running.suspicion.confirm(by.clone(), of_others, now);
                 }
-                // All accusations behind the verdict are passed on.
+                // Forward the original message, which lists all accusers.
                 decision.broadcast = broadcast;
             }
             return Ok(decision);
@@ -106,16 +115,16 @@ impl Members {
         Ok(Decision { suspicion, broadcast, ..Decision::default() })
     }
 
-    /// This node's own verdict on a member.
-    pub(super) fn own_verdict(&self, record: &Member, accusation: Accusation, incarnation: u32) -> Dead {
+    /// Builds the local node's dead message for a member.
+    pub(super) fn own_dead_message(&self, record: &Member, accusation: Accusation, incarnation: u32) -> Dead {
         let Accusation { by, mut confirmed_by, evidence, .. } = accusation;
         confirmed_by.truncate(Dead::MAX_CONFIRMATIONS);
         let (id, from) = (record.id.clone(), self.local.id.shared_name().clone());
         Dead { id, incarnation, from, by, confirmed_by, evidence }
     }
 
-    /// Raises the incarnation of a member whose state stays. Otherwise an older update with an
-    /// incarnation in between would revive a member that was accused at a higher one.
+    /// Raises a member's incarnation without changing its state. Otherwise, a stale alive message with an
+    /// intermediate incarnation could revive the member.
     pub(super) fn raise_incarnation(&self, record: &Arc<Member>, incarnation: u32) -> RuleResult {
         if incarnation <= record.incarnation {
             return Err(UpdateDropReason::Stale);
@@ -125,15 +134,17 @@ impl Members {
         Ok(Decision { put, tombstone, ..Decision::default() })
     }
 
-    /// Declares that a dead member has left, by an operator's command: it will not come back. It
-    /// counts as left here and wherever the message spreads. For a member that has left already,
-    /// the message is broadcast once more, and nothing changes.
+    /// Marks a dead member as left, on behalf of an operator who knows that the member will not return.
     ///
-    /// Where the member still counts as alive, as on the other side of a partition, it is removed
-    /// at once, as by any other verdict. When it learns of that it refutes, and is back everywhere.
+    /// The change is broadcast to the cluster. If the member has already left, the message is broadcast again
+    /// and the table does not change.
+    ///
+    /// A node that still considers the member alive, for example on the other side of a partition, marks the
+    /// member as left immediately. If the member is running, it refutes the message on receipt and rejoins
+    /// everywhere.
     ///
     /// # Errors
-    /// The reason for which it is not declared. Nothing changes then.
+    /// Returns an error if the member is unknown or not dead, or if the local node has left.
     pub fn force_leave(&self, name: &str, now: Instant) -> Result<Decision, ForceLeaveError> {
         if self.leaving {
             return Err(ForceLeaveError::Leaving);
@@ -152,8 +163,7 @@ impl Members {
         Ok(decision)
     }
 
-    /// The same command for a dead member that only other nodes have in their tables: they get the
-    /// message.
+    /// Broadcasts a force-leave for a dead member that is only in other nodes' tables.
     pub fn force_leave_unmet(&self, member: &Member) -> Decision {
         let (local, id) = (self.local.id.shared_name(), &member.id);
         let left = Dead::by(local, id, member.incarnation, Evidence::ForceLeave);
@@ -161,8 +171,8 @@ impl Members {
         Decision { broadcast, ..Decision::default() }
     }
 
-    /// The message that tells a member with an outdated state that it counts as gone.
-    pub(super) fn hearsay_of_death(&self, id: &NodeId, incarnation: u32) -> Dead {
+    /// Builds the dead message that notifies an outdated member that it is considered dead or left.
+    pub(super) fn death_notice(&self, id: &NodeId, incarnation: u32) -> Dead {
         Dead::by(self.local.id.shared_name(), id, incarnation, Evidence::Hearsay)
     }
 }

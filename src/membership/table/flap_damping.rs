@@ -1,19 +1,20 @@
-//! Flap damping: a quarantine (`probation`) for members that flap: they die again soon after they
-//! came back, or are accused again and again although they refute it each time. One-way loss, a
-//! path that loses four packets in five, or a process that stops every few seconds look like that,
-//! and each return causes traffic in the whole cluster.
+//! Flap damping, which puts unstable members in a quarantine called probation.
+//!
+//! A member flaps if it dies again soon after returning, or is suspected repeatedly despite refuting each
+//! time. Typical causes are one-way packet loss, a path with 80 % loss, or a process that pauses every few
+//! seconds. Each return causes traffic across the whole cluster.
 //!
 //! ```text
-//!             dies again within ten probations, or has refuted    speaks again
-//!  steady ─────────────────────────────────────────────► dead ─────────────────► dead, on probation ◄──┐
-//!    ▲            too many well-founded accusations                                 │         │         │
+//!             dies again within ten probation periods, or has     alive message
+//!  stable ─────────────────────────────────────────────► dead ─────────────────► dead, on probation ◄──┐
+//!    ▲        refuted too many well-founded suspicions                              │         │         │
 //!    └──────────────────────────────────────────────────────────────────────────────┘         └─────────┘
-//!                       a whole probation without a well-founded accusation                  accused anew
+//!                 a full probation period without a well-founded suspicion                 suspected again
 //! ```
 //!
-//! A member on probation is probed like present members, and its alive messages are broadcast, but
-//! it stays dead until its probation is over. If many members flap at once, the network is at
-//! fault, and none is on probation.
+//! A member on probation is probed normally and its alive messages are broadcast, but it stays dead until the
+//! probation ends. If many members flap at the same time, the network is assumed to be at fault, and none of
+//! them is put on probation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,29 +26,29 @@ use crate::config::Config;
 use crate::membership::{Member, MemberState, Name, NodeId};
 use crate::wire::message::Alive;
 
-/// Most members whose flapping is remembered.
-const MAX: usize = 256;
+/// Maximum number of members with a flap record.
+const MAX_RECORDS: usize = 256;
 
-/// The part of the members that are not on probation which makes room for others, one in so many:
-/// those that were steady the longest.
-const ROOM: usize = 8;
+/// When the records are full, one in this many is evicted. Members that have been stable the longest go
+/// first, and members on probation are kept.
+const EVICTION_DIVISOR: usize = 8;
 
-/// A death is a relapse if the previous one is at most this many probation times ago.
-const MEMORY: u32 = 10;
+/// A death counts as a relapse if it follows the previous death within this many probation periods.
+const RELAPSE_PERIODS: u32 = 10;
 
-/// Probe intervals in which refutations are counted.
-const WINDOW: u32 = 60;
+/// Length of the window in which refutations are counted, in probe intervals.
+const REFUTATION_WINDOW: u32 = 60;
 
-/// An accusation against a member on probation is broadcast at most once in this part of the
-/// probation time.
-const QUIET: u32 = 6;
+/// A suspicion of a member on probation is broadcast only after a quiet time, which is the probation period
+/// divided by this number.
+const GOSSIP_DIVISOR: u32 = 6;
 
-/// A member flaps only if it has refuted more than this many times as often as the others on average.
-const COMMON: usize = 4;
+/// A member counts as flapping only if its refutations exceed the other members' average by this factor.
+const OUTLIER_FACTOR: usize = 4;
 
-/// One in so many members may flap before the network counts as being at fault. In small clusters
-/// one may.
-const CROWD: usize = 10;
+/// If more than one in this many members relapse, the network is assumed to be at fault. A single member may
+/// always be put on probation.
+const RELAPSE_DIVISOR: usize = 10;
 
 #[derive(Clone, Debug, Default)]
 struct FlapRecord {
@@ -58,31 +59,30 @@ struct FlapRecord {
     probation: Option<Probation>,
 }
 
-/// The probation of a dead member that sends messages again.
+/// The probation of a dead member that has announced that it is alive again.
 #[derive(Clone, Debug)]
 struct Probation {
     alive: Box<Alive>,
-    /// When the probation began, or the member was accused last.
+    /// Start of the probation, or the time of the most recent suspicion.
     since: Instant,
 }
 
-/// A change of a probation.
 #[derive(Debug)]
 pub(super) enum ProbationChange {
-    /// The member sends an alive message, for the first time or again.
-    Speaks(Box<Alive>),
-    /// The member is accused: its probation time starts again.
+    /// The member sent an alive message.
+    Alive(Box<Alive>),
+    /// The member was suspected, which restarts its probation period.
     Accused(Name),
 }
 
-/// The flapping members.
+/// Tracks flapping members.
 #[derive(Debug, Default)]
 pub(super) struct FlapDamping {
     probation: Duration,
     window: Duration,
     limit: usize,
     known: BTreeMap<Name, FlapRecord>,
-    /// When each probation ends.
+    /// End time of each probation.
     probations: Arc<BTreeMap<Name, Instant>>,
 }
 
@@ -90,13 +90,12 @@ impl FlapDamping {
     pub(super) fn new(config: &Config) -> Self {
         Self {
             probation: config.flap_probation,
-            window: config.suspicion_base() * WINDOW,
+            window: config.suspicion_base() * REFUTATION_WINDOW,
             limit: config.flap_limit as usize,
             ..Self::default()
         }
     }
 
-    /// The members on probation, each with its end.
     pub(super) fn probations(&self) -> &Arc<BTreeMap<Name, Instant>> {
         &self.probations
     }
@@ -106,7 +105,7 @@ impl FlapDamping {
     }
 
     fn entry(&mut self, id: &NodeId, now: Instant) -> &mut FlapRecord {
-        if self.known.len() >= MAX && !self.known.contains_key(id.name()) {
+        if self.known.len() >= MAX_RECORDS && !self.known.contains_key(id.name()) {
             self.make_room();
         }
         let new = || FlapRecord { run: id.run(), ..FlapRecord::default() };
@@ -114,7 +113,7 @@ impl FlapDamping {
         if flap.run != id.run() {
             *flap = new();
         }
-        if flap.died.is_some_and(|at| now.saturating_duration_since(at) > self.probation * MEMORY) {
+        if flap.died.is_some_and(|at| now.saturating_duration_since(at) > self.probation * RELAPSE_PERIODS) {
             (flap.died, flap.relapsed) = (None, false);
         }
         flap
@@ -125,12 +124,12 @@ impl FlapDamping {
         let free = self.known.iter().filter(|(_, flap)| flap.probation.is_none());
         let mut free: Vec<_> = free.map(|(name, flap)| (last(flap), name.clone())).collect();
         free.sort_unstable();
-        for (_, name) in &free[..free.len().div_ceil(ROOM)] {
+        for (_, name) in &free[..free.len().div_ceil(EVICTION_DIVISOR)] {
             self.known.remove(name);
         }
     }
 
-    /// Notes that a member is dead, with `flapping` because of too many accusations.
+    /// Records a member's death. `flapping` is `true` if the cause was too many suspicions.
     pub(super) fn died(&mut self, id: &NodeId, flapping: bool, now: Instant) {
         if self.probation.is_zero() {
             return;
@@ -141,7 +140,7 @@ impl FlapDamping {
         flap.refuted.clear();
     }
 
-    /// Notes that a member has refuted an accusation with full evidence.
+    /// Records that a member refuted a suspicion that had full evidence.
     pub(super) fn refuted(&mut self, id: &NodeId, now: Instant) {
         let (window, limit) = (self.window, self.limit);
         if limit == 0 {
@@ -149,15 +148,15 @@ impl FlapDamping {
         }
         let flap = self.entry(id, now);
         flap.refuted.retain(|at| now.saturating_duration_since(*at) < window);
-        // In a lossy network the limit is higher, so more of them are kept.
+        // Keep more than `limit` entries, because the effective threshold is higher on a lossy network.
         if flap.refuted.len() == 4 * limit {
             flap.refuted.remove(0);
         }
         flap.refuted.push(now);
     }
 
-    /// Whether a member has refuted so many recent accusations, and so many more than the `present`
-    /// members do on average, that it gets no time to refute the next one.
+    /// Returns `true` if the member's next suspicion should declare it dead immediately. This requires that
+    /// its recent refutations reach the limit and far exceed the average of the `present` members.
     pub(super) fn is_flapping(&self, id: &NodeId, present: usize, now: Instant) -> bool {
         let recent = |flap: &FlapRecord| {
             flap.refuted.iter().filter(|at| now.saturating_duration_since(**at) < self.window).count()
@@ -166,40 +165,40 @@ impl FlapDamping {
             return false;
         };
         let others = self.known.values().map(recent).sum::<usize>() - own;
-        own * present.max(1) > COMMON * others
+        own * present.max(1) > OUTLIER_FACTOR * others
     }
 
-    /// Whether a dead member that sends messages again has to wait, in a cluster of `present` members.
+    /// Returns `true` if a returning dead member must go on probation, in a cluster of `present` members.
     pub(super) fn is_relapse(&self, id: &NodeId, present: usize, now: Instant) -> bool {
         let fresh = |flap: &FlapRecord| {
             let died = flap.died.filter(|_| flap.relapsed);
-            died.is_some_and(|at| now.saturating_duration_since(at) <= self.probation * MEMORY)
+            died.is_some_and(|at| now.saturating_duration_since(at) <= self.probation * RELAPSE_PERIODS)
         };
         let Some(flap) = self.of(id) else { return false };
         flap.probation.is_some()
             || (fresh(flap)
-                && self.known.values().filter(|flap| fresh(flap)).count() <= (present / CROWD).max(1))
+                && self.known.values().filter(|flap| fresh(flap)).count()
+                    <= (present / RELAPSE_DIVISOR).max(1))
     }
 
-    /// The last alive message of a member on probation.
+    /// Returns the most recent alive message of a member on probation.
     pub(super) fn last_alive(&self, id: &NodeId) -> Option<&Alive> {
         Some(&self.of(id)?.probation.as_ref()?.alive)
     }
 
-    /// Whether another accusation against a member on probation is broadcast.
+    /// Returns `true` if a new suspicion of a member on probation should be broadcast.
     pub(super) fn is_gossiped(&self, id: &NodeId, now: Instant) -> bool {
         let since = self.of(id).and_then(|flap| Some(flap.probation.as_ref()?.since));
-        since.is_some_and(|since| now.saturating_duration_since(since) >= self.probation / QUIET)
+        since.is_some_and(|since| now.saturating_duration_since(since) >= self.probation / GOSSIP_DIVISOR)
     }
 
-    /// Changes a probation. Returns the member's name if its probation begins with it.
+    /// Applies a change. Returns the member's name if the change starts its probation.
     pub(super) fn step(&mut self, step: ProbationChange, now: Instant) -> Option<Name> {
         match step {
-            ProbationChange::Speaks(alive) => {
+            ProbationChange::Alive(alive) => {
                 let (id, name) = (alive.id.clone(), alive.id.shared_name().clone());
                 let flap = self.entry(&id, now);
-                // A member that sends another alive message was accused or declared dead by other
-                // nodes.
+                // A further alive message means that other nodes suspected the member or declared it dead.
                 let since = flap.probation.as_ref().map_or(now, |probation| probation.since);
                 flap.probation = Some(Probation { alive, since });
                 let before = Arc::make_mut(&mut self.probations).insert(name.clone(), since + self.probation);
@@ -216,8 +215,8 @@ impl FlapDamping {
         }
     }
 
-    /// Ends a probation when the member's record changes, unless by the death with which the
-    /// probation began.
+    /// Ends a member's probation when its record changes, unless the record still shows the death that led to
+    /// the probation.
     pub(super) fn settle(&mut self, member: &Member) {
         if self.probations.contains_key(member.name()) {
             let waits = self.last_alive(&member.id).is_some_and(|alive| {
@@ -229,18 +228,18 @@ impl FlapDamping {
         }
     }
 
-    /// Ends a probation.
+    /// Ends a probation and returns the deferred alive message.
     pub(super) fn forget(&mut self, name: &str) -> Option<Alive> {
         Arc::make_mut(&mut self.probations).remove(name);
         Some(*self.known.get_mut(name)?.probation.take()?.alive)
     }
 
-    /// When the next probation ends.
+    /// Returns the time at which the next probation ends.
     pub(super) fn due(&self) -> Option<Instant> {
         self.probations.values().min().copied()
     }
 
-    /// Ends a probation that is over, and returns the member's last alive message.
+    /// Ends one expired probation and returns the deferred alive message.
     pub(super) fn next(&mut self, now: Instant) -> Option<Alive> {
         let (name, _) = self.probations.iter().find(|(_, end)| **end <= now)?;
         self.forget(&name.clone())
@@ -252,20 +251,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flap_records_of_steady_members_make_room_first() {
+    fn flap_records_of_stable_members_are_evicted_first() {
         let config = Config::lan();
         let (mut flaps, start) = (FlapDamping::new(&config), Instant::now());
         let id = |i: usize| NodeId::new(format!("n{i}"), 1);
         let at = |i: usize| start + Duration::from_millis(i as u64);
         let alive = Alive::of(&Member::new(id(0), "10.0.0.1:1".parse().unwrap(), 2, start));
         flaps.died(&id(0), false, start);
-        flaps.step(ProbationChange::Speaks(Box::new(alive)), start);
+        flaps.step(ProbationChange::Alive(Box::new(alive)), start);
         for i in 1..1000 {
-            // This also holds if many members die at once.
+            // The bound also holds if many members die at the same time.
             flaps.died(&id(i), false, at(i / 300 * 300));
-            assert!(flaps.known.len() <= MAX && flaps.known.len() > i.min(MAX - MAX / ROOM));
+            assert!(
+                flaps.known.len() <= MAX_RECORDS
+                    && flaps.known.len() > i.min(MAX_RECORDS - MAX_RECORDS / EVICTION_DIVISOR)
+            );
         }
         assert!(flaps.of(&id(0)).is_some() && flaps.of(&id(1)).is_none());
-        assert!((900..1000).all(|i| flaps.of(&id(i)).is_some()), "the last ones are known");
+        assert!((900..1000).all(|i| flaps.of(&id(i)).is_some()), "the most recent records are kept");
     }
 }

@@ -1,11 +1,11 @@
-//! Full states of other nodes, received by push/pull. Members that are dead or suspect there and
-//! alive here are unconfirmed deaths.
+//! Merges the full state that a peer sends in a push/pull.
 //!
-//! When two halves of a cluster meet again, each half has declared all members of the other dead.
-//! Suspecting them for that would be a false alarm for each member. So they get time to refute:
+//! An unconfirmed death is a member that is dead or suspect in the peer's state but alive locally. When a
+//! partition heals, each side has declared the whole other side dead, so suspecting those members immediately
+//! would raise a false alarm for each. They first get time to refute:
 //!
 //! ```text
-//! unconfirmed ─── one interval ───► told of it ──── one interval ───► suspected
+//! unconfirmed ─── one interval ───► notified ────── one interval ───► suspected
 //!     │                               │
 //!     └── a higher incarnation, or another update ──► alive
 //! ```
@@ -20,22 +20,22 @@ use super::{Members, MembershipAction};
 use crate::membership::{Evidence, Member, MemberState, Name, NodeId};
 use crate::wire::message::{Alive, Dead, Message, Remembered};
 
-/// Most leaves that are gossiped again at once. The periodic push/pull brings the others.
+/// Maximum number of leaves to rebroadcast in one batch. The periodic push/pull delivers the rest.
 const MAX_REPEATED_LEAVES: usize = 16;
 
 impl Members {
-    /// Merges one member of another node's full state. Members that are suspect or dead there are
-    /// unconfirmed here, and suspected only if they do not refute soon: each node decides for
-    /// itself.
+    /// Decides how to merge one member from a peer's push/pull state.
+    ///
+    /// If the peer lists a locally alive member as suspect or dead, this node does not adopt that state. It
+    /// suspects the member only if no refutation arrives soon.
     ///
     /// # Errors
-    /// The reason for which it changes nothing.
+    /// Returns the reason if the entry is dropped.
     pub fn merge(&self, remote: &Remembered, now: Instant, rng: &mut impl Rng) -> RuleResult {
         let Alive { id, incarnation, .. } = &remote.alive;
         match remote.state {
             MemberState::Alive => self.alive(&remote.alive, now, rng),
-            // A previous instance of this node is suspect. As long as it is, this instance has to
-            // outbid it.
+            // A previous instance of this node is still suspect. Override it with a higher incarnation.
             MemberState::Suspect if id.name() == self.local.name() && *id != self.local.id => {
                 self.alive(&remote.alive, now, rng)
             }
@@ -49,15 +49,17 @@ impl Members {
         }
     }
 
-    /// The message that a member has left, by itself or by an operator's command: a record does not
-    /// say which.
+    /// Builds a leave message from a record. The record does not show whether the leave was graceful or
+    /// forced.
     fn reported_leave(&self, id: &NodeId, incarnation: u32) -> Dead {
         let by = self.local.id.shared_name().clone();
         Dead { by, ..Dead::by(id.shared_name(), id, incarnation, Evidence::PushPull) }
     }
 
-    /// Gossips once more who has left while a member was dead, if its `new` record brings it back.
-    /// Halves may meet through a newcomer, whose full state lacks those who left before it came.
+    /// If `new` revives a dead member, rebroadcasts the leaves that happened while that member was dead.
+    ///
+    /// A partition may heal through a recently joined node, whose state omits the members that left before it
+    /// joined.
     pub(super) fn repeat_missed_leaves(&mut self, new: &Member, actions: &mut Vec<MembershipAction>) {
         if new.state == MemberState::Left {
             self.last_leave = self.last_leave.max(Some(new.since));
@@ -78,7 +80,7 @@ impl Members {
         }
     }
 
-    /// Whether a reported death is of a member that is alive here.
+    /// Returns `true` if a reported death concerns a member that is alive in this table.
     fn is_unconfirmed(&self, id: &NodeId, incarnation: u32) -> bool {
         self.members.get(id.name()).is_some_and(|record| {
             record.id == *id
@@ -97,7 +99,7 @@ impl Members {
         Ok(Decision { unconfirmed: Some((id.shared_name().clone(), death)), ..Decision::default() })
     }
 
-    /// Decides about an unconfirmed death that is due; `None` if the member has refuted it.
+    /// Handles the timer of an unconfirmed death. Returns `None` if the member has refuted.
     pub(super) fn resolve_unconfirmed(
         &self,
         name: &Name,
@@ -111,7 +113,7 @@ impl Members {
         if death.informed {
             return self.accuse(&death.id, death.incarnation, Evidence::PushPull, now, rng).ok();
         }
-        let reported = self.hearsay_of_death(&death.id, death.incarnation);
+        let reported = self.death_notice(&death.id, death.incarnation);
         let to = self.members.get(name)?.addr;
         let send = Some((to, death.id.run(), Message::Dead(reported)));
         let unconfirmed = Some((name.clone(), UnconfirmedDeath { informed: true, ..death }));

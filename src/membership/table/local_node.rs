@@ -1,4 +1,4 @@
-//! The local node: how it refutes, updates its tags and address, leaves and comes back.
+//! Rules for the local node: refuting, updating tags and address, leaving and rejoining.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -20,12 +20,12 @@ impl Members {
             return Err(UpdateDropReason::Leaving);
         }
         let addr = canonical(m.addr);
-        // Two nodes that outbid each other would never stop.
-        let rival = m.id.run() != local.id.run() || !self.config.wire.has_instances();
-        if rival && addr != local.addr {
+        // Two live nodes with the same name would keep raising their incarnations forever.
+        let other_instance = m.id.run() != local.id.run() || !self.config.wire.has_instances();
+        if other_instance && addr != local.addr {
             return self.report_conflict(local, addr, now);
         }
-        // This is an echo of an own update.
+        // The message is an echo of this node's own update.
         if m.incarnation < local.incarnation
             || (m.incarnation == local.incarnation && m.id == local.id && m.matches(local))
         {
@@ -34,8 +34,8 @@ impl Members {
         self.refute(m.incarnation, rng)
     }
 
-    /// Refutes an accusation with a higher incarnation. After the highest possible one this node
-    /// becomes another instance, which starts from 1.
+    /// Refutes by announcing an incarnation above `accused`. On overflow, the node becomes a new instance
+    /// with incarnation 1.
     fn refute(&self, accused: u32, rng: &mut impl Rng) -> RuleResult {
         let above = accused.max(self.local.incarnation);
         if above - self.local.incarnation > self.config.max_incarnation_step {
@@ -45,8 +45,8 @@ impl Members {
         Ok(Decision { refuted: true, ..self.announce(local) })
     }
 
-    /// Refutes an accusation, and sends the refutation to the accuser at once: after a partition
-    /// gossip stays in this half, because the other one still counts as dead.
+    /// Refutes, and also sends the refutation directly to the accuser. After a partition, gossip would not
+    /// reach the accuser, because its side still counts as dead.
     pub(super) fn refute_to(
         &self,
         accuser: &Name,
@@ -63,13 +63,13 @@ impl Members {
         Ok(decision)
     }
 
-    /// Whether an accusation is against this node and older than its last refutation.
+    /// Returns `true` if `id` is the local node and it has already refuted `incarnation`.
     pub(super) fn has_refuted(&self, id: &NodeId, incarnation: u32) -> bool {
         *id == self.local.id && incarnation < self.local.incarnation && !self.leaving
     }
 
-    /// Sends the last refutation again to an accuser that has missed it. Otherwise the accuser
-    /// would wait for the end of the suspicion, and declare a node dead that answers it.
+    /// Resends the last refutation to an accuser that missed it. Otherwise, the accuser's suspicion would
+    /// time out and declare this responsive node dead.
     pub(super) fn repeat_refutation(&self, accuser: &Name, now: Instant) -> RuleResult {
         let accuser =
             self.members.get(accuser).filter(|m| m.id != self.local.id).ok_or(UpdateDropReason::Stale)?;
@@ -81,8 +81,8 @@ impl Members {
         Ok(Decision { send, rate_limited: Some(RateLimited::Answer(name)), ..Decision::default() })
     }
 
-    /// Broadcasts this node again when a former instance of it is reported dead, because the sender
-    /// may not know the present one yet.
+    /// Rebroadcasts this node's alive message when a previous instance is reported dead, because the sender
+    /// may not know the current instance yet.
     pub(super) fn repeat_alive(&self, now: Instant) -> RuleResult {
         let name = self.local.id.shared_name();
         if !self.answers.allows(name, now) {
@@ -104,7 +104,8 @@ impl Members {
         local
     }
 
-    /// Broadcasts again that this node is alive.
+    /// Returns a decision that rebroadcasts the local node's alive message. The decision is empty if the node
+    /// has left.
     pub fn announced(&self) -> Decision {
         if self.leaving { Decision::default() } else { self.announce(self.local.clone()) }
     }
@@ -114,10 +115,10 @@ impl Members {
         Decision { broadcast, put: Some(local), ..Decision::default() }
     }
 
-    /// Changes the tags and metadata of this node.
+    /// Returns a decision that updates the local node's tags and metadata.
     ///
     /// # Errors
-    /// [`UpdateDropReason::Leaving`] once it has left.
+    /// Returns [`UpdateDropReason::Leaving`] if the node has left.
     pub fn update(&self, tags: Option<Tags>, meta: Option<Bytes>, rng: &mut impl Rng) -> RuleResult {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
@@ -129,10 +130,10 @@ impl Members {
         Ok(self.updated(local))
     }
 
-    /// Changes the address of this node after its host has got another one. The port stays.
+    /// Returns a decision that changes the local node's IP address and keeps its port.
     ///
     /// # Errors
-    /// [`UpdateDropReason::Leaving`] once it has left.
+    /// Returns [`UpdateDropReason::Leaving`] if the node has left.
     pub fn relocate(&self, ip: IpAddr, rng: &mut impl Rng) -> RuleResult {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
@@ -148,10 +149,10 @@ impl Members {
         Decision { changes: SmallVec::from_iter([change]), ..self.announce(local) }
     }
 
-    /// Lets this node leave.
+    /// Returns a decision that makes the local node leave the cluster gracefully.
     ///
     /// # Errors
-    /// [`UpdateDropReason::Leaving`] once it has left.
+    /// Returns [`UpdateDropReason::Leaving`] if the node has already left.
     pub fn leave(&self, now: Instant) -> RuleResult {
         if self.leaving {
             return Err(UpdateDropReason::Leaving);
@@ -169,12 +170,14 @@ impl Members {
         })
     }
 
-    /// Lets this node come back after it has left. It becomes another instance, so that messages
-    /// about the old one do not concern it, and has a higher incarnation, so that it also replaces
-    /// the old one where the leave message was missed. Tags and metadata stay.
+    /// Returns a decision that makes the local node rejoin after leaving, with the same tags and metadata.
+    ///
+    /// The node becomes a new instance, so that messages about the old instance do not affect it. Its
+    /// incarnation also increases, so that it replaces the old instance on peers that missed the leave
+    /// message.
     ///
     /// # Errors
-    /// [`UpdateDropReason::Stale`] if it has not left.
+    /// Returns [`UpdateDropReason::Stale`] if the node has not left.
     pub fn rejoin(&self, now: Instant, rng: &mut impl Rng) -> RuleResult {
         if !self.leaving {
             return Err(UpdateDropReason::Stale);
@@ -182,7 +185,7 @@ impl Members {
         let mut local = self.next_incarnation(self.local.incarnation, rng);
         local.id = self.config.wire.identify(local.id.shared_name().clone(), rng);
         (local.state, local.since) = (MemberState::Alive, now);
-        // A node that comes back counts as started now, and so is the youngest.
+        // A rejoining node gets a new start time, which makes it the youngest member.
         if let (begin, started @ 1..) = self.start {
             let passed = now.saturating_duration_since(begin).as_secs();
             local = local.with_start(started.saturating_add(u32::try_from(passed).unwrap_or(u32::MAX)));

@@ -1,13 +1,14 @@
-//! Name conflicts: claims to names whose holders still count as present. A node that was restarted
-//! elsewhere may join where the death of its former instance is known. Its alive message spreads
-//! together with that death, and reaches some members first. They keep it here; otherwise the name
-//! would be taken for them until their next push/pull.
+//! Tracks name conflicts: claims to names whose holders still count as present.
 //!
-//! Some members miss the death altogether. The others know only the new instance, and do not
-//! confirm accusations against the old one. So a node that receives a claim probes the old instance
-//! out of turn, and the new one as well if the old one is suspect. If the new one answers, its
-//! claim counts as all the missing confirmations. If it does not, the claim is an old message, and
-//! changes nothing.
+//! A node that restarts at a new address may join through a peer that knows that the old instance is dead.
+//! The alive and dead messages then spread concurrently, and some members receive the alive message first.
+//! Those members remember the claim, because they would otherwise reject the new instance until their next
+//! push/pull.
+//!
+//! Some members miss the dead message entirely. Their peers know only the new instance, and so never confirm
+//! a suspicion of the old instance. A node that receives a claim therefore runs a liveness check on the old
+//! instance, and also on the claimant if the old instance is suspect. If the claimant responds, its claim
+//! stands in for all missing confirmations. Otherwise, the claim is treated as stale and has no effect.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -15,10 +16,10 @@ use std::time::{Duration, Instant};
 use crate::membership::{Name, NodeId};
 use crate::wire::message::Alive;
 
-/// Most claims that are kept. With the longest metadata they take some 300 KiB.
-const MAX: usize = 256;
+/// Maximum number of claims to remember. With maximum-size metadata, the claims use about 300 KiB.
+const MAX_CLAIMS: usize = 256;
 
-/// The last claim to each name, bounded in number and in time.
+/// The most recent claim to each name. Claims expire and are limited in number.
 #[derive(Debug, Default)]
 pub(super) struct NameConflicts(BTreeMap<Name, NameConflict>);
 
@@ -26,68 +27,75 @@ pub(super) struct NameConflicts(BTreeMap<Name, NameConflict>);
 struct NameConflict {
     alive: Alive,
     until: Instant,
-    /// Until when an answer of the claimant counts. Its alive message may be repeated for longer
-    /// than it runs.
-    there: Option<Instant>,
-    /// When the holder of the name is probed again, if there are still claims.
-    next_look: Instant,
+    /// Time until which the claimant's ack is valid. The ack must expire, because an alive message may keep
+    /// circulating after its instance has stopped.
+    verified_until: Option<Instant>,
+    /// Earliest time at which another claim triggers a probe of the name's holder.
+    next_probe: Instant,
 }
 
 impl NameConflict {
-    fn is_there(&self, now: Instant) -> bool {
-        self.there.is_some_and(|until| until > now)
+    fn is_verified(&self, now: Instant) -> bool {
+        self.verified_until.is_some_and(|until| until > now)
     }
 }
 
 impl NameConflicts {
-    /// Keeps a claim for `within`, if there is room. Returns whether to probe the holder of the
-    /// name now: at the first claim, and then once in `within` as long as there are claims.
+    /// Remembers a claim for the duration `within`, unless the table is full.
+    ///
+    /// Returns `true` if the name's holder should be probed now. This happens on the first claim, and then at
+    /// most once per `within`.
     pub(super) fn note(&mut self, alive: Alive, within: Duration, now: Instant) -> bool {
         let name = alive.id.shared_name().clone();
-        if self.0.len() >= MAX && !self.0.contains_key(&name) {
+        if self.0.len() >= MAX_CLAIMS && !self.0.contains_key(&name) {
             self.0.retain(|_, claim| claim.until > now);
-            if self.0.len() >= MAX {
+            if self.0.len() >= MAX_CLAIMS {
                 return false;
             }
         }
         let before = self.0.remove(&name).filter(|claim| claim.until > now);
-        let looked = before.as_ref().map(|claim| claim.next_look).filter(|at| *at > now);
+        let probe_due = before.as_ref().map(|claim| claim.next_probe).filter(|at| *at > now);
         let until = now + within;
-        let next_look = looked.unwrap_or(until);
+        let next_probe = probe_due.unwrap_or(until);
         let claim = match before {
-            // The message is older than this instance.
+            // The new message is older than the stored claim.
             Some(before) if before.alive.incarnation > alive.incarnation => {
-                NameConflict { next_look, ..before }
+                NameConflict { next_probe, ..before }
             }
-            Some(before) if before.alive.id == alive.id => NameConflict { alive, until, next_look, ..before },
-            _ => NameConflict { alive, until, there: None, next_look },
+            Some(before) if before.alive.id == alive.id => {
+                NameConflict { alive, until, next_probe, ..before }
+            }
+            _ => NameConflict { alive, until, verified_until: None, next_probe },
         };
         self.0.insert(name, claim);
-        looked.is_none()
+        probe_due.is_none()
     }
 
-    /// Notes that the instance `id` has answered. Returns whether it claims a name.
+    /// Records an ack from the instance `id`. Returns `true` if that instance has a claim.
     pub(super) fn answered(&mut self, id: &NodeId, now: Instant) -> bool {
         let claim = self.0.get_mut(id.name()).filter(|claim| claim.until > now && claim.alive.id == *id);
-        claim.map(|claim| claim.there = Some(claim.until)).is_some()
+        claim.map(|claim| claim.verified_until = Some(claim.until)).is_some()
     }
 
-    /// Whether another instance claims that name.
+    /// Returns `true` if another instance claims `name`.
     pub(super) fn is_claimed(&self, name: &str, now: Instant) -> bool {
         self.0.get(name).is_some_and(|claim| claim.until > now)
     }
 
-    /// Whether an instance that has answered claims that name.
+    /// Returns `true` if an instance that has responded to a ping claims `name`.
     pub(super) fn has_live_claimant(&self, name: &str, now: Instant) -> bool {
-        self.0.get(name).is_some_and(|claim| claim.is_there(now))
+        self.0.get(name).is_some_and(|claim| claim.is_verified(now))
     }
 
-    /// The claim to that name of an instance that has not answered yet.
+    /// Returns the claim to `name` if the claimant has not responded to a ping yet.
     pub(super) fn unverified_claimant(&self, name: &str, now: Instant) -> Option<&Alive> {
-        self.0.get(name).filter(|claim| claim.until > now && !claim.is_there(now)).map(|claim| &claim.alive)
+        self.0
+            .get(name)
+            .filter(|claim| claim.until > now && !claim.is_verified(now))
+            .map(|claim| &claim.alive)
     }
 
-    /// Removes the claim to a name that has become free.
+    /// Removes and returns the claim to a name that has become free.
     pub(super) fn take(&mut self, name: &str, now: Instant) -> Option<Alive> {
         self.0.remove(name).filter(|claim| claim.until > now).map(|claim| claim.alive)
     }
@@ -103,46 +111,46 @@ mod tests {
     }
 
     #[test]
-    fn the_last_claim_to_a_name_waits_for_its_time_and_is_taken_once() {
+    fn latest_claim_is_kept_until_taken_or_expired() {
         let (mut claims, now, second) = (NameConflicts::default(), Instant::now(), Duration::from_secs(1));
         for (name, run) in [("a", 1), ("a", 2), ("b", 3)] {
             claims.note(claim(name, run), second, now);
         }
         assert_eq!(claims.take("a", now).map(|c| c.id.run()), Some(2));
         assert_eq!(claims.take("a", now), None);
-        assert_eq!(claims.take("b", now + second), None, "too late");
+        assert_eq!(claims.take("b", now + second), None, "the claim has expired");
     }
 
     #[test]
-    fn holder_of_a_claimed_name_is_probed_once_in_a_while() {
+    fn probes_of_the_name_holder_are_rate_limited() {
         let (mut claims, now, second) = (NameConflicts::default(), Instant::now(), Duration::from_secs(1));
-        let looks = [0, 500, 999, 1000, 1500, 2000].map(|ms| now + Duration::from_millis(ms));
-        let looks = looks.map(|at| claims.note(claim("a", 1), second, at));
-        assert_eq!(looks, [true, false, false, true, false, true]);
+        let probes = [0, 500, 999, 1000, 1500, 2000].map(|ms| now + Duration::from_millis(ms));
+        let probes = probes.map(|at| claims.note(claim("a", 1), second, at));
+        assert_eq!(probes, [true, false, false, true, false, true]);
     }
 
     #[test]
     fn a_claimant_counts_once_it_has_answered() {
         let (mut claims, now, second) = (NameConflicts::default(), Instant::now(), Duration::from_secs(1));
-        // Whether a claimant has answered, and whether one is to be probed.
-        let stands = |claims: &NameConflicts, at| {
+        // Returns whether a claimant has responded, and whether a claimant needs a probe.
+        let status = |claims: &NameConflicts, at| {
             (claims.has_live_claimant("a", at), claims.unverified_claimant("a", at).is_some())
         };
-        assert_eq!(stands(&claims, now), (false, false));
+        assert_eq!(status(&claims, now), (false, false));
         claims.note(claim("a", 1), second, now);
-        assert!(!claims.answered(&NodeId::new("a", 2), now), "another one");
-        assert_eq!(stands(&claims, now), (false, true));
+        assert!(!claims.answered(&NodeId::new("a", 2), now), "a different instance");
+        assert_eq!(status(&claims, now), (false, true));
         assert!(claims.answered(&NodeId::new("a", 1), now));
         claims.note(claim("a", 1), second, now);
-        assert_eq!(stands(&claims, now), (true, false), "the same claim once more");
+        assert_eq!(status(&claims, now), (true, false), "the same claim is repeated");
         claims.note(claim("a", 2), second, now);
-        assert_eq!(stands(&claims, now), (false, true), "started anew once more");
-        assert_eq!(stands(&claims, now + second), (false, false), "too late");
+        assert_eq!(status(&claims, now), (false, true), "the claimant restarted");
+        assert_eq!(status(&claims, now + second), (false, false), "the claim has expired");
         assert!(!claims.answered(&NodeId::new("a", 2), now + second));
-        // An old message may be repeated for a long time.
+        // A stale message may keep circulating for a long time.
         assert!(claims.answered(&NodeId::new("a", 2), now));
         claims.note(claim("a", 2), second, now + second / 2);
-        assert_eq!(stands(&claims, now + second), (false, true), "it is asked once more");
+        assert_eq!(status(&claims, now + second), (false, true), "the claimant is probed again");
     }
 
     #[test]
@@ -156,10 +164,10 @@ mod tests {
     #[test]
     fn claims_are_bounded_and_old_ones_make_room() {
         let (mut claims, now, second) = (NameConflicts::default(), Instant::now(), Duration::from_secs(1));
-        for i in 0..2 * MAX {
+        for i in 0..2 * MAX_CLAIMS {
             claims.note(claim(&format!("{i:04}"), 1), second, now);
         }
-        assert_eq!(claims.0.len(), MAX);
+        assert_eq!(claims.0.len(), MAX_CLAIMS);
         claims.note(claim("0000", 2), second, now);
         claims.note(claim("new", 1), second, now + second);
         assert_eq!(claims.0.len(), 1);

@@ -1,4 +1,4 @@
-//! Suspect messages: accusations by other nodes, and by this node's own failure detector.
+//! Rules for suspect messages, both from peers and from the local failure detector.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,10 +15,10 @@ use crate::membership::{Accusation, Evidence, Member, MemberState, NodeId};
 use crate::wire::message::{Message, Suspect};
 
 impl Members {
-    /// Decides about an accusation by a message or by this node's own failure detector.
+    /// Decides how to handle a suspect message from a peer or from the local failure detector.
     ///
     /// # Errors
-    /// The reason for which it changes nothing.
+    /// Returns the reason if the message is dropped.
     pub fn suspect(&self, m: &Suspect, now: Instant, rng: &mut impl Rng) -> RuleResult {
         if self.has_refuted(&m.id, m.incarnation) {
             return self.repeat_refutation(&m.from, now);
@@ -27,8 +27,7 @@ impl Members {
         if record.id == self.local.id {
             return self.refute_to(&m.from, m.incarnation, now, rng);
         }
-        // A member that is dead or flaps receives little, and is mostly at fault itself when it
-        // accuses others.
+        // A dead or flapping member receives few packets, so its failed probes are usually its own fault.
         if self.is_accuser_gone(&m.from) {
             return Err(UpdateDropReason::Accuser);
         }
@@ -51,18 +50,17 @@ impl Members {
                     && bounds.needed > 0
                     && self.flaps.is_flapping(&record.id, present, now)
                 {
-                    let verdict = self.own_verdict(record, accusation, m.incarnation);
+                    let verdict = self.own_dead_message(record, accusation, m.incarnation);
                     return Ok(Decision { flapping: true, ..self.dead(&verdict, now, rng)? });
                 }
                 let suspicion = Suspicion::new(bounds, m.from.clone(), m.evidence, now)
                     .with_frozen_limit(self.config.frozen_limit());
                 let member = Arc::new(record.turned(MemberState::Suspect, m.incarnation, now));
-                // This accusation is not broadcast, so the accused has to get it from here to
-                // refute it.
+                // This suspicion is not broadcast, so send it directly to let the suspect refute.
                 let unshared = m.from == *self.local.id.shared_name() && !self.is_shared(m.evidence);
                 let send = unshared.then(|| (record.addr, record.id.run(), Message::Suspect(m.clone())));
-                // That the member is unreachable is an event of its own, which follows if enough
-                // others found it silent.
+                // An unreachable host is a separate event, which follows once enough members have confirmed
+                // it.
                 let evidence = m.evidence.without_dial();
                 let why = Accusation { evidence, ..accusation.clone() };
                 let change = Change::Suspected { member: member.clone(), why };
@@ -83,10 +81,10 @@ impl Members {
         }
     }
 
-    /// Decides about an accusation by this node's own failure detector.
+    /// Decides how to handle a failed probe by the local failure detector.
     ///
     /// # Errors
-    /// The reason for which it changes nothing.
+    /// Returns the reason if the result is ignored.
     pub fn accuse(
         &self,
         id: &NodeId,
@@ -99,13 +97,14 @@ impl Members {
             return Err(UpdateDropReason::Leaving);
         }
         let from = self.local.id.shared_name().clone();
-        // A member on probation is accused at the incarnation of its last alive message.
+        // A member on probation is suspected at the incarnation of its deferred alive message.
         let incarnation =
             self.flaps.last_alive(id).map_or(incarnation, |last| last.incarnation.max(incarnation));
         self.suspect(&Suspect { id: id.clone(), incarnation, from, evidence }, now, rng)
     }
 
-    /// The record of the accused member, if the accusation can apply to it.
+    /// Returns the record that a suspect or dead message refers to, or the reason why the message does not
+    /// apply.
     pub(super) fn accused_record(
         &self,
         id: &NodeId,
@@ -127,15 +126,16 @@ impl Members {
         Ok(record)
     }
 
-    /// The running suspicion that an accusation at that incarnation belongs to. A suspicion of a
-    /// lower incarnation is over: the member has refuted it, which this node has missed, and has
-    /// all its time again.
+    /// Returns the active suspicion for this incarnation.
+    ///
+    /// A suspicion at a lower incarnation does not match. This node missed its refutation, so the member gets
+    /// a new, full timeout.
     pub(super) fn suspicion_of(&self, record: &Member, incarnation: u32) -> Option<&RunningSuspicion> {
         self.suspicions.get(record.name()).filter(|_| incarnation == record.incarnation)
     }
 
-    /// Restarts the probation time of an accused member, if the accusation is well-founded. `None`
-    /// if the member is not on probation, or has refuted the accusation.
+    /// Restarts a suspected member's probation period if the suspicion has full evidence. Returns `None` if
+    /// the member is not on probation or has already refuted.
     fn restart_probation(&self, m: &Suspect, now: Instant) -> Option<RuleResult> {
         let last = self.flaps.last_alive(&m.id).filter(|last| m.incarnation >= last.incarnation)?;
         if !m.evidence.is_full() {
@@ -150,17 +150,18 @@ impl Members {
         }))
     }
 
-    /// Whether an accusation is broadcast. Where nacks come too late, missing nacks prove nothing.
+    /// Returns `true` if a suspicion with this evidence should be broadcast. Without `early_nacks`, nacks
+    /// arrive too late for their absence to mean anything.
     pub(super) fn is_shared(&self, evidence: Evidence) -> bool {
         evidence.is_heard() || !(self.config.weigh_accusers && self.config.early_nacks)
     }
 
-    /// Whether accusations by that member are ignored because it counts as gone.
+    /// Returns `true` if suspicions from `name` are ignored because that member is dead or has left.
     pub(super) fn is_accuser_gone(&self, name: &str) -> bool {
         self.config.weigh_accusers && self.members.get(name).is_some_and(|member| member.state.is_gone())
     }
 
-    /// The accusation that is sent to a suspect so that it can refute.
+    /// Builds the message that notifies a suspect, so that it can refute.
     pub(super) fn suspicion_message(&self, suspect: &Member) -> Suspect {
         Suspect::of(suspect, self.local.id.shared_name(), Evidence::Hearsay)
     }

@@ -1,5 +1,4 @@
-//! The running suspicions: when each suspect is declared dead unless it refutes, and when it gets
-//! the accusation again.
+//! The active suspicions, with their deadlines and the reminders that are sent to suspects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,30 +9,31 @@ use crate::membership::suspicion::Suspicion;
 use crate::membership::{Accusation, Name};
 use crate::util::timer_queue::TimerQueue;
 
-/// Most suspects at which all are reminded. If there are more, the network is down and needs no
-/// further packets, and only silent hosts and suspects that this node alone accuses are reminded.
+/// Maximum number of suspects for which all reminders are sent. More suspects indicate a network outage,
+/// which extra packets would worsen. Reminders then go only to unreachable hosts and to members that no other
+/// node suspects.
 pub(super) const MAX_REMINDED: usize = 64;
 
-/// Most probe intervals between two reminders.
-const SELDOM: u32 = 8;
+/// Maximum time between two reminders, in probe intervals.
+const MAX_REMINDER_INTERVALS: u32 = 8;
 
-/// A message to a suspect before its time is up.
+/// A message sent to a suspect before its suspicion times out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reminder {
-    /// The accusation, so that it can refute.
+    /// Repeats the suspect message, so that the suspect can refute.
     Accusation,
-    /// The question whether it has refuted, which this node may have missed.
+    /// Asks whether the suspect has already refuted, in case this node missed the refutation.
     Question,
 }
 
-/// A running suspicion and the accusation that it began with.
+/// An active suspicion and the accusation that started it.
 #[derive(Clone, Debug)]
 pub(super) struct RunningSuspicion {
     pub(super) suspicion: Suspicion,
     accusation: Accusation,
-    /// Whether it was restarted because this node itself had been out of reach.
+    /// Whether the suspicion was restarted because this node itself was unreachable.
     renewed: bool,
-    /// Until when the suspect can answer, once the final reminders have begun.
+    /// Deadline for the suspect's response to the final reminders, once they have started.
     answer_due: Option<Instant>,
     /// The last reminder that was sent.
     pub(super) reminded: Option<Reminder>,
@@ -44,13 +44,13 @@ impl RunningSuspicion {
         Self { suspicion, accusation, renewed: false, answer_due: None, reminded: None }
     }
 
-    /// When the suspect is declared dead unless it refutes.
+    /// Returns the time at which the suspect is declared dead unless it refutes.
     fn deadline(&self) -> Instant {
         let deadline = self.suspicion.deadline();
         self.answer_due.map_or(deadline, |due| due.max(deadline))
     }
 
-    /// The accusation, with all members that have confirmed it.
+    /// Returns the accusation, including all confirmations so far.
     pub(super) fn accusation(&self) -> Accusation {
         let confirmed_by = self.suspicion.confirmed_by().to_vec();
         let evidence = self.suspicion.silence().unwrap_or(self.accusation.evidence);
@@ -61,38 +61,40 @@ impl RunningSuspicion {
         self.accusation.by == *name || self.suspicion.confirmed_by().contains(name)
     }
 
-    /// When the suspect is reminded next, if its time began at `since`: soon at first, then rarely,
-    /// and soon again before the end, while there is still time for its answer. It is never too
-    /// rarely: a partition may have ended, and a reminder or its answer may be lost.
+    /// Returns the time of the next reminder for a suspicion that started at `since`.
+    ///
+    /// Reminders are frequent at first, then back off, and become frequent again before the deadline while
+    /// there is still time to respond. The backoff is capped, because a partition may heal and a reminder or
+    /// its response may be lost.
     fn reminder_after(&self, config: &Config, since: Instant, now: Instant) -> Option<Instant> {
-        let (interval, gone) = (config.suspicion_base(), now.saturating_duration_since(since));
+        let (interval, elapsed) = (config.suspicion_base(), now.saturating_duration_since(since));
         let left = self.deadline().saturating_duration_since(now);
-        // Timers are late rather than early, so a little less than two intervals is enough.
+        // Timers tend to fire late, so accept slightly less than two intervals.
         if 2 * left >= 3 * interval {
-            return Some(now + gone.clamp(interval, SELDOM * interval).min(left / 2));
+            return Some(now + elapsed.clamp(interval, MAX_REMINDER_INTERVALS * interval).min(left / 2));
         }
         let pause = config.nack_delay() / 4;
         let has_more = self.has_final_reminders(config) && !pause.is_zero() && left > pause;
         has_more.then(|| now + left.saturating_sub(2 * pause).max(pause))
     }
 
-    /// Whether the suspect is reminded twice just before the verdict, in case this node has missed
+    /// Returns `true` if the suspect gets two reminders just before the deadline, in case this node missed
     /// its refutation.
     fn has_final_reminders(&self, config: &Config) -> bool {
         !self.suspicion.is_refused() && (self.suspicion.is_silent() || config.own_verdicts)
     }
 }
 
-/// The running suspicions, by the name of the suspect.
+/// The active suspicions, by the suspect's name.
 #[derive(Debug)]
 pub(super) struct Suspicions {
     config: Arc<Config>,
-    /// The name of this node.
+    /// The local node's name.
     local: Name,
     running: BTreeMap<Name, RunningSuspicion>,
     deadlines: TimerQueue<Name>,
     reminders: TimerQueue<Name>,
-    /// The suspects whose hosts are silent.
+    /// The suspects whose hosts are unreachable.
     unreachable: Arc<BTreeSet<Name>>,
 }
 
@@ -106,7 +108,8 @@ impl Suspicions {
         &self.unreachable
     }
 
-    /// Notes that a suspect is unreachable, if it is and was not before. Returns the accusation then.
+    /// Marks a suspect as unreachable and returns its accusation, if its host has newly been found
+    /// unreachable.
     pub(super) fn became_unreachable(&mut self, name: &Name) -> Option<Accusation> {
         let running = self.running.get(name).filter(|running| running.suspicion.is_silent())?;
         (!self.unreachable.contains(name)).then(|| {
@@ -119,7 +122,7 @@ impl Suspicions {
         self.running.get(name)
     }
 
-    /// When a deadline or a reminder is due.
+    /// Returns the time of the next deadline or reminder.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.deadlines.next_due().into_iter().chain(self.reminders.next_due()).min()
     }
@@ -138,13 +141,14 @@ impl Suspicions {
         self.deadlines.cancel(name);
         self.reminders.cancel(name);
         if self.running.is_empty() {
-            // An emptied map keeps a node of eleven places, and there is mostly no suspect.
+            // An emptied `BTreeMap` keeps an eleven-entry node allocated. Free it, because there are usually
+            // no suspects.
             self.running = BTreeMap::new();
         }
         Some(ended)
     }
 
-    /// Changes the suspicion of a member, if there is one, and updates its deadline.
+    /// Modifies a member's suspicion, if there is one, and reschedules its deadline.
     pub(super) fn change(&mut self, name: &Name, now: Instant, change: impl FnOnce(&mut Suspicion)) {
         let Some(running) = self.running.get_mut(name) else { return };
         let was_silent = running.suspicion.is_silent();
@@ -152,24 +156,24 @@ impl Suspicions {
         let is_silent = running.suspicion.is_silent();
         self.deadlines.set(name.clone(), running.deadline());
         let is_waiting = running.answer_due.is_none() && self.reminders.get(name).is_some();
-        if is_silent && !was_silent || is_waiting && !self.is_alone(name) {
+        if is_silent && !was_silent || is_waiting && !self.is_sole_accuser(name) {
             self.schedule_first_reminder(name, now);
         }
     }
 
-    /// Gives all suspects the time back in which this node did not run (`stood`), since they could
-    /// not reach it.
-    pub(super) fn postpone(&mut self, stood: Duration, now: Instant) {
-        // Another interval is for answers that are not read yet.
+    /// Extends all suspicions by `stall`, the time during which this node was stalled and could not receive
+    /// refutations.
+    pub(super) fn postpone(&mut self, stall: Duration, now: Instant) {
+        // Add one interval for responses that are still unread.
         let grace = self.config.suspicion_base();
         self.restart_each(now, |running| {
-            running.suspicion.postpone(stood, grace, now);
+            running.suspicion.postpone(stall, grace, now);
             true
         });
     }
 
-    /// Restarts each suspicion once: this node was out of reach for a while, which may be why it
-    /// got no answers.
+    /// Restarts each suspicion, at most once. This node was unreachable for a while, which may be why it
+    /// received no responses.
     pub(super) fn renew(&mut self, now: Instant) {
         self.restart_each(now, |running| {
             let first = !std::mem::replace(&mut running.renewed, true);
@@ -180,8 +184,8 @@ impl Suspicions {
         });
     }
 
-    /// Updates the deadlines. Suspects for which `changes` returns true are reminded as at first,
-    /// because the accusation may have been lost.
+    /// Applies `changes` to every suspicion and reschedules the deadlines. If `changes` returns `true`, the
+    /// reminders restart too, because the suspect message may have been lost.
     fn restart_each(&mut self, now: Instant, mut changes: impl FnMut(&mut RunningSuspicion) -> bool) {
         let mut restarted = Vec::new();
         for (name, running) in &mut self.running {
@@ -194,25 +198,25 @@ impl Suspicions {
         restarted.iter().for_each(|name| self.schedule_first_reminder(name, now));
     }
 
-    /// The time since the first deadline.
+    /// Returns how long ago the earliest deadline passed.
     pub(super) fn overdue(&self, now: Instant) -> Option<Duration> {
         now.checked_duration_since(self.deadlines.next_due()?)
     }
 
-    /// The next suspect whose time is up. It stays in the queue until its suspicion ends.
+    /// Returns the next suspect whose deadline has passed. The suspect stays queued until its suspicion ends.
     pub(super) fn expired(&mut self, now: Instant) -> Option<Name> {
         loop {
             let name = self.deadlines.first_due(now)?.clone();
-            // The final reminders come first, also if this node did not run when they were due, or a
-            // late confirmation has left no time for them.
+            // Always send the final reminders first, even if a local stall or a late confirmation left no
+            // time for them.
             if !self.await_answer(&name, now) {
                 return Some(name);
             }
         }
     }
 
-    /// Leaves a suspect the time to answer its final reminders, however late they begin. Returns
-    /// whether they begin now.
+    /// Extends the deadline so that the suspect can respond to its final reminders, however late they start.
+    /// Returns `true` if they start now.
     fn await_answer(&mut self, name: &Name, now: Instant) -> bool {
         let Some(running) = self.running.get_mut(name) else { return false };
         let begin = running.answer_due.is_none()
@@ -225,33 +229,34 @@ impl Suspicions {
         begin
     }
 
-    /// Drops a deadline that does not lead to a decision.
+    /// Cancels a deadline that did not produce a decision.
     pub(super) fn drop_deadline(&mut self, name: &Name) {
         self.deadlines.cancel(name);
     }
 
-    /// The next suspect whose reminder is due.
+    /// Returns the next suspect whose reminder is due.
     pub(super) fn next_reminder(&mut self, now: Instant) -> Option<Name> {
         self.reminders.pop_due(now)
     }
 
-    /// The reminder that a suspect gets now, if any. If this node alone accuses it, it gets the
-    /// accusation again and again: the others may ignore this node, the message may have been lost,
-    /// and the missing answers may have been this node's own fault.
+    /// Returns the reminder to send to a suspect now, if any.
     ///
-    /// A suspect that has enough accusers with full evidence gets only the question: hardly any node
-    /// reaches it, and through the one that does it would refute again and again. For the same reason
-    /// a silent host, which may have stood still, gets the accusation only from its accusers.
+    /// If this node is the only accuser, it keeps repeating the suspect message. Peers may be ignoring this
+    /// node, the message may have been lost, or the failed probe may have been this node's fault.
+    ///
+    /// A suspect with enough full-evidence confirmations gets only [`Reminder::Question`]. Few nodes can
+    /// reach such a member, and it would otherwise keep refuting through those few. For the same reason, an
+    /// unreachable host, which may only have been paused, gets the suspect message only from its accusers.
     pub(super) fn remind(&mut self, name: &Name, now: Instant) -> Option<Reminder> {
         self.await_answer(name, now);
-        let (is_alone, are_many) = (self.is_alone(name), self.running.len() > MAX_REMINDED);
+        let (is_sole_accuser, too_many) = (self.is_sole_accuser(name), self.running.len() > MAX_REMINDED);
         let running = self.running.get_mut(name)?;
         if let Some(next) = running.reminder_after(&self.config, running.accusation.at, now) {
             self.reminders.set(name.clone(), next);
         }
-        let accuses = if is_alone || running.suspicion.is_silent() {
+        let accuses = if is_sole_accuser || running.suspicion.is_silent() {
             running.is_accuser(&self.local)
-        } else if are_many {
+        } else if too_many {
             return None;
         } else {
             !running.suspicion.is_proven()
@@ -260,26 +265,26 @@ impl Suspicions {
         running.reminded
     }
 
-    /// Whether this node is the suspect's only accuser.
-    fn is_alone(&self, name: &str) -> bool {
+    /// Returns `true` if this node is the suspect's only accuser.
+    fn is_sole_accuser(&self, name: &str) -> bool {
         self.running.get(name).is_some_and(|running| {
             running.accusation.by == self.local && running.suspicion.confirmed_by().is_empty()
         })
     }
 
-    /// Sets the first reminder of a suspicion that starts now.
+    /// Schedules the first reminder of a suspicion that starts now.
     ///
-    /// A suspect that others accuse as well gets the accusation from them, and may have refuted it
-    /// long ago, which this node has missed. It is reminded shortly before its time is up, several
-    /// times, since the message or the answer may be lost.
+    /// A suspect with other accusers is notified by them, but this node may miss its refutation. Such a
+    /// suspect is therefore reminded only shortly before the deadline, and several times in case of packet
+    /// loss.
     fn schedule_first_reminder(&mut self, name: &Name, now: Instant) {
         let Some(running) = self.running.get(name) else { return };
         let left = running.suspicion.deadline().saturating_duration_since(now);
         let first = if running.suspicion.is_silent() {
-            // Its accusers go first, so that gossip of its answer spares most others the question.
+            // Accusers send first, so that the gossiped response saves most other nodes from asking.
             let share = if running.is_accuser(&self.local) { 1 } else { 2 };
             Some(now + left.saturating_sub(self.config.nack_delay() / share))
-        } else if self.is_alone(name) {
+        } else if self.is_sole_accuser(name) {
             running.reminder_after(&self.config, now, now)
         } else {
             self.config.own_verdicts.then(|| now + left.saturating_sub(2 * self.config.suspicion_base()))

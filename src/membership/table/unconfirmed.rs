@@ -6,16 +6,16 @@ use std::time::Instant;
 use crate::membership::{Name, NodeId};
 use crate::util::timer_queue::TimerQueue;
 
-/// The death of a member as another node reports it.
+/// A member's death as reported by a peer.
 #[derive(Clone, Debug)]
 pub(super) struct UnconfirmedDeath {
     pub(super) id: NodeId,
     pub(super) incarnation: u32,
-    /// Whether the member was told of it.
+    /// Whether the member has been notified.
     pub(super) informed: bool,
 }
 
-/// The unconfirmed deaths, at most one for each member.
+/// The unconfirmed deaths, at most one per member.
 #[derive(Debug, Default)]
 pub(super) struct UnconfirmedDeaths {
     open: BTreeMap<Name, UnconfirmedDeath>,
@@ -32,7 +32,7 @@ impl UnconfirmedDeaths {
         self.timers.set(name, due);
     }
 
-    /// Removes the next one that is due.
+    /// Removes and returns the next entry that is due.
     pub(super) fn next(&mut self, now: Instant) -> Option<(Name, UnconfirmedDeath)> {
         self.open.remove_entry(&self.timers.pop_due(now)?)
     }

@@ -1,20 +1,20 @@
-//! The estimate of a map's heap memory.
+//! Estimates a map's heap memory.
 //!
-//! The estimate depends only on the writes that a map holds, so equal copies report the same figure.
-//! It assumes a 64-bit target and an allocator like glibc's.
+//! The estimate depends only on the writes that a map holds, so equal replicas report the same value. It
+//! assumes a 64-bit target and an allocator like glibc's.
 
 use ecow::EcoBytes;
 
 use super::table::{ENTRY_MEMORY, MIN_LEAF};
 use super::{BUCKETS, CACHE_SUMS_FROM, Version};
 
-/// The first leaf of the table and the root of the time index, which may be almost empty.
+/// Bytes for the first leaf of the table and the root of the time index, which may be almost empty.
 const ROOTS: usize = 1024;
 
-/// An entry's share of the time index, a B-tree whose nodes hold at least 5 of 11 entries.
+/// Bytes per entry in the time index, a B-tree whose nodes hold at least 5 of 11 entries.
 const INDEX_ENTRY: usize = 61;
 
-/// What some writes add to a map, in bytes.
+/// The size and memory use of a set of writes, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Usage {
     pub(super) size: usize,
@@ -53,7 +53,7 @@ impl Usage {
         }
     }
 
-    /// The memory of a map that holds exactly these writes.
+    /// Returns the memory use of a map that holds exactly these writes.
     pub(super) fn memory(self, indexes_values: bool) -> usize {
         // The bucket sums are charged gradually, so that no single write needs room for all of them.
         const SUMS: usize = BUCKETS * size_of::<u64>();
@@ -62,7 +62,7 @@ impl Usage {
     }
 }
 
-/// The heap memory of a key or value, which has a header of 16 bytes.
+/// Returns the heap memory of a key or value, including its 16-byte header.
 fn allocation(bytes: &[u8]) -> usize {
     const MMAP_THRESHOLD: usize = 128 << 10;
     match bytes.len() + 16 {

@@ -25,7 +25,7 @@ pub(super) const ENTRY_MEMORY: usize = 112;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Table {
-    /// In key order.
+    /// Leaves in key order.
     leaves: Vec<Leaf>,
     /// The lower bound of the keys in each leaf but the first.
     separators: Vec<Separator>,
@@ -42,7 +42,7 @@ struct Leaf {
     entries: Vec<(EcoBytes, Version)>,
 }
 
-/// The place where a key is, or would be inserted. It is valid until the table changes.
+/// The position of a key, or the position at which it would be inserted. Valid until the table changes.
 #[derive(Clone, Copy)]
 pub(super) struct Slot {
     leaf: usize,
@@ -117,12 +117,12 @@ impl Table {
         }
     }
 
-    /// All entries, in an order that depends on the history of the table.
+    /// Iterates over all entries, in an order that depends on the table's history.
     pub(super) fn unordered(&self) -> impl Iterator<Item = (&EcoBytes, &Version)> {
         self.leaves.iter().flat_map(|leaf| &leaf.entries).map(as_refs)
     }
 
-    /// The entries whose keys are greater than `after`, in key order.
+    /// Iterates over the entries whose keys are greater than `after`, in key order.
     pub(super) fn ordered(&self, after: Option<&[u8]>) -> impl Iterator<Item = (&EcoBytes, &Version)> {
         let leaves = self.leaves.iter().skip(after.map_or(0, |after| self.leaf_of(after)));
         let entries = leaves.flat_map(|leaf| {
@@ -149,7 +149,7 @@ impl Leaf {
         None
     }
 
-    /// The prefix, key and index of each entry.
+    /// Returns the prefix, key and index of each entry.
     fn sort_keys(&self) -> Vec<(u128, &[u8], usize)> {
         self.entries.iter().enumerate().map(|(index, (key, _))| (prefix(key), &**key, index)).collect()
     }
@@ -177,14 +177,16 @@ impl Leaf {
     }
 }
 
-/// Keeps the capacity within 17/8 of the length, plus 4. A vector that has just doubled is within that.
+/// Keeps the capacity within 17/8 of the length, plus 4. A vector that has just doubled stays within this
+/// bound.
 fn trim<T>(items: &mut Vec<T>) {
     if items.capacity() > items.len() * 17 / 8 + 4 {
         items.shrink_to(items.len() * 3 / 2);
     }
 }
 
-/// The first 16 bytes of a key, padded with zeros. Keys with different prefixes sort like their prefixes.
+/// Returns the first 16 bytes of a key, padded with zeros. Keys with different prefixes sort like their
+/// prefixes.
 fn prefix(key: &[u8]) -> u128 {
     u128::from_be_bytes(key.first_chunk().copied().unwrap_or_else(|| {
         let mut padded = [0; 16];

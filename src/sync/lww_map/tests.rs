@@ -22,9 +22,9 @@ fn of(writes: impl IntoIterator<Item = Write>) -> LwwMap {
     map
 }
 
-/// Writes to few keys at few times, so that many meet and some tie. The values are those of a map,
-/// of a set (empty) or of a counter (a number for each writer).
-fn drawn(rng: &mut Xoshiro256PlusPlus) -> Vec<Write> {
+/// Generates random writes with few distinct keys and times, so that many conflict and some tie. The values
+/// resemble those of a map, a set (empty) or a counter (8 bytes).
+fn random_writes(rng: &mut Xoshiro256PlusPlus) -> Vec<Write> {
     let (keys, len) = (rng.random_range(1..40), [20, 0, 8][rng.random_range(0..3)]);
     let count = rng.random_range(0..120);
     let mut draw = |_| {
@@ -34,7 +34,7 @@ fn drawn(rng: &mut Xoshiro256PlusPlus) -> Vec<Write> {
     (0..count).map(&mut draw).collect()
 }
 
-/// Brings to `to` what `from` has, as nodes do. Returns the number of writes that have travelled.
+/// Syncs `to` from `from` page by page, as nodes do. Returns the number of writes transferred.
 fn pull(to: &mut LwwMap, from: &LwwMap, max: usize) -> usize {
     let (digest, mut after, mut count) = (to.digest(usize::MAX), None::<Vec<u8>>, 0);
     loop {
@@ -57,7 +57,7 @@ fn merged(one: &LwwMap, other: &LwwMap) -> LwwMap {
 fn merging_writes_depends_neither_on_their_order_nor_on_repetition() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
-        let writes = drawn(rng);
+        let writes = random_writes(rng);
         let mut again: Vec<_> =
             writes.iter().flat_map(|write| vec![write.clone(); rng.random_range(1..4)]).collect();
         again.shuffle(rng);
@@ -77,7 +77,7 @@ fn merging_writes_depends_neither_on_their_order_nor_on_repetition() {
 fn merging_copies_is_commutative_associative_and_idempotent() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
-        let writes = [drawn(rng), drawn(rng), drawn(rng)];
+        let writes = [random_writes(rng), random_writes(rng), random_writes(rng)];
         let [a, b, c] = writes.clone().map(of);
         assert_eq!(merged(&a, &b), merged(&b, &a), "seed {seed}");
         assert_eq!(merged(&merged(&a, &b), &b), merged(&a, &b), "seed {seed}");
@@ -98,7 +98,7 @@ fn write_outranks_one_from_a_clock_that_is_ahead() {
 }
 
 #[test]
-fn tombstone_keeps_a_value_away_until_it_expires() {
+fn tombstone_blocks_older_values_until_it_expires() {
     let mut map = LwwMap::default();
     let value = put(&mut map, b"k", Some(b"v"), 10);
     put(&mut map, b"k", None, 20);
@@ -108,7 +108,7 @@ fn tombstone_keeps_a_value_away_until_it_expires() {
     assert_eq!(map.merge(value, usize::MAX), Ok(false));
     assert_eq!((map.len(), map.tombstones()), (1, 1));
     map.expire(21);
-    assert_eq!(map, of([again]), "nothing is left of it");
+    assert_eq!(map, of([again]), "the tombstone has expired");
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn full_map_refuses_only_what_makes_it_grow() {
 }
 
 #[test]
-fn few_differences_among_many_entries_travel_with_few_others() {
+fn small_difference_transfers_few_entries() {
     let mut map = LwwMap::default();
     (0..100_000_u32).for_each(|n| drop(put(&mut map, &n.to_be_bytes(), Some(b"some value"), 1)));
     let mut behind = map.clone();
@@ -137,7 +137,7 @@ fn few_differences_among_many_entries_travel_with_few_others() {
 }
 
 #[test]
-fn digest_that_no_copy_can_have_gets_all_entries() {
+fn invalid_digest_gets_all_entries() {
     let mut map = LwwMap::default();
     let write = put(&mut map, b"k", Some(b"v"), 1);
     for len in [0, 3, 2 * BUCKETS] {

@@ -12,7 +12,7 @@ fn addr(i: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, (i / 250) as u8, (i % 250) as u8 + 1], 7946))
 }
 
-/// A view of node 0, with the others in the given states.
+/// Creates node 0's view, with peers in the given states.
 fn view(states: impl IntoIterator<Item = MemberState>, now: Instant) -> View {
     let mut roster = MemberMap::new(3);
     let local = Arc::new(Member::new(NodeId::new("n0", 7), addr(0), 1, now));
@@ -44,9 +44,9 @@ impl Search {
         Self { heal: Reconnect::new(&Config::lan(), now, &mut rng), now, rng }
     }
 
-    /// The attempt at the next time that one is due.
+    /// Advances the clock to the next timer and returns its attempt.
     fn next(&mut self, view: &View, seeds: &Seeds) -> Option<ReconnectAttempt> {
-        self.now = self.heal.due().expect("it looks");
+        self.now = self.heal.due().expect("reconnects are enabled");
         self.heal.on_time(view, || seeds.clone(), self.now, &mut self.rng)
     }
 
@@ -61,15 +61,15 @@ fn missing_seeds_are_those_without_a_present_or_left_member() {
     let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(4), Instant::now());
     let mut seeds = Seeds::default();
     [0, 2, 3, 5, 99].into_iter().for_each(|i| seeds.note(addr(i)));
-    let (mut there, mut counts) = (Vec::new(), BTreeSet::new());
+    let (mut cached, mut counts) = (Vec::new(), BTreeSet::new());
     for _ in 0..500 {
         let all = [MemberState::Alive, MemberState::Suspect, MemberState::Dead, MemberState::Left];
         let view = view((0..6).map(|_| all[rng.random_range(0..4)]), now);
         let is_there = |a: &SocketAddr| view.all().any(|m| m.addr == *a && m.state != MemberState::Dead);
         let expected: Vec<_> = seeds.iter().filter(|a| *a != addr(0) && !is_there(a)).collect();
-        assert_eq!(seeds.missing(&view, &mut there), expected);
+        assert_eq!(seeds.missing(&view, &mut cached), expected);
         counts.insert(expected.len());
-        assert!(there.len() <= 3);
+        assert!(cached.len() <= 3);
     }
     assert_eq!(counts, BTreeSet::from([1, 2, 3, 4]));
 }
@@ -88,10 +88,10 @@ fn seed_address_that_its_host_has_lost_is_forgotten() {
     let kept: Vec<_> = seeds.iter().map(|addr| (addr, seeds.meant(addr).cloned())).collect();
     let kept_as = |i, meant| (addr(i), Some(meant));
     assert_eq!(kept, [kept_as(3, host("db")), kept_as(2, SeedIdentity::Anybody), kept_as(9, host("web"))]);
-    // The host itself is still a seed.
+    // The host remains a seed, at its new address.
     seeds.looked_up("db", 7946, &[addr(5), addr(6)]);
     assert_eq!((seeds.meant(addr(3)), seeds.meant(addr(5))), (None, Some(&host("db"))));
-    // A lookup makes no host a seed that was none.
+    // A lookup does not turn an unknown host into a seed.
     seeds.looked_up("other", 7946, &[addr(7)]);
     assert_eq!(seeds.meant(addr(7)), None);
 }
@@ -101,7 +101,7 @@ fn seed_from_the_last_run_is_missing_until_its_member_is_known() {
     let mut seeds = Seeds::default();
     seeds.note_as(addr(8), SeedIdentity::Member("n1".into()));
     seeds.note_as(addr(9), SeedIdentity::Member("n7".into()));
-    // n1 has another address by now, or is tried where it died.
+    // n1 is known at another address, so it is tried by name if it is dead.
     for state in [MemberState::Alive, MemberState::Dead, MemberState::Left] {
         let view = view([state], Instant::now());
         assert_eq!(seeds.missing(&view, &mut Vec::new()), [addr(9)]);
@@ -120,7 +120,7 @@ fn reconnect_tries_nobody_when_none_is_missing() {
 }
 
 #[test]
-fn an_attempt_comes_every_five_seconds_give_or_take_a_half() {
+fn attempts_average_five_seconds_with_jitter() {
     let mut search = Search::new(2);
     let view = view(states(3, 1, 0), search.now);
     let mut pauses = Vec::new();
@@ -152,7 +152,7 @@ fn each_of_ten_thousand_dead_is_tried_even_if_others_die_all_the_time() {
     let view = view(states(3, 10_000, 0), search.now);
     let mut tried = BTreeSet::new();
     for i in 0..25_000 {
-        // The same ten members die again and again.
+        // The same ten members die repeatedly.
         search.heal.died(format!("n{}", 4 + i % 10).into(), &mut search.rng);
         if let Some(ReconnectAttempt { whom: ReconnectTarget::Member(name), .. }) =
             search.next(&view, &Seeds::default())
@@ -184,7 +184,7 @@ fn latest_deaths_are_tried_soon_and_in_random_order() {
             order
         })
         .collect();
-    assert!(orders.len() > 4, "all go the same way");
+    assert!(orders.len() > 4, "the order must vary between seeds");
 }
 
 #[test]
@@ -192,9 +192,16 @@ fn a_single_dead_host_is_not_tried_by_everybody() {
     let mut search = Search::new(5);
     let many = view(states(1999, 1, 0), search.now);
     let tried = search.attempts(5000, &many, &Seeds::default()).len();
-    assert!((25..85).contains(&tried), "{tried} of 5000, with 2000 nodes and 20 of them in each interval");
+    assert!(
+        (25..85).contains(&tried),
+        "{tried} attempts in 5000 intervals; expected 20 of 2000 nodes per interval"
+    );
     let half = view(states(1000, 1000, 0), search.now);
-    assert_eq!(search.attempts(100, &half, &Seeds::default()).len(), 100, "of a half each tries each time");
+    assert_eq!(
+        search.attempts(100, &half, &Seeds::default()).len(),
+        100,
+        "with half the cluster dead, every node tries in every interval"
+    );
 }
 
 #[test]
@@ -213,9 +220,13 @@ fn one_attempt_in_four_goes_over_a_stream_and_one_to_a_missing_seed() {
     let tried = search.attempts(400, &view, &seeds);
     let to = |i| tried.iter().filter(|a| a.whom == ReconnectTarget::Seed && a.addr == addr(i)).count();
     assert_eq!((to(1), to(4) + to(100)), (0, 100));
-    assert!((10..40).contains(&to(4)), "who was never heard of is found in no other way: {}", to(4));
+    assert!(
+        (10..40).contains(&to(4)),
+        "the unknown seed should get most seed attempts; the dead seed got {}",
+        to(4)
+    );
     assert!(tried.iter().all(|a| a.whom != ReconnectTarget::Seed || a.way == ReconnectMethod::Dial));
-    // A seed that is gone for good does not keep dead members from being dialled.
+    // A permanently missing seed does not prevent dead members from being dialled.
     let dialled = |a: &&ReconnectAttempt| a.way == ReconnectMethod::Dial && a.whom != ReconnectTarget::Seed;
     assert_eq!(tried.iter().filter(dialled).count(), 100);
 }
@@ -226,10 +237,10 @@ fn slow_attempt_costs_no_other_member_a_turn() {
     let view = view(states(3, 50, 0), search.now);
     let mut tried = BTreeSet::new();
     for _ in 0..50 {
-        let attempt = search.next(&view, &Seeds::default()).expect("somebody is dead");
+        let attempt = search.next(&view, &Seeds::default()).expect("dead members exist");
         tried.insert(attempt.addr);
         if attempt.way == ReconnectMethod::Dial {
-            let due = search.heal.due().expect("it looks");
+            let due = search.heal.due().expect("reconnects are enabled");
             search.heal.wait(due, &mut search.rng);
             assert!(search.heal.due().is_some_and(|next| next > due));
         }
@@ -241,7 +252,7 @@ fn slow_attempt_costs_no_other_member_a_turn() {
 fn attempt_is_over_when_its_member_is_back_or_replaced() {
     let mut search = Search::new(7);
     let before = view(states(0, 1, 0), search.now);
-    let attempt = search.next(&before, &Seeds::default()).expect("one is dead");
+    let attempt = search.next(&before, &Seeds::default()).expect("one member is dead");
     assert!(!attempt.is_over(&before));
     assert!(attempt.is_over(&view(states(1, 0, 0), search.now)));
     let seed = ReconnectAttempt { whom: ReconnectTarget::Seed, ..attempt };
@@ -261,7 +272,7 @@ fn seeds_are_bounded_and_the_last_used_ones_stay() {
 }
 
 #[test]
-fn the_pause_before_an_exchange_grows_with_the_cluster_and_has_an_end() {
+fn exchange_delay_grows_with_the_cluster_and_is_capped() {
     let mut search = Search::new(8);
     let now = search.now;
     let mut longest = |present, dead| {

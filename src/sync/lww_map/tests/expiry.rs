@@ -146,8 +146,8 @@ fn map_matches_a_model_under_random_operations() {
 fn copies_that_expire_at_different_times_converge_on_recent_writes() {
     for seed in 0..SEEDS {
         let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
-        let (mut early, mut late) = (LwwMap::expiring(), of(drawn(rng)));
-        drawn(rng).into_iter().for_each(|write| _ = early.merge(write, usize::MAX));
+        let (mut early, mut late) = (LwwMap::expiring(), of(random_writes(rng)));
+        random_writes(rng).into_iter().for_each(|write| _ = early.merge(write, usize::MAX));
         let since = rng.random_range(0..7);
         early.expire_writes(since, drop);
 
