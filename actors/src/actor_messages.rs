@@ -25,8 +25,8 @@ mod node_state;
 mod replicator;
 mod transport;
 
-pub(crate) use self::broadcast_queue::{Broadcasting, Handover, ToQueue};
-pub(crate) use self::delegates::{Asker, Sharing, ToDelegates};
+pub(crate) use self::broadcast_queue::{BroadcastRequest, RelayHeader, ToQueue};
+pub(crate) use self::delegates::{AdmissionOrigin, Sharing, ToDelegates};
 pub(crate) use self::failure_detector::{AfterPing, ToDetector};
 pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};
 pub(crate) use self::replicator::ToReplicator;

@@ -21,7 +21,7 @@ use memberlist_protocol::wire::message::{Message, UserBroadcast};
 use memberlist_protocol::wire::packet::packing::{PART_OVERHEAD, Packer};
 use rand::RngExt;
 
-use crate::actor_messages::{Broadcasting, ToQueue};
+use crate::actor_messages::{BroadcastRequest, ToQueue};
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::QUEUE;
 use crate::node_context::{NodeLocal, deref_to};
@@ -113,8 +113,8 @@ impl BroadcastQueue {
             ToQueue::Written(update) => {
                 self.membership_update(&update.0, MembershipUpdate::Written(update.1));
             }
-            ToQueue::Broadcast(broadcasting) => {
-                let Broadcasting { name, replaces, message, gossiped, spread, own } = *broadcasting;
+            ToQueue::Broadcast(request) => {
+                let BroadcastRequest { name, replaces, message, gossiped, spread, own } = *request;
                 let old = node.stream_fallback.borrow_mut().invalidate(name.as_deref(), &replaces);
                 node.relays.borrow_mut().replace(&old, |old, end| QueuedBroadcast::ended(Some(old), end));
                 if gossiped {
@@ -311,7 +311,7 @@ impl BroadcastQueue {
         if usual > interval && state.flushing.is_none() {
             state.next_tick = state.next_tick.map(|at| at.max(state.last_round + usual));
         }
-        self.node.show_len(&gossip);
+        self.node.update_queue_metrics(&gossip);
         let relays = self.node.relays.borrow().next_due();
         let kept = self.node.stream_fallback.borrow().next_due();
         self.timer.set([state.next_tick, relays, kept].into_iter().flatten().min());

@@ -115,15 +115,15 @@ impl Delegates {
     pub(crate) fn on_message(&self, item: ToDelegates) {
         match item {
             ToDelegates::Events { changes, view } => self.publish(&changes, view),
-            ToDelegates::User { message, handover } => {
+            ToDelegates::User { message, relay_header } => {
                 let is_new = self.is_new(&message);
                 if is_new {
                     self.broadcast(&message, None);
                 }
-                match handover {
+                match relay_header {
                     // Pass on duplicates too, because the sender expects an acknowledgement.
-                    Some(handover) => {
-                        self.node.news(ToQueue::Relay { relayed: Box::new((message, handover)), is_new });
+                    Some(relay_header) => {
+                        self.node.news(ToQueue::Relay { relayed: Box::new((message, relay_header)), is_new });
                     }
                     None if is_new => self.node.news(ToQueue::Forward(Box::new(message))),
                     None => {}

@@ -55,7 +55,7 @@ pub(crate) use self::flow_control::PausedKinds;
 pub(crate) use self::registration::HandlerRegistration;
 pub(crate) use self::remote_types::UnlinkedMessage;
 pub(crate) use self::route::read;
-pub(crate) use self::uploads::BegunUpload;
+pub(crate) use self::uploads::StartedUpload;
 pub(crate) use self::window::without_arbiter;
 
 use queue::{ExcessBytes, HandlerItem, HandlerQueue, MessageQueue};
@@ -230,7 +230,7 @@ impl Handlers {
         from: NodeId,
         (head, schema): (&[u8], Option<&[u8]>),
         body: Body,
-    ) -> BegunUpload {
+    ) -> StartedUpload {
         let route = self.table.borrow().uploads.get(&name).cloned();
         if let (Some(route), Some(schema)) = (&route, schema) {
             // Each upload has a dedicated connection, so it needs its own set of described types.
@@ -285,7 +285,7 @@ impl Handlers {
     }
 
     /// Removes stopped handlers for untyped bytes, and returns whether any remain.
-    pub(crate) fn takes_bytes(&self) -> bool {
+    pub(crate) fn has_bytes_handler(&self) -> bool {
         let mut table = self.table.borrow_mut();
         table.bytes.retain(|(_, queue)| queue.is_open());
         !table.bytes.is_empty()

@@ -75,7 +75,7 @@ impl TransportState {
     pub(crate) fn new(node: &Rc<NodeLocal>) -> Self {
         Self {
             accepted: VecDeque::new(),
-            open: StreamLimits::new(&node.config, node.memory_of_source()),
+            open: StreamLimits::new(&node.config, node.source_memory()),
             backlog: Backlog::default(),
             reading: ErrorBackoff::default(),
             accepting: ErrorBackoff::default(),

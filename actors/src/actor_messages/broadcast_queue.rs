@@ -28,12 +28,12 @@ messages! {
     /// same instance.
     "written" Written(Box<(NodeId, Box<[u8]>)>),
     /// From the handle: a user broadcast.
-    "broadcast" Broadcast(Box<Broadcasting>),
+    "broadcast" Broadcast(Box<BroadcastRequest>),
     /// From Delegates: another node's broadcast, to be forwarded.
     "forward" Forward(Box<UserBroadcast>),
     /// From Delegates: a broadcast that this node must relay to a segment of the ring. `is_new` is false for
     /// a duplicate.
-    "relay" Relay { relayed: Box<(UserBroadcast, Handover)>, is_new: bool },
+    "relay" Relay { relayed: Box<(UserBroadcast, RelayHeader)>, is_new: bool },
     /// From Delegates: another node's broadcast that arrived over a stream.
     "adopt" Adopt(Box<UserBroadcast>),
     /// From Transport: all relays of one of this node's broadcasts have been acknowledged.
@@ -53,7 +53,7 @@ messages! {
 
 /// The relay header that accompanies a relayed broadcast.
 #[derive(Clone, Copy)]
-pub(crate) struct Handover {
+pub(crate) struct RelayHeader {
     /// The sequence number to acknowledge, or 0 if no acknowledgement is expected.
     pub(crate) seq: u32,
     pub(crate) segment: Segment,
@@ -62,7 +62,7 @@ pub(crate) struct Handover {
 }
 
 /// A request to queue a user broadcast.
-pub(crate) struct Broadcasting {
+pub(crate) struct BroadcastRequest {
     pub(crate) name: Option<Arc<str>>,
     pub(crate) replaces: Vec<String>,
     pub(crate) message: UserBroadcast,

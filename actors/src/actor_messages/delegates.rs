@@ -14,10 +14,10 @@ use crate::public_types::{Admit, Export, MemberEvent, Merge};
 use crate::runtime::inbox::{Item, Named, messages};
 use crate::runtime::{Inbox, Pump, Reply, SubscriberQueue, Subscribing};
 
-use super::{Addressed, Handover, Mailboxes};
+use super::{Addressed, Mailboxes, RelayHeader};
 
 /// The origin of an admission request, which receives the application's decision.
-pub(crate) enum Asker {
+pub(crate) enum AdmissionOrigin {
     /// NodeState, asking about the new member with this name.
     State { name: Name, number: u64 },
     /// The task that handles a push/pull stream.
@@ -51,11 +51,11 @@ messages! {
     /// From NodeState: the changes of one turn, and the view after them.
     "events" Events { changes: Vec<(u64, Change)>, view: View },
     /// From Transport: a user broadcast, with its relay header if it was relayed.
-    "user" User { message: UserBroadcast, handover: Option<Handover> },
+    "user" User { message: UserBroadcast, relay_header: Option<RelayHeader> },
     /// From a link: a broadcast that is too large for gossip, or that cannot reach this node by datagram.
     "deliver" Deliver { broadcast: UserBroadcast, reply: Reply<Receipt> },
     /// From NodeState and streams: ask the application to admit a node.
-    "admit" Admit { question: Admit, asker: Asker },
+    "admit" Admit { question: Admit, asker: AdmissionOrigin },
     /// From a stream: collect the states that the application shares.
     "export" Export { joining: bool, reply: Reply<Bytes> },
     /// From a stream: merge the states that a peer's application shares.

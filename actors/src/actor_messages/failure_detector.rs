@@ -19,7 +19,7 @@ use crate::send_queues::datagrams::UntypedDatagram;
 
 use super::{Addressed, Mailboxes};
 
-/// What to do after a ping that is not part of a probe round.
+/// The follow-up action for a ping that is not part of a probe round.
 pub(crate) enum AfterPing {
     /// Report the round-trip time.
     Report(Reply<Result<Duration, AskError>>),

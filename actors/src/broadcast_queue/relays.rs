@@ -13,7 +13,7 @@ use memberlist_protocol::wire::relay::BroadcastId;
 
 use super::QueueNode;
 use super::{BroadcastQueue, stream_fallback};
-use crate::actor_messages::Handover;
+use crate::actor_messages::RelayHeader;
 use crate::metrics::up;
 use crate::runtime::now;
 use crate::send_queues::delivery::QueuedBroadcast;
@@ -51,9 +51,9 @@ impl BroadcastQueue {
     }
 
     /// Relays a received broadcast to the ring segment in its header. `is_new` is false for a duplicate.
-    pub(super) fn on_relay(&self, broadcast: UserBroadcast, handover: Handover, is_new: bool) {
-        let (node, id, Handover { seq, segment, sender }) =
-            (&self.node, BroadcastId::of(&broadcast), handover);
+    pub(super) fn on_relay(&self, broadcast: UserBroadcast, relay_header: RelayHeader, is_new: bool) {
+        let (node, id, RelayHeader { seq, segment, sender }) =
+            (&self.node, BroadcastId::of(&broadcast), relay_header);
         node.relays.borrow_mut().acknowledge(seq, sender);
         let can_relay = self.can_relay(&broadcast);
         let has_others = can_relay && node.relays.borrow().has_members(segment);

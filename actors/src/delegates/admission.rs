@@ -6,7 +6,7 @@ use memberlist_protocol::membership::table::UpdateDropReason;
 
 use super::Delegates;
 use super::questions;
-use crate::actor_messages::{Asker, ToState};
+use crate::actor_messages::{AdmissionOrigin, ToState};
 use crate::node_context::NodeLocal;
 use crate::public_types::Admit;
 use crate::runtime::logs;
@@ -17,7 +17,7 @@ const MAX_REASON: usize = 200;
 impl Delegates {
     /// Asks the application to admit a node. Without an admission handler, every node is admitted. A missing
     /// answer counts as a refusal.
-    pub(super) fn admit(&self, question: Admit, asker: Asker) {
+    pub(super) fn admit(&self, question: Admit, asker: AdmissionOrigin) {
         let Some(gate) = self.state.borrow().gate.clone() else { return answer(&self.node, asker, Ok(())) };
         let pending_admissions = self.state.borrow().pending_admissions.clone();
         if Rc::strong_count(&pending_admissions) > self.node.config.admit_queue_depth + 2 {
@@ -45,11 +45,11 @@ fn shortened(reason: &str) -> String {
 }
 
 /// Sends the application's decision to the component that requested it.
-fn answer(node: &Rc<NodeLocal>, asker: Asker, verdict: Result<(), String>) {
+fn answer(node: &Rc<NodeLocal>, asker: AdmissionOrigin, verdict: Result<(), String>) {
     match asker {
-        Asker::State { name, number } => {
+        AdmissionOrigin::State { name, number } => {
             node.command(ToState::Admitted { newcomer: Box::new((name, number)), verdict });
         }
-        Asker::Stream(reply) => drop(reply.send(verdict)),
+        AdmissionOrigin::Stream(reply) => drop(reply.send(verdict)),
     }
 }

@@ -55,7 +55,7 @@ struct Request {
     _span: HandlerSpan,
 }
 
-/// The pump of one handler.
+/// The state of a handler's pump.
 struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
     about: HandlerLabel,
     to: Recipient<T>,
@@ -71,7 +71,7 @@ struct HandlerPump<T: Handled, S: Deref<Target: PumpSource<T>>> {
     panicked: bool,
 }
 
-/// Runs the pump for one handler.
+/// Runs the pump for a handler.
 ///
 /// The pump starts on the node's thread, and moves to the handler's thread once that is known. A request to
 /// an actor on the same thread costs about a third as much.

@@ -1,4 +1,4 @@
-//! The message queue of one handler, with its backpressure. The queue lives on the node's thread.
+//! The per-handler message queue, with backpressure. The queue lives on the node's thread.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ use crate::supervisor::catch;
 const PAUSE_DEPTH: usize = 1024;
 
 /// Number of queued bytes at which senders must pause. This is also the limit for the bytes in the handler's
-/// mailbox. A single message may exceed it.
+/// mailbox. A single message may be larger.
 pub(super) const PAUSE_BYTES: usize = 4 << 20;
 
 /// Hard limit on the queued messages per handler. The margin above [`PAUSE_DEPTH`] absorbs messages that were in
@@ -136,7 +136,7 @@ impl<T> HandlerQueueState<T> {
     }
 }
 
-/// The queue of one handler. It stays on the node's thread.
+/// A handler's queue, which stays on the node's thread.
 pub(super) struct HandlerQueue<T: Handled> {
     pub(super) to: Recipient<T>,
     waiting: RefCell<HandlerQueueState<T>>,

@@ -24,7 +24,7 @@ use crate::runtime::trace_hook::SpanLabel;
 /// A handler that is waiting to be registered.
 pub(crate) struct HandlerRegistration(Box<Register>);
 
-/// Adds a handler, and returns its pump, if it has one.
+/// Adds a handler, and returns the pump task, if any.
 type Register = dyn FnOnce(&Handlers, &Arc<Core>) -> Option<LocalTask> + Send;
 
 /// Creates a function that wraps a message with its sender and deadline, for example in [`FromPeer`]. Returns

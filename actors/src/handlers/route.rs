@@ -24,7 +24,7 @@ use crate::runtime::{Core, LogLine, log, logs, now};
 use crate::send_queues::answers::{Answer, HandlerResult};
 use crate::supervisor::catch;
 
-/// The route to the handler for one message type.
+/// The route to the handler for a message type.
 pub(crate) struct Route {
     /// The number of the subscription.
     pub(super) number: u64,

@@ -651,8 +651,8 @@ fn cpu() -> Duration {
     Duration::from_nanos(text.split(' ').next().and_then(|ns| ns.parse().ok()).unwrap_or(0))
 }
 
-/// Measures the cost per message. Run it after changing this module: `cargo test --release -p
-/// actix-memberlist --lib -- --ignored --nocapture cost`.
+/// Measures the cost per message. Run this test after changing the module:
+/// `cargo test --release -p actix-memberlist --lib -- --ignored --nocapture cost`.
 #[test]
 #[ignore = "benchmark; run manually"]
 fn cost_of_a_message_from_its_bytes_to_its_handler() {

@@ -21,9 +21,9 @@ use crate::send_queues::answers::HandlerResult;
 const MAX_CONCURRENT_UPLOADS: usize = 64;
 
 /// The answer channel and the task of a started upload, or the receipt that explains the refusal.
-pub(crate) type BegunUpload = Result<(oneshot::Receiver<HandlerResult>, LocalTask), Receipt>;
+pub(crate) type StartedUpload = Result<(oneshot::Receiver<HandlerResult>, LocalTask), Receipt>;
 
-/// The route to the handler for one upload type.
+/// The route to the handler for an upload type.
 pub(crate) struct UploadRoute {
     /// The number of the subscription.
     pub(crate) number: u64,
@@ -35,7 +35,7 @@ pub(crate) struct UploadRoute {
 }
 
 /// Passes a new upload to the handler, given its sender, encoded head and body.
-type Begin = dyn Fn(&Core, NodeId, &[u8], Body) -> BegunUpload;
+type Begin = dyn Fn(&Core, NodeId, &[u8], Body) -> StartedUpload;
 
 impl UploadRoute {
     /// Creates the route to a handler of uploads whose head has type `M`.

@@ -85,7 +85,7 @@ impl Woken {
     }
 }
 
-/// The waker of one request.
+/// The waker for a request.
 struct RequestWaker {
     woken: Arc<Woken>,
     bit: u64,
@@ -118,7 +118,7 @@ enum SlotState {
     Releasable,
 }
 
-/// The slot for one request.
+/// The slot for a request.
 struct RequestSlot<T: Handled, C> {
     /// This slot's own sender. A full mailbox still accepts one message from each sender that has none
     /// queued. A sender shared by all slots would have to be cloned for most messages.

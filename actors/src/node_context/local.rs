@@ -72,7 +72,7 @@ impl NodeLocal {
 
     /// Returns how much of [`NodeLocal::stream_memory`] the streams from one address may hold, in KiB. The
     /// limit is half of the total.
-    pub(crate) fn memory_of_source(&self) -> usize {
+    pub(crate) fn source_memory(&self) -> usize {
         STREAM_BODIES / 2 * largest_body(self)
     }
 

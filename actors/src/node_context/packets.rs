@@ -53,12 +53,12 @@ impl NodeLocal {
             None => self.no_room(),
         }
         if waits {
-            self.show_len(&gossip);
+            self.update_queue_metrics(&gossip);
         }
     }
 
     /// Updates the metrics for the length of the broadcast queue.
-    pub(crate) fn show_len(&self, gossip: &Gossip<QueuedBroadcast>) {
+    pub(crate) fn update_queue_metrics(&self, gossip: &Gossip<QueuedBroadcast>) {
         let (news, users) = gossip.len();
         self.counters.broadcasts_queued.store((news + users) as u64, Relaxed);
         self.counters.news_queued.store(news as u64, Relaxed);
@@ -110,12 +110,12 @@ impl NodeLocal {
 
     /// Writes an encoded packet to the socket.
     fn hand_over(&self, to: SocketAddr, bytes: &[u8]) -> io::Result<()> {
-        self.hand_over_many(to, bytes, bytes.len()).map(drop)
+        self.write_packets(to, bytes, bytes.len()).map(drop)
     }
 
     /// Writes consecutive encoded packets to the socket, and returns how many were sent. Each packet is `len`
     /// bytes long, but the last may be shorter.
-    pub(crate) fn hand_over_many(&self, to: SocketAddr, bytes: &[u8], len: usize) -> io::Result<usize> {
+    pub(crate) fn write_packets(&self, to: SocketAddr, bytes: &[u8], len: usize) -> io::Result<usize> {
         let mut sent = self.endpoint.try_send_many(bytes, len, to);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionReset) {
             // On Windows, this error refers to an earlier packet to a different host, so retry.

@@ -7,7 +7,7 @@ use memberlist_protocol::membership::table::UpdateDropReason;
 use memberlist_protocol::membership::{MemberState, NodeId};
 use memberlist_protocol::wire::message::Remembered;
 
-use crate::actor_messages::{Asker, ToDelegates};
+use crate::actor_messages::{AdmissionOrigin, ToDelegates};
 use crate::public_types::Admit;
 use crate::runtime::{LogLine, log, logs};
 
@@ -62,7 +62,7 @@ impl NodeState {
         let admission = self.state.borrow_mut().admission.request(update, quiet, until, now);
         match admission {
             Admission::Ask(number) => {
-                let asker = Asker::State { name, number };
+                let asker = AdmissionOrigin::State { name, number };
                 node.command(ToDelegates::Admit { question, asker });
             }
             Admission::Asked => node.counters.drop(UpdateDropReason::Asked),

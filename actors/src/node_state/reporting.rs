@@ -200,7 +200,7 @@ impl NodeState {
         let (by, evidence) = accuser.unzip();
         log!(
             node,
-            LogLine::HeldDead,
+            LogLine::DeclaredDead,
             warn[Reconnected],
             by = by.map(|by| display(logs::name(by))),
             evidence = evidence.map(display),

@@ -117,7 +117,7 @@ pub(super) async fn serve(
 ) -> Result<(), StreamError> {
     let max = node.config.max_message_size.max(MAX_SCHEMA) + MAX_AROUND;
     stream.pace = Some(MIN_TRANSFER_RATE);
-    while let Some(bytes) = stream.next_frame_unless_wanted(max, permit).await? {
+    while let Some(bytes) = stream.next_frame_unless_preempted(max, permit).await? {
         if let Some(Ok(TypeFrame::Sent(name, schema))) = TypeFrame::read(&bytes) {
             place.types.describe(name, schema)?;
             continue;

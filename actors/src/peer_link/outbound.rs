@@ -34,8 +34,9 @@ use crate::streams::{FramedStream, StreamError, count, dial};
 const MAX_WELCOME: usize = 256 * 1024;
 
 /// Number of unacknowledged answers that triggers an immediate acknowledgement. The peer buffers answers
-/// until they are acknowledged. The next constant is the same threshold in bytes.
+/// until they are acknowledged.
 const MAX_UNACKED_ANSWERS: u64 = 256;
+/// Total size of the unacknowledged answers that triggers an immediate acknowledgement, in bytes.
 const MAX_UNACKED_ANSWER_BYTES: usize = 1 << 20;
 
 /// Interval at which an active connection requests a new reading of the peer's clock.

@@ -68,9 +68,9 @@ pub(crate) async fn serve(
     from: SocketAddr,
 ) -> Result<(), StreamError> {
     let hello = codec::decode_hello(&stream.frame(MAX_HELLO).await?)?;
-    stream.met_member(from, &hello.from).await?;
+    stream.await_member_faults(from, &hello.from).await?;
     let mut admitted = admit(node, stream.key().is_some(), &hello, from).await;
-    if admitted.is_ok() && !permit.becomes_link() {
+    if admitted.is_ok() && !permit.promote_to_link() {
         node.last_refused_at_limit.set(Some(now()));
         admitted = Err(Refusal::Crowded);
     }

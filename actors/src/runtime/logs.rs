@@ -71,9 +71,9 @@ macro_rules! log_lines {
 log_lines! {
     Change INFO "membership changes"
     FormerRun DEBUG "packets addressed to a previous instance of this node"
-    NotOpened INFO "packets that could not be decrypted shortly after startup"
+    NotDecrypted INFO "packets that could not be decrypted shortly after startup"
     Suspected INFO "suspicions of this node (refuted)"
-    HeldDead WARN "reports that this node is dead (refuted)"
+    DeclaredDead WARN "reports that this node is dead (refuted)"
     Silent WARN "long periods without contact with any peer"
     Conflict WARN "node name conflicts"
     Refused WARN "refused joins and push/pulls"
@@ -91,7 +91,7 @@ log_lines! {
     LinkLost DEBUG "failed or closed link connections"
     StreamUnserved DEBUG "streams that this node could not serve"
     TooManyStreams WARN "streams over the max_streams limit"
-    TooManyOfSource WARN "streams over the max_streams_per_source limit"
+    TooManyFromSource WARN "streams over the max_streams_per_source limit"
     WouldBlock DEBUG "packets dropped because the send buffer was full"
     NotSent WARN "packet send errors"
     NotRead WARN "packet receive errors"
@@ -138,7 +138,7 @@ log_lines! {
     NotKept WARN "failed writes of the rejoin file"
     KeptLate WARN "slow writes of the rejoin file"
     UdpLost WARN "members that answer pings only over TCP"
-    Elsewhere WARN "messages from an unverified address for a member"
+    UnverifiedSender WARN "messages from an unverified address for a member"
     Stalled WARN "stalled handlers"
     Order INFO "key, label and encryption commands"
     AllRestarted ERROR "restarts of all actors"
@@ -180,18 +180,18 @@ impl LogLine {
 
     /// Attaches a subject. Each subject is rate-limited separately, so lines about other subjects do not
     /// suppress this line.
-    pub(crate) fn of(self, who: Subject) -> About {
-        About { line: self, who: Some(who) }
+    pub(crate) fn of(self, who: Subject) -> LogKey {
+        LogKey { line: self, who: Some(who) }
     }
 }
 
 /// A kind of log line with an optional subject.
-pub(crate) struct About {
+pub(crate) struct LogKey {
     line: LogLine,
     who: Option<Subject>,
 }
 
-impl From<LogLine> for About {
+impl From<LogLine> for LogKey {
     fn from(line: LogLine) -> Self {
         Self { line, who: None }
     }
@@ -259,8 +259,8 @@ impl Logs {
 
     /// Applies the rate limit. Returns true if the line may be written. Otherwise, counts the line as
     /// suppressed.
-    pub(crate) fn may_write(&self, about: impl Into<About>) -> bool {
-        let About { line, who } = about.into();
+    pub(crate) fn may_write(&self, about: impl Into<LogKey>) -> bool {
+        let LogKey { line, who } = about.into();
         let (index, now) = (line.index(), now());
         let mut state = lock(&self.state);
         let before = if state.throttle.is_over(index, now) {

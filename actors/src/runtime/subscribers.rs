@@ -9,7 +9,7 @@ use memberlist_protocol::util::bounded_queue::BoundedQueue;
 use crate::public_types::Replay;
 use crate::supervisor::lock;
 
-/// What a full queue does with a new item.
+/// The overflow policy of a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Overflow {
     /// Drop all queued items and report the loss once. The subscriber then gets a new snapshot.

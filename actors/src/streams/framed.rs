@@ -70,8 +70,8 @@ pub(crate) struct FramedStream<'a> {
     /// Memory reserved for the last frame.
     held: Option<SemaphorePermit<'a>>,
     /// Memory reserved for the last frame from the budget of the peer's address. Only for accepted streams.
-    held_of_source: Option<OwnedSemaphorePermit>,
-    pub(crate) memory_of_source: Option<Arc<Semaphore>>,
+    held_source_memory: Option<OwnedSemaphorePermit>,
+    pub(crate) source_memory: Option<Arc<Semaphore>>,
 }
 
 impl<'a> FramedStream<'a> {
@@ -91,8 +91,8 @@ impl<'a> FramedStream<'a> {
             early: Vec::new(),
             next: None,
             held: None,
-            held_of_source: None,
-            memory_of_source: None,
+            held_source_memory: None,
+            source_memory: None,
         }
     }
 
@@ -110,7 +110,7 @@ impl<'a> FramedStream<'a> {
     }
 
     /// Calls [`met`](Self::met) with the address of the member that `id` names, if known.
-    pub(crate) async fn met_member(&self, seen: SocketAddr, id: &NodeId) -> Result<(), StreamError> {
+    pub(crate) async fn await_member_faults(&self, seen: SocketAddr, id: &NodeId) -> Result<(), StreamError> {
         let addr = self.node.view.borrow().get(id.name()).map(|member| member.addr);
         match addr {
             Some(addr) => self.met(seen, addr).await,
@@ -177,7 +177,7 @@ impl<'a> FramedStream<'a> {
 
     /// Reads the next frame. Returns `None` if the peer has closed the stream, or is silent while other
     /// streams are waiting to be accepted.
-    pub(crate) async fn next_frame_unless_wanted(
+    pub(crate) async fn next_frame_unless_preempted(
         &mut self,
         max: usize,
         permit: &StreamPermit,

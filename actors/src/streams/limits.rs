@@ -9,7 +9,7 @@ use memberlist_protocol::config::Config;
 
 use crate::streams::sources::StreamSources;
 
-/// What a stream is used for. Each use has its own limit, so heavy user traffic cannot block joins through
+/// The use of a stream. Each use has its own limit, so heavy user traffic cannot block joins through
 /// this node, and inbound streams cannot block this node's own joins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamUse {
@@ -34,9 +34,9 @@ pub(crate) struct StreamLimits {
 }
 
 impl StreamLimits {
-    pub(crate) fn new(config: &Config, memory_of_source: usize) -> Rc<Self> {
+    pub(crate) fn new(config: &Config, source_memory: usize) -> Rc<Self> {
         let max = config.max_streams;
-        let sources = StreamSources::new(config.max_streams_per_source, max, memory_of_source);
+        let sources = StreamSources::new(config.max_streams_per_source, max, source_memory);
         Rc::new(Self {
             counts: Default::default(),
             max,
@@ -101,7 +101,7 @@ pub(crate) struct StreamPermit(pub(crate) Rc<StreamLimits>, Cell<(StreamUse, Opt
 
 impl StreamPermit {
     /// Moves the stream to the limit for links. Returns false if that limit has been reached.
-    pub(crate) fn becomes_link(&self) -> bool {
+    pub(crate) fn promote_to_link(&self) -> bool {
         let room = self.0.has_room(StreamUse::Linked, 0);
         if room {
             self.0.take(StreamUse::Linked);

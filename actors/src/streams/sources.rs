@@ -36,7 +36,7 @@ pub(crate) struct StreamSources {
     max_memory: usize,
 }
 
-/// What to do with an accepted stream.
+/// The admission decision for an accepted stream.
 pub(crate) enum StreamEntry {
     /// Serve the stream immediately.
     Serve(Accepted),

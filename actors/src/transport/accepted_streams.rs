@@ -29,7 +29,7 @@ pub(crate) async fn serve(
     from: SocketAddr,
 ) {
     let mut stream = FramedStream::new(&node, connection);
-    stream.memory_of_source = permit.0.sources.borrow().stream_memory(from);
+    stream.source_memory = permit.0.sources.borrow().stream_memory(from);
     let served = serve_kind(&node, &permit, &mut stream, from).await;
     if let Err(failure) = served
         && !stream.was_port_check()
@@ -107,7 +107,7 @@ async fn serve_kind(
         StreamKind::Ping => {
             let bytes = stream.frame(MAX_PING).await?;
             let Message::Ping(ping) = wire.decode(&bytes)? else { return Err(WireError::Kind.into()) };
-            stream.met_member(from, &ping.from).await?;
+            stream.await_member_faults(from, &ping.from).await?;
             if !node.view.borrow().local().id.answers_to(&ping.target) {
                 return Ok(());
             }

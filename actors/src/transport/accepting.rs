@@ -80,7 +80,7 @@ impl TransportState {
                 node.counters.drop(DropReason::TooManyStreamsOfSource);
                 let max = node.config.max_streams_per_source;
                 log!(
-                    node, LogLine::TooManyOfSource.of(Subject::Host(from.ip())), warn, %from, max,
+                    node, LogLine::TooManyFromSource.of(Subject::Host(from.ip())), warn, %from, max,
                     "stream refused: too many streams from one address; check max_streams_per_source"
                 );
                 return false;

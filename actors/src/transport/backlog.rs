@@ -166,13 +166,13 @@ impl Transport {
         let sealed = by != NodeId::ANY_RUN && by == message.from.run();
         let senders = match node.present(&message.from) {
             None => (Sender::Address(addr), Sender::Stranger(message.from.clone())),
-            Some(member) if sealed || node.senders.speaks_for(&member, addr.ip()) => named(&member),
+            Some(member) if sealed || node.senders.is_known_address(&member, addr.ip()) => named(&member),
             Some(member)
                 if Rc::strong_count(&backlog.proofs) <= MAX_UNVERIFIED && non_member_limit.take(now()) =>
             {
                 return self.verify_sender(backlog.proofs.clone(), member, message, addr);
             }
-            Some(_) => nameless(addr),
+            Some(_) => unverified_senders(addr),
         };
         backlog.put(node, message, senders);
     }
@@ -185,7 +185,7 @@ impl Transport {
             let turn = proofs.lock().await;
             let proven = node.senders.proves(&node, &member, addr.ip()).await;
             let backlog = &mut state.borrow_mut().backlog;
-            backlog.put(&node, message, if proven { named(&member) } else { nameless(addr) });
+            backlog.put(&node, message, if proven { named(&member) } else { unverified_senders(addr) });
             backlog.waker.iter().for_each(Waker::wake_by_ref);
             drop(turn);
         });
@@ -229,6 +229,6 @@ fn named(member: &Member) -> SenderPair {
     (Sender::Member(member.id.clone()), Sender::Member(member.id.clone()))
 }
 
-fn nameless(addr: SocketAddr) -> SenderPair {
+fn unverified_senders(addr: SocketAddr) -> SenderPair {
     (Sender::Address(addr), Sender::Address(addr))
 }

@@ -23,7 +23,7 @@ pub(crate) enum Addressee {
     /// A previous instance of this node.
     Former,
     /// Possibly a previous instance, which this node may not know yet because it has just started.
-    Perhaps,
+    PossiblyFormer,
     /// No instance of this node.
     Nobody,
 }
@@ -54,7 +54,7 @@ impl FormerInstances {
         if self.runs.iter().any(|(run, _)| codec.is_for(*run, packet)) {
             Addressee::Former
         } else if now.saturating_duration_since(self.start) < STARTUP_PERIOD {
-            Addressee::Perhaps
+            Addressee::PossiblyFormer
         } else {
             Addressee::Nobody
         }

@@ -86,7 +86,7 @@ pub(crate) async fn serve(
         zeroize::Zeroize::zeroize(&mut bytes[..]);
     }
     let AddressedCommand { from: sender, to, order: command } = decoded?;
-    stream.met_member(from, &sender).await?;
+    stream.await_member_faults(from, &sender).await?;
     let id = node.view.borrow().local().id.clone();
     // A node that runs a cluster-wide rotation already uses the new key or label. A node that updates a
     // joining node may use the old key or label for this stream.
@@ -118,7 +118,7 @@ pub(crate) async fn serve(
 /// Sends the current key and label to a node that joined with an older key or label, which other nodes do not
 /// accept.
 ///
-/// If the node's operator has configured both the old and the new value, the node keeps its own choice.
+/// The node keeps its own choice if its operator has configured both values, as in a manual rotation.
 pub(crate) fn hand_over(
     node: &Rc<TransportNode>,
     open: &Rc<StreamLimits>,

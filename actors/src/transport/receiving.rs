@@ -82,7 +82,7 @@ impl Transport {
         }
         if let Err(error) = self.handle_datagram(datagram, from) {
             counters.drop(error);
-            if error == WireError::Seal && self.is_for_former_run(datagram, from) {
+            if error == WireError::Seal && self.is_for_former_instance(datagram, from) {
                 return;
             }
             let (node, len, who) = (&self.node, datagram.len(), Subject::At(from));
@@ -98,7 +98,7 @@ impl Transport {
 
     /// Logs a packet that cannot be decrypted if it was, or may have been, addressed to a previous instance
     /// of this node. Otherwise returns false, in which case the packet may be forged.
-    fn is_for_former_run(&self, datagram: &mut [u8], from: SocketAddr) -> bool {
+    fn is_for_former_instance(&self, datagram: &mut [u8], from: SocketAddr) -> bool {
         let (node, who) = (&self.node, Subject::At(from));
         let member = || node.logs.member(&who);
         match node.former_instances.borrow_mut().addressee(&node.codec(), datagram, now()) {
@@ -107,8 +107,8 @@ impl Transport {
                 "packet dropped: addressed to a previous instance of this node; the sender has not \
                     learned of the restart yet"
             ),
-            Addressee::Perhaps => log!(
-                node, LogLine::NotOpened.of(who.clone()), info, %from, member = member(),
+            Addressee::PossiblyFormer => log!(
+                node, LogLine::NotDecrypted.of(who.clone()), info, %from, member = member(),
                 "packet dropped: decryption failed shortly after startup; this is expected after a \
                     restart, and otherwise indicates a forged or corrupt packet"
             ),
@@ -272,7 +272,7 @@ impl Transport {
                 self.queue_accusation(m.incarnation, ToState::Dead(Box::new(m)))
             }
             Message::Dead(m) => node.news(ToState::Dead(Box::new(m))),
-            Message::User(message) => node.news(ToDelegates::User { message, handover: None }),
+            Message::User(message) => node.news(ToDelegates::User { message, relay_header: None }),
             Message::Direct(message) => self.queue_user_message(message, from, by),
             Message::Wait(message) => return self.hold(&message, from),
         }

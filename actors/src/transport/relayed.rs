@@ -8,7 +8,7 @@ use memberlist_protocol::membership::{Member, NodeId};
 use memberlist_protocol::wire::relay::{BroadcastIds, Relay, RelayMessage};
 
 use super::Transport;
-use crate::actor_messages::{Handover, ToDelegates, ToQueue};
+use crate::actor_messages::{RelayHeader, ToDelegates, ToQueue};
 
 impl Transport {
     /// Sends a relay message to the responsible actor. Only members may announce or request broadcasts,
@@ -23,8 +23,8 @@ impl Transport {
         match message {
             RelayMessage::Relay(Relay { seq, segment, broadcast: message }) => {
                 node.counters.received_relay();
-                let handover = Some(Handover { seq, segment, sender: (from, by) });
-                node.news(ToDelegates::User { message, handover });
+                let relay_header = Some(RelayHeader { seq, segment, sender: (from, by) });
+                node.news(ToDelegates::User { message, relay_header });
             }
             RelayMessage::IHave(BroadcastIds { from: announcer, mut ids }) => {
                 self.verified_sender(&announcer, from, by)?;
@@ -51,7 +51,8 @@ impl Transport {
     ) -> Result<Arc<Member>, ProbeDropReason> {
         let node = &self.node;
         let member = node.view.borrow().get(claimed.name()).filter(|member| member.id == *claimed).cloned();
-        let speaks = |member: &Arc<Member>| by == claimed.run() || node.senders.speaks_for(member, from.ip());
+        let speaks =
+            |member: &Arc<Member>| by == claimed.run() || node.senders.is_known_address(member, from.ip());
         member.filter(speaks).ok_or(ProbeDropReason::UnknownAsker)
     }
 }

@@ -110,7 +110,7 @@ impl Transport {
         let node = &self.node;
         while let Some(first) = written.packets.front() {
             let to = first.to.addr;
-            match node.hand_over_many(to, written.unsent(), written.len) {
+            match node.write_packets(to, written.unsent(), written.len) {
                 Ok(taken) => written.sent(taken).for_each(|packet| node.datagrams.done(packet)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
                 Err(error) => {

@@ -191,7 +191,7 @@ async fn begin(
     let first = stream.frame(MAX_PREFIX_LEN + node.config.max_ordered_size).await?;
     let (address, used) = codec::decode_address(&first)?;
     let PayloadAddress::Direct { from: claimed, to } = address else { return Err(WireError::Kind.into()) };
-    stream.met_member(from, &claimed).await?;
+    stream.await_member_faults(from, &claimed).await?;
     let rest = &first[used..];
     let len = *rest.first().ok_or(WireError::Truncated)?;
     let (len, has_schema) = (usize::from(len & !HAS_SCHEMA), len & HAS_SCHEMA != 0);

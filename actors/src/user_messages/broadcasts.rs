@@ -37,13 +37,13 @@ impl SeenBroadcasts {
 }
 
 /// Returns whether a broadcast is sent in datagrams, by relay or gossip. This requires that it is within
-/// `gossiped_broadcast_size` and fits into a packet with its header.
+/// `gossiped_broadcast_size` and fits into a packet with the header.
 pub(crate) fn is_gossiped(node: &NodeShared, message: &UserBroadcast) -> bool {
     message.bytes.len() <= node.config.gossiped_broadcast_size
         && node.config.wire.encoded(&Message::User(message.clone()), node.max_broadcast.load(Relaxed)).is_ok()
 }
 
-/// Encodes a broadcast for a link, as its address followed by its payload.
+/// Encodes a broadcast for a link, as an address followed by the payload.
 pub(crate) fn addressed(message: &UserBroadcast) -> Bytes {
     [&address(message)[..], &message.bytes].concat().into()
 }

@@ -12,12 +12,12 @@ use memberlist_protocol::wire::message::Receipt;
 use super::fingerprints::{DESCRIBE, describe};
 use crate::actor_messages::ToDelegates;
 use crate::handlers::route::Route;
-use crate::handlers::{BegunUpload, HandlerRegistration, Handlers, IncomingMessage};
+use crate::handlers::{HandlerRegistration, Handlers, IncomingMessage, StartedUpload};
 use crate::node_context::NodeLocal;
 use crate::public_types::upload::Body;
 
 impl HandlerRegistration {
-    /// Registers the handler, and starts its pump.
+    /// Registers the handler and spawns the pump task.
     pub(crate) fn register(self, handlers: &Handlers, node: &NodeLocal) {
         if let Some(pump) = self.add_to(handlers, &node.core) {
             node.spawn_pump(pump);
@@ -33,7 +33,7 @@ impl Handlers {
     pub(crate) fn deliver(&self, node: &NodeLocal, arrived: IncomingMessage<'_>) -> Receipt {
         let name = arrived.name;
         if name.kind.is_empty() {
-            if !self.takes_bytes() {
+            if !self.has_bytes_handler() {
                 self.register_pending(node);
             }
             return self.deliver_bytes(node, arrived);
@@ -53,7 +53,7 @@ impl Handlers {
         from: NodeId,
         head: (&[u8], Option<&[u8]>),
         body: Body,
-    ) -> BegunUpload {
+    ) -> StartedUpload {
         if !self.has_upload_handler(name) {
             self.register_pending(node);
         }

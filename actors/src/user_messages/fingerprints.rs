@@ -27,7 +27,7 @@ use crate::send_queues::answers::HandlerResult;
 use crate::send_queues::delivery::DeliveryReport;
 use crate::send_queues::link::{MessageKind, OutboundMessage};
 
-/// The KIND of the request for a schema. Its payload is a tagged KIND, and its answer is the schema.
+/// The KIND of the request for a schema. The payload is a tagged KIND, and the answer is the schema.
 pub(super) const DESCRIBE: &str = "memberlist.describe/1";
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use memberlist_protocol::wire::message::UserBroadcast;
 use tokio::sync::oneshot;
 
-use crate::actor_messages::{Broadcasting, ToQueue};
+use crate::actor_messages::{BroadcastRequest, ToQueue};
 use crate::node_context::NodeShared;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{NotSent, SendError};
@@ -51,7 +51,7 @@ impl Broadcast {
 /// The future resolves when this node has finished sending the broadcast, or has given up. Dropping the
 /// future does not cancel the broadcast.
 ///
-/// When a broadcast is finished depends on how it is sent:
+/// Completion depends on how the broadcast is sent:
 ///
 /// - A relayed broadcast is finished when the relaying members have acknowledged it, or after one second
 ///   without their acknowledgements.
@@ -106,7 +106,7 @@ impl NodeShared {
         }
         let gossiped = is_gossiped(self, &message);
         let (spread, report) = oneshot::channel();
-        let broadcasting = Broadcasting {
+        let request = BroadcastRequest {
             name: b.name.map(Arc::from),
             replaces: b.replaces,
             message,
@@ -114,7 +114,7 @@ impl NodeShared {
             spread,
             own: self.broadcasts.clone(),
         };
-        self.mailboxes.queue.command(ToQueue::Broadcast(Box::new(broadcasting)))?;
+        self.mailboxes.queue.command(ToQueue::Broadcast(Box::new(request)))?;
         Ok(Spread(Outcome::new(report, self)))
     }
 }

@@ -32,13 +32,13 @@ impl Senders {
     }
 
     /// Returns whether `from` is a known address of the member.
-    pub(crate) fn speaks_for(&self, member: &Member, from: IpAddr) -> bool {
+    pub(crate) fn is_known_address(&self, member: &Member, from: IpAddr) -> bool {
         self.0.borrow().speaks(member.addr, from)
     }
 
     /// Returns whether `from` belongs to the member. If the address is not known yet, pings the member first.
     pub(crate) async fn proves(&self, node: &NodeShared, member: &Member, from: IpAddr) -> bool {
-        if self.speaks_for(member, from) {
+        if self.is_known_address(member, from) {
             return true;
         }
         for _ in 0..MAX_PING_ATTEMPTS {
@@ -50,12 +50,12 @@ impl Senders {
                 break;
             }
         }
-        let proven = self.speaks_for(member, from);
+        let proven = self.is_known_address(member, from);
         if !proven {
             let member = logs::node(&member.id);
             log!(
                 node,
-                LogLine::Elsewhere,
+                LogLine::UnverifiedSender,
                 warn,
                 %member,
                 %from,

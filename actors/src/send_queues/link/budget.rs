@@ -43,7 +43,7 @@ impl QueueBudget {
     }
 
     /// Releases `bytes`, and wakes the senders that are waiting for capacity.
-    pub(crate) fn give_back(&self, bytes: usize) {
+    pub(crate) fn release(&self, bytes: usize) {
         self.used.fetch_sub(bytes, SeqCst);
         if bytes > 0 && self.has_waiters.load(SeqCst) && self.has_waiters.swap(false, SeqCst) {
             self.room.notify_waiters();
@@ -59,8 +59,8 @@ mod tests {
     fn queue_budget_is_bounded_and_lets_a_single_large_message_in() {
         let budget = QueueBudget::new(100);
         assert!(budget.take(60) && !budget.take(41) && budget.take(40));
-        budget.give_back(60);
-        budget.give_back(40);
+        budget.release(60);
+        budget.release(40);
         assert_eq!(budget.used(), 0);
         assert!(budget.take(1000) && !budget.take(1));
     }
@@ -72,7 +72,7 @@ mod tests {
         assert!(budget.take(100));
         room.as_mut().enable();
         assert!(!budget.take(1));
-        budget.give_back(100);
+        budget.release(100);
         room.await;
     }
 }

@@ -169,7 +169,7 @@ impl Link {
         let queued = self.queue(lane, outbound);
         match &queued {
             Ok(lane) => core.counters.lanes[*lane as usize].queued(len),
-            Err(_) => self.budget.give_back(room),
+            Err(_) => self.budget.release(room),
         }
         queued.map(drop)
     }
@@ -439,7 +439,7 @@ impl Link {
     fn report(&self, core: &Core, ended: EndedMessages) {
         self.room.notify_waiters();
         let mut lost: BTreeMap<(Lane, Cause), (u64, u64)> = BTreeMap::new();
-        self.budget.give_back(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
+        self.budget.release(ended.iter().map(|message| message.report.queue_bytes(message.bytes)).sum());
         // Report in reverse order. Most senders wait for their first message, and then find the other results
         // ready.
         for message in ended.into_iter().rev() {

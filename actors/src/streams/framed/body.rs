@@ -130,7 +130,7 @@ impl FramedStream<'_> {
         }
         let step = body.capacity().clamp(*RESERVE_STEP.start(), *RESERVE_STEP.end()).min(left);
         let kib = u32::try_from(step.div_ceil(1024)).unwrap_or(u32::MAX);
-        self.reserve_of_source(kib, deadline).await?;
+        self.reserve_source_memory(kib, deadline).await?;
         let room = timeout_at(deadline, self.node.stream_memory.acquire_many(kib)).await;
         let room = room.map_err(|_| StreamError::Timeout)?.map_err(|_| StreamError::Unserved)?;
         match &mut self.held {
@@ -195,16 +195,16 @@ impl FramedStream<'_> {
 
     /// Releases the memory reserved for the last frame, which the caller owns by this point.
     pub(super) fn release_memory(&mut self) {
-        (self.held, self.held_of_source) = (None, None);
+        (self.held, self.held_source_memory) = (None, None);
     }
 
     /// Reserves `kib` from the budget of the peer's address, so that one address cannot use all stream
     /// memory.
-    async fn reserve_of_source(&mut self, kib: u32, deadline: Instant) -> Result<(), StreamError> {
-        let Some(stream_memory) = &self.memory_of_source else { return Ok(()) };
+    async fn reserve_source_memory(&mut self, kib: u32, deadline: Instant) -> Result<(), StreamError> {
+        let Some(stream_memory) = &self.source_memory else { return Ok(()) };
         let room = timeout_at(deadline, stream_memory.clone().acquire_many_owned(kib)).await;
         let room = room.map_err(|_| StreamError::Timeout)?.map_err(|_| StreamError::Unserved)?;
-        match &mut self.held_of_source {
+        match &mut self.held_source_memory {
             Some(held) => held.merge(room),
             none => *none = Some(room),
         }

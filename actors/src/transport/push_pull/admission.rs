@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 
 use super::READ_PER_TURN;
-use crate::actor_messages::{Asker, ToDelegates};
+use crate::actor_messages::{AdmissionOrigin, ToDelegates};
 use crate::public_types::Admit;
 use crate::runtime::now;
 use crate::transport::TransportNode;
@@ -81,7 +81,7 @@ pub(super) fn member(Remembered { alive, state }: Remembered, now: Instant) -> M
 
 async fn veto(node: &Rc<TransportNode>, question: Admit) -> Result<(), Refusal> {
     let (reply, verdict) = oneshot::channel();
-    node.command(ToDelegates::Admit { question, asker: Asker::Stream(reply) });
+    node.command(ToDelegates::Admit { question, asker: AdmissionOrigin::Stream(reply) });
     let lost = || Err("the admission request was lost".to_owned());
     verdict.await.unwrap_or_else(|_| lost()).map_err(Refusal::Vetoed)
 }
