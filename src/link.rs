@@ -7,7 +7,7 @@
 //!   LinkSender                                                LinkReceiver
 //!   urgent  ▐▐▐▐ ─┐   main connection: message n, n+1, ..      urgent   next n
 //!   ordered ▐▐▐▐ ─┼──────────────────────────────────────────► ordered  next n  ──► handlers
-//!                 │   ◄── ack: below n, all taken but ..       answers ▐▐
+//!                 │   ◄── ack: next n, refusals                answers ▐▐
 //!   bulk    ▐▐   ─┴── bulk connection ───────────────────────► bulk     next n
 //! ```
 //!

@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_that_knows_a_namesake_of_this_node_is_refused() {
+    fn peer_state_with_a_conflicting_local_name_is_refused() {
         let (table, _, now) = table(3);
         let state = read(&OwnState::default().get(&table, true));
         let me = |run, addr: &str| Member::new(NodeId::new("n1", run), addr.parse().unwrap(), 1, now);

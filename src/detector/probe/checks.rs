@@ -98,8 +98,8 @@ impl LivenessChecks {
 
     /// Removes and returns the check with this sequence number.
     fn end(&mut self, seq: u32) -> Option<LivenessCheck> {
-        let is_match = |check: &LivenessCheck| matches!(check.step, CheckStep::Dial(n, _) | CheckStep::End(n, _) if n == seq);
-        let place = self.0.iter().position(is_match)?;
+        let has_seq = |check: &LivenessCheck| matches!(check.step, CheckStep::Dial(n, _) | CheckStep::End(n, _) if n == seq);
+        let place = self.0.iter().position(has_seq)?;
         Some(self.0.swap_remove(place))
     }
 }

@@ -247,7 +247,7 @@ fn unresponsive_member_is_suspected_at_the_end_of_the_interval() {
 }
 
 #[test]
-fn a_stream_that_answers_ends_the_round_at_once() {
+fn stream_ack_ends_the_round_immediately() {
     let mut fixture = Fixture::new(8);
     let seq = pings(&fixture.step())[0].seq;
     fixture.step();
@@ -292,7 +292,7 @@ fn a_nack_counts_once_however_often_it_comes() {
 }
 
 #[test]
-fn a_round_takes_longer_when_health_is_doubtful() {
+fn poor_health_lengthens_the_round() {
     let mut fixture = Fixture::new(8);
     fixture.detector.doubt(2);
     let start = fixture.detector.due().unwrap();

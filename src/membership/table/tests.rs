@@ -390,7 +390,7 @@ fn local_node_refutes_foreign_updates_and_ignores_echoes() {
 }
 
 #[test]
-fn new_instance_at_the_same_address_outbids_the_old_one() {
+fn new_instance_at_the_same_address_supersedes_the_old_instance() {
     let mut fixture = Fixture::with_x();
     let effects = fixture.alive(alive("x", RUN + 1, 1, 2)).unwrap();
     let Some((to, _, Message::Alive(shown))) = effects.tell else { panic!("{effects:?}") };
@@ -639,7 +639,7 @@ fn a_member_that_came_back_is_not_forgotten() {
 }
 
 #[test]
-fn full_table_replaces_only_the_gone_member_that_would_be_forgotten_first() {
+fn full_table_evicts_the_member_next_due_for_reaping() {
     let mut fixture = Fixture::with(Config { max_members: 3, ..trusting_config() });
     fixture.alive(alive("x", RUN, 1, 2)).unwrap();
     fixture.alive(alive("y", RUN, 1, 3)).unwrap();
@@ -954,7 +954,7 @@ fn a_refutation_is_queued_under_the_name_and_never_wraps() {
 }
 
 #[test]
-fn an_update_outbids_an_accusation_that_comes_between() {
+fn update_incarnation_exceeds_an_intervening_refutation() {
     let mut fixture = Fixture::new();
     fixture.update(b"one").unwrap();
     fixture.suspect("self", SELF_RUN, 2, "a").unwrap();
@@ -1036,7 +1036,7 @@ fn forgotten_member_with_a_mapped_address_is_answered_over_ipv4() {
 }
 
 #[test]
-fn refutation_is_believed_by_nodes_that_missed_the_accusation() {
+fn refutation_is_accepted_by_nodes_that_missed_the_accusation() {
     let (mut accused, mut other) = (Fixture::new(), Fixture::new());
     let own = accused.table.local().incarnation;
     other.alive(alive("x", RUN, own, 2)).unwrap();
