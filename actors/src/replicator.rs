@@ -1,14 +1,16 @@
-//! **Replicator** keeps the node's shared maps, sets, cells and counters in step with the other members that have them
-//! open, their holders. Each value is a last-write-wins map of bytes, so no code of the application runs here.
+//! The **Replicator** actor synchronizes the node's shared maps, sets, cells and counters with their
+//! *holders*, which are the other members that have them open. Each value is a last-write-wins map of bytes,
+//! so no application code runs here.
 //!
 //! ```text
 //!   insert ─► replica ─► write log ══ push, or broadcast ══► holders
 //!             │  ▲
-//!      file ◄─┘  └── pull of what differs ◄── when opening, after a push/pull, or on a holder's request
+//!      file ◄─┘  └── pull of differences ◄── when opening, after a push/pull, or on a holder's request
 //! ```
 //!
-//! The actor only decides what is due. Requests to peers and to the disk run as tasks, which schedule another turn when
-//! they end. A turn starts whatever is missing, so neither a panic of the actor nor one of a task loses work.
+//! The actor only schedules work, in *turns*. Network and disk requests run as tasks, which schedule another
+//! turn when they finish. A turn starts all outstanding work, so a panic in the actor or in a task loses no
+//! work.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -62,13 +64,13 @@ pub(crate) use self::replication::ReplicatorNode;
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
 pub(crate) struct ReplicatorState {
-    /// The maps by their numbers, each with the time of its next turn.
+    /// The maps by number, each with the time of its next turn.
     maps: BTreeMap<u64, (Rc<Replication>, Option<Instant>)>,
     numbers: BTreeMap<Name, u64>,
     broadcasts: Broadcasts,
 }
 
-/// The actor.
+/// The actor that schedules replication for all maps.
 pub(crate) struct Replicator {
     node: Rc<ReplicatorNode>,
     state: Rc<RefCell<ReplicatorState>>,
@@ -96,7 +98,7 @@ impl Replicator {
         self.state.borrow().maps.get(&number).map(|(map, _)| map.clone())
     }
 
-    /// The map of that name, if it takes part in replication.
+    /// Returns the named map if it is loaded and open.
     fn find(&self, name: &str) -> Option<Rc<Replication>> {
         let number = *self.state.borrow().numbers.get(name)?;
         self.get(number).filter(|map| map.is_loaded() && !map.replica.status.borrow().is_closed)
@@ -108,7 +110,7 @@ impl Replicator {
         maps.filter(|map| !map.replica.status.borrow().is_closed).cloned().collect()
     }
 
-    /// Starts to replicate the maps that were opened.
+    /// Starts replicating newly opened maps.
     fn add_new_maps(&self) {
         let state = &mut *self.state.borrow_mut();
         for replica in self.node.replicas.all() {
@@ -130,7 +132,7 @@ impl Replicator {
             return;
         }
         let mut turn = Turn::begin();
-        // This comes before the log is read, so that no later write goes unnoticed.
+        // Do this before reading the log, so that any later write schedules another turn.
         map.replica.begin_turn();
         state.broadcasts.consider(&map);
         map.advance(&mut turn);
@@ -145,7 +147,7 @@ impl Replicator {
         self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
     }
 
-    /// Runs a task for a handle, until the caller stops waiting or the map is closed.
+    /// Runs a task on behalf of a map handle, until the caller stops waiting or the map is closed.
     fn report(
         &self,
         task_name: &'static str,
@@ -198,7 +200,7 @@ impl Replicator {
         while broadcasts.send_round(&self.node.shared) > 0 {}
     }
 
-    /// Gives a turn to the maps whose time has come, and sets the timer for the next ones.
+    /// Advances the maps that are due, and sets the timer for the next turn.
     fn tick(&self) {
         let mut turn = Turn::begin();
         let is_due =
@@ -222,7 +224,7 @@ impl actix::Supervised for Replicator {}
 
 impl Child for Replicator {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        // An earlier instance may have lost a turn or a member event.
+        // Before a restart, the actor may have missed a turn or a member event.
         for replica in self.node.replicas.all() {
             replica.begin_turn();
             replica.schedule();
@@ -251,7 +253,7 @@ impl Handler<MemberEvent> for Replicator {
                 MemberEvent::Left { member, .. } | MemberEvent::Dead { member, .. } => {
                     map.member_gone(&member.id)
                 }
-                // This stands for events that were missed.
+                // A snapshot replaces missed events.
                 MemberEvent::Snapshot(_) => map.ask_all_members(),
                 _ => {}
             }

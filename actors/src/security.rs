@@ -1,4 +1,4 @@
-//! Encryption of a cluster: keys, labels, their rotation while the cluster runs, and TLS.
+//! Cluster security: keys, labels, their rotation at run time, and TLS.
 
 pub(crate) mod keyring;
 pub(crate) mod mismatch;

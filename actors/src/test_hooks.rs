@@ -1,5 +1,5 @@
-//! The points at which a test controls a running node: injected panics, process pauses and traces. Without the
-//! `testing` feature they compile to nothing.
+//! Hooks through which tests control a running node: injected panics, process pauses and traces. Without the
+//! `testing` feature, they compile to nothing.
 
 pub(crate) mod fail_points;
 pub(crate) mod process;

@@ -21,14 +21,14 @@ const MAX_ROUND: usize = 16;
 
 const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The bytes that count for a [`MapChanges`] besides its name and its writes.
+/// The size of a [`MapChanges`] excluding its name and writes, in bytes.
 const OVERHEAD: usize = 12;
 
 #[derive(Default)]
 pub(super) struct Broadcasts {
-    /// The maps with writes to broadcast, by their numbers.
+    /// The maps with writes to broadcast, by number.
     due: BTreeMap<u64, Weak<Replication>>,
-    /// The broadcasts of the last round, with the maps that each one covers.
+    /// The broadcasts of the last round, each with the maps that it covers.
     sent: Vec<(Spread, Vec<Weak<Replication>>)>,
     next_round: Option<Instant>,
 }
@@ -47,7 +47,7 @@ impl Broadcasts {
         }
     }
 
-    /// Sends the first write immediately, and those that follow in rounds.
+    /// Sends the first write immediately, and batches later writes into rounds.
     pub(super) fn advance(&mut self, node: &NodeShared, turn: &mut Turn) {
         if self.due.is_empty() && self.sent.is_empty()
             || self.next_round.is_some_and(|next| !turn.has_reached(next))
@@ -61,9 +61,9 @@ impl Broadcasts {
         }
         let interval = match self.send_round(node) {
             0 => return,
-            // These travel over links, where only a limited number may wait.
+            // Large broadcasts travel over links, whose queues are limited.
             bytes if bytes > node.config.gossiped_broadcast_size => node.config.gossip_interval,
-            // If all members write, the cluster then carries a thousand broadcasts a second.
+            // This limits the cluster to a thousand broadcasts per second if all members write.
             _ => Duration::from_millis(node.view.borrow().alive_count() as u64),
         };
         let next_round = turn.now + interval.max(MIN_ROUND_INTERVAL);
@@ -71,7 +71,7 @@ impl Broadcasts {
         self.next_round = Some(next_round);
     }
 
-    /// Returns the number of bytes that were sent.
+    /// Sends one round of broadcasts, and returns the number of bytes sent.
     pub(super) fn send_round(&mut self, node: &NodeShared) -> usize {
         let mut total = 0;
         for _ in 0..MAX_ROUND {
@@ -127,7 +127,8 @@ impl Broadcasts {
     }
 }
 
-/// Large broadcasts share one limit, which a single slow member can exhaust. Links have a limit for each member.
+/// Falls back to direct pushes. Large broadcasts share one limit, which a single slow member can exhaust,
+/// whereas links have a limit per member.
 fn send_directly(maps: &[Weak<Replication>]) {
     for map in maps.iter().filter_map(Weak::upgrade) {
         map.send_directly_before.set(map.broadcast.get());

@@ -1,4 +1,4 @@
-//! The budget of a copy: its own, or its part of `max_shared_state`.
+//! The memory budget of a copy. A map either has its own budget or shares `max_shared_state`.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -15,7 +15,7 @@ pub(super) enum Writer {
 }
 
 impl Replica {
-    /// Applies a write if the budget has room for it.
+    /// Applies a write if it fits into the budget.
     pub(super) fn apply(
         &self,
         contents: &mut Contents,
@@ -27,7 +27,8 @@ impl Replica {
         self.account(contents, |contents| contents.apply(write, room))
     }
 
-    /// Nodes that write concurrently can exceed the budget together, and must still converge. Peers therefore get more.
+    /// Returns the size limit for a writer. Peers get a higher limit, because concurrent writers can exceed
+    /// the budget together and must still converge.
     pub(super) fn limit(&self, writer: Writer) -> usize {
         match (writer, self.options.budget) {
             (Writer::ThisNode, _) => self.budget(),
@@ -50,7 +51,7 @@ impl Replica {
         }
     }
 
-    /// Runs a change of the map's size, and updates the totals of the pool.
+    /// Runs `change`, and updates the pool's totals with the change in the map's size.
     pub(super) fn account<R>(&self, contents: &mut Contents, change: impl FnOnce(&mut Contents) -> R) -> R {
         let (bytes, tombstones) = (contents.map.size(), contents.map.tombstones());
         let result = change(contents);

@@ -7,26 +7,26 @@ use super::history::History;
 use super::write_log::WriteLog;
 use crate::public_types::MapEvent;
 
-/// The number of events that may wait for one receiver.
+/// Maximum number of queued events per receiver.
 const MAX_EVENTS: usize = 1024;
 
 pub(super) struct Contents {
     pub(super) map: LwwMap,
     pub(super) log: WriteLog,
     pub(super) history: History,
-    /// Increases with every change that the file must get.
+    /// Increases with every change that must be saved to the file.
     pub(super) revision: u64,
     /// Increases with every change that readers can see.
     pub(super) visible_changes: u64,
     pub(super) phase: Phase,
-    /// Exists once the application has asked for events.
+    /// Created when the application first subscribes.
     events: Option<broadcast::Sender<MapEvent<Key>>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Running,
-    /// Local writes are refused, and the copy is being handed over.
+    /// Local writes are refused while the copy is being handed off.
     Closing,
     Closed,
 }
@@ -37,7 +37,7 @@ impl Contents {
         Self { map, log, history, revision: 0, visible_changes: 0, phase: Phase::Running, events: None }
     }
 
-    /// Frees all memory, and ends the events.
+    /// Frees all memory, and closes the event channel.
     pub(super) fn close(&mut self) {
         (self.map, self.log) = (LwwMap::default(), WriteLog::default());
         (self.phase, self.events) = (Phase::Closed, None);
@@ -63,7 +63,7 @@ impl Contents {
         Ok(applied)
     }
 
-    /// Drops the writes before a time, and refuses them from now on.
+    /// Drops all writes older than `before`, and refuses such writes in future.
     pub(super) fn expire(&mut self, before: u64) {
         let (events, visible_changes) = (&self.events, &mut self.visible_changes);
         self.map.expire_writes(before, |key| {
@@ -88,8 +88,8 @@ impl Contents {
         self.history = history;
     }
 
-    /// Returns the current writes to the keys in the log from a position on, and the position after them. The batch has
-    /// at most `max_bytes`, or one write.
+    /// Returns the current writes to the keys logged from position `from` onwards, and the position after the
+    /// batch. The batch is limited to `max_bytes`, but a single write may exceed that limit.
     pub(super) fn batch(&self, from: u64, max_bytes: usize) -> (Vec<Write>, u64) {
         let (mut writes, mut bytes, mut end) = (Vec::new(), 0, from);
         for (after, key) in self.log.since(from) {

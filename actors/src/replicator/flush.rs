@@ -1,4 +1,5 @@
-//! Waits until other copies have this node's writes: in a flush, and in the hand-over before a close or a leave.
+//! Waits until other copies have this node's writes, either for a flush or for the handoff before a close or
+//! a leave.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -15,24 +16,25 @@ use crate::metrics::DropReason;
 use crate::public_types::{FlushReport, MissingReason};
 use crate::runtime::{LogLine, after, log, now};
 
-/// The number of holders that are asked concurrently to take a map over, because one may be unresponsive.
-const MAX_TAKERS: usize = 3;
+/// The number of holders that are asked concurrently to take over a map, because a holder may be
+/// unresponsive.
+const MAX_HANDOFF_CANDIDATES: usize = 3;
 
 /// The delay before a holder is asked again.
-const TAKER_BACKOFF: Duration = Duration::from_millis(200);
+const HANDOFF_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The time between two searches for a successor of version 0.1.2.
+/// The interval between searches for a successor that runs version 0.1.2.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Once a holder has taken the map over, the other holders have this long to confirm the last writes.
+/// How long the remaining holders have to confirm the last writes, once one holder has taken over the map.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How a hand-over ends if no holder takes the map.
+/// The reason for a handoff, which determines how long to wait for a holder to take over the map.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// The node leaves. In a deploy, a successor may be about to open the map.
+    /// The node is leaving. During a deploy, a successor may be about to open the map.
     Leave,
-    /// The application does not want the map any more.
+    /// The application is closing the map.
     Close,
 }
 
@@ -50,7 +52,7 @@ impl Replication {
         };
         let is_confirmed = self.holders.borrow().all.values().all(|holder| holder.confirmed >= position);
         if !is_confirmed || self.file.get().is_some() {
-            // Each turn starts the attempts that are due, so earlier failures count only after one.
+            // A turn starts the attempts that are due, so earlier failures count only after the next turn.
             self.replica.schedule();
             while timeout_at(deadline.into(), self.progress.notified()).await.is_ok() && !is_settled() {}
         }
@@ -70,17 +72,18 @@ impl Replication {
         report
     }
 
-    /// Flushes the map, and waits until a holder that stays has the whole copy. Returns the report, and whether entries
-    /// are lost when this node drops its copy. Local writes must already be refused.
+    /// Flushes the map, and waits until a remaining holder has the whole copy. Returns the report, and true
+    /// if dropping this node's copy would lose entries. Local writes must already be refused.
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
         let (deadline, flushing) = (after(within), self.flushes.clone());
         self.retry_now();
         let has_writes = self.replica.read(|map| map.size() > 0);
-        let is_taken = has_writes && timeout_at(deadline.into(), self.find_taker(ending)).await == Ok(true);
+        let is_taken =
+            has_writes && timeout_at(deadline.into(), self.find_successor(ending)).await == Ok(true);
         let mut report =
             self.flush(if is_taken { deadline.min(after(LAST_WRITES_TIMEOUT)) } else { deadline }).await;
         if let Some(file) = self.file.get() {
-            // The file may need longer than the holders get.
+            // Saving the file may take longer than the holders' timeout.
             let revision = self.replica.contents().revision;
             while !file.is_settled(revision)
                 && timeout_at(deadline.into(), self.progress.notified()).await.is_ok()
@@ -94,14 +97,7 @@ impl Replication {
         if is_lost && ending == Ending::Leave {
             self.node.counters.drop(DropReason::LostMap);
             let (name, line) = (&*self.replica.name, LogLine::NotHandedOver.of(self.subject()));
-            log!(
-                self.node,
-                line,
-                warn,
-                name,
-                entries,
-                "no member has confirmed that it has this shared value"
-            );
+            log!(self.node, line, warn, name, entries, "no member confirmed the handoff of a shared value");
         }
         if has_writes && !is_taken {
             // These holders have this node's own writes, but not its whole copy.
@@ -123,8 +119,8 @@ impl Replication {
         self.replica.schedule();
     }
 
-    /// Returns true once a holder that stays has confirmed the whole copy, and false if no holder can.
-    async fn find_taker(&self, ending: Ending) -> bool {
+    /// Returns true once a remaining holder has confirmed the whole copy, or false if no holder can.
+    async fn find_successor(&self, ending: Ending) -> bool {
         let (mut requests, mut asking) = (FuturesUnordered::new(), BTreeSet::new());
         // Asking a holder that is leaving or has refused would give the same answer again.
         let (mut retry_at, mut declined) = (BTreeMap::<NodeId, Instant>::new(), BTreeSet::new());
@@ -132,7 +128,7 @@ impl Replication {
         loop {
             retry_at.retain(|_, time| *time > now());
             let is_candidate = |id: &NodeId| !retry_at.contains_key(id) && !declined.contains(id);
-            while asking.len() < MAX_TAKERS
+            while asking.len() < MAX_HANDOFF_CANDIDATES
                 && let Some(id) = self.pick_holder(|id| is_candidate(id) && !asking.contains(id))
             {
                 asking.insert(id.clone());
@@ -146,11 +142,11 @@ impl Replication {
                     return false;
                 }
                 if next_search.is_some_and(|time| time <= now()) {
-                    // An introduction can be lost, and a successor of version 0.1.2 sends none.
+                    // An introduction can be lost, and a successor that runs version 0.1.2 sends none.
                     self.ask_all_members();
                     next_search = (!self.node.all_have_version_4()).then(|| after(SEARCH_INTERVAL));
                 }
-                // Tombstones alone are not worth a wait for a successor.
+                // A map with only tombstones is not worth waiting for a successor.
                 if !self.has_unasked_members() && self.replica.read(|map| map.is_empty()) {
                     return false;
                 }
@@ -163,7 +159,7 @@ impl Replication {
                     asking.remove(&id);
                     match receipt {
                         Receipt::Merged => return true,
-                        Receipt::Refused(MissingReason::Timeout) => drop(retry_at.insert(id, after(TAKER_BACKOFF))),
+                        Receipt::Refused(MissingReason::Timeout) => drop(retry_at.insert(id, after(HANDOFF_RETRY_BACKOFF))),
                         Receipt::MergedButLeaving | Receipt::Refused(_) => drop(declined.insert(id)),
                         Receipt::NotOpen => {}
                     }
@@ -180,7 +176,7 @@ impl Replication {
 }
 
 impl Holder {
-    /// Returns whether a flush of the writes before that position has no reason to wait for this holder.
+    /// Returns true if a flush of the writes before `position` does not need to wait for this holder.
     fn is_settled(&self, position: u64) -> bool {
         let has_refused = self.failure.is_some() && self.pushed >= position && !self.confirm.is_running();
         // Otherwise one stalled holder would make every flush last until its deadline.

@@ -12,7 +12,7 @@ use crate::metrics::DropReason;
 use crate::runtime::{LogLine, Subject, log, logs};
 use crate::supervisor::lock;
 
-/// A copy that has differed for this long is reported.
+/// A copy is reported after it has differed for this long.
 const MAX_DIFFERENCE: Duration = Duration::from_secs(60);
 
 impl Replication {

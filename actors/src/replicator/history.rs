@@ -1,15 +1,15 @@
-//! Decides which of two copies knows more about removals, when one was restored from an old file.
+//! Decides which of two copies has the more complete record of removals, after a restore from an old file.
 //!
-//! A file that is older than the tombstone retention may contain entries that were removed since, and whose tombstones
-//! are gone. Those entries are provisional. They stay provisional in every copy that is filled from them, until a
-//! fresher copy confirms or drops them.
+//! A file that is older than the tombstone retention may contain entries that have since been removed, and
+//! whose tombstones have expired. Such entries are *provisional*. They stay provisional in every copy that
+//! receives them, until a fresher copy confirms or drops them.
 
 use serde::{Deserialize, Serialize};
 
 /// The lineage of a copy. Times are microseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
-    /// When the oldest ancestor of this copy was created. A copy knows nothing about removals before that.
+    /// When the oldest ancestor of this copy was created. The copy has no record of earlier removals.
     pub(super) origin: u64,
     pub(super) gap: Option<Gap>,
 }
@@ -23,7 +23,7 @@ pub(super) struct Gap {
 }
 
 impl History {
-    /// Notes that the copy was read from a file with that last sync.
+    /// Returns the history of a copy restored from a file that was last synced at `last_sync`.
     pub(super) fn restored(self, last_sync: u64, now: u64, retention: u64) -> Self {
         let provisional_before = now.saturating_sub(retention);
         if last_sync < provisional_before {
@@ -36,14 +36,15 @@ impl History {
     /// If the other copy is fresher, returns the time before which this copy's writes need its confirmation.
     pub(super) fn yields_to(&self, other: &Self, retention: u64) -> Option<u64> {
         let gap = self.gap?;
-        // A copy that started empty during the gap lacks the entries because it has never seen them.
+        // A copy that started empty during the gap never had the entries, so their absence proves nothing.
         let has_seen_entries = other.origin <= gap.last_sync;
         let has_seen_removals =
             other.gap.is_none_or(|other| other.last_sync > gap.last_sync.saturating_add(retention));
         (has_seen_entries && has_seen_removals).then_some(gap.provisional_before)
     }
 
-    /// Ends a gap one retention after the restore. A copy that has stayed away for so long is not fresher any more.
+    /// Clears the gap one retention period after the restore. A copy that has been absent for that long is
+    /// not fresher.
     pub(super) fn end_gap(&mut self, now: u64, retention: u64) {
         self.gap.take_if(|gap| now > gap.provisional_before.saturating_add(retention.saturating_mul(2)));
     }

@@ -1,4 +1,4 @@
-//! The other members that have a map open, and how much of this node's writes each one has.
+//! Tracks the other members that have a map open, and which of this node's writes each holder has received.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,17 +13,17 @@ use crate::public_types::MissingReason;
 use crate::runtime::now;
 use crate::supervisor::lock;
 
-/// Up to this many holders get each write over their links. With more, writes are broadcast, because a link from every
-/// writer to every holder would take too many connections.
+/// Maximum number of holders to which writes are pushed over links. Above this number, writes are broadcast,
+/// because a link from every writer to every holder would need too many connections.
 pub(super) const MAX_DIRECT: usize = 32;
 
-/// How long a holder is remembered before gossip has made it a member here.
+/// How long a holder is remembered while it is not yet a member in this node's view.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of holders beyond the number of members.
+/// The number of holders may exceed the number of members by at most this amount.
 const MAX_UNKNOWN: usize = 1024;
 
-/// The number of type fingerprints whose comparison is remembered.
+/// Maximum number of cached type comparisons.
 const MAX_COMPARED: usize = 8;
 
 #[derive(Default)]
@@ -37,13 +37,13 @@ pub(super) struct Holders {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
-    /// Not a member here yet. The holder is forgotten at this time.
+    /// Not yet a member in this node's view. The holder is forgotten at this time.
     Expected(Instant),
     Reachable,
     Unreachable,
 }
 
-/// Positions refer to this node's write log.
+/// The replication state of one holder. Positions refer to this node's write log.
 pub(super) struct Holder {
     pub(super) presence: Presence,
     /// Whether the holder runs version 0.1.2.
@@ -57,14 +57,16 @@ pub(super) struct Holder {
     pub(super) pushed: u64,
     /// The holder has every write before this position.
     pub(super) confirmed: u64,
-    /// Some writes before this position were skipped or refused. Only a pull by the holder can bring them.
+    /// Some writes before this position were skipped or refused. The holder can obtain them only by pulling.
     pub(super) gap_end: u64,
     /// Why the last push or confirmation failed.
     pub(super) failure: Option<MissingReason>,
-    /// Since when the holder has failed to take this node's writes, and since when pulls from it have failed.
+    /// When the holder began failing to accept this node's writes. `pulls_fail_since` is the equivalent for
+    /// pulls.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
-    /// When the holder last dropped pushed writes as expired. A pull leaves such writes out, so it does not show this.
+    /// When the holder last dropped pushed writes as expired. A pull omits expired writes, so it would not
+    /// reveal the drop.
     pub(super) dropped_expired_at: Option<Instant>,
     pub(super) is_pull_due: bool,
     pub(super) push: Job,
@@ -103,7 +105,7 @@ impl Holder {
         self.opening
     }
 
-    /// Starts from scratch if the holder has closed the map and opened it again.
+    /// Resets the state if the holder has closed and reopened the map.
     pub(super) fn set_opening(&mut self, opening: u64, log_end: u64) {
         if self.opening.is_some_and(|known| known != opening) {
             *self = Self { presence: self.presence, ..Self::new(log_end) };
@@ -111,7 +113,7 @@ impl Holder {
         self.opening = Some(opening);
     }
 
-    /// Gives up pushing the writes before a position.
+    /// Stops trying to push the writes before `position`.
     pub(super) fn skip_to(&mut self, position: u64) {
         if self.pushed < position {
             (self.pushed, self.gap_end) = (position, position);
@@ -122,7 +124,7 @@ impl Holder {
         self.confirmed < self.gap_end
     }
 
-    /// Records that the holder has every write before a position.
+    /// Records that the holder has every write before `position`.
     pub(super) fn confirm_up_to(&mut self, position: u64) {
         self.confirmed = self.confirmed.max(position);
         self.pushed = self.pushed.max(position);
@@ -158,7 +160,7 @@ impl Holders {
         self.all.get_mut(id)
     }
 
-    /// Updates each holder's presence, and forgets those that are gone.
+    /// Updates each holder's presence, and removes holders that are gone.
     pub(super) fn follow_view(&mut self, node: &NodeShared, turn: &mut Turn) {
         if self.view_rev != Some(node.view.borrow().rev()) {
             let view = node.view();
@@ -175,18 +177,19 @@ impl Holders {
         self.all.len() > MAX_DIRECT
     }
 
-    /// Returns true on about `count` of the holders, so that not all of them react to the same event.
+    /// Returns true on about `count` of the holders, so that they do not all react to the same event.
     pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
         self.all.len() <= count || lock(&node.shared_rng).random_range(0..self.all.len()) < count
     }
 
-    /// A random reachable holder that meets a condition.
+    /// Returns a random reachable holder that satisfies `is_wanted`.
     pub(super) fn pick(&self, node: &NodeShared, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let reachable = self.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
         reachable.map(|(id, _)| id).filter(|id| is_wanted(id)).choose(&mut *lock(&node.shared_rng)).cloned()
     }
 
-    /// Returns whether the types with that fingerprint are compatible, if they have been compared.
+    /// Returns whether the types with this fingerprint are compatible, or `None` if they have not been
+    /// compared.
     pub(super) fn are_types_compatible(&self, fingerprint: u32) -> Option<bool> {
         self.compared.iter().find(|(known, _)| *known == fingerprint).map(|(_, is_compatible)| *is_compatible)
     }

@@ -1,4 +1,4 @@
-//! Work that Replicator runs as a task, one attempt at a time, and repeats with backoff until it succeeds.
+//! Background work that is retried with backoff until it succeeds, one attempt at a time.
 
 use std::rc::{Rc, Weak};
 use std::time::{Duration, Instant};
@@ -18,7 +18,7 @@ impl Turn {
         Self { now: now(), next: None }
     }
 
-    /// Returns whether a time has come. If not, requests a turn at that time.
+    /// Returns true if `time` has been reached. Otherwise requests a turn at that time.
     pub(super) fn has_reached(&mut self, time: Instant) -> bool {
         if time > self.now {
             self.next = Some(self.next.map_or(time, |next| next.min(time)));
@@ -27,7 +27,8 @@ impl Turn {
     }
 }
 
-/// An attempt counts as failed until it reports success. A task that panics is therefore retried like any other.
+/// The retry state of one kind of work. An attempt counts as failed until it reports success, so a task that
+/// panics is retried too.
 #[derive(Default)]
 pub(super) struct Job {
     attempt: Weak<()>,
@@ -43,7 +44,7 @@ impl Job {
         self.attempt.strong_count() > 0
     }
 
-    /// Starts an attempt, unless one is running or the backoff has not passed.
+    /// Starts an attempt, unless an attempt is running or the backoff has not elapsed.
     pub(super) fn try_start(&mut self, turn: &mut Turn, max_backoff: Duration) -> Option<Attempt> {
         if self.is_running() || self.not_before.is_some_and(|time| !turn.has_reached(time)) {
             return None;

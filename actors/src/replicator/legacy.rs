@@ -1,4 +1,4 @@
-//! The messages of version 0.1.2, whose nodes know neither holders nor TTLs. Their layout must not change.
+//! The messages of version 0.1.2, which has neither holders nor TTLs. Their layout must not change.
 
 use actix::Message;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
@@ -28,7 +28,7 @@ pub(super) struct MapChanges {
 #[rtype(result = "Pulled")]
 pub(crate) struct Pull {
     pub(super) name: String,
-    /// The asking node's types, as an encoded `Schema`.
+    /// The requester's types, as an encoded `Schema`.
     pub(super) types: Vec<u8>,
     pub(super) digest: Digest,
     pub(super) after: Option<Vec<u8>>,
@@ -39,18 +39,18 @@ impl PeerMessage for Pull {
     const LANE: Lane = Lane::Bulk;
 }
 
-/// The answer to a [`Pull`]. The number is the fingerprint of the answering node's types.
+/// The response to a [`Pull`]. The `u32` is the fingerprint of the responder's types.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Pulled {
     Page(u32, Page),
-    /// The node has no such map, or is still filling it.
+    /// The node has no such map, or is still syncing it.
     Unknown,
     /// The types are incompatible, for the given reason.
     OtherTypes(u32, String),
 }
 
-/// Asks a member to pull the maps of these names, unless their checksums are equal. The answer names the maps of which
-/// the member then has all writes.
+/// Asks a member to pull each named map whose checksum differs. The response lists the maps for which the
+/// member then has all writes.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Vec<String>")]
 pub(crate) struct HandOver(pub(super) Vec<(String, u64)>);

@@ -34,9 +34,9 @@ pub struct MapOptions {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Budget {
-    /// The map has its own limit, in bytes of memory.
+    /// The map has its own memory limit, in bytes.
     Own(usize),
-    /// The map shares `max_shared_state` with others, and counts the bytes of its keys and values.
+    /// The map shares `max_shared_state` with other maps, and counts the bytes of its keys and values.
     Pooled,
 }
 
@@ -59,7 +59,7 @@ impl MapOptions {
         }
     }
 
-    /// The behaviour of the calls without options.
+    /// Returns the options of maps that are opened without explicit options.
     pub(crate) fn pooled() -> Self {
         Self { budget: Budget::Pooled, allows_other_types: true, ..Self::new() }
     }
@@ -71,34 +71,38 @@ impl MapOptions {
         Self { ttl: Some(ttl), ..self }
     }
 
-    /// Sets the memory budget of this map, in bytes. It covers keys, values, tombstones and indexes. Beyond it, local
-    /// writes fail with [`ShareError::Full`](crate::ShareError::Full). Writes of peers get a quarter more, so that
-    /// copies still converge when several nodes fill a map concurrently.
+    /// Sets the memory budget of this map, in bytes. The budget covers keys, values, tombstones and indexes.
+    ///
+    /// Local writes that would exceed the budget fail with [`ShareError::Full`](crate::ShareError::Full).
+    /// Writes from peers may exceed it by 25 %, so that copies still converge when several nodes fill a map
+    /// concurrently.
     pub fn max_bytes(self, max_bytes: usize) -> Self {
         Self { budget: Budget::Own(max_bytes), ..self }
     }
 
-    /// Keeps the map in a file, so that it survives a stop of all replicas. The directory must exist, and each node
-    /// needs its own file for each map. Every save rewrites the whole file, so use this for small maps. The file is not
-    /// encrypted.
+    /// Persists the map in a file, so that it survives a shutdown of all replicas.
+    ///
+    /// The directory must exist, and each node needs a separate file for each map. Every save rewrites the
+    /// whole file, so use this only for small maps. The file is not encrypted.
     pub fn persist(self, path: impl Into<PathBuf>) -> Self {
         Self { file: Some(File::Disk(path.into())), ..self }
     }
 
-    /// [`persist`](Self::persist) for tests in virtual time. Clones of the store are the same file.
+    /// Persists the map in `store` instead of a file, for tests in virtual time. Clones of the store act as
+    /// the same file. See [`persist`](Self::persist).
     #[cfg(feature = "testing")]
     pub fn persist_in_memory(self, store: MemoryStore) -> Self {
         Self { file: Some(File::Memory(store)), ..self }
     }
 
-    /// Opens the map even if its holders have incompatible types. This node then does not get their entries, which are
-    /// lost when the last of those holders stops.
+    /// Opens the map even if its holders have incompatible types. This node then does not receive their
+    /// entries, which are lost when the last of those holders stops.
     pub fn allow_other_types(self) -> Self {
         Self { allows_other_types: true, ..self }
     }
 
-    /// Accepts writes from clocks that are far ahead, instead of deferring them. The services crate uses this for
-    /// values that it merges by their contents, and that a node with a late clock must see.
+    /// Accepts writes from clocks that are far ahead, instead of deferring them. The services crate uses this
+    /// for values that it merges by content, and that must be visible to a node whose clock is behind.
     #[doc(hidden)]
     pub fn accept_future_writes(self) -> Self {
         Self { accepts_future_writes: true, ..self }

@@ -17,7 +17,7 @@ use crate::runtime::store::RunningStore;
 use crate::runtime::{LogLine, ThreadError, log, now};
 use crate::supervisor::lock;
 
-/// The time for reading the file, and for the first save.
+/// The timeout for reading the file, and for the first save.
 const DISK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The minimum time between two saves, unless a flush is waiting.
@@ -65,7 +65,8 @@ impl Replication {
         Ok(())
     }
 
-    /// Returns the file's last sync, or why the file cannot be used.
+    /// Restores the copy from `file`. Returns the time of the file's last sync, or the reason why the file is
+    /// unusable.
     fn restore(&self, file: MapFile) -> Result<u64, String> {
         let replica = &self.replica;
         if *file.name != *replica.name {
@@ -77,12 +78,12 @@ impl Replication {
                     .into(),
             );
         }
-        // An empty file may stem from a release that failed to open the map, and was rolled back.
+        // An empty file may have been left by a release that failed to open the map and was rolled back.
         if let Some(why) = replica.mismatch(&file.types).filter(|_| !file.writes.is_empty()) {
             return Err(format!("it has incompatible types: {why}"));
         }
         replica.update(|contents, now| {
-            // Entries that have expired during the downtime must not return, even if the TTL is longer now.
+            // Entries that expired during the downtime must stay expired, even if the TTL has been raised.
             let expired_before =
                 file.ttl.map_or(0, |ttl| now.saturating_sub(ttl)).max(file.expired_before.min(now));
             contents.expire(expired_before);

@@ -1,4 +1,5 @@
-//! Fetches the writes that another holder has and this copy lacks. Filling, repair and hand-over all use this.
+//! Fetches the writes that another holder has and this copy lacks. Initial sync, repair and handoff all use
+//! pulls.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -19,15 +20,15 @@ use crate::runtime::{LogLine, after, log, logs, now};
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Failed requests are not worth a warning for this long, because the holder may have crashed.
-const QUIET_FAILURES: Duration = Duration::from_secs(20);
+/// How long failed requests are logged only at debug level, because the holder may simply have crashed.
+const FAILURE_WARNING_DELAY: Duration = Duration::from_secs(20);
 
 const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
 
 impl Replication {
     pub(super) fn plan_pulls(self: &Rc<Self>, turn: &mut Turn) {
         let (mut holders, interval) = (self.holders.borrow_mut(), self.node.config.push_pull_interval);
-        // In a cluster with few holders, the partner of a push/pull is rarely one of them.
+        // If few members are holders, the partner of a push/pull is rarely a holder.
         if !interval.is_zero() && !holders.all.is_empty() && turn.has_reached(self.next_repair.get()) {
             self.next_repair.set(after(interval));
             turn.has_reached(self.next_repair.get());
@@ -56,7 +57,7 @@ impl Replication {
         }
     }
 
-    /// Merges every write that a member has and this copy lacks. Returns whether the member's copy is synced.
+    /// Merges every write that a member has and this copy lacks. Returns true if the member's copy is synced.
     pub(super) async fn pull(&self, from: &NodeId) -> Result<bool, PullError> {
         let is_legacy = self.node.present(from).is_some_and(|member| !self.node.both_have_version_4(&member));
         let opening = || self.holder(from).map(|holder| holder.opening());
@@ -69,9 +70,9 @@ impl Replication {
                     holder.pull.reset_backoff();
                 }
             }
-            // Version 0.1.2 also gives this answer while it is filling the map, but it never closes one.
+            // Version 0.1.2 never closes a map, but gives this response during its initial sync.
             Err(PullError::NotOpen) if is_legacy => {}
-            // The member has opened the map and introduced itself since its answer.
+            // The member has opened the map and introduced itself after it sent this response.
             Err(PullError::NotOpen) if opening() != opening_before => {}
             Err(PullError::NotOpen) => self.forget(from),
             Err(error) => self.report_failed_pull(from, error),
@@ -93,7 +94,8 @@ impl Replication {
 
         let _permits = self.acquire_permits().await;
         let (own, retention) = (self.replica.contents().history, self.replica.retention());
-        // A copy that started empty beside an older one is filled from it, like a new one.
+        // A copy that started empty while an older copy existed is filled from the older copy, as if it were
+        // new.
         let is_filling = !(self.replica.is_open() && self.replica.sync_state().is_synced())
             || peer.history.origin < own.origin;
         let provisional_before = own.yields_to(&peer.history, retention);
@@ -107,7 +109,8 @@ impl Replication {
                 contents.revision += u64::from(inherited > contents.map.expired_before());
                 self.replica.account(contents, |contents| contents.expire(inherited));
             }
-            // This comes before the entries, so that provisional entries are never in a copy that seems fresh.
+            // Update the history before merging entries, so that a copy with provisional entries never
+            // appears fresh.
             if provisional_before.is_none() && peer_provisional_before.is_none() {
                 contents.set_history(History { gap: own.gap.max(peer.history.gap), ..own });
             }
@@ -116,7 +119,7 @@ impl Replication {
         if !is_equal || provisional_before.is_some() {
             let transfer = Transfer {
                 since: compared_since.max(peer_provisional_before.unwrap_or(0)),
-                vouches: is_filling && is_clock_right && peer.is_synced,
+                trusts_timestamps: is_filling && is_clock_right && peer.is_synced,
                 lists_keys: provisional_before.is_some(),
             };
             let keys = self
@@ -156,7 +159,8 @@ impl Replication {
             }
             result
         };
-        // There is no greeting. A request for the end of the key range shows cheaply whether the member is a holder.
+        // Version 0.1.2 has no greeting. Requesting the end of the key range is a cheap way to learn whether
+        // the member is a holder.
         let is_known = self.holder(from).is_some();
         if !is_known {
             fetch(self.replica.read(|map| map.digest(1)), Some(vec![u8::MAX; 16])).await?;
@@ -165,17 +169,19 @@ impl Replication {
         let (own, since) =
             self.replica.update(|contents, _| (contents.history, contents.map.expired_before()));
         let is_filling = !self.replica.sync_state().is_synced();
-        // That version accepts any time, so a fill that deferred writes would lose them in an upgrade.
-        let transfer = Transfer { since, vouches: is_filling, lists_keys: own.gap.is_some() };
+        // Version 0.1.2 accepts any timestamp, so deferring writes during the initial sync would lose them in
+        // an upgrade.
+        let transfer = Transfer { since, trusts_timestamps: is_filling, lists_keys: own.gap.is_some() };
         let keys = self.transfer(from, &transfer, fetch).await?;
-        // The peer has no history. Only an old write shows that it has not started empty during the gap.
+        // The peer has no history. Only an old write proves that its copy did not start empty during the gap.
         let gap = own.gap.filter(|gap| keys.values().any(|time| *time < gap.provisional_before));
         gap.inspect(|gap| self.drop_provisional(from, gap.provisional_before, &keys));
         self.finish_pull(History { gap: None, ..own }, gap.is_some(), is_filling);
         Ok(true)
     }
 
-    /// The first transfer runs alone, so that what it brings does not travel several times.
+    /// Acquires a transfer permit. The first transfer runs alone, so that the same entries are not fetched
+    /// several times.
     async fn acquire_permits(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         let is_first = || !self.replica.is_open() && !self.replica.sync_state().is_synced();
         let mut permits = self.pulls.acquire_many(if is_first() { MAX_PULLS } else { 1 }).await.ok()?;
@@ -185,7 +191,7 @@ impl Replication {
         Some(permits)
     }
 
-    /// Returns whether the peer's clock agrees with this node's. `sent` is the time of the request.
+    /// Returns true if the peer's clock agrees with this node's clock. `sent` is the time of the request.
     fn check_clock(&self, from: &NodeId, peer: &Profile, sent: u64) -> Result<bool, PullError> {
         let (ahead, behind) =
             (peer.clock.saturating_sub(self.replica.now()), sent.saturating_sub(peer.clock));
@@ -197,11 +203,11 @@ impl Replication {
         let seconds_ahead = (i128::from(ahead) - i128::from(behind)) / 1_000_000;
         let line = LogLine::MapClock.of(self.subject_with(from));
         log!(self.node, line, warn, name, peer = %peer_name, seconds_ahead, "a holder's clock differs from this node's");
-        // One side regards all of the other's entries as expired, so the copies would seem equal.
+        // One side would regard all entries of the other side as expired, so the copies would appear equal.
         if ttl.is_some() { Err(PullError::Refused(MissingReason::Expired)) } else { Ok(false) }
     }
 
-    /// Records that this copy now has everything that a peer with this history has.
+    /// Records that this copy has every write of a peer with the history `peer`.
     fn finish_pull(&self, peer: History, has_yielded: bool, is_filled: bool) {
         self.replica.update(|contents, _| {
             let own = contents.history;
@@ -226,7 +232,7 @@ impl Replication {
             // Refusals have their own log lines.
             PullError::Refused(_) | PullError::NotOpen => {}
             PullError::Ask(_) | PullError::Interrupted
-                if failed_before.is_none_or(|since| now() < since + QUIET_FAILURES) =>
+                if failed_before.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY) =>
             {
                 log!(self.node, LogLine::NoExchange, debug, name, %peer, %error, "pull of a shared value failed");
             }

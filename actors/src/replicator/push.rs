@@ -1,5 +1,5 @@
-//! Sends this node's writes to each holder over its link. Each holder has its own position in the write log, so a slow
-//! holder delays no other.
+//! Sends this node's writes to each holder over its link. Each holder has its own position in the write log,
+//! so a slow holder does not delay other holders.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::runtime::{LogLine, log, logs, now};
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PUSH_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The holder may have to pull a large map first.
+/// The timeout is long because the holder may have to pull a large map first.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Each attempt makes the holder compare the whole map.
+/// The backoff is long because each attempt makes the holder compare the whole map.
 const MAX_CONFIRM_BACKOFF: Duration = Duration::from_secs(30);
 
 /// The number of broadcast writes that stay in the log, so that a flush can push them instead of causing a pull.
@@ -48,7 +48,8 @@ impl Replication {
         for (id, holder) in holders.all.iter_mut().filter(|(_, holder)| holder.is_member()) {
             let gets_broadcasts = are_many || holder.is_legacy;
             if gets_broadcasts && !self.is_flushing() && holder.confirmed >= self.send_directly_before.get() {
-                // The broadcasts bring the writes, so an earlier failure is no sign of a lasting difference.
+                // Broadcasts deliver the writes, so an earlier failure does not indicate a lasting
+                // difference.
                 holder.lacks_writes_since = None;
                 continue;
             }
@@ -126,7 +127,7 @@ impl Replication {
             receipt => receipt,
         };
         let Some(mut holder) = self.holder(id) else { return };
-        // The answer may come from a copy that the holder has closed since.
+        // The response may come from a copy that the holder has since closed.
         if opening.is_some_and(|opening| holder.opening() != Some(opening)) || holder.pushed < from {
             return;
         }
@@ -196,11 +197,11 @@ impl Replication {
     }
 
     fn log_refusal(&self, id: &NodeId, reason: MissingReason) {
-        // A holder that stays unresponsive is reported as differing.
+        // Timeouts are not logged here. A holder that stays unresponsive is reported as differing.
         if reason != MissingReason::Timeout {
             let (name, peer, line) =
                 (&*self.replica.name, logs::node(id), LogLine::MapNotTaken.of(self.subject_with(id)));
-            log!(self.node, line, warn, name, %peer, %reason, "a holder has refused writes to a shared value");
+            log!(self.node, line, warn, name, %peer, %reason, "a holder refused writes to a shared value");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads every reachable holder on request. A node does this before it takes a scheduled job over.
+//! Pulls from every reachable holder on request. A node does this before it takes over a scheduled job.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -13,13 +13,13 @@ use super::transfer::PullError;
 use crate::public_types::{FlushReport, MissingReason};
 
 impl Replication {
-    /// Pulls from all reachable holders, and from the members that may be holders. The report confirms those whose
-    /// writes this copy now has.
+    /// Pulls from all reachable holders, and from members that may be holders. The report lists a holder as
+    /// confirmed if this copy has all of its writes.
     pub(super) async fn refresh(&self, deadline: Instant) -> FlushReport {
         let mut sources: BTreeMap<NodeId, Result<(), MissingReason>> = BTreeMap::new();
         let mut report = FlushReport::empty(self.replica.sync_state());
         let pull_from_all = async {
-            // An answer can name further holders.
+            // Repeat, because a response can reveal further holders.
             loop {
                 let mut unread = self.possible_holders();
                 unread.retain(|id| !sources.contains_key(id));

@@ -23,13 +23,13 @@ use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
 use crate::runtime::{Follower, Latest, LogLine, log};
 use crate::supervisor::lock;
 
-/// A time that is further ahead than this, in microseconds, comes from a wrong clock.
+/// A timestamp that is further ahead than this, in microseconds, indicates a wrong clock.
 pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
 
 /// Clocks may differ by this many microseconds even if the TTL is shorter.
 pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
 
-/// This many keys are checked at first, and later one in this many.
+/// The first `KEY_SAMPLE` inserted keys are all checked. After that, one key in `KEY_SAMPLE` is checked.
 const KEY_SAMPLE: usize = 64;
 
 /// The state that all copies on one node share.
@@ -45,7 +45,7 @@ pub(super) struct Common {
     pub(super) is_shutting_down: AtomicBool,
 }
 
-/// The state that handles wait for.
+/// The status of a copy, which map handles wait on.
 pub(crate) struct Status {
     /// The result of opening, once it is known.
     pub(crate) opened: Option<Result<(), ShareError>>,
@@ -54,19 +54,19 @@ pub(crate) struct Status {
 }
 
 pub(crate) struct Replica {
-    /// Unique within the node, also if the name is closed and opened again.
+    /// An id that is unique within the node, even if the same name is closed and reopened.
     pub(super) number: u64,
     pub(crate) name: Name,
     pub(crate) options: MapOptions,
-    /// The shape of the keys as its message, and the shape of the values as its result.
+    /// The key and value types. The schema's message describes the keys, and its result describes the values.
     pub(crate) types: Schema,
     pub(super) fingerprint: u32,
     pub(crate) status: Latest<Status>,
-    /// The metrics that only Replicator knows.
+    /// The metrics that Replicator maintains.
     pub(super) health: Mutex<MapMetrics>,
     /// When the copy was created, in microseconds since 1970.
     pub(super) created: u64,
-    /// Distinguishes this copy from all others, also from an earlier one of this node.
+    /// Distinguishes this copy from every other copy, including earlier copies on this node.
     pub(crate) writer_id: u64,
     /// The number of keys that were inserted, for sampling.
     inserted_keys: AtomicUsize,
@@ -84,7 +84,7 @@ impl Replica {
         let map = if options.ttl.is_some() { LwwMap::expiring() } else { LwwMap::default() };
         let (number, created, local) =
             (common.node.number(), common.now(), common.node.view().local().id.clone());
-        // Nodes with the same `rng_seed` have the same run.
+        // Hash more than the instance id, because nodes with the same `rng_seed` get the same id.
         let mut writer = SipHasher13::new();
         writer.write(local.name().as_bytes());
         [local.run(), number, created].into_iter().for_each(|part| writer.write_u64(part));
@@ -110,17 +110,17 @@ impl Replica {
         &self.common.node
     }
 
-    /// The time of day, in microseconds since 1970.
+    /// Returns the wall-clock time, in microseconds since 1970.
     pub(super) fn now(&self) -> u64 {
         self.common.now()
     }
 
-    /// The TTL, in microseconds.
+    /// Returns the TTL, in microseconds.
     pub(super) fn ttl(&self) -> Option<u64> {
         self.options.ttl.map(microseconds)
     }
 
-    /// The lifetime of a tombstone without a TTL, in microseconds.
+    /// Returns the tombstone lifetime of a map without a TTL, in microseconds.
     pub(super) fn retention(&self) -> u64 {
         microseconds(self.node().config.dead_retention)
     }
@@ -139,7 +139,7 @@ impl Replica {
         if self.sync_state().is_synced() { Ok(()) } else { Err(Stopped) }
     }
 
-    /// Counts an insertion, and returns whether the encoding of its key is to be checked.
+    /// Counts an insertion, and returns true if the key's encoding should be checked.
     pub(crate) fn should_check_key(&self) -> bool {
         let count = self.inserted_keys.fetch_add(1, Relaxed);
         count < KEY_SAMPLE || count.is_multiple_of(KEY_SAMPLE)
@@ -149,7 +149,7 @@ impl Replica {
         self.status.borrow().opened.is_some()
     }
 
-    /// Returns whether the node is leaving, or the map is being closed.
+    /// Returns true if the node is leaving or the map is being closed.
     pub(super) fn is_ending(&self) -> bool {
         self.common.is_leaving() || self.contents().phase != Phase::Running
     }
@@ -173,7 +173,7 @@ impl Replica {
         self.update(|contents, _| contents.subscribe())
     }
 
-    /// The contents, which may include expired entries.
+    /// Returns the contents, which may include expired entries.
     pub(super) fn contents(&self) -> RwLockReadGuard<'_, Contents> {
         self.contents.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -199,8 +199,8 @@ impl Replica {
 
     fn expire(&self, contents: &mut Contents, now: u64) {
         let expired_before = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
-        // After a wrong clock was corrected, this copy would refuse correct writes until it has caught up. The clock is
-        // read again, because this thread may have waited for the lock.
+        // Otherwise, after a wrong clock is corrected, this copy would refuse valid writes until the clock
+        // catches up. The clock is read again, because this thread may have waited for the lock.
         let is_ahead_of = |now: u64| contents.map.expired_before().saturating_sub(now) > MIN_CLOCK_TOLERANCE;
         if is_ahead_of(now) && is_ahead_of(self.now()) {
             contents.map.reset_expired_before(expired_before);
@@ -217,19 +217,20 @@ impl Replica {
         if self.options.ttl.is_some() {
             contents.expire(expired_before);
         } else {
-            // Other old files may still hold the entries that the tombstones of a restored copy have removed.
+            // Keep a restored copy's tombstones, because other old files may still contain the removed
+            // entries.
             let last_sync = contents.history.gap.map_or(now, |gap| gap.last_sync);
             contents.map.expire(last_sync.saturating_sub(self.retention()));
         }
     }
 
-    /// Frees the contents, and ends watchers and tasks.
+    /// Frees the contents, and stops watchers and tasks.
     pub(super) fn free(&self) {
         self.update(|contents, _| self.account(contents, Contents::close));
         self.status.modify(|status| (status.is_closed, status.sync_state) = (true, SyncState::Unsynced));
     }
 
-    /// Gives Replicator a turn for this map.
+    /// Schedules a Replicator turn for this map.
     pub(super) fn schedule(&self) {
         if !self.is_scheduled.swap(true, SeqCst) {
             // This fails only if the node has stopped.
@@ -237,14 +238,16 @@ impl Replica {
         }
     }
 
-    /// Starts a turn: changes from now on schedule the next one.
+    /// Marks the start of a turn. Any later change schedules another turn.
     pub(super) fn begin_turn(&self) {
         self.is_scheduled.store(false, SeqCst);
     }
 
-    /// Returns why entries of this copy cannot be exchanged with a copy that has these encoded types.
+    /// Returns a description of the mismatch if the encoded `types` are incompatible with this copy's types.
     pub(super) fn mismatch(&self, types: &[u8]) -> Option<String> {
-        let Ok(other) = Schema::read(types) else { return Some("their description is malformed".to_owned()) };
+        let Ok(other) = Schema::read(types) else {
+            return Some("the type description is malformed".to_owned());
+        };
         let differs = |what, own, other| {
             let why = compare(other, own).refused.or_else(|| compare(own, other).refused)?;
             Some(format!("in the {what} {why}"))

@@ -1,4 +1,4 @@
-//! The open maps of a node, and the requests of their handles to Replicator.
+//! The open maps of a node, and the requests that map handles send to Replicator.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
@@ -26,7 +26,7 @@ const MAX_REPLICAS: usize = 256;
 /// Maximum length of a name, in bytes.
 const MAX_NAME: usize = 64;
 
-/// How often a request is sent if Replicator panics before it replies.
+/// Maximum number of attempts for a request. A request is retried if Replicator panics before it replies.
 const MAX_ATTEMPTS: usize = 3;
 
 pub(crate) struct Replicas {
@@ -34,7 +34,7 @@ pub(crate) struct Replicas {
     by_name: Mutex<BTreeMap<Name, Arc<Replica>>>,
 }
 
-/// Makes all maps refuse writes until it is dropped.
+/// A guard that makes all maps refuse writes until it is dropped.
 pub(crate) struct WritesRefused<'a>(&'a Common);
 
 impl Drop for WritesRefused<'_> {
@@ -56,7 +56,8 @@ impl Replicas {
         Self { common: Arc::new(common), by_name: Mutex::default() }
     }
 
-    /// Returns the copy of that name once it has been opened. Without `options`, an open copy may have any options.
+    /// Opens the named copy, or returns it if it is already open. If `options` is `None`, an open copy's
+    /// options are not checked.
     pub(crate) async fn open(
         &self,
         name: &str,
@@ -79,7 +80,9 @@ impl Replicas {
                     return Err(ShareError::Taken);
                 }
                 if options.as_ref().is_some_and(|options| *options != replica.options) {
-                    return Err(ShareError::Options("this node has the name open with different options"));
+                    return Err(ShareError::Options(
+                        "the name is already open on this node with different options",
+                    ));
                 }
                 let _ = status.until(|status| status.opened.is_some()).await;
                 let opened = status.borrow().opened.clone();
@@ -117,7 +120,8 @@ impl Replicas {
         lock(&self.by_name).values().cloned().collect()
     }
 
-    /// Shortens the wait of every opening, so that the application's startup does not use up the shutdown's deadline.
+    /// Shortens the timeout for opening maps, so that the application's startup does not use up the shutdown
+    /// deadline.
     pub(crate) fn begin_shutdown(&self) {
         self.common.is_shutting_down.store(true, SeqCst);
         self.all().iter().for_each(|replica| replica.schedule());
@@ -134,7 +138,7 @@ impl Replicas {
         self.all().iter().map(|replica| (replica.name.clone(), replica.metrics())).collect()
     }
 
-    /// Refuses further writes, and hands all maps over. Returns the names of the maps that are lost.
+    /// Refuses further writes, and hands off all maps. Returns the names of the maps that are lost.
     pub(crate) async fn hand_over(&self, within: Duration) -> (WritesRefused<'_>, Vec<String>) {
         self.common.leaves.fetch_add(1, SeqCst);
         let (refused, all) = (WritesRefused(&self.common), self.all());

@@ -1,4 +1,5 @@
-//! The replication of one map. Each turn compares the state with the goal, and starts the tasks that are missing.
+//! The replication of one map. Each turn compares the current state with the desired state, and starts any
+//! missing tasks.
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -24,16 +25,19 @@ use crate::runtime::{after, now};
 /// Maximum number of concurrent transfers into one map.
 pub(super) const MAX_PULLS: u32 = 3;
 
-/// The bytes of entries in one message. Merging them blocks the node for a millisecond or two.
-const PAGE: usize = 256 << 10;
+/// Maximum size of the entries in one message, in bytes. Merging a page blocks the node for a millisecond or
+/// two.
+const MAX_PAGE_BYTES: usize = 256 << 10;
 
-/// The minimum time between two turns that only expire entries. Reads do not depend on it.
+/// The minimum interval between turns that only expire entries. Reads never return expired entries,
+/// regardless of this interval.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A timer is set at most this far ahead, so that it follows a clock that was stepped.
+/// The maximum delay of the expiry timer, so that the timer adapts when the clock is stepped.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
 
-/// With many holders, turns are this far apart for each holder, because a turn visits all of them.
+/// With many holders, the minimum interval between turns grows by this much per holder, because each turn
+/// visits every holder.
 const TURN_INTERVAL_PER_HOLDER: Duration = Duration::from_micros(20);
 
 /// The parts of the node that Replicator uses.
@@ -55,13 +59,14 @@ pub(super) struct Replication {
     pub(super) file: OnceCell<FileState>,
     /// Limits concurrent pulls.
     pub(super) pulls: Semaphore,
-    /// When the copy is compared with a random holder, unless a push/pull with a holder comes first.
+    /// When the copy is next compared with a random holder. A push/pull with a holder postpones the
+    /// comparison.
     pub(super) next_repair: Cell<Instant>,
     /// The position in the log up to which writes have been broadcast, or need no broadcast.
     pub(super) broadcast: Cell<u64>,
-    /// Every holder gets the writes before this position over its link, because their broadcast has failed.
+    /// Writes before this position are pushed to every holder over its link, because their broadcast failed.
     pub(super) send_directly_before: Cell<u64>,
-    /// A reference count: each waiting flush holds one more.
+    /// Counts the flushes in progress. Each flush holds a clone.
     pub(super) flushes: Rc<()>,
     /// Notified after each turn.
     pub(super) progress: Notify,
@@ -74,15 +79,15 @@ pub(super) struct Replication {
 pub(super) struct Search {
     pub(super) job: Job,
     pub(super) searches: u32,
-    /// When the opening began to wait for the entries.
+    /// When `open` began to wait for the entries.
     pub(super) began: Option<Instant>,
-    /// Members that may hold the map, and have not answered yet. One of version 0.1.2 is asked again until the given
-    /// time.
+    /// Members that may hold the map and have not responded yet. A member that runs version 0.1.2 is queried
+    /// repeatedly until the given time.
     pub(super) unasked: BTreeMap<NodeId, Instant>,
     pub(super) greetings: Job,
 }
 
-/// Schedules a turn when a task ends, also by a panic.
+/// A guard that schedules a turn when a task finishes or panics.
 struct RunningTask {
     replica: Arc<Replica>,
     _attempt: Attempt,
@@ -146,7 +151,7 @@ impl Replication {
         Rc::strong_count(&self.flushes) > 1
     }
 
-    /// Runs an attempt of a job, until it ends or the map is closed.
+    /// Runs one attempt of a job, until the attempt finishes or the map is closed.
     pub(super) fn spawn(self: &Rc<Self>, attempt: Attempt, task: impl AsyncFnOnce(&Self) + 'static) {
         let (this, running) =
             (self.clone(), RunningTask { replica: self.replica.clone(), _attempt: attempt });
@@ -185,12 +190,13 @@ impl Replication {
         }
     }
 
-    /// Records a holder's description of its copy. Returns why its types are incompatible, if they are.
+    /// Records a holder's description of its copy. Returns a description of the mismatch if the holder's
+    /// types are incompatible.
     pub(super) fn learn_profile(&self, id: &NodeId, profile: &Profile) -> Option<String> {
         let is_same = profile.fingerprint == self.replica.fingerprint;
         let mismatch = if is_same { None } else { self.replica.mismatch(&profile.types) };
         self.holders.borrow_mut().remember_types(profile.fingerprint, mismatch.is_none());
-        // A node whose opening is about to fail is not a holder.
+        // A node that is about to fail to open the map is not a holder.
         if mismatch.is_some() && !profile.is_open {
             self.forget(id);
         } else if let Some(mut holder) = self.learn(id) {
@@ -233,19 +239,19 @@ impl Replication {
         self.replica.contents().log.end()
     }
 
-    /// The bytes of entries in one message to a node with that `max_message_size`.
+    /// Returns the page size, in bytes, for a peer whose `max_message_size` is `max_message`.
     pub(super) fn page_size(&self, max_message: usize) -> usize {
-        PAGE.min(self.node.max_message().min(max_message) / 4)
+        MAX_PAGE_BYTES.min(self.node.max_message().min(max_message) / 4)
     }
 
-    /// Merges writes that a peer has sent on its own initiative.
+    /// Merges writes that a peer has pushed or broadcast.
     pub(super) fn merge_pushed(&self, from: &NodeId, writes: Vec<Write>) -> Merged {
         let merged = self.replica.merge(writes, false);
         self.report_refusals(from, merged);
         merged
     }
 
-    /// Expires old writes, and requests a turn for the next ones.
+    /// Expires old writes, and requests a turn for the next expiry.
     fn expire(&self, turn: &mut Turn) {
         let lifetime = self.replica.ttl().unwrap_or_else(|| self.replica.retention());
         let remaining = self.replica.update(|contents, now| {

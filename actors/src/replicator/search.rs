@@ -1,5 +1,5 @@
-//! Opens a map: reads its file, finds its holders, and fills the copy from them. Later, finds holders among the members
-//! that join.
+//! Opens a map by reading its file, finding its holders and filling the copy from them. Afterwards, looks for
+//! holders among the members that join.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,39 +26,41 @@ use crate::runtime::{after, join_all, logs, now};
 use crate::supervisor::lock;
 use crate::user_messages::own_broadcasts::Broadcast;
 
-/// The longest time for which opening waits for the entries.
+/// How long opening a map waits for the entries.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The same limit during a graceful shutdown. It is not zero, because a request may open a map during the drain delay.
+/// Replaces `OPEN_TIMEOUT` during a graceful shutdown. It is not zero, because a request may open a map
+/// during the drain delay.
 const SHUTDOWN_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The longest time for which opening waits for the node to join.
+/// How long opening a map waits for the node to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A node that is its own only seed may have been restarted. Its peers find it within this time after its start.
+/// How long after startup peers need to find a restarted node that is its own only seed.
 const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The number of members that are asked concurrently.
+/// The number of members that are queried concurrently.
 const MAX_CONCURRENT: usize = MAX_DIRECT;
 
-/// When a cluster starts, all members may be opening a map together. If this many have been asked, and many of them
-/// hold the map without knowing a synced holder, there is none.
+/// The number of members after which a search stops, provided that many of them hold the map but none knows a
+/// synced holder. This happens when a cluster starts and all members open a map together.
 const MAX_ASKED: usize = 128;
 
-/// How long a filled copy waits for the remaining members before it opens.
+/// How long a filled copy waits for the remaining members before opening completes.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Opening returns an unsynced copy after this many searches.
 const MAX_OPENING_SEARCHES: u32 = 2;
 
-/// A member of version 0.1.2 does not introduce itself when it opens a map, so it is asked for this long after its join.
+/// How long a member that runs version 0.1.2 is queried after it joins. That version does not introduce
+/// itself when it opens a map.
 const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The combined answers of one search.
+/// The combined results of one search.
 #[derive(Default)]
 struct Findings {
     has_source: bool,
@@ -87,7 +89,8 @@ impl Replication {
         }
     }
 
-    /// Notes a member that is new or back. It may have opened the map on the other side of a partition.
+    /// Records that a member has joined or returned. The member may have opened the map on the other side of
+    /// a partition.
     pub(super) fn member_joined(&self, id: &NodeId) {
         self.ask_member(id, after(LEGACY_STARTUP_TIME));
     }
@@ -163,7 +166,7 @@ impl Replication {
         Duration::from_millis(self.node.clock.read())
     }
 
-    /// Returns whether the node's members are its cluster, as far as it can know.
+    /// Returns true if the node's view is, as far as the node can tell, its intended cluster.
     fn has_joined(&self) -> bool {
         let attempts = &self.node.joining.attempts;
         let view = self.node.view();
@@ -171,7 +174,7 @@ impl Replication {
             JoinState::Alone { was_joined: false, failed } if failed.is_empty() => {
                 !attempts.has_seeds() || self.uptime() >= REDISCOVERY_TIME
             }
-            // Unless its peers have left, this node may be cut off from them.
+            // Unless its peers have left, this node may be partitioned from them.
             JoinState::Alone { was_joined: true, .. } => {
                 view.count(MemberState::Left) > 0 && view.count(MemberState::Dead) == 0
             }
@@ -206,7 +209,7 @@ impl Replication {
         loop {
             let has_asked_enough = asked.len() >= MAX_ASKED && self.holders.borrow().are_many();
             while pulls.len() < MAX_CONCURRENT && !has_asked_enough {
-                // With many holders, the announcement introduces this node to the remaining ones.
+                // With many holders, the announcement introduces this node to the remaining holders.
                 let wants_holder =
                     !findings.has_source || holders_asked < MAX_DIRECT && !self.holders.borrow().are_many();
                 let holder = wants_holder
@@ -235,12 +238,13 @@ impl Replication {
                 deadline = Some(now() + STRAGGLER_TIMEOUT);
             }
         }
-        // A holder that others know and this node does not know yet may be the only one with the entries.
+        // A holder that is not yet in this node's view may be the only holder with the entries.
         findings.has_failures |= self.holders.borrow().all.values().any(|holder| !holder.is_member());
         findings
     }
 
-    /// Greets the holders that gossip has not made members here yet. Until then, their flushes would omit this copy.
+    /// Greets the holders that are not yet members in this node's view. Until they are greeted, their flushes
+    /// omit this copy.
     async fn greet_expected_holders(&self) {
         let is_expected = |(id, holder): (&NodeId, &Holder)| (!holder.is_member()).then(|| id.clone());
         let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();
@@ -252,8 +256,10 @@ impl Replication {
         }
     }
 
-    /// Introduces this node to a holder whose answer is late. A holder that has missed the gossip about this node's join
-    /// holds the greeting back, and its flushes would omit this copy. This never returns.
+    /// Starts a push/pull with a holder that is slow to respond, and then never returns.
+    ///
+    /// A holder that missed the gossip about this node's join defers the greeting, so its flushes would omit
+    /// this copy.
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
         sleep(self.node.config.probe_timeout / 2).await;
         let is_unanswered =
@@ -279,7 +285,7 @@ impl Replication {
         }
     }
 
-    /// Pulls from a member that may not be a holder. The member stays unasked unless it answers.
+    /// Pulls from a member that may not be a holder. The member stays in `unasked` unless it responds.
     pub(super) async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
         let result = tokio::select! {
             biased;
@@ -303,7 +309,8 @@ impl Replication {
         let mut members: Vec<_> = self.search.borrow().unasked.keys().cloned().collect();
         members.shuffle(&mut *lock(&self.node.shared_rng));
         let greetings = futures_util::stream::iter(members).map(async |id| {
-            // With many holders, a few of them are enough: the member learns of all others from these.
+            // With many holders, only a few need to greet the member, which learns of the remaining holders
+            // from them.
             let is_greeter = self.holders.borrow().is_one_of(MAX_DIRECT, &self.node.shared);
             if is_greeter { drop(self.greet(&id).await) } else { self.member_gone(&id) }
         });
@@ -313,7 +320,7 @@ impl Replication {
     fn announce(&self) {
         let announcement =
             peer_message::encode(&Announce { name: self.name(), opening: self.replica.number });
-        // This is only a shortcut: the search also asks the members one by one.
+        // The announcement is only an optimization, because the search also queries members individually.
         let _ = announcement.and_then(|bytes| self.node.broadcast(Announce::KIND, Broadcast::new(bytes)));
     }
 }

@@ -1,4 +1,4 @@
-//! Replicator's handlers for the messages of peers.
+//! Replicator's handlers for messages from peers.
 
 use std::rc::Rc;
 
@@ -16,13 +16,13 @@ use crate::public_types::peer_message::{FromPeer, MaybeFromPeer};
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
 use crate::runtime::after;
 
-/// About this many holders greet a node that announces itself.
-const GREETERS: usize = 3;
+/// The approximate number of holders that greet a node after its announcement.
+const GREETER_COUNT: usize = 3;
 
-/// The bytes of a message that are reserved for everything besides one entry.
+/// The bytes reserved for everything in a message except a single entry.
 const MESSAGE_OVERHEAD: usize = 1024;
 
-/// The bytes that a holder takes in a greeting besides its name.
+/// The size of a holder's entry in a greeting, excluding its name, in bytes.
 const INSTANCE_OVERHEAD: usize = 12;
 
 impl Handler<Greet> for Replicator {
@@ -64,7 +64,7 @@ impl Handler<FromPeer<Announce>> for Replicator {
         if let Some(mut holder) = map.learn(&from) {
             holder.set_opening(msg.opening, map.log_end());
         }
-        let is_greeter = map.holders.borrow().is_one_of(GREETERS, &self.node.shared);
+        let is_greeter = map.holders.borrow().is_one_of(GREETER_COUNT, &self.node.shared);
         if is_greeter {
             map.pull_later(&from);
         }
@@ -79,7 +79,7 @@ impl Handler<Fetch> for Replicator {
         self.answer_with_page(map, move |map| {
             let (map, max_message) = (map?, usize::try_from(fetch.max_message).unwrap_or(usize::MAX));
             let (after, max_bytes) = (fetch.after.as_deref(), map.page_size(max_message));
-            // Provisional entries that have arrived since the greeting must not pass for confirmed ones.
+            // Provisional entries that arrived after the greeting must not be mistaken for confirmed entries.
             if map.replica.contents().history.gap != fetch.gap {
                 return None;
             }
@@ -144,7 +144,8 @@ impl Handler<MaybeFromPeer<Pull>> for Replicator {
         MaybeFromPeer { from, msg: pull }: MaybeFromPeer<Pull>,
         _: &mut Context<Self>,
     ) -> Self::Result {
-        // Version 0.1.2 stops at the first holder that answers, so a copy that is being filled must not answer.
+        // Version 0.1.2 stops at the first holder that responds, so a copy that is still being filled must
+        // not serve pages.
         let map = self.find(&pull.name).filter(|map| map.replica.is_open());
         self.answer_with_page(map, move |map| {
             let Some(map) = map else { return Pulled::Unknown };
@@ -177,7 +178,7 @@ impl Handler<FromPeer<HandOver>> for Replicator {
                     taken.push(map);
                 }
             }
-            // A node that leaves too may have handed its copy over already.
+            // If this node is also leaving, it may already have handed off its own copy.
             taken.iter().filter(|map| !map.replica.is_ending()).map(|map| map.name()).collect()
         }))
     }
@@ -211,7 +212,7 @@ impl Handler<Merge> for Replicator {
         for (name, checksum) in checksums {
             let Some(map) = self.find(&name) else { continue };
             map.next_repair.set(after(self.node.config.push_pull_interval));
-            // A pull also introduces this node to a holder that may not know it.
+            // The pull also introduces this node, which the holder may not know yet.
             if map.holder(&merge.from).is_none() || map.checksum() != checksum {
                 map.pull_later(&merge.from);
             }
@@ -220,7 +221,8 @@ impl Handler<Merge> for Replicator {
 }
 
 impl Replicator {
-    /// Builds one page for each turn of the node's other actors, because a page takes milliseconds and many may wait.
+    /// Builds pages one at a time, and yields to the node's other actors in between. A page takes
+    /// milliseconds, and many requests may be pending.
     fn answer_with_page<T>(
         &self,
         map: Option<Rc<Replication>>,
@@ -254,7 +256,7 @@ impl Replication {
                 self.node.counters.drop(DropReason::Undecodable);
                 Err(MissingReason::OtherTypes)
             }
-            // The pull compares the types, and brings the writes.
+            // The pull compares the types and fetches the writes.
             None => {
                 self.pull_later(from);
                 Err(MissingReason::Timeout)
@@ -262,7 +264,7 @@ impl Replication {
         }
     }
 
-    /// Pulls a peer's whole copy on its request.
+    /// Pulls a peer's whole copy at that peer's request.
     async fn take_over(&self, from: &NodeId) -> Receipt {
         match self.unless_closed(self.pull(from)).await {
             None => Receipt::NotOpen,

@@ -14,27 +14,27 @@ use crate::metrics::DropReason;
 use crate::public_types::{AskError, Cause, MissingReason, NotSent};
 use crate::runtime::{LogLine, log, logs, now};
 
-/// A transfer is abandoned if it brings no new write for this long.
+/// A transfer is abandoned if it yields no new write for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A transfer is abandoned when it exceeds this multiple of the map's limit, plus a fixed allowance.
 const MAX_TRANSFER_FACTOR: usize = 4;
 const TRANSFER_ALLOWANCE: usize = 4 << 20;
 
-/// The bytes that count for a page at least, so that empty pages reach the limit too.
+/// The minimum number of bytes charged per page, so that empty pages also exhaust the allowance.
 const MIN_PAGE_COST: usize = 4 << 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PullError {
-    #[error("the member does not have it open")]
+    #[error("the member does not have the value open")]
     NotOpen,
     #[error("the member has incompatible types: {why}")]
     OtherTypes { why: String, is_open: bool },
     #[error(transparent)]
     Refused(MissingReason),
-    #[error("the member sends far more than this copy can hold, or pages without end")]
+    #[error("the member sent far more data than this copy can hold, or made no progress")]
     Endless,
-    #[error("one of the copies has changed its state during the transfer")]
+    #[error("a copy changed state during the transfer")]
     Interrupted,
     #[error(transparent)]
     Ask(AskError),
@@ -50,18 +50,19 @@ impl From<AskError> for PullError {
     }
 }
 
-/// How one transfer proceeds.
+/// The parameters of one transfer.
 pub(super) struct Transfer {
-    /// Older writes are left out.
+    /// Writes older than this time are omitted.
     pub(super) since: u64,
-    /// Whether writes from the future are accepted.
-    pub(super) vouches: bool,
+    /// Whether writes with future timestamps are accepted.
+    pub(super) trusts_timestamps: bool,
     /// Whether the peer's complete list of keys is needed, because this copy has provisional entries.
     pub(super) lists_keys: bool,
 }
 
 impl Replication {
-    /// Fetches and merges the pages that differ. Returns the peer's keys with their times, if they were to be listed.
+    /// Fetches and merges the pages that differ. If `lists_keys` is set, returns the peer's keys with their
+    /// timestamps.
     pub(super) async fn transfer(
         &self,
         from: &NodeId,
@@ -69,7 +70,7 @@ impl Replication {
         fetch: impl AsyncFn(Digest, Option<Vec<u8>>) -> Result<Fetched, PullError>,
     ) -> Result<BTreeMap<Key, u64>, PullError> {
         let peer_limit = self.holder(from).map_or(usize::MAX, |holder| holder.max_message);
-        // A bucket takes nine bytes, and the digest at most a quarter of a message.
+        // A bucket needs nine bytes, and the digest may use at most a quarter of a message.
         let buckets = self.node.max_message().min(peer_limit) / 36;
         let digest = if transfer.lists_keys {
             Digest::default()
@@ -96,8 +97,8 @@ impl Replication {
             if self.replica.contents().history.gap != gap {
                 return Err(PullError::Interrupted);
             }
-            let merged = self.replica.merge(writes, transfer.vouches);
-            // Writes that have expired here are left out of the comparison.
+            let merged = self.replica.merge(writes, transfer.trusts_timestamps);
+            // Writes that have expired on this node do not count as refused.
             let merged =
                 Merged { expired: 0, oversized: merged.oversized + usize::from(oversized), ..merged };
             self.report_refusals(from, merged);
@@ -117,7 +118,7 @@ impl Replication {
         refusal.map_or(Ok(keys), |reason| Err(PullError::Refused(reason)))
     }
 
-    /// Drops the writes before a time, unless a fresher holder has their keys.
+    /// Drops the writes older than `before` whose keys the fresher holder does not have.
     pub(super) fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeMap<Key, u64>) {
         let dropped = self.replica.update(|contents, _| {
             let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());
@@ -129,7 +130,7 @@ impl Replication {
             self.node.counters.drop_many(DropReason::ExpiredWrite, dropped);
             let (name, peer, line) =
                 (&*self.replica.name, logs::node(from), LogLine::MapOutdated.of(self.subject()));
-            log!(self.node, line, warn, name, %peer, dropped, "dropped entries of an old file that a fresher holder lacks");
+            log!(self.node, line, warn, name, %peer, dropped, "dropped entries restored from an old file because a fresher holder lacks them");
         }
     }
 }

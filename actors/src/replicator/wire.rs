@@ -1,6 +1,6 @@
-//! The messages between the replicators of two nodes that both have version 4 of the wire.
+//! The messages between the replicators of two nodes that both support wire version 4.
 //!
-//! The asking node names itself in each request, because replication must also work for a member whose address cannot
+//! Each request identifies its sender, because replication must also work for a member whose address cannot
 //! be verified.
 
 use actix::Message;
@@ -31,10 +31,11 @@ impl Instance {
     }
 }
 
-/// A holder's description of its copy. Times are microseconds, and points in time count from 1970.
+/// A holder's description of its copy. Durations are in microseconds, and timestamps are microseconds since
+/// 1970.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Profile {
-    /// Changes when the node closes the name and opens it again.
+    /// Changes when the node closes and reopens the map.
     pub(super) opening: u64,
     /// An encoded `Schema`.
     pub(super) types: Vec<u8>,
@@ -44,12 +45,12 @@ pub(super) struct Profile {
     pub(super) clock: u64,
     pub(super) expired_before: u64,
     pub(super) history: History,
-    /// Whether the holder's application has got its handle.
+    /// Whether the holder has finished opening the map.
     pub(super) is_open: bool,
     pub(super) is_synced: bool,
 }
 
-/// Introduces the asking node as a holder. The answer is `None` if the member does not have the map open.
+/// Introduces the sender as a holder. The response is `None` if the member does not have the map open.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Greeting>")]
 pub(crate) struct Greet {
@@ -67,7 +68,7 @@ impl PeerMessage for Greet {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     pub(super) profile: Profile,
-    /// Covers the writes that have expired on neither node.
+    /// The checksum of the writes that have not expired on either node.
     pub(super) checksum: u64,
     pub(super) holders: Vec<Instance>,
 }
@@ -84,16 +85,16 @@ impl PeerMessage for Announce {
     const KIND: &'static str = "memberlist.map.announce/1";
 }
 
-/// Requests one page of the writes that differ. The answer is `None` if the greeting is out of date.
+/// Requests one page of the writes that differ. The response is `None` if the greeting is out of date.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
 pub(crate) struct Fetch {
     pub(super) name: String,
-    /// The opening of the answering node.
+    /// The responder's `Profile::opening`.
     pub(super) opening: u64,
-    /// Older writes are left out.
+    /// Writes older than this time are omitted.
     pub(super) since: u64,
-    /// The gap of the answering node, as the asking node knows it.
+    /// The responder's gap, as known to the requester.
     pub(super) gap: Option<Gap>,
     pub(super) digest: Digest,
     pub(super) after: Option<Vec<u8>>,
@@ -108,11 +109,11 @@ impl PeerMessage for Fetch {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Fetched {
     pub(super) page: Page,
-    /// The number of writes that were left out, because they exceed the asking node's `max_message`.
+    /// The number of writes that were omitted because they exceed the requester's `max_message`.
     pub(super) oversized: u16,
 }
 
-/// Writes of the sending node.
+/// A batch of the sender's writes.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Receipt")]
 pub(crate) struct Push {
@@ -126,7 +127,7 @@ impl PeerMessage for Push {
     const KIND: &'static str = "memberlist.map.push/1";
 }
 
-/// Asks a holder to pull the asking node's whole copy.
+/// Asks a holder to pull the sender's whole copy.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Receipt")]
 pub(crate) struct Confirm {
@@ -138,12 +139,12 @@ impl PeerMessage for Confirm {
     const KIND: &'static str = "memberlist.map.confirm/1";
 }
 
-/// The answer to [`Push`] and [`Confirm`].
+/// The response to [`Push`] and [`Confirm`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Receipt {
     /// The holder has every write.
     Merged,
-    /// The holder has every write, but may already have handed its own copy over.
+    /// The holder has every write, but may already have handed off its own copy.
     MergedButLeaving,
     Refused(MissingReason),
     NotOpen,

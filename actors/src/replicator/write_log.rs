@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 
-/// The log may always hold this many keys, with this many bytes.
+/// The log can always hold this many keys and `MIN_BYTES` bytes, even if the map is smaller.
 const MIN_KEYS: usize = 512;
 const MIN_BYTES: usize = 16 << 10;
 
 /// The capacity that an idle log keeps, in entries.
 const SPARE_CAPACITY: usize = 256;
 
-/// A position in the log is the number of writes before it.
+/// A log of written keys. A position in the log is the number of writes before that position.
 #[derive(Default)]
 pub(super) struct WriteLog {
     /// Each key with the position after its write.
@@ -22,7 +22,7 @@ pub(super) struct WriteLog {
 }
 
 impl WriteLog {
-    /// The first position from which the log is complete.
+    /// Returns the first position from which the log is complete.
     pub(super) fn start(&self) -> u64 {
         self.start
     }
@@ -55,12 +55,12 @@ impl WriteLog {
         self.start = self.end;
     }
 
-    /// The keys that were written from a position on, each with the position after its write.
+    /// Returns the keys written from `position` onwards, each with the position after its write.
     pub(super) fn since(&self, position: u64) -> impl Iterator<Item = &(u64, Key)> {
         self.keys.range(self.keys.partition_point(|(after, _)| *after <= position)..)
     }
 
-    /// Drops the writes before a position.
+    /// Drops the writes before `position`.
     pub(super) fn trim(&mut self, position: u64) {
         while self.keys.front().is_some_and(|(after, _)| *after <= position) {
             self.pop();

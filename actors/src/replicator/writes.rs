@@ -17,7 +17,7 @@ const MAX_ENTRY: usize = 1 << 20;
 /// A write that is further ahead than this (1,000 years) is never accepted, so that a later write can always outrank it.
 const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
 
-/// The result of merging a peer's writes, as numbers of writes.
+/// The outcome of merging a peer's writes. Each field counts writes.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Merged {
     pub(super) new: usize,
@@ -41,7 +41,7 @@ impl Merged {
 }
 
 impl Replica {
-    /// Replaces the value of a key by what `value` makes of it. `None` removes the key.
+    /// Sets `key` to the result of `value`, which receives the current map. `None` removes the key.
     pub(crate) fn write(
         &self,
         key: &[u8],
@@ -58,7 +58,7 @@ impl Replica {
         })
     }
 
-    /// Removes all keys that this copy has.
+    /// Removes all keys in this copy.
     pub(crate) fn clear(&self) -> Result<(), ShareError> {
         self.update(|contents, now| {
             self.check_writable(contents)?;
@@ -98,10 +98,10 @@ impl Replica {
         }
     }
 
-    /// Merges a peer's writes. Writes from the future are deferred, unless the peer `vouches` for them or the key is
+    /// Merges a peer's writes. Writes from the future are deferred, unless the peer `trusts_timestamps` for them or the key is
     /// known. A removal therefore reaches even a node whose own clock is behind.
-    pub(super) fn merge(&self, writes: Vec<Write>, vouches: bool) -> Merged {
-        let vouches = vouches || self.options.accepts_future_writes;
+    pub(super) fn merge(&self, writes: Vec<Write>, trusts_timestamps: bool) -> Merged {
+        let trusts_timestamps = trusts_timestamps || self.options.accepts_future_writes;
         let mut merged = Merged::default();
         self.update(|contents, now| {
             for write in writes {
@@ -109,7 +109,7 @@ impl Replica {
                 if write.size() > MAX_ENTRY {
                     merged.oversized += 1;
                 } else if ahead > MAX_FUTURE
-                    || ahead > MAX_CLOCK_SKEW && !vouches && contents.map.get(write.key()).is_none()
+                    || ahead > MAX_CLOCK_SKEW && !trusts_timestamps && contents.map.get(write.key()).is_none()
                 {
                     merged.deferred += 1;
                 } else {

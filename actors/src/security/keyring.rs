@@ -1,4 +1,4 @@
-//! The keys, the label and the encryption mode of a node, which may change while it runs.
+//! A node's keys, label and encryption mode, all of which can change at run time.
 
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::Ordering::{Acquire, Release};
@@ -23,15 +23,18 @@ mod file;
 
 pub(crate) use file::{KeyringFile, open};
 
-/// The longest time that a rotation command waits for the disk; less than its sender waits for the answer.
-const WRITING: Duration = Duration::from_secs(5);
+/// How long a rotation command waits for the disk. This is shorter than the sender's timeout for the
+/// response.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The most ids of replaced keys that are kept.
+/// Maximum number of replaced keys whose ids are remembered.
 const MAX_REPLACED: usize = 64;
 
-/// The encryption keys of a node: the primary one, with which it encrypts, and others that it still accepts. Clones
-/// are the same keyring, and so is the result of [`Cluster::keyring`](crate::Cluster::keyring): a change of one
-/// applies to all nodes that use it.
+/// A node's encryption keys: the primary key, which encrypts outgoing traffic, and further keys that are
+/// accepted on incoming traffic.
+///
+/// Clones share the same keys, as does the handle returned by [`Cluster::keyring`](crate::Cluster::keyring).
+/// A change through any handle applies to all nodes that use the keyring.
 ///
 /// ```
 /// # use actix_memberlist::{Key, KeyError, Keyring};
@@ -45,12 +48,12 @@ const MAX_REPLACED: usize = 64;
 /// # Ok::<(), KeyError>(())
 /// ```
 ///
-/// With a [keyring file](crate::ClusterBuilder::keyring_file) each change is written before it holds, and so before
-/// the method returns, which takes as long as the disk does.
+/// With a [keyring file](crate::ClusterBuilder::keyring_file), each change is saved before it takes effect.
+/// Methods that change the keyring then block until the write completes.
 #[derive(Clone, Debug)]
 pub struct Keyring(Arc<KeyringState>);
 
-// A panic leaves no half-made change behind: a change is made on a copy of the keys, which then takes their place.
+// A panic cannot leave a partial change, because changes are made on a copy that then replaces the keys.
 impl UnwindSafe for Keyring {}
 impl RefUnwindSafe for Keyring {}
 
@@ -58,27 +61,27 @@ impl RefUnwindSafe for Keyring {}
 struct KeyringState {
     keys: Mutex<Keys>,
     changes: AtomicU64,
-    /// The file of the keys. A change locks it until it is written; reading the keys does not.
+    /// The keyring file. A change holds this lock until it is saved. Reading the keys does not take the lock.
     file: Mutex<Option<KeyringFile>>,
-    /// True if a change may block its thread.
+    /// True if a change may block on disk I/O.
     blocks: AtomicBool,
-    /// The limit of one command at a time, so that a disk that hangs blocks only one thread.
-    turn: Arc<Semaphore>,
-    /// The key of the configuration, if the file may have another one.
+    /// Allows one command at a time, so that a hung disk blocks only one thread.
+    write_permit: Arc<Semaphore>,
+    /// The configured key, which may differ from the keys in the keyring file.
     configured: Mutex<Option<Key>>,
-    /// The keys that were in use or in the ring and have given way to others, the last one at the end.
+    /// The ids of keys that were removed or replaced as the primary key, oldest first.
     replaced: Mutex<Vec<KeyId>>,
 }
 
 impl Keyring {
-    /// A keyring with one key, the primary one.
+    /// Creates a keyring that contains only the primary key.
     pub fn new(primary: Key) -> Self {
         Self(Arc::new(KeyringState {
             keys: Mutex::new(Keys::new(primary)),
             changes: AtomicU64::new(0),
             file: Mutex::default(),
             blocks: AtomicBool::new(false),
-            turn: Arc::new(Semaphore::new(1)),
+            write_permit: Arc::new(Semaphore::new(1)),
             configured: Mutex::default(),
             replaced: Mutex::default(),
         }))
@@ -111,15 +114,16 @@ impl Keyring {
         self.0.changes.fetch_add(1, Release);
     }
 
-    /// Notes the key of the configuration, and those that were replaced before the start.
+    /// Records the configured key, and the keys that were replaced before this start.
     fn remember(&self, configured: Key, replaced: Vec<KeyId>) {
         *lock(&self.0.configured) = Some(configured);
         *lock(&self.0.replaced) = replaced;
     }
 
-    /// The keys to try when the other nodes refuse the one in use: the rest of the ring, for a node
-    /// that has missed the end of a rotation, and the key of the configuration, but none that was
-    /// replaced.
+    /// Returns the fallback keys to try if peers refuse the primary key.
+    ///
+    /// These are the other keys in the ring, in case the node missed the end of a rotation, and the
+    /// configured key. Replaced keys are excluded.
     pub(crate) fn others(&self) -> Vec<Key> {
         let configured = lock(&self.0.configured).clone();
         let keys = self.list();
@@ -129,7 +133,7 @@ impl Keyring {
         others.filter(|key| !replaced.contains(&key.id())).collect()
     }
 
-    /// Replaces all keys, which the other nodes refuse, by this one.
+    /// Replaces all keys with `key`. Used after peers have refused the previous keys.
     pub(crate) async fn replace_all(&self, key: Key) -> Result<(), String> {
         let replace = move |keys: &mut Keys| {
             *keys = Keys::new(key);
@@ -138,7 +142,7 @@ impl Keyring {
         self.change_off_thread(replace).await
     }
 
-    /// Makes a change without blocking this thread while a disk is written.
+    /// Applies a change, on a separate thread if the change must be written to disk.
     async fn change_off_thread(
         &self,
         change: impl FnOnce(&mut Keys) -> Result<(), KeyError> + Send + 'static,
@@ -146,30 +150,32 @@ impl Keyring {
         if !self.0.blocks.load(Acquire) {
             return self.change(change).map_err(|error| error.to_string());
         }
-        let (ring, turn) = (self.clone(), self.0.turn.clone().acquire_owned());
-        let written = timeout(WRITING, async move {
-            let turn = turn.await;
+        let (ring, write_permit) = (self.clone(), self.0.write_permit.clone().acquire_owned());
+        let written = timeout(WRITE_TIMEOUT, async move {
+            let write_permit = write_permit.await;
             let changed = on_own_thread("keyring file", move || {
                 let changed = ring.change(change);
-                drop(turn);
+                drop(write_permit);
                 changed
             });
             changed.await
         });
         match written.await {
             Ok(Ok(changed)) => changed.map_err(|error| error.to_string()),
-            Ok(Err(trouble)) => Err(format!("its keyring file cannot be written: {trouble}")),
-            Err(_) => Err(format!("its keyring file is not written: no answer within {WRITING:?}")),
+            Ok(Err(trouble)) => Err(format!("cannot write the keyring file: {trouble}")),
+            Err(_) => Err(format!("writing the keyring file timed out after {WRITE_TIMEOUT:?}")),
         }
     }
 
-    /// Stores the keys in that file from now on, beginning with the keys that were found in it, or else the present ones.
+    /// Attaches the keyring to `file`. Adopts the keys `found` in the file, or saves the current keys if the
+    /// file is new.
     fn store_in(&self, mut file: KeyringFile, found: Option<Keys>) -> Result<(), String> {
-        let mut kept = lock(&self.0.file);
-        if let Some(kept) = kept.as_ref().filter(|kept| kept.place() != file.place()) {
+        let mut current = lock(&self.0.file);
+        if let Some(current) = current.as_ref().filter(|current| current.place() != file.place()) {
             return Err(format!(
-                "cannot have a ring that is kept in {}: give each node its own",
-                kept.place()
+                "cannot be used because the keyring is already stored in {}; give each node its own \
+                    keyring",
+                current.place()
             ));
         }
         match found {
@@ -177,50 +183,55 @@ impl Keyring {
             None => file.save(&self.keys().clone()).map_err(|error| format!("cannot be written: {error}"))?,
         }
         self.0.blocks.store(file.blocks(), Release);
-        *kept = Some(file);
+        *current = Some(file);
         Ok(())
     }
 
-    /// Adds a key that is accepted. Installing a key again changes nothing.
+    /// Adds a key, which the node then accepts on incoming traffic. Installing a key again has no effect.
     ///
     /// # Errors
-    /// [`KeyError::Full`], [`KeyError::SameId`], [`KeyError::NotKept`].
+    /// Returns [`KeyError::Full`] if the keyring is full, [`KeyError::SameId`] if a different key has the
+    /// same id, or [`KeyError::NotKept`] if the keyring file cannot be written.
     pub fn install(&self, k: Key) -> Result<(), KeyError> {
         self.change(|keys| keys.install(k))
     }
 
-    /// Makes a key the primary one, with which the node encrypts from now on.
+    /// Makes `k` the primary key, which encrypts all subsequent outgoing traffic.
     ///
     /// # Errors
-    /// [`KeyError::Unknown`] unless it was installed; [`KeyError::NotKept`].
+    /// Returns [`KeyError::Unknown`] if the key is not installed, or [`KeyError::NotKept`] if the keyring
+    /// file cannot be written.
     pub fn use_key(&self, k: &Key) -> Result<(), KeyError> {
         self.change(|keys| keys.use_key(k.id()))
     }
 
-    /// Removes a key: messages that are encrypted with it are not accepted any more. Removing an unknown key changes nothing.
+    /// Removes a key, so that messages encrypted with it are refused. Removing an unknown key has no effect.
     ///
     /// # Errors
-    /// [`KeyError::IsPrimary`], [`KeyError::NotKept`].
+    /// Returns [`KeyError::IsPrimary`] for the primary key, or [`KeyError::NotKept`] if the keyring file
+    /// cannot be written.
     pub fn remove(&self, k: &Key) -> Result<(), KeyError> {
         self.change(|keys| keys.remove(k.id()))
     }
 
-    /// Whether a file keeps the keys over a restart ([`ClusterBuilder::keyring_file`](crate::ClusterBuilder::keyring_file)).
+    /// Returns true if the keys are persisted in a [keyring file](crate::ClusterBuilder::keyring_file).
+    #[doc(alias = "is_persisted")]
     pub fn is_kept(&self) -> bool {
         self.0.blocks.load(Acquire)
     }
 
-    /// All keys, the primary one first.
+    /// Returns all keys, starting with the primary key.
     pub fn list(&self) -> Vec<Key> {
         self.keys().list().to_vec()
     }
 }
 
-/// The replaced keys after a change: besides the `last` ones those that are not in use or in the ring any more.
+/// Returns the list of replaced keys after a change from `before` to `keys`. Extends `last` with removed keys
+/// and with the former primary key.
 fn replaced(last: &[KeyId], before: &Keys, keys: &Keys) -> Vec<KeyId> {
     let in_use = keys.primary().id();
-    let gives_way = |id: &KeyId| keys.find(*id).is_none() || *id == before.primary().id();
-    let new = before.list().iter().map(Key::id).filter(gives_way);
+    let is_replaced = |id: &KeyId| keys.find(*id).is_none() || *id == before.primary().id();
+    let new = before.list().iter().map(Key::id).filter(is_replaced);
     let mut all = Vec::new();
     for id in last.iter().copied().chain(new).filter(|id| *id != in_use) {
         all.retain(|known| *known != id);
@@ -229,17 +240,17 @@ fn replaced(last: &[KeyId], before: &Keys, keys: &Keys) -> Vec<KeyId> {
     all.split_off(all.len().saturating_sub(MAX_REPLACED))
 }
 
-/// The keys, labels and encryption mode of a node, which the handle may change while the node runs.
+/// A node's keys, labels and encryption mode, which the `Cluster` handle can change at run time.
 #[derive(Debug)]
 pub(crate) struct Credentials {
     pub(crate) keyring: Option<Keyring>,
     pub(crate) configured: Labels,
-    /// The longest label that the node can change to: packets have room for no more.
+    /// Maximum length of a label set at run time, in bytes. Packets reserve no space for a longer label.
     pub(crate) max_label: usize,
     now: Mutex<(Labels, EncryptionMode)>,
     changes: AtomicU64,
     rotations: Mutex<ActiveRotations>,
-    /// The signal to save a changed label in the snapshot.
+    /// Notified when a changed label must be saved to the rejoin file.
     pub(crate) relabelled: Notify,
 }
 
@@ -262,7 +273,7 @@ impl Credentials {
         Self { keyring, configured, max_label, now, changes, rotations, relabelled }
     }
 
-    /// A revision number: it differs after each change.
+    /// Returns a revision number that increases with each change.
     pub(crate) fn changes(&self) -> u64 {
         let keys = self.keyring.as_ref().map_or(0, |ring| ring.0.changes.load(Acquire));
         self.changes.load(Acquire) + keys
@@ -274,26 +285,26 @@ impl Credentials {
         CurrentCredentials { labels, sealing, keys }
     }
 
-    /// True if the key may be sent to others: one that was installed by hand may not.
+    /// Returns true if the key may be sent to peers. A manually installed key is never sent.
     pub(crate) fn may_be_sent(&self, id: KeyId) -> bool {
         self.keyring.as_ref().is_some_and(|ring| ring.keys().has_travelled(id))
     }
 
-    /// True if this node encrypts what it sends.
+    /// Returns true if this node encrypts outgoing traffic.
     pub(crate) fn encrypts(&self) -> bool {
         let (_, sealing) = &*lock(&self.now);
         self.keyring.is_some() && *sealing >= EncryptionMode::Outgoing
     }
 
-    /// The present status, for the sender of a rotation command.
+    /// Returns the current status, as a response to a rotation command.
     pub(crate) fn status(&self, id: NodeId) -> RotationStatus {
         let CurrentCredentials { labels, sealing, keys } = self.read();
         let keys = keys.iter().map(Key::id).collect();
         RotationStatus { id, keys, sealing, label: labels.own, hears: labels.accepted, refused: None }
     }
 
-    /// True if the operator of this node has configured the key or label that the command is about, but chosen
-    /// another one: the node is ahead of the others in a rotation by hand, and must not be set back.
+    /// Returns true if the operator has configured the command's key or label on this node, but selected a
+    /// different one. The node is then ahead of its peers in a manual rotation, and must not be rolled back.
     pub(crate) fn is_ahead_of(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => self.keyring.as_ref().is_some_and(|ring| {
@@ -308,12 +319,12 @@ impl Credentials {
         }
     }
 
-    /// Applies a rotation command. A keyring file is written before this returns.
+    /// Applies a rotation command. The keyring file, if any, is written before this function returns.
     ///
     /// # Errors
-    /// The reason, as a sentence. Nothing has changed then.
+    /// Returns a description of the failure, in which case nothing has changed.
     pub(crate) async fn apply(&self, command: &RotationCommand) -> Result<(), String> {
-        // A command that changes nothing does not conflict with another change.
+        // A command that has no effect cannot conflict with another rotation.
         if self.uses(command) {
             return Ok(());
         }
@@ -323,7 +334,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// Whether the node sends with the key or the label of the command already.
+    /// Returns true if the node already sends with the command's key or label.
     fn uses(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => {
@@ -334,13 +345,13 @@ impl Credentials {
         }
     }
 
-    /// The changes of the key and of the label that this node takes part in.
+    /// Returns the key and label rotations in progress on this node.
     pub(crate) fn rotations(&self) -> MutexGuard<'_, ActiveRotations> {
         lock(&self.rotations)
     }
 
     async fn apply_to_keys(&self, command: &RotationCommand) -> Result<(), String> {
-        let ring = self.keyring.as_ref().ok_or("this node has no key")?;
+        let ring = self.keyring.as_ref().ok_or("no key is configured")?;
         match command {
             RotationCommand::Tell => Ok(()),
             RotationCommand::Install(key) => {
@@ -350,14 +361,14 @@ impl Credentials {
             RotationCommand::Use(id) => {
                 let id = *id;
                 if ring.keys().find(id).is_none() {
-                    return Err(format!("it does not have the key {id}"));
+                    return Err(format!("key {id} is not installed"));
                 }
                 ring.change_off_thread(move |keys| keys.use_key(id)).await
             }
             RotationCommand::Keep(id) => {
                 let (id, in_use) = (*id, ring.keys().primary().id());
                 if in_use != id {
-                    return Err(format!("another key is in use: {in_use}, not {id}"));
+                    return Err(format!("the primary key is {in_use}, not {id}"));
                 }
                 let keep = move |keys: &mut Keys| {
                     if keys.primary().id() != id {
@@ -384,19 +395,19 @@ impl Credentials {
             }
             RotationCommand::Say(label) if labels.own != *label => {
                 if !labels.accepted.contains(label) {
-                    return Err("it does not hear that label yet".into());
+                    return Err("the label is not accepted yet".into());
                 }
                 labels.accepted.retain(|accepted| accepted != label);
                 labels.accepted.push(std::mem::replace(&mut labels.own, label.clone()));
             }
             RotationCommand::HearOnly(label) => {
                 if labels.own != *label {
-                    return Err("it says another label".into());
+                    return Err("a different label is in use".into());
                 }
                 labels.accepted.clear();
             }
             RotationCommand::Seal(wanted) => {
-                // A command never reduces encryption, and a repeated one changes nothing.
+                // A command never weakens encryption, and repeating it has no effect.
                 sealing = sealing.max(*wanted);
             }
             _ => return Ok(()),
@@ -419,14 +430,14 @@ impl Credentials {
         if longest <= max {
             return Ok(());
         }
-        let limit = format!("at most {max} bytes while the node runs: packets have room for no more");
+        let limit = format!("at most {max} bytes at run time, because packets reserve no more space");
         Err(ConfigError::new("label", format!("{longest} bytes long"), limit))
     }
 
     /// Changes the labels.
     ///
     /// # Errors
-    /// [`ConfigError`] names the value and the limit.
+    /// Returns [`ConfigError`] if the labels are invalid or too long.
     pub(crate) fn set_labels(&self, labels: Labels) -> Result<(), ConfigError> {
         self.check(&labels)?;
         self.change(|now, _| *now = labels);

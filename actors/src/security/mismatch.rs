@@ -1,4 +1,5 @@
-//! The explanations for packets and streams that are dropped: the labels, keys and versions of both sides, and what to check.
+//! Explains why packets and streams are dropped, by comparing the labels, keys and versions of both sides and
+//! suggesting what to check.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::security::keyring::Credentials;
 
-/// The label and the key id that stand in front of the encrypted part of a packet or a stream.
+/// The unauthenticated label and key id that precede the encrypted part of a packet or stream.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PacketClaims<'a> {
     pub(crate) label: Option<&'a [u8]>,
@@ -22,14 +23,14 @@ pub(crate) struct PacketClaims<'a> {
 }
 
 impl<'a> PacketClaims<'a> {
-    /// The claims of a packet, as far as it can be read.
+    /// Extracts whichever claims can be parsed from a packet.
     pub(crate) fn of(packet: &'a [u8]) -> Self {
         if let Ok(head) = PacketHeader::of(packet) {
             let id = packet.get(head.len..).and_then(|rest| rest.first_chunk());
             let key = id.filter(|_| head.flags & SEALED != 0).map(|id| KeyId::from_bytes(*id));
             return Self { label: Some(head.label), key };
         }
-        // On HashiCorp's wire the label is all that comes first.
+        // In HashiCorp's wire format, only the label precedes the encrypted part.
         let label = match packet {
             [LABEL, len, rest @ ..] => rest.get(..usize::from(*len)),
             _ => None,
@@ -38,36 +39,46 @@ impl<'a> PacketClaims<'a> {
     }
 }
 
-/// The differences between a dropped packet and this node, with what to check.
+/// Describes how a dropped packet's key or label differs from this node's, and suggests what to check.
 pub(crate) fn compared(credentials: &Credentials, error: WireError, claims: PacketClaims<'_>) -> String {
     let mut text = String::new();
     let own = credentials.read();
     let _ = match (error, claims.label) {
         (WireError::Sealed, _) => {
-            let its = claims.key.map_or("a key".to_owned(), |id| format!("key {id}"));
+            let theirs = claims.key.map_or("a key".to_owned(), |id| format!("key {id}"));
             let has = keys(&own.keys);
-            write!(text, "it seals with {its}, which this node does not have (it has {has}): ")
+            write!(
+                text,
+                "the sender encrypts with {theirs}, which this node does not have (installed keys: {has}); "
+            )
         }
-        (WireError::Unsealed, _) => write!(text, "it does not seal, and this node has {}: ", keys(&own.keys)),
+        (WireError::Unsealed, _) => {
+            write!(text, "the sender does not encrypt (this node's keys: {}); ", keys(&own.keys))
+        }
         (WireError::Label, Some(label)) => {
-            let heard = std::iter::once(&own.labels.own).chain(&own.labels.accepted);
-            let heard: Vec<_> = heard.map(|label| labelled(label.as_bytes())).collect();
-            write!(text, "it says {}, and this node hears {}: ", labelled(label), list(heard.iter()))
+            let accepted = std::iter::once(&own.labels.own).chain(&own.labels.accepted);
+            let accepted: Vec<_> = accepted.map(|label| labelled(label.as_bytes())).collect();
+            write!(
+                text,
+                "the sender uses {}, but this node accepts {}; ",
+                labelled(label),
+                list(accepted.iter())
+            )
         }
         _ => Ok(()),
     };
     text + hint(error)
 }
 
-/// The reason why a packet or a stream was dropped, in one sentence.
+/// Returns a one-line explanation of why a packet or stream was dropped.
 pub(crate) fn explained(credentials: &Credentials, error: WireError, claims: PacketClaims<'_>) -> String {
     format!("{error}: {}", compared(credentials, error, claims))
 }
 
-/// The reason why packets and streams from hosts outside the allowed networks are dropped.
-pub(crate) const OTHER_NETWORK: &str = "its network is not among those that are allowed: see cidrs_allowed";
+/// The explanation for traffic that is dropped because it comes from outside the allowed networks.
+pub(crate) const OTHER_NETWORK: &str = "the sender's address is not in cidrs_allowed";
 
-/// Counts and logs a peer that this node refuses. `addr` is its advertised address, if that is known.
+/// Counts and logs a peer that this node refuses. `addr` is the peer's advertised address, if known.
 pub(crate) fn refused(
     core: &Core,
     refusal: &Refusal,
@@ -77,7 +88,7 @@ pub(crate) fn refused(
 ) {
     core.counters.drop(DropReason::refused(refusal));
     let differ = versions.filter(|_| *refusal == Refusal::Version);
-    let versions = differ.map(|its| self::versions(its, core.view.borrow().local().versions));
+    let versions = differ.map(|theirs| self::versions(theirs, core.view.borrow().local().versions));
     let holder = core.view.borrow().get(peer.name()).map(|member| member.addr);
     let holder = holder.filter(|_| *refusal == Refusal::NameTaken);
     let (who, peer, why) = (Subject::node(peer, addr), logs::node(peer), logs::text(refusal));
@@ -92,18 +103,18 @@ pub(crate) fn refused(
         %why,
         versions = versions.map(display),
         holder = holder.map(display),
-        "refused a peer that wants to join or to exchange states"
+        "refused a peer's join or push/pull"
     );
 }
 
-/// The versions of two nodes that do not understand each other.
-pub(crate) fn versions(its: Versions, own: Versions) -> String {
+/// Describes the versions of two incompatible nodes.
+pub(crate) fn versions(theirs: Versions, own: Versions) -> String {
     let range = |range: VersionRange| match (range.min, range.max) {
         (min, max) if min == max => format!("{max}"),
-        (min, max) => format!("{} (understands {min} to {max})", range.current),
+        (min, max) => format!("{} (supports {min} to {max})", range.current),
     };
-    let speaks = |v: Versions| format!("protocol {}, delegate {}", range(v.protocol), range(v.delegate));
-    format!("it speaks {}; this node {}", speaks(its), speaks(own))
+    let describe = |v: Versions| format!("protocol {}, delegate {}", range(v.protocol), range(v.delegate));
+    format!("the peer uses {}; this node uses {}", describe(theirs), describe(own))
 }
 
 fn keys(keys: &[Key]) -> String {
@@ -113,7 +124,7 @@ fn keys(keys: &[Key]) -> String {
     }
 }
 
-/// A label as part of a sentence.
+/// Formats a label for use in a sentence.
 pub(crate) fn labelled(label: &[u8]) -> String {
     match label {
         b"" => "no label".to_owned(),
@@ -121,30 +132,32 @@ pub(crate) fn labelled(label: &[u8]) -> String {
     }
 }
 
-/// The things to check when packets or streams are dropped for this reason.
+/// Returns troubleshooting advice for packets or streams that are dropped with this error.
 pub(crate) fn hint(error: WireError) -> &'static str {
     match error {
-        WireError::Label => "check that each node of the cluster is given the same label",
+        WireError::Label => "check that all nodes have the same label",
         WireError::ForeignMemberlist => {
-            "a node of HashiCorp's memberlist seems to talk to this port: if it is one of the cluster, see Config::wire"
+            "the sender appears to be a HashiCorp memberlist node; if it belongs to this cluster, \
+                see Config::wire"
         }
-        WireError::Tls => "check that each node of the cluster is given TLS, or none is: this one is not",
-        WireError::Foreign => "something else than a node of this cluster talks to this port",
-        WireError::Sealed => "check that each node of the cluster is given the same keys",
+        WireError::Tls => "this node does not use TLS; configure TLS on all nodes or on none",
+        WireError::Foreign => "the sender is not a node of this cluster",
+        WireError::Sealed => "check that all nodes have the same keys",
         WireError::Unsealed => {
-            "check that the sender is given the cluster's key, and seals (gossip_verify_outgoing); this node takes \
-             in nothing else (gossip_verify_incoming)"
+            "check that the sender has the cluster's key and encrypts (gossip_verify_outgoing); this \
+                node accepts only encrypted traffic (gossip_verify_incoming)"
         }
         WireError::Seal => {
-            "forged, damaged, or meant for another node, or recorded before this one was started, and sent again"
+            "the data was forged, corrupted, addressed to another node, or replayed from before this \
+                node started"
         }
         WireError::Replayed | WireError::Reflected | WireError::Unaddressed => {
-            "somebody sends again what was recorded, or the network delivers it twice or very late"
+            "the data was replayed, or the network duplicated or severely delayed it"
         }
         WireError::Flags | WireError::Checksum | WireError::Compressed | WireError::Kind => {
-            "check that the nodes run versions that understand each other"
+            "check that the nodes run compatible versions"
         }
-        WireError::WireVersion => "a node of another version of the wire talks to this one, in vain",
-        _ => "a damaged or a forged packet, or a faulty node",
+        WireError::WireVersion => "the sender uses an unsupported wire version",
+        _ => "the packet was corrupted or forged, or the sender is faulty",
     }
 }

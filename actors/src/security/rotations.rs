@@ -1,5 +1,7 @@
-//! The changes of the key and of the label that this node takes part in. There is one of each at a
-//! time: two at once would each remove the new key or label of the other one, and so split the cluster.
+//! Tracks the key and label rotations in progress on this node.
+//!
+//! Only one rotation of each kind may run at a time. Two concurrent rotations would remove each other's new
+//! key or label, and split the cluster.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -7,10 +9,10 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::keyring::KeyId;
 use memberlist_protocol::wire::key_rotation::RotationCommand;
 
-/// The time after its last command in which a change that has not ended keeps others from beginning.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+/// How long an unfinished rotation blocks other rotations after its last command.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The key and the label that the cluster changes to.
+/// The target key and label of the rotations in progress.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveRotations {
     key: Option<(KeyId, Instant)>,
@@ -21,7 +23,7 @@ impl ActiveRotations {
     /// Records a command that is about to be applied.
     ///
     /// # Errors
-    /// The reason, if another change is under way.
+    /// Fails if another rotation is in progress.
     pub(crate) fn begin(&mut self, command: &RotationCommand, now: Instant) -> Result<(), String> {
         match command {
             RotationCommand::Install(key) => enter(&mut self.key, key.id(), now),
@@ -33,7 +35,7 @@ impl ActiveRotations {
         }
     }
 
-    /// Records a command that was applied: the last one of a change ends it.
+    /// Records that a command was applied. The final command of a rotation completes that rotation.
     pub(crate) fn applied(&mut self, command: &RotationCommand) {
         match command {
             RotationCommand::Keep(_) => self.key = None,
@@ -42,7 +44,7 @@ impl ActiveRotations {
         }
     }
 
-    /// Forgets all changes: their commands have only given a newcomer the present key and label.
+    /// Clears all rotations. Used when the commands only brought a joining node up to date.
     pub(crate) fn forget(&mut self) {
         *self = Self::default();
     }
@@ -55,9 +57,9 @@ fn enter<T: PartialEq + Display>(
 ) -> Result<(), String> {
     if let Some((other, last)) = active
         && *other != wanted
-        && now.saturating_duration_since(*last) < LONGEST_PAUSE
+        && now.saturating_duration_since(*last) < ROTATION_TIMEOUT
     {
-        return Err(format!("another change is under way, to {other}: let that one end first"));
+        return Err(format!("a rotation to {other} is already in progress; wait for it to finish"));
     }
     *active = Some((wanted, now));
     Ok(())
@@ -68,16 +70,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rotation_keeps_others_out_until_its_end_or_for_a_minute() {
+    fn rotation_blocks_other_rotations_until_it_ends_or_times_out() {
         let (mut changes, start) = (ActiveRotations::default(), Instant::now());
         let (say, hear) =
             (|label: &str| RotationCommand::Say(label.into()), RotationCommand::Hear("b".into()));
         assert_eq!(changes.begin(&say("a"), start), Ok(()));
-        assert!(changes.begin(&hear, start + LONGEST_PAUSE / 2).unwrap_err().contains("to a:"));
-        assert_eq!(changes.begin(&say("a"), start + LONGEST_PAUSE / 2), Ok(()));
-        assert!(changes.begin(&hear, start + LONGEST_PAUSE).is_err(), "it goes on");
-        assert_eq!(changes.begin(&hear, start + LONGEST_PAUSE * 2), Ok(()));
+        assert!(changes.begin(&hear, start + ROTATION_TIMEOUT / 2).unwrap_err().contains("rotation to a is"));
+        assert_eq!(changes.begin(&say("a"), start + ROTATION_TIMEOUT / 2), Ok(()));
+        assert!(
+            changes.begin(&hear, start + ROTATION_TIMEOUT).is_err(),
+            "the first rotation is still active"
+        );
+        assert_eq!(changes.begin(&hear, start + ROTATION_TIMEOUT * 2), Ok(()));
         changes.applied(&RotationCommand::HearOnly("b".into()));
-        assert_eq!(changes.begin(&say("c"), start + LONGEST_PAUSE * 2), Ok(()));
+        assert_eq!(changes.begin(&say("c"), start + ROTATION_TIMEOUT * 2), Ok(()));
     }
 }

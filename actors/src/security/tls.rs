@@ -1,15 +1,20 @@
-//! TLS for streams, with the feature `tls`.
+//! TLS for streams. Requires the feature `tls`.
 //!
-//! It covers everything that nodes send over streams: push/pull, links, uploads, key rotation, and pings of
-//! members that do not answer datagrams. Datagrams are encrypted only with the cluster's
-//! [key](crate::ClusterBuilder::key), if it has one. With both, streams are encrypted twice.
+//! TLS covers everything that nodes send over streams: push/pull, links, uploads, key rotation, and fallback
+//! pings. It does not cover datagrams, which are encrypted only if the cluster has a
+//! [key](crate::ClusterBuilder::key). With both TLS and a key, streams are encrypted twice.
 //!
-//! With [`Tls::mutual`] both ends of a stream present a certificate. It is accepted if one of the given authorities has
-//! signed it and it contains the *name of the cluster*: a DNS name among its subject alternative names, the same one in the
-//! certificates of all nodes, such as `shop.internal`. The name is not looked up, and wildcards do not match it: a
-//! certificate for `*.shop.example` is a web server's, not one of the cluster `gossip.shop.example`. The certificate does
-//! not prove the address or the name of a node: it means "a node of this cluster", not which one. Clusters under one
-//! authority are separated by their names.
+//! With [`Tls::mutual`], both ends of a stream present a certificate. A certificate is accepted if a trusted
+//! certificate authority (CA) has signed it and it contains the *cluster name*. The cluster name is a DNS
+//! name, such as `shop.internal`, that appears among the subject alternative names of every node's
+//! certificate.
+//!
+//! - The cluster name is never resolved.
+//! - Wildcards do not match. A web server's certificate for `*.shop.example` is not valid for the cluster
+//!   `gossip.shop.example`.
+//! - A certificate proves only that a node belongs to the cluster. It does not prove the node's name or
+//!   address.
+//! - Clusters that share a CA are separated by their cluster names.
 //!
 //! ```
 //! # use actix_memberlist::{Cluster, Key, tls::{Tls, TlsError}};
@@ -17,15 +22,15 @@
 //! let tls = Tls::from_pem_files("shop.internal", "node.pem", "node.key", "authority.pem")?;
 //! let node = Cluster::builder("a").key(key).tls(tls.clone());
 //!
-//! // Later, when there are new files: streams that begin from now on use them.
+//! // After the files have been renewed, reload them. New streams use the new certificate.
 //! tls.replace(&Tls::from_pem_files("shop.internal", "node.pem", "node.key", "authority.pem")?);
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! A certificate is used at both ends of streams: an extended key usage has to include server *and* client
-//! authentication. Prefer elliptic curves (ECDSA P-256, Ed25519): each stream's handshake runs on the node's thread, and
-//! RSA is many times slower.
+//! A node uses its certificate as both client and server, so an extended key usage must include server *and*
+//! client authentication. Prefer elliptic-curve keys (ECDSA P-256 or Ed25519), because every handshake runs
+//! on the node's thread and RSA is many times slower.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -51,20 +56,21 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, Error, RootCertStore, ServerConfig};
 
-mod of_cluster;
 mod pem;
+mod verifier;
 
-use of_cluster::{Lifetime, OfCluster};
 pub use pem::Unusable;
+use verifier::{ClusterVerifier, Lifetime};
 
-/// The certificates, keys and trusted authorities for the streams of a node. Clones are the same settings: a
-/// [replacement](Self::replace) in one applies to all nodes that use them.
+/// The TLS settings for a node's streams: its certificate, its private key and the trusted CAs.
+///
+/// Clones share the same settings, so [`replace`](Self::replace) affects every node that uses a clone.
 #[derive(Clone)]
 pub struct Tls(Arc<Mutex<TlsSettings>>);
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TlsSettings { expect, how, .. } = self.ends();
+        let TlsSettings { expect, how, .. } = self.settings();
         f.debug_struct("Tls").field("expect", &expect).field("use", &how).finish_non_exhaustive()
     }
 }
@@ -75,24 +81,27 @@ struct TlsSettings {
     server: Arc<ServerConfig>,
     expect: Expect,
     how: TlsUse,
-    /// The validity of this node's own certificate, if it is known here.
+    /// The validity period of this node's certificate, if known.
     own: Option<Lifetime>,
-    /// The last warning of it in the log.
+    /// The last certificate warning that was logged.
     warned: Option<String>,
 }
 
-/// The time between two looks at whether there is something to warn of.
-const CHECK: Duration = Duration::from_secs(600);
+/// The interval between checks of the certificate's validity period.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The progress of a running cluster in its change to TLS. Nodes of one step and the next understand each other, and
-/// those of the first one understand nodes without TLS.
+/// The TLS mode of a node, used to migrate a running cluster to TLS.
+///
+/// Nodes in adjacent modes can communicate, and nodes in the first mode can also communicate with nodes
+/// without TLS. See [`Tls::set_use`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[doc(alias = "TlsMode")]
 pub enum TlsUse {
-    /// Streams are accepted with TLS and without it, and dialled without.
+    /// Accepts both TLS and plaintext streams, and dials without TLS.
     Heard,
-    /// Streams are accepted with TLS and without it, and dialled with it.
+    /// Accepts both TLS and plaintext streams, and dials with TLS.
     Spoken,
-    /// Every stream needs TLS.
+    /// Requires TLS on every stream.
     #[default]
     Required,
 }
@@ -104,36 +113,38 @@ enum Expect {
     Address,
 }
 
-/// The error of certificates or keys that cannot be used. It never repeats the contents of a file, which may be a key.
+/// An error in the TLS certificates or keys. The error never quotes a file's contents, which might be a
+/// private key.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
     /// A file cannot be read.
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, #[source] io::Error),
-    /// A file has no certificate or key in PEM, or a damaged one. For [`Tls::from_pem`] the name of the argument
-    /// stands in place of the path.
+    /// A file contains no PEM certificate or key, or contains malformed PEM. For [`Tls::from_pem`], the path
+    /// is the name of the argument.
     #[error("invalid PEM in {0}: {1}")]
     Pem(PathBuf, #[source] pki_pem::Error),
-    /// A file or value has another format, which is named.
+    /// A file or value is in a recognized but unsupported format.
     #[error("cannot use {0}: {1}")]
     Unusable(PathBuf, #[source] Unusable),
-    /// The name of the cluster is not a DNS name. Wildcards are not allowed: they would admit every node with a matching name.
+    /// The cluster name is not a valid DNS name. Wildcards are not allowed, because they would admit every
+    /// node with a matching name.
     #[error("{0:?} is not a valid DNS name")]
     Name(String),
-    /// There is no certificate for this node.
+    /// No certificate was provided for this node.
     #[error("this node's TLS certificate is missing; provide a PEM certificate chain")]
     NoCertificate,
-    /// There is no trusted authority.
+    /// No CA certificate was provided.
     #[error("no certificate authority is trusted; provide at least one CA certificate")]
     NoAuthority,
-    /// An authority's certificate is invalid.
+    /// A CA certificate is invalid.
     #[error("invalid CA certificate: {0}")]
     Authority(#[source] Error),
     /// The key has an unknown type, or does not match the certificate.
     #[error("cannot use the private key with the certificate: {0}")]
     Key(#[source] Error),
-    /// Nodes with these settings would not accept this node's own certificate.
+    /// Peers with the same settings would reject this node's certificate.
     #[error("peers would reject this node's certificate: {0}")]
     Own(#[source] Error),
 }
@@ -141,15 +152,15 @@ pub enum TlsError {
 memberlist_protocol::debug_as_display!(TlsError);
 
 impl Tls {
-    /// Mutual authentication: both ends of a stream must present a certificate with this name, signed by one of these
-    /// authorities.
+    /// Creates settings for mutual TLS. Both ends of a stream must present a certificate that contains `name`
+    /// and is signed by one of `authorities`.
     ///
-    /// `certificates` begins with the node's own; intermediate ones follow, if there are any. Only TLS 1.3 is used,
-    /// and sessions are not resumed: each handshake has complete certificates.
+    /// `certificates` is the node's certificate, followed by any intermediate certificates. Only TLS 1.3 is
+    /// used. Session resumption is disabled, so every handshake verifies the full certificate chain.
     ///
     /// # Errors
-    /// [`TlsError`]; also when nodes with these settings would refuse the certificate, unless only because it has
-    /// expired or is not valid yet.
+    /// Returns [`TlsError`] if an argument is invalid, or if peers with the same settings would reject the
+    /// certificate. A certificate that has expired or is not yet valid is not an error here.
     pub fn mutual(
         name: &str,
         certificates: Vec<CertificateDer<'static>>,
@@ -157,7 +168,7 @@ impl Tls {
         authorities: Vec<CertificateDer<'static>>,
     ) -> Result<Self, TlsError> {
         let name = server_name(name)?;
-        let (own, between) = certificates.split_first().ok_or(TlsError::NoCertificate)?;
+        let (own, intermediates) = certificates.split_first().ok_or(TlsError::NoCertificate)?;
         let provider = provider();
         let mut roots = RootCertStore::empty();
         for authority in authorities {
@@ -173,40 +184,42 @@ impl Tls {
         let dialled = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone());
         let dialled = dialled.build().map_err(unusable)?;
         let accepted = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
-        // Unknown clients need not learn which authorities this node trusts.
+        // Do not reveal the trusted CAs to unauthenticated clients.
         let accepted = accepted.clear_root_hint_subjects().build().map_err(unusable)?;
-        let of_cluster = Arc::new(OfCluster { dialled, accepted, name: name.clone() });
+        let verifier = Arc::new(ClusterVerifier { dialled, accepted, name: name.clone() });
 
         let now = UnixTime::now();
-        in_time(of_cluster.verify_client_cert(own, between, now).map(drop))?;
-        in_time(of_cluster.verify_server_cert(own, between, &name, &[], now).map(drop))?;
-        let lifetime = Lifetime::of(|time| of_cluster.verify_client_cert(own, between, time).map(drop));
+        ignore_validity_period(verifier.verify_client_cert(own, intermediates, now).map(drop))?;
+        ignore_validity_period(verifier.verify_server_cert(own, intermediates, &name, &[], now).map(drop))?;
+        let lifetime = Lifetime::of(|time| verifier.verify_client_cert(own, intermediates, time).map(drop));
 
         let versions = [&TLS13];
         let client = ClientConfig::builder_with_provider(provider.clone()).with_protocol_versions(&versions);
-        // rustls calls every custom verifier dangerous; this one is stricter than its own.
+        // rustls marks every custom verifier as dangerous. This verifier is stricter than the default.
         let client = client.map_err(TlsError::Key)?.dangerous();
-        let client = client.with_custom_certificate_verifier(of_cluster.clone());
+        let client = client.with_custom_certificate_verifier(verifier.clone());
         let client = client.with_client_auth_cert(certificates.clone(), key.clone_key());
         let mut client = client.map_err(TlsError::Key)?;
-        // All nodes have the same name, but a ticket is valid for one of them only, and may outlive the certificate.
+        // All nodes share one name, but a ticket is valid for only one node, and could outlive the
+        // certificate.
         client.resumption = Resumption::disabled();
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions);
-        let server = server.map_err(TlsError::Key)?.with_client_cert_verifier(of_cluster);
+        let server = server.map_err(TlsError::Key)?.with_client_cert_verifier(verifier);
         let mut server = server.with_single_cert(certificates, key).map_err(TlsError::Key)?;
         server.send_tls13_tickets = 0;
         Ok(Self::of(client, server, Expect::Name(name), lifetime))
     }
 
-    /// [`mutual`](Self::mutual) with PEM files: this node's certificate with the intermediate ones, its key, and the
-    /// authorities' certificates. This blocks while they are read.
+    /// Creates [mutual TLS](Self::mutual) settings from three PEM files: the node's certificate chain, its
+    /// private key, and the CA certificates. Blocks while reading the files.
     ///
-    /// PEM is accepted with damaged line ends: indented, joined to one line, or with a literal `\n` in place of each.
-    /// So are DER, and base64 around the whole, as Kubernetes shows it. The error for a container or an encrypted key
-    /// names its format.
+    /// The parser tolerates PEM that is indented, joined into one line, or has a literal `\n` in place of
+    /// each line break. It also accepts DER, and base64-encoded PEM as shown for Kubernetes secrets. For a
+    /// PKCS#7 or PKCS#12 container or an encrypted key, the error names the format.
     ///
     /// # Errors
-    /// As [`mutual`](Self::mutual); [`TlsError::Read`], [`TlsError::Pem`], [`TlsError::Unusable`].
+    /// Returns [`TlsError::Read`], [`TlsError::Pem`] or [`TlsError::Unusable`] if a file cannot be loaded, or
+    /// any error of [`mutual`](Self::mutual).
     pub fn from_pem_files(
         name: &str,
         certificates: impl AsRef<Path>,
@@ -225,7 +238,8 @@ impl Tls {
         Self::mutual(name, own, pem::key(key, &read(key)?)?, trusted)
     }
 
-    /// [`mutual`](Self::mutual) with values in place of files, as environment variables and secret stores have them:
+    /// Creates [mutual TLS](Self::mutual) settings from PEM data in memory, for example from environment
+    /// variables or a secret store.
     ///
     /// ```
     /// # use {actix_memberlist::Tls, std::env::var};
@@ -236,7 +250,7 @@ impl Tls {
     /// ```
     ///
     /// # Errors
-    /// As [`from_pem_files`](Self::from_pem_files), but for [`TlsError::Read`].
+    /// Returns the same errors as [`from_pem_files`](Self::from_pem_files), except [`TlsError::Read`].
     pub fn from_pem(
         name: &str,
         certificates: impl AsRef<[u8]>,
@@ -248,21 +262,25 @@ impl Tls {
         Self::mutual(name, own, pem::key("the key".as_ref(), key.as_ref())?, trusted)
     }
 
-    /// Custom settings of rustls: other verifiers, revocation lists, dynamic certificates, keys in hardware. This crate adds no
-    /// checks of its own: without a verifier of clients, anyone who reaches the port gets a stream. `name` is the one that
-    /// `client` verifies at each dialled node. All nodes share it, so session tickets are rarely useful.
+    /// Creates settings from custom rustls configurations, for example to use other verifiers, revocation
+    /// lists, dynamic certificates or hardware keys.
     ///
-    /// rustls is the one in [`tls::rustls`](rustls), with the provider `ring` and TLS 1.3. To enable more of its
-    /// features, add it to your own dependencies.
+    /// This crate adds no checks of its own. Without a client verifier, anyone who can reach the port can
+    /// open a stream. `name` is the server name that `client` verifies for every dialled node. Session
+    /// tickets are rarely useful, because all nodes share that name.
+    ///
+    /// Use the rustls version that is re-exported as [`tls::rustls`](rustls), which has the `ring` provider
+    /// and TLS 1.3 enabled. To enable more rustls features, add rustls to your own dependencies.
     ///
     /// # Errors
-    /// [`TlsError::Name`].
+    /// Returns [`TlsError::Name`] if `name` is not a valid DNS name.
     pub fn with_configs(name: &str, client: ClientConfig, server: ServerConfig) -> Result<Self, TlsError> {
         Ok(Self::of(client, server, Expect::Name(server_name(name)?), None))
     }
 
-    /// [`with_configs`](Self::with_configs), but `client` verifies the IP address at which a node is dialled: each
-    /// certificate has its node's address among its subject alternative names.
+    /// Creates settings like [`with_configs`](Self::with_configs), except that `client` verifies the dialled
+    /// IP address instead of a name. Each certificate must list its node's address among its subject
+    /// alternative names.
     pub fn with_configs_by_address(client: ClientConfig, server: ServerConfig) -> Self {
         Self::of(client, server, Expect::Address, None)
     }
@@ -273,87 +291,99 @@ impl Tls {
         Self(Arc::new(Mutex::new(TlsSettings { client, server, expect, how, own, warned: None })))
     }
 
-    /// Sets whether streams need TLS; by default they do. A running cluster changes to TLS in three steps: restart
-    /// each node with TLS and [`TlsUse::Heard`]; set each to [`TlsUse::Spoken`]; set each to [`TlsUse::Required`].
-    /// Open streams stay as they are. Until the last step, streams without TLS are still accepted.
+    /// Sets the TLS mode. The default is [`TlsUse::Required`]. Streams that are already open are not
+    /// affected.
+    ///
+    /// To migrate a running cluster to TLS, complete each of these steps on all nodes before starting the
+    /// next:
+    ///
+    /// 1. Restart each node with TLS and [`TlsUse::Heard`].
+    /// 2. Set each node to [`TlsUse::Spoken`].
+    /// 3. Set each node to [`TlsUse::Required`]. Until this step, plaintext streams are still accepted.
+    #[doc(alias = "set_mode")]
     pub fn set_use(&self, how: TlsUse) {
         lock(&self.0).how = how;
     }
 
-    /// The value of [`set_use`](Self::set_use).
+    /// Returns the TLS mode. See [`set_use`](Self::set_use).
     pub fn uses(&self) -> TlsUse {
         lock(&self.0).how
     }
 
-    /// Replaces the settings for streams that are dialled or accepted from now on, except the [use](Self::set_use).
-    /// Open streams stay as they are.
+    /// Replaces the settings for all new streams, for example to reload a renewed certificate. Open streams
+    /// and the [mode](Self::set_use) are not affected.
     ///
-    /// A certificate that has expired, or soon will, is logged as a warning, here as at the start of a node and while it runs.
+    /// Logs a warning if the certificate has expired or expires soon. The node also checks the certificate at
+    /// startup and periodically.
     ///
-    /// To change the authority of a running cluster, let all nodes trust both, then give them certificates of the new
-    /// one, then let them trust that one alone.
+    /// To change the CA of a running cluster, first make all nodes trust both CAs. Then give each node a
+    /// certificate from the new CA. Finally, remove the old CA.
+    #[doc(alias = "reload")]
     pub fn replace(&self, with: &Tls) {
-        let ends = with.ends();
+        let settings = with.settings();
         let mut own = lock(&self.0);
-        *own = TlsSettings { how: own.how, ..ends };
+        *own = TlsSettings { how: own.how, ..settings };
         drop(own);
         self.warn();
     }
 
-    /// The time at which this node's own certificate runs out, if it is known here.
+    /// Returns the expiry time of this node's certificate, if known.
     pub(crate) fn expiry(&self) -> Option<SystemTime> {
-        self.ends().own.and_then(Lifetime::end)
+        self.settings().own.and_then(Lifetime::end)
     }
 
-    /// The reason why this node's own certificate is not valid now, or soon will not be.
+    /// Returns a warning if this node's certificate is not currently valid or expires soon.
     pub(crate) fn warning(&self) -> Option<String> {
-        self.ends().own.and_then(|own| own.warning(UnixTime::now()))
+        self.settings().own.and_then(|own| own.warning(UnixTime::now()))
     }
 
-    /// Logs that warning, unless it has been logged in these words.
+    /// Logs the certificate warning, unless it is identical to the previous warning.
     pub(crate) fn warn(&self) {
         let warning = self.warning();
         let before = std::mem::replace(&mut lock(&self.0).warned, warning.clone());
         if let Some(warning) = warning.filter(|warning| before.as_ref() != Some(warning)) {
-            tracing::warn!(name: LogCause::Certificate.event_name(), "this node's own certificate: {warning}");
+            tracing::warn!(name: LogCause::Certificate.event_name(), "TLS certificate warning: {warning}");
         }
     }
 
-    /// Logs the warnings for as long as the node runs. The text has the time that is left, and so
-    /// changes more and more often.
+    /// Logs certificate warnings until the node stops. The text includes the remaining time, so warnings
+    /// become more frequent as expiry approaches.
     pub(crate) async fn watch(self) {
         loop {
-            sleep(CHECK).await;
+            sleep(EXPIRY_CHECK_INTERVAL).await;
             self.warn();
         }
     }
 
-    fn ends(&self) -> TlsSettings {
+    fn settings(&self) -> TlsSettings {
         lock(&self.0).clone()
     }
 
-    /// The settings for a stream that is accepted.
+    /// Returns the acceptor and the mode for an incoming stream.
     pub(crate) fn server(&self) -> (TlsAcceptor, TlsUse) {
-        let ends = self.ends();
-        (ends.server.into(), ends.how)
+        let settings = self.settings();
+        (settings.server.into(), settings.how)
     }
 
-    /// The settings for a stream that is dialled, with the name to verify; `None` if it is dialled without TLS.
+    /// Returns the client configuration and the name to verify for an outgoing stream, or `None` to dial
+    /// without TLS.
     pub(crate) fn client(&self, to: SocketAddr) -> Option<(Arc<ClientConfig>, ServerName<'static>)> {
-        let ends = self.ends();
-        if ends.how == TlsUse::Heard {
+        let settings = self.settings();
+        if settings.how == TlsUse::Heard {
             return None;
         }
-        let name = match ends.expect {
+        let name = match settings.expect {
             Expect::Name(name) => name,
             Expect::Address => ServerName::IpAddress(to.ip().to_canonical().into()),
         };
-        Some((ends.client, name))
+        Some((settings.client, name))
     }
 }
 
-/// The cryptography of rustls. rustls calls ring deprecated because its key exchange is not post-quantum; aws-lc-rs,
-/// whose is, takes far longer to build. For that, use [`Tls::with_configs`].
+/// Returns the ring crypto provider.
+///
+/// rustls deprecates ring because its key exchange is not post-quantum. The alternative, aws-lc-rs, takes far
+/// longer to build. Applications that need it can use [`Tls::with_configs`].
 #[allow(deprecated)]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -362,15 +392,15 @@ fn provider() -> Arc<CryptoProvider> {
 fn server_name(name: &str) -> Result<ServerName<'static>, TlsError> {
     match ServerName::try_from(name.to_owned()) {
         Ok(dns @ ServerName::DnsName(_)) => Ok(dns),
-        // The arguments may be in the wrong order: a key must not be shown.
+        // The caller may have swapped the arguments, and a private key must not appear in the error.
         _ if pem::is_pem(name.as_bytes()) => Err(TlsError::Name("PEM".to_owned())),
         _ => Err(TlsError::Name(name.to_owned())),
     }
 }
 
-/// Accepts a certificate that has expired or is not valid yet: clocks may be wrong, and certificates made in advance.
-/// The other end of a stream checks the time.
-fn in_time(verified: Result<(), Error>) -> Result<(), TlsError> {
+/// Ignores errors for a certificate that has expired or is not yet valid, because the clock may be wrong or
+/// the certificate issued in advance. Peers still check the validity period.
+fn ignore_validity_period(verified: Result<(), Error>) -> Result<(), TlsError> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     match verified {
         Err(Error::InvalidCertificate(

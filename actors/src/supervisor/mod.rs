@@ -1,38 +1,47 @@
-//! A supervisor that restarts actors which panic.
+//! A supervisor that restarts actors after a panic.
 //!
-//! actix's own `Supervisor` restarts an actor that stops itself; one that panics is gone, and with it each
-//! message in its mailbox. This one owns each child's context, catches the panic, and puts a fresh instance
-//! into the same place: mailbox, [`Addr`] and [`Recipient`](actix::Recipient) survive. Two things are lost: the message
-//! whose handler panicked (its sender gets an error), and the futures that the old instance had spawned.
+//! Actix's own `Supervisor` restarts an actor that stops itself, but an actor that panics is lost along with
+//! its mailbox. This supervisor owns each child's context, catches the panic, and replaces the actor with a
+//! fresh instance. The mailbox, [`Addr`] and [`Recipient`](actix::Recipient) remain valid. A restart loses
+//! only the message whose handler panicked (its sender gets an error) and the futures that the old instance
+//! spawned.
 //!
 //! ```text
-//!            panic                       decision by the policy
-//!   shell ───────────► Supervisor task ─────────────────────────► shell: fresh instance, boot
-//!   (one per child,        │  gives up, is stopped, or panics itself
-//!    polls its context)    └─────────────────────────────────────► all shells: stop
+//!           panic                       restart policy decides
+//!  shell ───────────► Supervisor task ─────────────────────────► shell: fresh instance, boot
+//!  (one per child,        │  gives up, is stopped, or panics itself
+//!   polls its context)    └─────────────────────────────────────► all shells: stop
 //! ```
 //!
-//! Two rules for a child, which actix sets:
-//! - Start timers, streams and futures in [`Child::boot`], not in `Actor::started`: after a restart actix may
-//!   cancel what `started` has spawned.
-//! - Spawn through the context, or with [`Supervisor::spawn`]: a panic in a bare `actix_rt::spawn`, or in a
-//!   `ResponseFuture`, is not noticed.
+//! Because of how actix works, a child must follow two rules:
+//! - Start timers, streams and futures in [`Child::boot`], not in `Actor::started`. After a restart, actix
+//!   may cancel futures that `started` spawned.
+//! - Spawn futures through the context or with [`Supervisor::spawn`]. The supervisor cannot detect a panic in
+//!   a plain `actix_rt::spawn` task or in a `ResponseFuture`.
 //!
 //! ```
 //! use actix::prelude::*;
 //! use actix_memberlist::supervisor::{Child, RestartPolicy, Supervisor};
 //!
 //! struct Divider;
-//! impl Actor for Divider { type Context = Context<Self>; }
+//!
+//! impl Actor for Divider {
+//!     type Context = Context<Self>;
+//! }
+//!
 //! impl actix::Supervised for Divider {}
 //! impl Child for Divider {}
 //!
 //! #[derive(Message)]
 //! #[rtype(result = "u32")]
 //! struct Divide(u32, u32);
+//!
 //! impl Handler<Divide> for Divider {
 //!     type Result = u32;
-//!     fn handle(&mut self, m: Divide, _: &mut Context<Self>) -> u32 { m.0 / m.1 }
+//!
+//!     fn handle(&mut self, Divide(dividend, divisor): Divide, _: &mut Context<Self>) -> u32 {
+//!         dividend / divisor
+//!     }
 //! }
 //!
 //! # actix::System::new().block_on(async {
@@ -73,64 +82,68 @@ use watchdog::Pulse;
 
 /// An actor that can be supervised.
 pub trait Child: actix::Supervised + Actor<Context = Context<Self>> {
-    /// The first call to each instance, before any message. Use it in place of `Actor::started`.
+    /// Initializes each new instance before it handles any message. Use this method instead of
+    /// `Actor::started`.
     fn boot(&mut self, ctx: &mut Context<Self>) {
         let _ = ctx;
     }
 }
 
-/// An event that a supervisor reports to its owner.
+/// An event that a supervisor reports to its observer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// A child panicked, and runs again.
+    /// A child panicked and was restarted.
     Restarted {
-        /// Its name.
+        /// The child's name.
         actor: &'static str,
-        /// The panic's message and place.
+        /// The panic message and source location.
         panic: String,
-        /// The number of its panics so far.
+        /// The number of times that the child has panicked so far.
         nth: u32,
     },
-    /// All children were restarted, because delayed restarts came too often.
+    /// All children were restarted because there were too many delayed restarts.
     AllRestarted,
-    /// A task panicked. It does not run again.
+    /// A task panicked. Tasks are not restarted.
     TaskPanicked {
-        /// Its name.
+        /// The task's name.
         task: &'static str,
-        /// The panic's message and place.
+        /// The panic message and source location.
         panic: String,
     },
-    /// The supervisor restarts nothing any more, and stops all children.
+    /// The supervisor has given up on restarts and is stopping all children.
     GaveUp {
         /// The child that panicked last.
         actor: &'static str,
-        /// The panic's message and place.
+        /// The panic message and source location.
         panic: String,
     },
 }
 
-/// The reason for the end of a supervisor.
+/// The reason why a supervisor stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Ended {
-    /// A call of [`Supervisor::stop`].
+    /// [`Supervisor::stop`] was called.
     Stopped,
     /// A child panicked more often than the policy allows.
     GaveUp {
         /// The name of the child.
         actor: &'static str,
     },
-    /// The supervisor itself panicked, in its owner's code. The children are stopped, so that none runs unsupervised.
+    /// The supervisor's observer panicked. All children are stopped, so that no child runs unsupervised.
     Panicked(String),
-    /// The arbiter on which it ran has stopped.
+    /// The supervisor's arbiter has stopped.
     ArbiterGone,
 }
 
-/// A handle on a supervisor. Its children stop when it is stopped, not when handles are dropped.
+/// A handle to a supervisor. Clones refer to the same supervisor.
+///
+/// The children stop when [`stop`](Self::stop) is called or the last handle is dropped.
 #[derive(Clone)]
 pub struct Supervisor {
-    /// Boxed, as reports are: a channel allocates room for 32 items, and there are hardly ever two.
+    /// Commands and reports are boxed, because a channel allocates 32 slots and rarely holds more than one
+    /// item.
     commands: mpsc::UnboundedSender<Box<Command>>,
     reports: mpsc::UnboundedSender<Box<Report>>,
     ended: watch::Receiver<Option<Ended>>,
@@ -151,19 +164,20 @@ enum Command {
 }
 
 impl Supervisor {
-    /// Starts a supervisor on the current arbiter. `observer` is called with each event, on that arbiter; if it panics, all
-    /// children stop.
+    /// Starts a supervisor on the current arbiter.
+    ///
+    /// `observer` is called on that arbiter for each event. If `observer` panics, all children are stopped.
     pub fn start(policy: RestartPolicy, observer: impl FnMut(Event) + 'static) -> Self {
         Self::with_pulse(policy, observer, None)
     }
 
-    /// Starts a supervisor with a pulse, by which the watchdog finds handlers that hang.
+    /// Starts a supervisor with a heartbeat, which the watchdog uses to detect stalled handlers.
     pub(crate) fn with_pulse(
         policy: RestartPolicy,
         observer: impl FnMut(Event) + 'static,
         pulse: Option<Arc<Pulse>>,
     ) -> Self {
-        panic::note_places();
+        panic::install_location_hook();
         let (commands, command_queue) = mpsc::unbounded_channel();
         let (reports, report_queue) = mpsc::unbounded_channel();
         let (end, ended) = watch::channel(None);
@@ -184,9 +198,11 @@ impl Supervisor {
         Self { commands, reports, ended, pulse, process, children: Arc::default() }
     }
 
-    /// Starts a child on the current arbiter, with room for `capacity` messages in its mailbox (0 = no
-    /// limit). It runs until it stops itself or the supervisor stops it. `factory` makes the first instance during this call,
-    /// and a new one after each panic. State that is to survive a panic has to be outside of the actor, captured by `factory`.
+    /// Starts a child on the current arbiter, with a mailbox of `capacity` messages (0 means unbounded).
+    ///
+    /// The child runs until it stops itself or the supervisor stops it. `factory` creates the first instance
+    /// during this call, and a new instance after each panic. Keep any state that must survive a panic
+    /// outside the actor, and capture it in `factory`.
     pub fn supervise<A: Child>(
         &self,
         name: &'static str,
@@ -215,10 +231,11 @@ impl Supervisor {
         addr
     }
 
-    /// Runs a task on the current arbiter. It is not restarted, but its panic is an event.
+    /// Runs a task on the current arbiter. If the task panics, the supervisor reports [`Event::TaskPanicked`]
+    /// but does not restart the task.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + 'static) {
         let reports = self.reports.clone();
-        // Boxed before the block: a captured value that is moved later would take its room in the future twice.
+        // Box the task outside the async block. Otherwise the future would reserve space for it twice.
         let task = CatchPanic(Box::pin(task));
         spawn(&self.process, async move {
             if let Err(panic) = task.await {
@@ -227,13 +244,13 @@ impl Supervisor {
         });
     }
 
-    /// Stops the children, the last one first, and waits until they have stopped.
+    /// Stops the children in reverse start order, and waits until they have stopped.
     pub async fn stop(&self) {
         let _ = self.commands.send(Box::new(Command::Stop));
         self.ended().await;
     }
 
-    /// Waits for the supervisor's end, and returns the reason.
+    /// Waits until the supervisor has stopped, and returns the reason.
     pub async fn ended(&self) -> Ended {
         let mut ended = self.ended.clone();
         match ended.wait_for(Option::is_some).await {
@@ -243,7 +260,7 @@ impl Supervisor {
     }
 }
 
-/// A guard that reports the reason for the end, also when the arbiter drops the task.
+/// A guard that publishes why the supervisor stopped, even if the arbiter drops the task.
 struct EndReport {
     end: watch::Sender<Option<Ended>>,
     outcome: Ended,
@@ -262,7 +279,7 @@ struct ChildSlot {
     orders: OrderSender,
     history: PanicHistory,
     panics: u32,
-    /// The time of a delayed restart, and the panic before it.
+    /// The time of a pending delayed restart, and the panic that caused it.
     resumes: Option<(Instant, String)>,
     running: bool,
 }
@@ -304,14 +321,14 @@ impl SupervisorTask {
         self.children.iter_mut().find(|slot| slot.number == number)
     }
 
-    /// Handles a report. Returns the actor that has panicked too often, if one has.
+    /// Handles a report. Returns the responsible child's name if the supervisor must give up.
     fn handle(&mut self, report: Report) -> Option<&'static str> {
         match report {
             Report::TaskPanicked { task, panic } => (self.observer)(Event::TaskPanicked { task, panic }),
             Report::Ended { number } => self.children.retain(|slot| slot.number != number),
             Report::Vanished { number, name } => {
                 if self.slot(number).is_none_or(|slot| slot.running) {
-                    (self.observer)(Event::GaveUp { actor: name, panic: "its arbiter is gone".into() });
+                    (self.observer)(Event::GaveUp { actor: name, panic: "its arbiter has stopped".into() });
                     return Some(name);
                 }
             }
@@ -364,7 +381,8 @@ impl SupervisorTask {
         }
     }
 
-    /// Stops the children one by one, the last first, so that the last messages of each still reach those started before it.
+    /// Stops the children sequentially in reverse start order, so that a child's final messages still reach
+    /// the children started before it.
     async fn stop_all(&mut self) {
         for at in (0..self.children.len()).rev() {
             self.children[at].orders.send(Order::Stop);
@@ -375,7 +393,7 @@ impl SupervisorTask {
                             slot.running = false;
                         }
                     }
-                    // A child that panics during the stop is not restarted.
+                    // A child that panics while stopping is not restarted.
                     Some(Report::Panicked { number, .. }) => {
                         if let Some(slot) = self.slot(number) {
                             slot.orders.send(Order::Stop);
@@ -396,7 +414,7 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-/// A future that returns its panic as an error.
+/// Wraps a future, and converts a panic into an error.
 pub(crate) struct CatchPanic<F>(pub(crate) F);
 
 impl<F: Future + Unpin> Future for CatchPanic<F> {
@@ -411,7 +429,7 @@ impl<F: Future + Unpin> Future for CatchPanic<F> {
 }
 
 /// Spawns a task that catches its own panics. All tasks are spawned here.
-#[expect(clippy::disallowed_methods, reason = "this is what the others are to use")]
+#[expect(clippy::disallowed_methods, reason = "the one place where supervised tasks are spawned")]
 fn spawn(process: &Process, task: impl Future<Output = ()> + 'static) {
     drop(actix_rt::spawn(process.run(task)));
 }

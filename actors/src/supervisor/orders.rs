@@ -1,5 +1,7 @@
-//! The orders of the supervisor to a shell. A shell checks for orders whenever its child runs, and nearly never finds any.
-//! So they are one atomic number, and no queue.
+//! Orders from the supervisor to a child's shell.
+//!
+//! A shell checks for orders on every poll and almost never finds any, so orders are stored in one atomic
+//! instead of a queue.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex};
@@ -7,10 +9,9 @@ use std::task::{Poll, Waker};
 
 use super::panic::lock;
 
-/// An order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Order {
-    /// Put a fresh instance in.
+    /// Replace the actor with a fresh instance.
     Restart,
     /// Stop the child.
     Stop,
@@ -20,7 +21,7 @@ const NONE: u8 = 0;
 const RESTART: u8 = 1;
 const STOP: u8 = 2;
 
-/// The orders for one child. Several restarts that are still pending count as one, and a stop is final.
+/// The pending order for one child. Pending restarts are coalesced, and a stop is final.
 #[derive(Debug, Default)]
 struct Orders {
     pending: AtomicU8,
@@ -28,16 +29,16 @@ struct Orders {
     waker: Mutex<Option<Waker>>,
 }
 
-/// The shell's side, which receives orders.
+/// The shell's end of the order channel.
 #[derive(Debug)]
 pub(super) struct OrderReceiver {
     orders: Arc<Orders>,
-    /// A copy of the registered waker: it is compared without a lock.
+    /// A copy of the registered waker, which can be compared without locking.
     registered: Option<Waker>,
 }
 
 impl OrderReceiver {
-    /// The pending order. If there is none, the waker is called once there is one.
+    /// Returns the pending order. If there is none, `waker` is woken when an order arrives.
     pub(super) fn poll(&mut self, waker: &Waker) -> Poll<Order> {
         if !self.registered.as_ref().is_some_and(|registered| registered.will_wake(waker)) {
             *lock(&self.orders.waker) = Some(waker.clone());
@@ -48,7 +49,7 @@ impl OrderReceiver {
             NONE => Poll::Pending,
             STOP => Poll::Ready(Order::Stop),
             _ => {
-                // An order to stop that comes at this moment stays.
+                // Do not overwrite a concurrent stop order.
                 let _ = pending.compare_exchange(RESTART, NONE, Ordering::AcqRel, Ordering::Acquire);
                 Poll::Ready(Order::Restart)
             }
@@ -56,7 +57,8 @@ impl OrderReceiver {
     }
 }
 
-/// The supervisor's side, which gives orders. When it is dropped, the child stops: none runs without a supervisor.
+/// The supervisor's end of the order channel. Dropping it stops the child, so that no child runs
+/// unsupervised.
 #[derive(Debug)]
 pub(super) struct OrderSender(Arc<Orders>);
 
@@ -68,7 +70,8 @@ impl OrderSender {
 
     pub(super) fn send(&self, order: Order) {
         let number = if order == Order::Stop { STOP } else { RESTART };
-        // Before the waker is read: a shell that registers one later sees the order.
+        // Store the order before reading the waker, so that a shell that registers later still sees the
+        // order.
         self.0.pending.fetch_max(number, Ordering::AcqRel);
         let waker = lock(&self.0.waker).clone();
         if let Some(waker) = waker {
@@ -88,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stop_order_is_the_last_and_stays() {
+    fn stop_order_is_final() {
         let (sender, mut orders) = OrderSender::new();
         assert_eq!(orders.poll(Waker::noop()), Poll::Pending);
         sender.send(Order::Restart);

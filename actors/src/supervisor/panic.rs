@@ -1,4 +1,4 @@
-//! The catching of panics, with their message and place, and locks that outlast panics.
+//! Catches panics with their message and location, and locks mutexes regardless of poisoning.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -6,51 +6,52 @@ use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 
 #[cfg(panic = "abort")]
-compile_error!("supervision stands on unwinding: set panic = \"unwind\" in the profile");
+compile_error!("supervision requires unwinding: set panic = \"unwind\" in the Cargo profile");
 
 thread_local! {
-    static PLACE: RefCell<Option<String>> = const { RefCell::new(None) };
+    static LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Notes the place of each panic of this process, and leaves the rest to the hook that was there.
-pub(super) fn note_places() {
+/// Installs a panic hook that records each panic's location and then calls the previous hook.
+pub(super) fn install_location_hook() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let before = take_hook();
         set_hook(Box::new(move |info| {
-            let place = info.location().map(ToString::to_string);
-            // Nothing may panic here: the process would abort.
-            let _ = PLACE.try_with(|last| last.try_borrow_mut().map(|mut last| *last = place));
+            let location = info.location().map(ToString::to_string);
+            // A panic inside the hook would abort the process.
+            let _ = LOCATION.try_with(|last| last.try_borrow_mut().map(|mut last| *last = location));
             before(info);
         }));
     });
 }
 
-/// Runs `f`; a panic becomes its message and place.
+/// Runs `f`, and converts a panic into its message and location.
 pub(crate) fn catch<T>(f: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(f)).map_err(message_and_place)
+    catch_unwind(AssertUnwindSafe(f)).map_err(describe_panic)
 }
 
-/// The message and place of the last panic. Programs compile [`catch`] many times, and this once.
-fn message_and_place(payload: Box<dyn Any + Send>) -> String {
+/// Formats the message and location of the last panic. This function is not generic, so it is compiled once
+/// instead of for every use of [`catch`].
+fn describe_panic(payload: Box<dyn Any + Send>) -> String {
     let text = message(&*payload);
-    // A payload of the user's may panic when it is dropped.
+    // An application's panic payload may itself panic when dropped.
     let _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
-    match PLACE.try_with(|last| last.try_borrow_mut().ok().and_then(|mut last| last.take())) {
-        Ok(Some(place)) => format!("{text} at {place}"),
+    match LOCATION.try_with(|last| last.try_borrow_mut().ok().and_then(|mut last| last.take())) {
+        Ok(Some(location)) => format!("{text} at {location}"),
         _ => text,
     }
 }
 
-/// Locks a mutex. Poisoning is ignored, since panics are caught.
+/// Locks a mutex, ignoring poisoning because panics are caught.
 pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn message(payload: &(dyn Any + Send)) -> String {
-    /// The length to which a user's text is cut for the log, in characters.
+    /// Maximum length of a panic message in the log, in characters.
     const MAX: usize = 500;
     let text =
         payload.downcast_ref::<&str>().copied().or_else(|| payload.downcast_ref::<String>().map(|s| &**s));
-    text.unwrap_or("a panic without a text").chars().take(MAX).collect()
+    text.unwrap_or("non-string panic payload").chars().take(MAX).collect()
 }

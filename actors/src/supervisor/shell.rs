@@ -1,4 +1,5 @@
-//! The shell of a child: it polls the child's context, catches panics, and carries out the supervisor's orders.
+//! The shell that wraps each child. It polls the child's context, catches panics, and executes the
+//! supervisor's orders.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -19,7 +20,7 @@ use super::{CatchPanic, Child, orders, panic};
 
 /// A report to the supervisor.
 pub(super) enum Report {
-    /// A child panicked, and waits for an order.
+    /// A child panicked and is waiting for an order.
     Panicked { number: usize, panic: String },
     /// A child has stopped.
     Ended { number: usize },
@@ -29,18 +30,17 @@ pub(super) enum Report {
     TaskPanicked { task: &'static str, panic: String },
 }
 
-/// The shell of one child.
 pub(super) struct Shell<A: Child, F> {
     context: ContextFut<A, Context<A>>,
     factory: Rc<RefCell<F>>,
-    /// An address of the child: a context without one left refuses to restart.
+    /// Keeps an address alive, because actix refuses to restart a context that has no addresses.
     _addr: Addr<A>,
     orders: orders::OrderReceiver,
     pulse: Option<Arc<Pulse>>,
     reports: ShellReports,
 }
 
-/// The sender of reports. If it is dropped before the child has ended, it reports that too.
+/// Sends reports to the supervisor. Reports `Vanished` if it is dropped before the child has stopped.
 struct ShellReports {
     number: usize,
     name: &'static str,
@@ -62,7 +62,7 @@ impl Drop for ShellReports {
     }
 }
 
-/// The next thing for a shell to handle.
+/// An event that a shell must handle.
 enum ShellInput {
     Order(Order),
     Panic(String),
@@ -86,7 +86,7 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         Self { context, factory: Rc::new(RefCell::new(factory)), _addr: addr, orders, pulse, reports }
     }
 
-    #[expect(clippy::manual_async_fn, reason = "the future of that would have room for the shell twice")]
+    #[expect(clippy::manual_async_fn, reason = "an async fn would store the shell twice in its future")]
     pub(super) fn run(mut self) -> impl Future<Output = ()> {
         async move {
             let mut down = false;
@@ -118,7 +118,7 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         if let Poll::Ready(order) = self.orders.poll(cx.waker()) {
             return Poll::Ready(ShellInput::Order(order));
         }
-        // A child that is down keeps its mailbox, and is not polled.
+        // A child that has panicked keeps its mailbox, but is not polled until it is restarted.
         if down {
             return Poll::Pending;
         }
@@ -132,11 +132,11 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         polled.map(|ended| ended.map_or_else(ShellInput::Panic, |()| ShellInput::End))
     }
 
-    /// Puts a fresh instance into the context, before its next message. The factory runs inside the context,
-    /// so that its panic counts as the child's.
+    /// Replaces the actor with a fresh instance before the next message. The factory runs inside the context,
+    /// so a panic in the factory counts as a panic of the child.
     fn restart(&mut self) {
         let context = &mut self.context;
-        // What the old instance had spawned is dropped here, and may panic once more.
+        // This drops the old instance's futures, whose destructors may panic too.
         let _ = panic::catch(|| context.restart());
         let factory = self.factory.clone();
         self.context.ctx().wait(fut::ready(()).map(move |(), act: &mut A, ctx| {
@@ -145,11 +145,12 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         }));
     }
 
-    /// Lets the child stop in an ordinary poll, so that its hooks run while nothing unwinds.
+    /// Stops the child through a normal poll, so that its lifecycle hooks do not run during unwinding.
     async fn stop(&mut self) {
         self.context.ctx().stop();
         let stopped = CatchPanic(&mut self.context);
-        // Hooks of a user's actor may wait, but not for ever. Boxed, since the future takes no room before this.
+        // The timeout limits how long an application actor's hooks can wait. Boxing keeps it out of the
+        // shell's future.
         let _ = Box::pin(tokio::time::timeout(std::time::Duration::from_secs(1), stopped)).await;
         self.context.ctx().terminate();
         self.end();

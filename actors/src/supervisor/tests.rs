@@ -14,7 +14,7 @@ fn paused<T>(test: impl Future<Output = T>) -> T {
 }
 
 #[derive(Default, Clone)]
-struct Kept {
+struct SharedState {
     seen: Rc<RefCell<Vec<u32>>>,
     boots: Rc<Cell<u32>>,
     panic_in_boot: Rc<Cell<bool>>,
@@ -23,20 +23,20 @@ struct Kept {
 
 struct Worker {
     name: &'static str,
-    kept: Kept,
+    shared: SharedState,
 }
 
 impl Actor for Worker {
     type Context = Context<Self>;
     fn stopped(&mut self, _: &mut Context<Self>) {
-        self.kept.stopped.borrow_mut().push(self.name);
+        self.shared.stopped.borrow_mut().push(self.name);
     }
 }
 impl actix::Supervised for Worker {}
 impl Child for Worker {
     fn boot(&mut self, ctx: &mut Context<Self>) {
-        self.kept.boots.set(self.kept.boots.get() + 1);
-        assert!(!self.kept.panic_in_boot.replace(false), "in boot");
+        self.shared.boots.set(self.shared.boots.get() + 1);
+        assert!(!self.shared.panic_in_boot.replace(false), "in boot");
         ctx.run_interval(Duration::from_secs(3600), |_, _| {});
     }
 }
@@ -54,7 +54,7 @@ impl Handler<Job> for Worker {
     type Result = u32;
     fn handle(&mut self, job: Job, ctx: &mut Context<Self>) -> u32 {
         match job {
-            Job::Note(n) => self.kept.seen.borrow_mut().push(n),
+            Job::Note(n) => self.shared.seen.borrow_mut().push(n),
             Job::Panic => panic!("as told"),
             Job::PanicLater => {
                 ctx.run_later(Duration::from_millis(1), |_, _| panic!("in a timer"));
@@ -71,7 +71,7 @@ impl Handler<Job> for Worker {
 
 struct Bench {
     supervisor: Supervisor,
-    kept: Kept,
+    shared: SharedState,
     events: Rc<RefCell<Vec<Event>>>,
 }
 
@@ -80,12 +80,12 @@ impl Bench {
         let events: Rc<RefCell<Vec<Event>>> = Rc::default();
         let log = events.clone();
         let supervisor = Supervisor::start(policy, move |event| log.borrow_mut().push(event));
-        Self { supervisor, kept: Kept::default(), events }
+        Self { supervisor, shared: SharedState::default(), events }
     }
 
     fn worker(&self, name: &'static str) -> Addr<Worker> {
-        let kept = self.kept.clone();
-        self.supervisor.supervise(name, 0, move || Worker { name, kept: kept.clone() })
+        let shared = self.shared.clone();
+        self.supervisor.supervise(name, 0, move || Worker { name, shared: shared.clone() })
     }
 
     fn restarts(&self) -> usize {
@@ -101,10 +101,10 @@ fn panicked_child_loses_one_message_and_keeps_its_address() {
         worker.do_send(Job::Note(1));
         let lost = worker.send(Job::Panic);
         worker.do_send(Job::Note(2));
-        assert_eq!(lost.await, Err(MailboxError::Closed), "the asker gets an error");
+        assert_eq!(lost.await, Err(MailboxError::Closed), "the sender gets an error");
         worker.send(Job::Note(3)).await.unwrap();
-        assert_eq!(*bench.kept.seen.borrow(), [1, 2, 3]);
-        assert_eq!(bench.kept.boots.get(), 2);
+        assert_eq!(*bench.shared.seen.borrow(), [1, 2, 3]);
+        assert_eq!(bench.shared.boots.get(), 2);
         let events = bench.events.borrow();
         let [Event::Restarted { actor: "worker", panic, nth: 1 }] = &events[..] else { panic!("{events:?}") };
         assert!(panic.contains("as told") && panic.contains("tests.rs"), "{panic}");
@@ -122,7 +122,7 @@ fn thousand_panics_lose_no_other_message_and_keep_the_order() {
             worker.do_send(Job::Panic);
         }
         worker.send(Job::Note(1000)).await.unwrap();
-        assert!(bench.kept.seen.borrow().iter().copied().eq(0..=1000));
+        assert!(bench.shared.seen.borrow().iter().copied().eq(0..=1000));
         assert_eq!(bench.restarts(), 1000);
     });
 }
@@ -135,14 +135,14 @@ fn panic_in_a_timer_or_in_boot_is_caught() {
         worker.send(Job::PanicLater).await.unwrap();
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert_eq!(bench.restarts(), 1);
-        bench.kept.panic_in_boot.set(true);
+        bench.shared.panic_in_boot.set(true);
         worker.do_send(Job::Panic);
         worker.send(Job::Note(1)).await.unwrap();
         assert_eq!(bench.restarts(), 3);
     });
 }
 
-/// actix keeps the list of cancelled futures over a restart, and numbers the new ones from the start again.
+/// Actix keeps its list of cancelled futures across a restart, but reuses the handle numbers.
 #[test]
 fn timers_of_boot_are_not_cancelled_by_the_former_instance() {
     struct Ticker(Rc<Cell<u32>>);
@@ -180,7 +180,7 @@ fn timers_of_boot_are_not_cancelled_by_the_former_instance() {
 }
 
 #[test]
-fn child_restarts_three_times_at_once_and_then_after_a_pause() {
+fn child_restarts_immediately_three_times_and_then_with_backoff() {
     paused(async {
         let bench = Bench::new(RestartPolicy::default());
         let worker = bench.worker("worker");
@@ -192,12 +192,12 @@ fn child_restarts_three_times_at_once_and_then_after_a_pause() {
         assert_eq!(start.elapsed(), Duration::ZERO);
         assert!(worker.send(Job::Panic).await.is_err());
         worker.send(Job::Note(2)).await.unwrap();
-        assert_eq!(start.elapsed(), Duration::from_millis(10), "messages wait for the pause to end");
+        assert_eq!(start.elapsed(), Duration::from_millis(10), "messages wait for the backoff");
     });
 }
 
 #[test]
-fn restart_pause_doubles_up_to_its_limit() {
+fn restart_backoff_doubles_up_to_its_limit() {
     paused(async {
         let policy = RestartPolicy { immediate: 0, delayed_before_all: 1000, ..RestartPolicy::default() };
         let bench = Bench::new(policy);
@@ -212,12 +212,16 @@ fn restart_pause_doubles_up_to_its_limit() {
         let start = Instant::now();
         assert!(worker.send(Job::Panic).await.is_err());
         worker.send(Job::Note(1)).await.unwrap();
-        assert_eq!(start.elapsed(), Duration::from_millis(10), "forgotten after ten quiet seconds");
+        assert_eq!(
+            start.elapsed(),
+            Duration::from_millis(10),
+            "the backoff resets after ten seconds without a panic"
+        );
     });
 }
 
 #[test]
-fn supervisor_restarts_all_after_too_many_pauses_then_gives_up() {
+fn supervisor_restarts_all_after_too_many_delayed_restarts_then_gives_up() {
     paused(async {
         let policy = RestartPolicy { immediate: 0, ..RestartPolicy::default() };
         let bench = Bench::new(policy);
@@ -227,11 +231,11 @@ fn supervisor_restarts_all_after_too_many_pauses_then_gives_up() {
             assert!(worker.send(Job::Panic).await.is_err());
             worker.send(Job::Note(1)).await.unwrap();
         }
-        let boots = bench.kept.boots.get();
+        let boots = bench.shared.boots.get();
         assert!(worker.send(Job::Panic).await.is_err());
         worker.send(Job::Note(2)).await.unwrap();
         other.send(Job::Note(3)).await.unwrap();
-        assert_eq!(bench.kept.boots.get(), boots + 2, "both were restarted");
+        assert_eq!(bench.shared.boots.get(), boots + 2, "both were restarted");
         assert!(bench.events.borrow().contains(&Event::AllRestarted));
         for _ in 0..10 {
             assert!(worker.send(Job::Panic).await.is_err());
@@ -240,7 +244,7 @@ fn supervisor_restarts_all_after_too_many_pauses_then_gives_up() {
         assert!(worker.send(Job::Panic).await.is_err());
         assert_eq!(bench.supervisor.ended().await, Ended::GaveUp { actor: "worker" });
         assert!(matches!(bench.events.borrow().last(), Some(Event::GaveUp { actor: "worker", .. })));
-        assert!(other.send(Job::Note(5)).await.is_err(), "nobody runs on");
+        assert!(other.send(Job::Note(5)).await.is_err(), "all children have stopped");
     });
 }
 
@@ -259,17 +263,17 @@ fn supervisor_without_restarts_ends_with_the_first_panic() {
 fn supervisor_that_panics_itself_stops_its_children() {
     paused(async {
         let supervisor = Supervisor::start(RestartPolicy::default(), |event| panic!("observer of {event:?}"));
-        let kept = Kept::default();
-        let inner = kept.clone();
+        let shared = SharedState::default();
+        let inner = shared.clone();
         let worker =
-            supervisor.supervise("worker", 0, move || Worker { name: "worker", kept: inner.clone() });
+            supervisor.supervise("worker", 0, move || Worker { name: "worker", shared: inner.clone() });
         assert!(worker.send(Job::Panic).await.is_err());
         let Ended::Panicked(panic) = supervisor.ended().await else { panic!() };
         assert!(panic.contains("observer of"), "{panic}");
-        // The fresh instance may still take what had been queued before the news came.
+        // The fresh instance may still handle messages that were queued before the stop order.
         tokio::time::sleep(Duration::from_millis(10)).await;
         assert!(worker.send(Job::Note(1)).await.is_err());
-        assert_eq!(*kept.stopped.borrow(), ["worker"]);
+        assert_eq!(*shared.stopped.borrow(), ["worker"]);
     });
 }
 
@@ -281,7 +285,7 @@ fn supervisor_stops_the_last_child_first_and_runs_its_hooks() {
         let _second = bench.worker("second");
         bench.supervisor.stop().await;
         assert_eq!(bench.supervisor.ended().await, Ended::Stopped);
-        assert_eq!(*bench.kept.stopped.borrow(), ["second", "first"]);
+        assert_eq!(*bench.shared.stopped.borrow(), ["second", "first"]);
         assert!(first.send(Job::Note(1)).await.is_err());
     });
 }

@@ -1,4 +1,5 @@
-//! The watchdog: one thread per process that finds handlers which hang. They cannot be stopped, but reported.
+//! The watchdog, a single thread per process that detects stalled handlers. It reports them but cannot stop
+//! them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -9,7 +10,7 @@ use super::panic::{catch, lock};
 
 type Report = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 
-/// The heartbeat of the actors of one thread, of which one runs at a time.
+/// The heartbeat shared by the actors on one thread.
 pub(crate) struct Pulse {
     /// Odd while a handler runs.
     beats: AtomicU64,
@@ -19,8 +20,8 @@ pub(crate) struct Pulse {
 }
 
 impl Pulse {
-    /// A pulse that the watchdog checks. A handler that runs for longer than `limit` is reported once, on the watchdog's
-    /// thread.
+    /// Creates a heartbeat and registers it with the watchdog. If a handler runs for longer than `limit`,
+    /// `report` is called once, on the watchdog's thread.
     pub(crate) fn watched(limit: Duration, report: Report) -> Arc<Self> {
         let pulse = Arc::new(Self { beats: AtomicU64::new(0), actor: Mutex::new(""), limit, report });
         watch(&pulse);
@@ -36,15 +37,16 @@ impl Pulse {
         self.beat();
     }
 
-    /// Changes the heartbeat. Only the thread of these actors calls this, so load and store need no atomic addition.
+    /// Advances the heartbeat. Only the actors' thread calls this function, so a separate load and store
+    /// suffice.
     fn beat(&self) {
         self.beats.store(self.beats.load(Ordering::Relaxed).wrapping_add(1), Ordering::Release);
     }
 }
 
-/// A pulse as the watchdog last saw it.
+/// A heartbeat and its last observed state.
 struct Watched {
-    /// The pulse, which is removed when the watchdog holds the last reference.
+    /// The entry is removed when the watchdog holds the last reference.
     pulse: Arc<Pulse>,
     beats: u64,
     since: Instant,
@@ -52,7 +54,7 @@ struct Watched {
 }
 
 /// The interval between two checks.
-const LOOK: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 static WATCHED: Mutex<Vec<Watched>> = Mutex::new(Vec::new());
 
@@ -63,21 +65,21 @@ fn watch(pulse: &Arc<Pulse>) {
     START.call_once(|| {
         let started = thread::Builder::new().name("memberlist-watchdog".into()).spawn(|| {
             loop {
-                thread::sleep(LOOK);
-                look(Instant::now());
+                thread::sleep(CHECK_INTERVAL);
+                check(Instant::now());
             }
         });
         if let Err(error) = started {
-            tracing::warn!(%error, "no watchdog: handlers that hang are not reported");
+            tracing::warn!(%error, "cannot start the watchdog; stalled handlers will not be reported");
         }
     });
 }
 
-fn look(now: Instant) {
+fn check(now: Instant) {
     let mut stalled = Vec::new();
     lock(&WATCHED).retain_mut(|watched| {
         let pulse = &watched.pulse;
-        // This only reads: a write would take the cache line from the actors' thread.
+        // Only read the count, because a write would steal the cache line from the actors' thread.
         if Arc::strong_count(pulse) == 1 {
             return false;
         }
@@ -90,10 +92,11 @@ fn look(now: Instant) {
         }
         true
     });
-    // Without the lock, since a report may take long.
+    // Report outside the lock, because reporting may be slow.
     for (pulse, since) in stalled {
         let actor = *lock(&pulse.actor);
-        // A report runs the application's log subscriber, whose panic must not end the watchdog of all nodes.
+        // Reporting runs the application's log subscriber. A panic there must not kill the watchdog, which
+        // all nodes share.
         if let Err(panic) = catch(|| (pulse.report)(actor, since)) {
             let _ = catch(
                 || tracing::error!(actor, %panic, "watchdog panicked while reporting a stalled handler"),
@@ -109,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watchdog_reports_once_a_handler_that_hangs() {
+    fn watchdog_reports_a_stalled_handler_once() {
         let (sender, reports) = mpsc::channel();
         let report = move |actor, since| sender.send((actor, since)).unwrap();
         let pulse = Pulse::watched(Duration::from_millis(150), Box::new(report));
@@ -121,7 +124,7 @@ mod tests {
         let (actor, since) = reports.recv_timeout(Duration::from_secs(10)).unwrap();
         assert_eq!(actor, "slow");
         assert!(since >= Duration::from_millis(150));
-        assert!(reports.recv_timeout(Duration::from_millis(500)).is_err(), "once is enough");
+        assert!(reports.recv_timeout(Duration::from_millis(500)).is_err(), "a stall is reported only once");
         pulse.leave();
     }
 

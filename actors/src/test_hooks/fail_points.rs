@@ -1,4 +1,5 @@
-//! Fail points: places at which a test injects panics into a node's actors. Without the `testing` feature they do nothing.
+//! Fail points, at which a test can inject panics into a node's actors. Without the `testing` feature, they
+//! do nothing.
 
 #[cfg(not(feature = "testing"))]
 #[derive(Clone, Default)]
@@ -23,11 +24,12 @@ pub(crate) mod testing {
 
     use crate::test_hooks::trace::Trace;
 
-    /// An actor of the node, and a kind of message that it handles.
+    /// A fail point: the name of one of the node's actors, and a kind of message that the actor handles.
     pub type Pair = (&'static str, &'static str);
 
-    /// Panics to be injected into a node's actors. Clones share them.
+    /// A set of fail points that inject panics into a node's actors. Clones share the same state.
     #[derive(Clone, Debug, Default)]
+    #[doc(alias = "fail points")]
     pub struct Strikes(Arc<Mutex<StrikePlan>>);
 
     #[derive(Debug, Default)]
@@ -38,8 +40,8 @@ pub(crate) mod testing {
         met: Tally,
     }
 
-    /// A count for each pair. Each message of each actor counts, so a pair is found by the address of its texts, which is
-    /// quick, and not by their content: equal pairs may have more than one entry until they are read.
+    /// A counter per pair. Every message is counted, so for speed, pairs are compared by string address
+    /// instead of content. `read` merges entries with equal content.
     #[derive(Debug, Default)]
     struct Tally(Vec<(Pair, u64)>);
 
@@ -66,27 +68,27 @@ pub(crate) mod testing {
     }
 
     impl Strikes {
-        /// Makes the actor panic at its next message of that kind.
+        /// Makes the actor panic when it next handles a message of the given kind.
         pub fn arm(&self, pair: Pair) {
             self.lock().armed.push(pair);
         }
 
-        /// Takes back the panics that have not happened yet, and returns them.
+        /// Cancels the pending panics, and returns their fail points.
         pub fn disarm(&self) -> Vec<Pair> {
             std::mem::take(&mut self.lock().armed)
         }
 
-        /// The number of panics of each pair.
+        /// Returns the number of injected panics per fail point.
         pub fn hits(&self) -> BTreeMap<Pair, u64> {
             self.lock().hits.clone()
         }
 
-        /// The number of messages of each pair.
+        /// Returns the number of messages that reached each fail point.
         pub fn heard(&self) -> BTreeMap<Pair, u64> {
             self.lock().heard.read()
         }
 
-        /// The number of membership updates of each kind for members in each state: (state, kind).
+        /// Returns the number of membership updates, keyed by the member's state and the kind of update.
         pub fn met(&self) -> BTreeMap<Pair, u64> {
             self.lock().met.read()
         }
@@ -105,7 +107,7 @@ pub(crate) mod testing {
         }
     }
 
-    /// The hooks of a test in a node.
+    /// The test hooks installed in a node.
     #[derive(Clone, Default)]
     pub(crate) struct Hooks {
         pub(crate) strikes: Option<Strikes>,
@@ -119,7 +121,7 @@ pub(crate) mod testing {
             }
         }
 
-        /// Counts a membership update of a kind for a member in that state.
+        /// Counts a membership update by its kind and the member's state.
         pub(crate) fn count_news(&self, kind: &'static str, state: impl FnOnce() -> &'static str) {
             if let Some(strikes) = &self.strikes {
                 strikes.lock().met.count((state(), kind));

@@ -1,5 +1,5 @@
-//! The process of a node, which a test can stop: then none of the node's tasks runs. Without the
-//! `testing` feature it does nothing.
+//! Simulates a node's process, which a test can suspend so that none of the node's tasks run. Without the
+//! `testing` feature, it does nothing.
 
 #[cfg(not(feature = "testing"))]
 #[derive(Clone)]
@@ -39,19 +39,19 @@ mod testing {
         static STARTING: RefCell<Option<Process>> = const { RefCell::new(None) };
     }
 
-    /// The process of a node. Clones are the same one.
+    /// The simulated process of a node. Clones refer to the same process.
     #[derive(Clone, Default)]
     pub(crate) struct Process(Arc<Shared>);
 
     #[derive(Default)]
     struct Shared {
         stopped: AtomicBool,
-        /// The tasks that were woken while it was stopped.
+        /// The tasks that were woken while the process was suspended.
         woken: Mutex<Vec<Waker>>,
     }
 
     impl Process {
-        /// Gives the node that a future starts a process of its own.
+        /// Runs a node's startup future in a new process.
         pub(crate) fn start<F: Future>(node: F) -> impl Future<Output = F::Output> {
             let (mut process, mut node) = (Some(Self::default()), Box::pin(node));
             poll_fn(move |cx| {
@@ -62,22 +62,24 @@ mod testing {
             })
         }
 
-        /// The process of the node that is being started. Whatever else asks gets a new one.
+        /// Returns the process of the node that is being started. Outside a node's startup, returns a new
+        /// process.
         pub(crate) fn current() -> Self {
             STARTING.with_borrow(Clone::clone).unwrap_or_default()
         }
 
-        /// A task of this process, which stands still while that is stopped.
+        /// Wraps a task so that it is not polled while this process is suspended.
         pub(crate) fn run(&self, task: impl Future<Output = ()> + 'static) -> Task {
             Task { process: self.clone(), task: Box::pin(task) }
         }
 
-        /// Stops all tasks, each before it is polled the next time.
+        /// Suspends all tasks from their next poll onwards.
         pub(crate) fn stop(&self) {
             self.0.stopped.store(true, Relaxed);
         }
 
-        /// Lets the tasks go on. Returns those that have something to do, such as a late timer.
+        /// Resumes the process. Returns the wakers of the tasks that were woken in the meantime, for example
+        /// by a timer.
         pub(crate) fn go_on(&self) -> Vec<Waker> {
             let mut woken = self.woken();
             self.0.stopped.store(false, Relaxed);
@@ -88,12 +90,12 @@ mod testing {
             self.0.woken.lock().unwrap_or_else(PoisonError::into_inner)
         }
 
-        /// Whether a task has to wait until the process goes on.
-        fn holds(&self, task: &Waker) -> bool {
+        /// Returns true if the process is suspended, and in that case stores the task's waker.
+        fn defer_if_stopped(&self, task: &Waker) -> bool {
             if !self.0.stopped.load(Relaxed) {
                 return false;
             }
-            // It may have gone on meanwhile, from another thread.
+            // Check again under the lock, because another thread may have resumed the process.
             let mut woken = self.woken();
             let stopped = self.0.stopped.load(Relaxed);
             if stopped {
@@ -113,7 +115,11 @@ mod testing {
         type Output = ();
 
         fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-            if self.process.holds(cx.waker()) { Poll::Pending } else { self.task.as_mut().poll(cx) }
+            if self.process.defer_if_stopped(cx.waker()) {
+                Poll::Pending
+            } else {
+                self.task.as_mut().poll(cx)
+            }
         }
     }
 }

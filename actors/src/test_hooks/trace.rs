@@ -1,4 +1,4 @@
-//! A record of what has happened, for the tests of determinism: two runs from one seed are equal if their traces have the
+//! Event traces for determinism tests. Two runs with the same seed are identical if their traces have the
 //! same hash.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use siphasher::sip::SipHasher13;
 use tokio::time::Instant;
 
-/// Fixed, so that a hash can be compared between processes and machines.
+/// The hash keys are fixed, so that hashes can be compared across processes and machines.
 const KEYS: (u64, u64) = (0x6d65_6d62_6572_6c69, 0x7374_2074_7261_6365);
 
-/// The number of bytes of a record's content that its line shows.
-const SHOWN: usize = 16;
+/// The number of payload bytes shown in a trace line.
+const PREVIEW_BYTES: usize = 16;
 
-/// A rolling hash over everything recorded, a count per kind and, if asked for, the last lines as text.
-/// Clones write to the same record.
+/// A trace of recorded events. It keeps a rolling hash, a count per kind and, optionally, the most recent
+/// records as text. Clones write to the same trace.
 #[derive(Clone)]
 pub struct Trace(Arc<Mutex<Record>>);
 
@@ -30,13 +30,13 @@ struct Record {
 }
 
 impl Trace {
-    /// An empty trace that keeps no text.
+    /// Creates an empty trace that keeps no text.
     #[must_use]
     pub fn new() -> Self {
         Self::keeping(0)
     }
 
-    /// An empty trace that keeps the last `lines` records as text.
+    /// Creates an empty trace that keeps the last `lines` records as text.
     #[must_use]
     pub fn keeping(lines: usize) -> Self {
         Self(Arc::new(Mutex::new(Record {
@@ -52,27 +52,30 @@ impl Trace {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds one record: the microseconds of tokio's clock since the first record, what happened, to whom,
-    /// and its content.
+    /// Adds a record with an event kind, a subject and a payload. The record's timestamp is the number of
+    /// microseconds on tokio's clock since the first record.
     pub fn record(&self, kind: &'static str, who: impl Display, bytes: &[u8]) {
         let who = who.to_string();
         self.lock().add(kind, &who, bytes);
     }
 
-    /// The hash of all records so far.
+    /// Returns the hash of all records so far.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.lock().hasher.finish()
     }
 
-    /// The number of records of each kind.
+    /// Returns the number of records of each kind.
     #[must_use]
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
         self.lock().counts.clone()
     }
 
-    /// The last records as text, oldest first; none unless the trace was made by [`Trace::keeping`]. A line
-    /// reads `microseconds kind who length`, then the first 16 bytes of the content in hexadecimal.
+    /// Returns the most recent records as text, oldest first. The result is empty unless the trace was
+    /// created with [`Trace::keeping`].
+    ///
+    /// Each line has the form `microseconds kind who length`, followed by the first 16 payload bytes in
+    /// hexadecimal.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
         self.lock().lines.iter().cloned().collect()
@@ -103,7 +106,7 @@ impl Record {
 
         self.hasher.write(&micros.to_le_bytes());
         for part in [kind.as_bytes(), who.as_bytes(), bytes] {
-            // Lengths first, or the end of one part could pass for the start of the next.
+            // Prefix each part with its length, so that the boundaries between parts affect the hash.
             self.hasher.write(&(part.len() as u64).to_le_bytes());
             self.hasher.write(part);
         }
@@ -114,7 +117,7 @@ impl Record {
                 self.lines.pop_front();
             }
             let mut line = format!("{micros} {kind} {who} {}", bytes.len());
-            for (i, byte) in bytes.iter().take(SHOWN).enumerate() {
+            for (i, byte) in bytes.iter().take(PREVIEW_BYTES).enumerate() {
                 let _ = write!(line, "{}{byte:02x}", if i == 0 { " " } else { "" });
             }
             self.lines.push_back(line);

@@ -33,18 +33,19 @@ const SEED_VARIABLE: &str = "MEMBERLIST_TEST_SEED";
 /// How long a network policy that is applied late refuses the connections of a new replica.
 const DIAL_FAULT_DURATION: Duration = Duration::from_secs(5);
 
-/// Replicas of an application on an in-memory network, in virtual time. Requires the feature `testing`.
+/// Runs replicas of an application on an in-memory network, in virtual time. Requires the feature `testing`.
 ///
-/// An application is an async function that receives a started node. Its result, such as a handle of keyed actors, is
-/// available through [`app`](Self::app). The actors and tasks that it starts belong to its replica: they pause and end
-/// with the replica.
+/// An application is an async function that receives a started node. Its return value, such as a handle to
+/// keyed actors, is available through [`app`](Self::app). The actors and tasks that the application starts
+/// belong to its replica, and are paused and stopped with that replica.
 ///
-/// Time passes only while all tasks wait, so a test of minutes takes milliseconds, and equal seeds give equal runs. The
-/// application must wait with `actix::clock` or `tokio::time`, and read the wall clock with [`Cluster::now`].
+/// Time advances only while all tasks are idle, so a test that simulates minutes takes milliseconds. Runs
+/// with the same seed are identical. The application must wait with `actix::clock` or `tokio::time`, and read
+/// the wall clock with [`Cluster::now`].
 ///
-/// Replicas are numbered from 0, oldest first. When a replica ends, the later ones move up. Methods that take the number
-/// of a replica panic if there is none. Clones of a `TestCluster` control the same cluster, so one task can send traffic
-/// while another one deploys.
+/// Replicas are numbered from 0, oldest first. When a replica stops, the later replicas are renumbered.
+/// Methods that take a replica number panic if there is no such replica. Clones of a `TestCluster` control
+/// the same cluster, so one task can send traffic while another task deploys.
 ///
 /// ```
 /// use actix_memberlist::Cluster;
@@ -90,11 +91,11 @@ impl fmt::Debug for TestCluster {
 }
 
 impl TestCluster {
-    /// Runs a test with an empty cluster, in a new actix system whose clock is virtual. The seed determines latencies,
-    /// the protocol's random choices and [`random_deploy`](Self::random_deploy).
+    /// Runs a test with an empty cluster, in a new actix system with a virtual clock. The seed determines
+    /// latencies, the protocol's random choices and [`random_deploy`](Self::random_deploy).
     ///
     /// # Panics
-    /// Inside another async runtime.
+    /// Panics if called inside another async runtime.
     pub fn run<T>(seed: u64, test: impl AsyncFnOnce(Self) -> T) -> T {
         let runtime = || {
             let built =
@@ -109,7 +110,8 @@ impl TestCluster {
         })
     }
 
-    /// The body of a [`cluster_test`](crate::cluster_test). Runs the seeds below `count` until one fails.
+    /// Implements [`cluster_test`](crate::cluster_test). Runs the test with each seed below `count`, and
+    /// stops at the first failure.
     #[doc(hidden)]
     #[allow(clippy::print_stderr, reason = "the test runner shows this beside the failure")]
     pub fn run_seeds<T>(count: u64, test: impl AsyncFn(Self) -> T, is_failure: impl Fn(&T) -> bool) -> T {
@@ -160,17 +162,18 @@ impl TestCluster {
         }
     }
 
-    /// Sets a function that adjusts the builder of each node that starts from now on, for example its `Config` or tags.
-    /// The function must not change the address, the network, the seeds or the arbiter.
+    /// Sets a function that adjusts the builder of every node started afterwards, for example to set its
+    /// `Config` or tags. The function must not change the address, the network, the seeds or the arbiter.
     pub fn configure(&self, configure: impl Fn(ClusterBuilder) -> ClusterBuilder + 'static) {
         self.0.configure.replace(Rc::new(configure));
     }
 
-    /// Starts `count` more replicas concurrently, and waits until they are ready: `app` has returned, the node has
-    /// joined, and its [readiness checks](Cluster::add_readiness_check) have passed.
+    /// Starts `count` more replicas concurrently, and waits until they are ready. A replica is ready when
+    /// `app` has returned, the node has joined, and its [readiness checks](Cluster::add_readiness_check) have
+    /// passed.
     ///
     /// # Panics
-    /// If a node cannot start, if `app` panics, or if a replica is not ready after ten minutes.
+    /// Panics if a node cannot start, if `app` panics, or if a replica is not ready after ten minutes.
     pub async fn start<T: 'static>(&self, count: usize, app: impl AsyncFn(Cluster) -> T + 'static) {
         let app = replica::erase(app);
         self.start_replicas(
@@ -180,10 +183,10 @@ impl TestCluster {
         .await;
     }
 
-    /// Starts `count` members that run no application. They are not replicas, so deploys leave them alone.
+    /// Starts `count` members that run no application. They are not replicas, so deploys do not replace them.
     ///
     /// # Panics
-    /// If a node cannot start, or has not joined after ten minutes.
+    /// Panics if a node cannot start, or has not joined after ten minutes.
     pub async fn start_bystanders(&self, count: usize) {
         for _ in 0..count {
             let identity = self.0.dns.new_identity("bystander");
@@ -244,17 +247,18 @@ impl TestCluster {
         }
     }
 
-    /// Returns the replicas that run, oldest first. This includes those that are starting or leaving.
+    /// Returns the running replicas, oldest first, including replicas that are starting or leaving.
     pub fn replicas(&self) -> Vec<Replica> {
         self.0.replicas.borrow().iter().filter(|replica| replica.node().is_running()).cloned().collect()
     }
 
-    /// Returns every replica that was started, including those that have ended. Their metrics remain readable.
+    /// Returns every replica that was started, including stopped replicas, whose metrics remain readable.
     pub fn all_replicas(&self) -> Vec<Replica> {
         self.0.replicas.borrow().clone()
     }
 
-    /// Returns the replica with this number. The handle refers to the same process when the numbers change.
+    /// Returns the replica with this number. The handle keeps referring to the same process when replicas are
+    /// renumbered.
     #[track_caller]
     pub fn replica(&self, number: usize) -> Replica {
         let mut replicas = self.replicas();
@@ -274,17 +278,19 @@ impl TestCluster {
         self.replica(number).app()
     }
 
-    /// Stops a replica gracefully, as SIGTERM does: its node leaves within `grace_period`, and then its process ends.
+    /// Stops a replica gracefully, like `SIGTERM`. The node has `grace_period` to leave, and then the process
+    /// exits.
     pub async fn terminate(&self, number: usize, grace_period: Duration) -> LeaveReport {
         self.replica(number).terminate(grace_period).await
     }
 
-    /// Ends a replica without a leave, as a crash does.
+    /// Stops a replica without leaving the cluster, like a crash.
     pub async fn kill(&self, number: usize) {
         self.replica(number).kill().await;
     }
 
-    /// Pauses the node and the application of a replica, as SIGSTOP does. Returns when they continue.
+    /// Pauses a replica's node and application for `duration`, like `SIGSTOP`. Returns when the replica
+    /// resumes.
     pub async fn pause(&self, number: usize, duration: Duration) {
         let replica = self.replica(number);
         self.0.network.stop(replica.addr());
@@ -292,8 +298,8 @@ impl TestCluster {
         self.0.network.go_on(replica.addr());
     }
 
-    /// Pauses only the application of a replica, as a handler does that blocks its thread. The node remains a healthy
-    /// member. Returns when the application continues.
+    /// Pauses only a replica's application for `duration`, as if a handler were blocking its thread. The node
+    /// remains a healthy member. Returns when the application resumes.
     pub async fn block(&self, number: usize, duration: Duration) {
         self.replica(number).block(duration).await;
     }
@@ -306,39 +312,42 @@ impl TestCluster {
         self.0.network.partition(&addrs(one), &addrs(other));
     }
 
-    /// Ends all partitions.
+    /// Heals all partitions.
     pub fn heal(&self) {
         self.0.network.heal();
     }
 
-    /// Sets the wall clock of one replica, which runs on from there. Timers are not affected.
+    /// Sets the wall clock of one replica. The clock keeps running from `time`, and timers are not affected.
     #[track_caller]
     pub fn set_clock(&self, number: usize, time: SystemTime) {
         self.replica(number).set_clock(time);
     }
 
-    /// Moves the correct time and the wall clock of every node forward by `duration`, to skip the idle hours before a
-    /// scheduled job. A clock that was [set](Self::set_clock) keeps its offset, and replicas that start later have the new
-    /// time.
+    /// Advances the reference time and every node's wall clock by `duration`, for example to skip the idle
+    /// hours before a scheduled job.
     ///
-    /// No virtual time passes, so timers are not affected, and the call costs nothing however far the clocks move. Follow
-    /// it with [`run_for`](Self::run_for), because the replicas notice the new time only when they next read the clock.
-    /// To the nodes, a long step looks like a suspended host: each node confirms its membership with its peers again.
+    /// A clock that was [set](Self::set_clock) keeps its offset, and replicas that start later see the new
+    /// time. No virtual time passes, so timers are not affected and a large step costs no more than a small
+    /// step.
+    ///
+    /// Call [`run_for`](Self::run_for) afterwards, because replicas notice the new time only when they next
+    /// read the clock. A large step looks like a suspended host, so each node reconfirms its membership with
+    /// its peers.
     pub fn advance_clocks(&self, duration: Duration) {
         self.0.network.advance_time_of_day(duration);
     }
 
-    /// Returns the correct virtual wall-clock time.
+    /// Returns the reference wall-clock time, which [`set_clock`](Self::set_clock) does not affect.
     pub fn now(&self) -> SystemTime {
         self.0.network.time_of_day()
     }
 
-    /// Lets virtual time pass.
+    /// Runs the cluster for `duration` of virtual time.
     pub async fn run_for(&self, duration: Duration) {
         sleep(duration).await;
     }
 
-    /// Returns the network, for further faults such as loss and latency.
+    /// Returns the network, on which you can inject further faults such as loss and latency.
     pub fn network(&self) -> &MemoryNetwork {
         &self.0.network
     }

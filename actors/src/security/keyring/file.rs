@@ -1,8 +1,9 @@
-//! The file that keeps a node's keys over a restart.
+//! The keyring file, which persists a node's keys across restarts.
 //!
-//! It is newer than the configuration: the keys in it may have replaced a stolen one. So a node that cannot read it
-//! does not start. A second file beside it lists the ids of the keys that were replaced: they are not taken from the
-//! configuration again, as [other keys](crate::transport::other_keys) are.
+//! The file takes precedence over the configuration, because its keys may have replaced a compromised key. A
+//! node that cannot read the file therefore refuses to start. A second file lists the ids of replaced keys,
+//! so that a replaced key from the configuration is never tried as a [fallback
+//! key](crate::transport::other_keys).
 
 use std::io;
 use std::path::PathBuf;
@@ -17,8 +18,8 @@ use crate::runtime::logs;
 use crate::runtime::store::{FileStore, Store};
 use crate::runtime::user_thread::on_own_thread;
 
-/// The longest time that a start waits for its keys.
-const READING: Duration = Duration::from_secs(10);
+/// How long startup waits for the keyring file to be read.
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) enum KeyringFile {
@@ -32,8 +33,8 @@ impl KeyringFile {
         Self::Disk(FileStore::new(path))
     }
 
-    /// The file with the ids of the keys that were replaced.
-    fn of_replaced(&self) -> Self {
+    /// Returns the file that lists the ids of replaced keys.
+    fn replaced_keys_file(&self) -> Self {
         match self {
             Self::Disk(file) => Self::Disk(file.with_suffix(".replaced")),
             #[cfg(feature = "testing")]
@@ -41,7 +42,7 @@ impl KeyringFile {
         }
     }
 
-    /// True if it may block its thread.
+    /// Returns true if accessing the file may block.
     pub(super) fn blocks(&self) -> bool {
         matches!(self, Self::Disk(_))
     }
@@ -54,7 +55,7 @@ impl KeyringFile {
         }
     }
 
-    /// True if other users of this host may read it.
+    /// Returns true if other users on this host can read the file.
     fn is_open(&self) -> bool {
         match self {
             Self::Disk(file) => file.is_open(),
@@ -85,11 +86,11 @@ impl KeyringFile {
     }
 
     pub(super) fn save_replaced(&self, ids: &[KeyId]) -> io::Result<()> {
-        self.of_replaced().write(&ids.iter().map(|id| format!("{id}\n")).collect::<String>())
+        self.replaced_keys_file().write(&ids.iter().map(|id| format!("{id}\n")).collect::<String>())
     }
 
     fn load_replaced(&self) -> io::Result<Vec<KeyId>> {
-        let text = self.of_replaced().load()?.unwrap_or_default();
+        let text = self.replaced_keys_file().load()?.unwrap_or_default();
         let id = |line: &str| {
             u32::from_str_radix(line.trim(), 16).ok().map(|id| KeyId::from_bytes(id.to_be_bytes()))
         };
@@ -97,7 +98,8 @@ impl KeyringFile {
     }
 }
 
-/// Loads the keys of a node that starts from their file, or writes the configured ones to a new file.
+/// Loads the keys from the keyring file at startup. If the file does not exist, creates it from the
+/// configured keys.
 pub(crate) async fn open(
     file: KeyringFile,
     configured: Option<Keyring>,
@@ -109,10 +111,10 @@ pub(crate) async fn open(
         return read(file, configured, &node).map_err(bad);
     }
     let reading = on_own_thread("keyring file", move || read(file, configured, &node));
-    match tokio::time::timeout(READING, reading).await {
+    match tokio::time::timeout(READ_TIMEOUT, reading).await {
         Ok(Ok(read)) => read.map_err(bad),
         Ok(Err(trouble)) => Err(bad(format!("cannot be read: {trouble}"))),
-        Err(_) => Err(bad(format!("cannot be read: no answer within {READING:?}"))),
+        Err(_) => Err(bad(format!("cannot be read: timed out after {READ_TIMEOUT:?}"))),
     }
 }
 
@@ -121,10 +123,10 @@ fn read(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Resul
     let found = file.load().map_err(|error| format!("cannot be read: {error}"))?;
     let Some(text) = found else {
         let ring = configured
-            .ok_or("is not there yet: give the first start the cluster's key as well, with .key(..)")?;
+            .ok_or("does not exist yet; for the first start, also provide the cluster's key with .key(..)")?;
         let key = ring.keys().primary().id();
         ring.store_in(file, None)?;
-        tracing::info!(%node, file = %place, %key, "a new keyring file begins with the key of the configuration");
+        tracing::info!(%node, file = %place, %key, "created the keyring file from the configured key");
         return Ok(ring);
     };
     let keys = Keys::decode(&text).map_err(|error| {
@@ -134,24 +136,24 @@ fn read(mut file: KeyringFile, configured: Option<Keyring>, node: &str) -> Resul
         )
     })?;
     if file.is_open() {
-        tracing::warn!(%node, file = %place, "others on this host may read the keyring file: chmod 600");
+        tracing::warn!(%node, file = %place, "keyring file is readable by other users; run chmod 600");
     }
     let in_use = keys.primary().id();
     let ring = configured.unwrap_or_else(|| Keyring::new(keys.primary().clone()));
     let key = ring.keys().primary().clone();
     let configured = key.id();
-    // Any of them may have been replaced if that is not known.
+    // If the list is unreadable, assume that every key has been replaced.
     let replaced = file
         .load_replaced()
         .unwrap_or_else(|_| keys.list().iter().map(Key::id).chain([configured]).collect());
     if configured != in_use {
         let advice = match replaced.contains(&configured) {
-            true => "which it has replaced: change it there, too",
-            false => "which is tried if the others refuse this one",
+            true => "which has been replaced; update the configuration",
+            false => "which remains as a fallback",
         };
         tracing::warn!(
             %node, file = %place, %in_use, %configured,
-            "the key in use is that of the keyring file, not that of the configuration, {advice}"
+            "using the key from the keyring file instead of the configured key, {advice}"
         );
     }
     ring.remember(key, replaced);

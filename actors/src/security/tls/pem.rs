@@ -1,8 +1,8 @@
-//! The parser for certificates and keys: DER, and PEM whose line ends were damaged by environment variables, JSON,
-//! charts or editors.
+//! Parses certificates and keys from DER, or from PEM whose line breaks were mangled by environment
+//! variables, JSON, Helm charts or editors.
 //!
-//! A usual PEM parser repeats the line that it does not understand. Without line ends, that line is the whole key. So
-//! no error here repeats its input.
+//! A typical PEM parser quotes the line that it cannot parse. Without line breaks, that line would be the
+//! whole private key, so no error in this module quotes its input.
 
 use std::path::Path;
 
@@ -12,33 +12,33 @@ use zeroize::{Zeroize, Zeroizing};
 
 use super::TlsError;
 
-/// A format that is not supported, with the way to convert it.
+/// An unsupported certificate or key format. The error message explains how to convert it.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unusable {
-    /// A container with certificates and key, protected by a password.
-    #[error("a PKCS#12 container; `openssl pkcs12 -nodes` gives what is in it as PEM")]
+    /// A PKCS#12 container, which holds certificates and a key protected by a password.
+    #[error("it is a PKCS#12 container; convert it to PEM with `openssl pkcs12 -nodes`")]
     Pkcs12,
-    /// A container with certificates, as Windows and Java use it.
-    #[error("a PKCS#7 container; `openssl pkcs7 -print_certs` gives what is in it as PEM")]
+    /// A PKCS#7 certificate container, as used by Windows and Java.
+    #[error("it is a PKCS#7 container; convert it to PEM with `openssl pkcs7 -print_certs`")]
     Pkcs7,
-    /// A key that is protected by a password.
-    #[error("an encrypted key; `openssl pkey` decrypts it")]
+    /// A password-protected key.
+    #[error("it is an encrypted key; decrypt it with `openssl pkey`")]
     Encrypted,
-    /// A key in the format of OpenSSH.
-    #[error("a key in OpenSSH's own form; `ssh-keygen -p -m PKCS8` changes it to PEM")]
+    /// A key in OpenSSH format.
+    #[error("it is an OpenSSH key; convert it to PEM with `ssh-keygen -p -m PKCS8`")]
     OpenSsh,
-    /// PEM with a beginning and without an end.
-    #[error("cut off: a part of it has a BEGIN, and not the END that belongs to it")]
+    /// Truncated PEM, with a `BEGIN` line but no matching `END` line.
+    #[error("it is truncated (a BEGIN line has no matching END line)")]
     CutOff,
-    /// PEM in place of the path of a file.
-    #[error("PEM itself, and no path of a file; `Tls::from_pem` takes it")]
+    /// PEM data was passed where a file path was expected.
+    #[error("it is PEM data instead of a file path; use `Tls::from_pem`")]
     NoPath,
 }
 
 memberlist_protocol::debug_as_display!(Unusable);
 
-/// All certificates in a file, or in the argument of that name.
+/// Parses all certificates in `bytes`. `from` is the file or argument name for errors.
 pub(super) fn certificates(from: &Path, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let is = |form| TlsError::Unusable(from.to_owned(), form);
     let (text, mut all) = (text(bytes), Vec::new());
@@ -56,7 +56,7 @@ pub(super) fn certificates(from: &Path, bytes: &[u8]) -> Result<Vec<CertificateD
     }
 }
 
-/// The first key in a file, or in the argument of that name.
+/// Parses the first private key in `bytes`. `from` is the file or argument name for errors.
 pub(super) fn key(from: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     let is = |form| TlsError::Unusable(from.to_owned(), form);
     let (text, mut other) = (text(bytes), None);
@@ -65,7 +65,7 @@ pub(super) fn key(from: &Path, bytes: &[u8]) -> Result<PrivateKeyDer<'static>, T
             ("ENCRYPTED PRIVATE KEY", _) => other = Some(Unusable::Encrypted),
             ("OPENSSH PRIVATE KEY", _) => other = Some(Unusable::OpenSsh),
             (label @ ("PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY"), body) => {
-                // The older format of encrypted keys has a header in front of the key.
+                // In the legacy format, an encrypted key starts with this header.
                 if find(body, b"Proc-Type:").is_none() {
                     return decode(label, body).map_err(|error| broken(from, error));
                 }
@@ -89,22 +89,22 @@ fn broken(from: &Path, error: Error) -> TlsError {
 /// The beginning of a PEM section.
 const BEGIN: &[u8] = b"-----BEGIN ";
 
-/// The beginning of a PEM section in base64.
-const ENCODED: &[u8] = b"LS0tLS1CRUdJTi";
+/// The start of `BEGIN` after base64 encoding.
+const BEGIN_BASE64: &[u8] = b"LS0tLS1CRUdJTi";
 
-/// True if a path or a name is a certificate or a key by mistake, which must not be shown.
+/// Returns true if a path or name is actually PEM data, which must not appear in errors.
 pub(super) fn is_pem(bytes: &[u8]) -> bool {
-    find(bytes, BEGIN).is_some() || bytes.trim_ascii_start().starts_with(ENCODED)
+    find(bytes, BEGIN).is_some() || bytes.trim_ascii_start().starts_with(BEGIN_BASE64)
 }
 
-/// The text of a file, as ASCII.
+/// Normalizes a file's contents to ASCII PEM.
 fn text(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
-    // Large enough from the start: a reallocation would leave a copy of a key in memory.
+    // Allocate the full size up front, because a reallocation would leave a copy of the key in memory.
     let mut text = Zeroizing::new(Vec::with_capacity(bytes.len()));
     // PowerShell writes UTF-16, where every other byte is 0.
     text.extend(bytes.iter().filter(|byte| **byte != 0));
     // Kubernetes shows secrets in base64.
-    if text.trim_ascii_start().starts_with(ENCODED)
+    if text.trim_ascii_start().starts_with(BEGIN_BASE64)
         && let Ok(mut inner) = decode::<PrivatePkcs8KeyDer<'static>>("PRIVATE KEY", &text)
     {
         text = Zeroizing::new(inner.secret_pkcs8_der().to_vec());
@@ -113,7 +113,8 @@ fn text(bytes: &[u8]) -> Zeroizing<Vec<u8>> {
     text
 }
 
-/// The sections of a PEM file: the label and the contents of each. Line ends do not matter, nor does text between the sections.
+/// An iterator over the label and body of each PEM section. It ignores line breaks and any text between
+/// sections.
 struct Sections<'a>(&'a [u8]);
 
 impl<'a> Iterator for Sections<'a> {
@@ -144,7 +145,7 @@ fn split<'a>(text: &'a [u8], mark: &[u8]) -> Option<(&'a [u8], &'a [u8])> {
     find(text, mark).map(|at| (&text[..at], &text[at + mark.len()..]))
 }
 
-/// Decodes a section with any line ends: line feeds, spaces, a literal `\n`, or nothing.
+/// Decodes a section whose lines are separated by line feeds, spaces, a literal `\n`, or nothing.
 fn decode<T: PemObject>(label: &str, body: &[u8]) -> Result<T, Error> {
     let around = [format!("-----BEGIN {label}-----\n"), format!("\n-----END {label}-----\n")];
     let mut section = Zeroizing::new(Vec::with_capacity(body.len() + around[0].len() + around[1].len()));
@@ -152,7 +153,7 @@ fn decode<T: PemObject>(label: &str, body: &[u8]) -> Result<T, Error> {
     let mut rest = body.iter().copied().peekable();
     while let Some(byte) = rest.next() {
         if byte == b'\\' {
-            // Base64 has no backslashes, so the next letter is not a part of it.
+            // Base64 has no backslashes, so this is an escape sequence. Skip its letter too.
             rest.next_if(|next| matches!(next, b'n' | b'r' | b't'));
         } else if !byte.is_ascii_whitespace() && !matches!(byte, b'"' | b'\'') {
             section.push(byte);
@@ -160,10 +161,10 @@ fn decode<T: PemObject>(label: &str, body: &[u8]) -> Result<T, Error> {
     }
     section.extend_from_slice(around[1].as_bytes());
     T::from_pem_slice(&section)
-        .map_err(|_| Error::Base64Decode("between BEGIN and END is something else".into()))
+        .map_err(|_| Error::Base64Decode("invalid base64 between BEGIN and END".into()))
 }
 
-/// The type of a DER file, by its first bytes.
+/// The type of a DER file, detected from its first bytes.
 enum Der {
     Certificate,
     Key,
@@ -172,13 +173,13 @@ enum Der {
 
 impl Der {
     fn of(bytes: &[u8]) -> Option<Self> {
-        /// The beginning of each name that RSA Laboratories gave: 1.2.840.113549.1.
+        /// The OID prefix of the PKCS standards: 1.2.840.113549.1.
         const PKCS: [u8; 7] = [0x2A, 0x86, 0x48, 0x86, 0xF7, 0x0D, 0x01];
         const SEQUENCE: u8 = 0x30;
         const INTEGER: u8 = 0x02;
-        const NAME: u8 = 0x06;
+        const OID: u8 = 0x06;
         let [SEQUENCE, len, ..] = bytes else { return None };
-        // A long length says first how many bytes it takes.
+        // In the long form, the first length byte gives the number of length bytes that follow.
         let skipped = if *len < 0x80 { 2 } else { 2 + usize::from(*len & 0x7F) };
         let named = |name: &[u8], of: &[u8]| {
             name.strip_prefix(&PKCS).and_then(<[u8]>::first).is_some_and(|next| of.contains(next))
@@ -186,9 +187,9 @@ impl Der {
         match bytes.get(skipped..)? {
             [INTEGER, 1, 3, SEQUENCE, ..] => Some(Self::Other(Unusable::Pkcs12)),
             [INTEGER, ..] => Some(Self::Key),
-            [NAME, _, name @ ..] if named(name, &[7]) => Some(Self::Other(Unusable::Pkcs7)),
-            // Both PKCS#5 and PKCS#12 have algorithms that encrypt by a password.
-            [SEQUENCE, _, NAME, _, name @ ..] if named(name, &[5, 12]) => {
+            [OID, _, name @ ..] if named(name, &[7]) => Some(Self::Other(Unusable::Pkcs7)),
+            // Both PKCS#5 and PKCS#12 define password-based encryption algorithms.
+            [SEQUENCE, _, OID, _, name @ ..] if named(name, &[5, 12]) => {
                 Some(Self::Other(Unusable::Encrypted))
             }
             [SEQUENCE, ..] => Some(Self::Certificate),

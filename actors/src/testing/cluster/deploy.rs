@@ -1,4 +1,4 @@
-//! Deploys: the ways in which a platform replaces the replicas of a test cluster.
+//! Simulated deploys, which replace the replicas of a test cluster as a deployment platform would.
 
 use std::time::Duration;
 
@@ -18,13 +18,13 @@ pub struct Deploy {
     pub order: DeployOrder,
     /// The number of replicas that are replaced concurrently. `usize::MAX` replaces all in one step. Default: 1.
     pub batch_size: usize,
-    /// The time between the readiness of new replicas and the next SIGTERM. Default: none.
+    /// The delay between new replicas becoming ready and the next `SIGTERM`. Default: zero.
     pub ready_delay: Duration,
-    /// The time that a replica has for its leave. Default: 30 s.
+    /// How long a replica may take to leave. Default: 30 s.
     pub grace_period: Duration,
     /// Whether new replicas get only the oldest member as a seed, instead of all replicas. Default: false.
     pub single_seed: bool,
-    /// A fault that each new replica meets when it starts. Default: none.
+    /// A fault that is injected into the startup of each new replica. Default: none.
     pub startup_fault: Option<StartupFault>,
     /// Whether the deploy is rolled back once half of the replicas, rounded up, are replaced. Default: false.
     pub rollback_halfway: bool,
@@ -60,18 +60,19 @@ pub enum DeployOrder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StartupFault {
-    /// Connections from and to it are refused for the first five seconds, so its application starts before it has joined.
+    /// Connections to and from the replica are refused for the first five seconds, so the application starts
+    /// before the node has joined.
     Dial,
-    /// Its first DNS lookup fails.
+    /// The replica's first DNS lookup fails.
     Lookup,
 }
 
 impl TestCluster {
-    /// Replaces the replicas one by one with those of `app`, as [`Deploy::default`] describes. Returns the report of each
-    /// leave.
+    /// Replaces the replicas one at a time with replicas that run `app`, using [`Deploy::default`]. Returns
+    /// the report of each leave.
     ///
     /// # Panics
-    /// As [`start`](Self::start).
+    /// Panics under the same conditions as [`start`](Self::start).
     pub async fn rolling_deploy<T: 'static>(
         &self,
         app: impl AsyncFn(Cluster) -> T + 'static,
@@ -79,10 +80,10 @@ impl TestCluster {
         self.deploy(&Deploy::default(), app).await
     }
 
-    /// Replaces the replicas with those of `app`, oldest first. Returns the report of each leave.
+    /// Replaces the replicas, oldest first, with replicas that run `app`. Returns the report of each leave.
     ///
     /// # Panics
-    /// If the batch size is 0, and as [`start`](Self::start).
+    /// Panics if the batch size is 0, or under the same conditions as [`start`](Self::start).
     pub async fn deploy<T: 'static>(
         &self,
         deploy: &Deploy,
@@ -108,7 +109,8 @@ impl TestCluster {
         reports
     }
 
-    /// Replaces each replica with one of the application beside it. Returns the new replicas.
+    /// Replaces each replica in `plan` with a replica that runs the paired application. Returns the new
+    /// replicas.
     async fn replace(
         &self,
         deploy: &Deploy,
@@ -134,10 +136,11 @@ impl TestCluster {
         new
     }
 
-    /// Draws a deploy from the seed of this run: any order and batch size, a delay of up to a minute, a grace period of 1
-    /// to 30 s, and sometimes a single seed, a startup fault or a rollback.
+    /// Generates a random deploy from the seed of this run.
     ///
-    /// The deploy never stops all replicas before it starts one, unless there is only one replica.
+    /// The deploy has a random order and batch size, a delay of up to a minute, and a grace period of 1 to 30
+    /// s. Some deploys also have a single seed, a startup fault or a rollback. At least one replica is always
+    /// running, unless the cluster has only one replica.
     pub fn random_deploy(&self) -> Deploy {
         use DeployOrder::{InPlace, StartFirst, StopFirst};
         let replicas = self.replicas().len();

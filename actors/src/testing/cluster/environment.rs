@@ -12,7 +12,7 @@ use crate::network::{Binding, Network};
 use crate::supervisor::lock;
 use crate::{DEFAULT_PORT, Resolver, Resolving};
 
-/// The seed of every node. Only [`Dns`] resolves it.
+/// The seed address of every node. Only [`Dns`] resolves it.
 pub(super) const SERVICE_NAME: &str = "replicas.test";
 
 /// The name and the address of a node.
@@ -85,7 +85,7 @@ impl Resolver for NodeResolver {
 #[derive(Clone)]
 pub(super) struct WallClock {
     network: MemoryNetwork,
-    /// The time that was set last, and the correct time at that moment.
+    /// The most recently set time, and the reference time at that moment.
     setting: Arc<Mutex<Option<(SystemTime, SystemTime)>>>,
 }
 

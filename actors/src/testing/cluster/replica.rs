@@ -1,4 +1,4 @@
-//! One process of a test cluster: a node and the application on it.
+//! One simulated process of a test cluster, consisting of a node and its application.
 
 use std::any::{Any, type_name};
 use std::cell::{Cell, OnceCell};
@@ -45,7 +45,7 @@ struct Process {
     application: Application,
     tasks: TaskSet,
     output: OnceCell<Output>,
-    /// Whether the process has received a signal to end.
+    /// Whether the process has been told to terminate.
     is_ending: Cell<bool>,
     has_ended: Cell<bool>,
 }
@@ -104,16 +104,17 @@ impl Replica {
         self.0.identity.addr
     }
 
-    /// Returns whether a load balancer would send requests here: the application has returned, the node is
-    /// [ready](Cluster::readiness), and the replica is not being stopped.
+    /// Returns true if a load balancer would send requests to this replica. That requires that the
+    /// application has returned, the node is [ready](Cluster::readiness), and the replica is not being
+    /// stopped.
     pub fn is_ready(&self) -> bool {
         self.0.output.get().is_some() && !self.0.is_ending.get() && self.0.node.readiness().is_ready()
     }
 
-    /// Returns a clone of the value that the application has returned.
+    /// Returns a clone of the application's return value.
     ///
     /// # Panics
-    /// If the application has not returned yet, or has returned another type.
+    /// Panics if the application has not returned yet, or if it returned a different type.
     #[track_caller]
     pub fn app<T: Clone + 'static>(&self) -> T {
         let name = &self.0.identity.name;
@@ -126,7 +127,7 @@ impl Replica {
         }
     }
 
-    /// Runs a task as part of the application. The task pauses and ends with the replica.
+    /// Runs a task as part of the application. The task is paused and stopped with the replica.
     pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         self.0.tasks.spawn(task);
     }
@@ -151,7 +152,7 @@ impl Replica {
 
     pub(super) async fn terminate(&self, grace_period: Duration) -> LeaveReport {
         self.0.is_ending.set(true);
-        // The platform kills a paused process, which cannot even notice that its time is over.
+        // A paused process cannot notice its own deadline, so the platform kills it.
         let report =
             timeout(grace_period.saturating_add(Duration::from_millis(1)), self.0.node.leave(grace_period))
                 .await;

@@ -12,7 +12,8 @@ use tokio::task::{JoinHandle, LocalSet};
 
 use crate::runtime::tasks::LocalTask;
 
-/// Tasks that a test can pause and kill together. The tasks and actors that they spawn belong to the same set.
+/// A set of tasks that a test can pause and kill together. Tasks and actors that are spawned by a task in the
+/// set also belong to the set.
 pub struct TaskSet {
     new_tasks: mpsc::UnboundedSender<LocalTask>,
     gate: Rc<Gate>,
@@ -30,10 +31,7 @@ impl fmt::Debug for TaskSet {
     }
 }
 
-#[expect(
-    clippy::disallowed_methods,
-    reason = "these tasks are the application's, which no supervisor restarts"
-)]
+#[expect(clippy::disallowed_methods, reason = "application tasks are not supervised")]
 impl TaskSet {
     /// Starts an empty set on the current arbiter.
     pub fn start() -> Self {
@@ -68,7 +66,7 @@ impl TaskSet {
         result.await.ok()
     }
 
-    /// Pauses all tasks, or lets them continue.
+    /// Pauses or resumes all tasks.
     pub fn set_paused(&self, is_paused: bool) {
         self.gate.is_paused.set(is_paused);
         self.gate.waker.borrow().wake_by_ref();

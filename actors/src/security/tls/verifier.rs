@@ -1,4 +1,4 @@
-//! The verification that a certificate belongs to the cluster, at both ends of a stream.
+//! Verifies, at both ends of a stream, that the peer's certificate belongs to the cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,50 +11,50 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use tokio_rustls::rustls;
 use webpki::EndEntityCert;
 
-/// The verifier: a certificate has to be signed by the authority and contain the name of the cluster.
+/// A verifier that requires a certificate to be signed by a trusted CA and to contain the cluster name.
 ///
-/// The name has to match exactly. A certificate for `*.shop.example` is a web server's, not one of the cluster
-/// `gossip.shop.example`, although every browser would accept it for that.
+/// The name must match exactly. Unlike a browser, the verifier does not accept a wildcard such as
+/// `*.shop.example` for `gossip.shop.example`, because that would admit a web server's certificate.
 #[derive(Debug)]
-pub(super) struct OfCluster {
+pub(super) struct ClusterVerifier {
     pub(super) dialled: Arc<WebPkiServerVerifier>,
     pub(super) accepted: Arc<dyn ClientCertVerifier>,
     pub(super) name: ServerName<'static>,
 }
 
-impl OfCluster {
-    fn bears_name(&self, own: &CertificateDer<'_>) -> Result<(), Error> {
-        let own = EndEntityCert::try_from(own).map_err(|_| CertificateError::BadEncoding)?;
+impl ClusterVerifier {
+    fn check_name(&self, end_entity: &CertificateDer<'_>) -> Result<(), Error> {
+        let end_entity = EndEntityCert::try_from(end_entity).map_err(|_| CertificateError::BadEncoding)?;
         let expected = self.name.to_str();
         // A trailing dot does not change the name.
         let name = expected.strip_suffix('.').unwrap_or(&expected);
-        if own.valid_dns_names().any(|presented| presented.eq_ignore_ascii_case(name)) {
+        if end_entity.valid_dns_names().any(|presented| presented.eq_ignore_ascii_case(name)) {
             return Ok(());
         }
-        let presented = own.valid_dns_names().map(|presented| format!("{presented:?}")).collect();
+        let presented = end_entity.valid_dns_names().map(|presented| format!("{presented:?}")).collect();
         Err(CertificateError::NotValidForNameContext { expected: self.name.clone(), presented }.into())
     }
 }
 
-/// Leaves signatures to one of the verifiers: both traits have these methods.
-macro_rules! signatures_as {
+/// Implements the signature methods, which both verifier traits share, by delegating to the given field.
+macro_rules! delegate_signatures {
     ($verifier:ident) => {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
-            own: &CertificateDer<'_>,
+            end_entity: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.$verifier.verify_tls12_signature(message, own, signed)
+            self.$verifier.verify_tls12_signature(message, end_entity, signed)
         }
 
         fn verify_tls13_signature(
             &self,
             message: &[u8],
-            own: &CertificateDer<'_>,
+            end_entity: &CertificateDer<'_>,
             signed: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.$verifier.verify_tls13_signature(message, own, signed)
+            self.$verifier.verify_tls13_signature(message, end_entity, signed)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -63,40 +63,40 @@ macro_rules! signatures_as {
     };
 }
 
-impl ServerCertVerifier for OfCluster {
+impl ServerCertVerifier for ClusterVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verified = self.dialled.verify_server_cert(own, between, name, ocsp, now)?;
-        self.bears_name(own)?;
+        let verified = self.dialled.verify_server_cert(end_entity, intermediates, name, ocsp, now)?;
+        self.check_name(end_entity)?;
         Ok(verified)
     }
 
-    signatures_as!(dialled);
+    delegate_signatures!(dialled);
 }
 
-impl ClientCertVerifier for OfCluster {
+impl ClientCertVerifier for ClusterVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.accepted.root_hint_subjects()
     }
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.accepted.verify_client_cert(own, between, now)?;
-        self.bears_name(own)?;
+        let verified = self.accepted.verify_client_cert(end_entity, intermediates, now)?;
+        self.check_name(end_entity)?;
         Ok(verified)
     }
 
-    signatures_as!(accepted);
+    delegate_signatures!(accepted);
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,15 +105,16 @@ pub(super) struct Lifetime {
     until: Duration,
 }
 
-/// The longest time before the expiry of a certificate at which a warning is useful.
-const SOON: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The earliest that a warning is logged before a certificate expires.
+const MAX_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The last part of a certificate's validity, one fifth, by which it should have been renewed. Automatic renewal
-/// comes after two thirds, whether of a year or of a day.
-const LAST_PART: u32 = 5;
+/// Warnings begin only in the last fifth of the validity period. Automatic renewal happens after two thirds
+/// of the period, whether that is a year or a day.
+const WARNING_PERIOD_DIVISOR: u32 = 5;
 
 impl Lifetime {
-    /// The validity of a certificate, from a verifier's errors at the beginning and at the end of time.
+    /// Determines a certificate's validity period from the errors of verifying it at the earliest and latest
+    /// possible times.
     pub(super) fn of(verify: impl Fn(UnixTime) -> Result<(), Error>) -> Option<Self> {
         use CertificateError::{ExpiredContext, NotValidYetContext};
         let at = |time| verify(UnixTime::since_unix_epoch(time));
@@ -134,24 +135,31 @@ impl Lifetime {
         SystemTime::UNIX_EPOCH.checked_add(self.until)
     }
 
-    /// The warning for the operator, if there is one now.
+    /// Returns a warning if the certificate is invalid at `now` or expires soon.
     pub(super) fn warning(self, now: UnixTime) -> Option<String> {
         let now = Duration::from_secs(now.as_secs());
-        let soon = SOON.min(self.until.saturating_sub(self.from) / LAST_PART);
+        let soon = MAX_WARNING_PERIOD.min(self.until.saturating_sub(self.from) / WARNING_PERIOD_DIVISOR);
         if let Some(over) = now.checked_sub(self.until).filter(|over| !over.is_zero()) {
-            Some(format!("it ran out {} ago, and the others refuse it", roughly(over)))
+            Some(format!("this node's certificate expired {} ago, so peers reject it", format_duration(over)))
         } else if now < self.from {
-            let early = roughly(self.from - now);
-            Some(format!("it is not good for another {early}, and the others refuse it: is the clock right?"))
+            let early = format_duration(self.from - now);
+            Some(format!(
+                "this node's certificate is not valid for another {early}, so peers reject it; check the clock"
+            ))
         } else {
             let left = self.until - now;
-            (left < soon).then(|| format!("it runs out in {}, and the others refuse it then", roughly(left)))
+            (left < soon).then(|| {
+                format!(
+                    "this node's certificate expires in {}, after which peers will reject it",
+                    format_duration(left)
+                )
+            })
         }
     }
 }
 
-fn roughly(span: Duration) -> String {
-    let minutes = span.as_secs() / 60;
+fn format_duration(duration: Duration) -> String {
+    let minutes = duration.as_secs() / 60;
     match minutes {
         0..120 => format!("{minutes} min"),
         120..2880 => format!("{} h", minutes / 60),
@@ -171,13 +179,13 @@ mod tests {
             let [from, until, now] = [from, until, now].map(Duration::from_secs);
             Lifetime { from, until }.warning(UnixTime::since_unix_epoch(now)).unwrap_or_default()
         };
-        // For a year, for a day, for ever.
+        // Certificates valid for a year, for a day and for decades.
         assert_eq!(warning(0, 365 * DAY, 330 * DAY), "");
-        assert!(warning(0, 365 * DAY, 340 * DAY).contains("runs out in 25 days"));
+        assert!(warning(0, 365 * DAY, 340 * DAY).contains("expires in 25 days"));
         assert_eq!(warning(0, DAY, 18 * HOUR), "");
-        assert!(warning(0, DAY, 20 * HOUR).contains("runs out in 4 h"));
+        assert!(warning(0, DAY, 20 * HOUR).contains("expires in 4 h"));
         assert_eq!(warning(0, 30_000 * DAY, 20_000 * DAY), "");
-        assert!(warning(0, DAY, DAY + 3 * 60).contains("ran out 3 min ago"));
-        assert!(warning(10 * DAY, 20 * DAY, 3 * DAY).contains("not good for another 7 days"));
+        assert!(warning(0, DAY, DAY + 3 * 60).contains("expired 3 min ago"));
+        assert!(warning(10 * DAY, 20 * DAY, 3 * DAY).contains("not valid for another 7 days"));
     }
 }
