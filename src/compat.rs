@@ -1,10 +1,12 @@
-//! The names and paths of earlier releases, which programs may still use.
+//! Names and paths from earlier releases, kept for backward compatibility.
 #![allow(missing_docs)]
 #![cfg_attr(test, allow(unreachable_pub, unused_imports))]
 
-/// Re-exports names, but neither in the reference nor in the build of the unit tests, which therefore
-/// fails if this crate uses an old name. `cargo semver-checks` guards hidden names only if they are
-/// deprecated; on a re-export that attribute warns nobody.
+/// Re-exports names as hidden, deprecated items. The re-exports are omitted from unit test builds, so those
+/// builds fail if this crate uses an old name.
+///
+/// `cargo semver-checks` checks hidden items only if they are deprecated. On a re-export, `#[deprecated]`
+/// produces no warning.
 macro_rules! hidden {
     ($($names:tt)*) => {
         #[cfg(not(test))]
@@ -14,7 +16,8 @@ macro_rules! hidden {
     };
 }
 
-/// The old names of each module. The module calls this, since a name has to keep its path.
+/// Expands to the old names of a module. Each module invokes this macro itself, because the names must keep
+/// their paths.
 #[rustfmt::skip]
 macro_rules! old_names {
     (crate) => { hidden!(

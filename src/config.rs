@@ -1,5 +1,4 @@
-//! The settings of a node. `settings.rs` has the table of them; here are the rules that concern
-//! several, and the values that follow from them.
+//! Node configuration: [`Config`], its validation, and the values derived from it.
 
 use std::time::Duration;
 
@@ -21,20 +20,22 @@ mod table;
 pub use self::file::Preset;
 pub use self::network::Network;
 pub use self::settings::Config;
-use self::settings::{HOUR, SAFE_PACKET, USUAL_PACKET, check_range, ms, secs};
+use self::settings::{DEFAULT_PACKET, HOUR, SAFE_PACKET, check_range, ms, secs};
 pub use self::size::Size;
 pub use self::span::Span;
 
 impl Config {
-    /// The versions that a node with these settings speaks.
+    /// Returns the protocol versions that a node with these settings supports.
     pub fn versions(&self) -> Versions {
         let protocol = self.wire.protocol_versions(self.hashicorp_protocol);
         Versions { protocol, delegate: self.delegate_version }
     }
 
-    /// These settings without those that the wire does not support. On HashiCorp's wire accusations
-    /// carry no evidence, so they are believed as they are there; a member that flaps comes back
-    /// when it does for the others; and answers have no digest.
+    /// Returns these settings with the features that the selected wire format does not support disabled.
+    ///
+    /// The HashiCorp wire format carries neither evidence for suspicions nor view digests. On that format the
+    /// node accepts suspect and dead messages as memberlist does, applies no flap damping, and does not
+    /// compare views.
     pub fn on_its_wire(self) -> Self {
         if self.wire.has_evidence() {
             return self;
@@ -46,7 +47,7 @@ impl Config {
             compare_views: false,
             flap_probation: Duration::ZERO,
             flap_limit: 0,
-            // The others have forgotten the dead by then, and with them who had the name.
+            // By this time memberlist peers have forgotten the dead member, and so its name is free.
             dead_node_reclaim_time: match self.dead_node_reclaim_time {
                 Duration::ZERO => self.gossip_to_the_dead_time,
                 time => time,
@@ -55,7 +56,8 @@ impl Config {
         }
     }
 
-    /// The encryption mode with which a node that has a key starts.
+    /// Returns the initial encryption mode of a node that has a key.
+    #[doc(alias = "encryption_mode")]
     pub fn sealing(&self) -> EncryptionMode {
         match (self.gossip_verify_outgoing, self.gossip_verify_incoming) {
             (true, true) => EncryptionMode::Required,
@@ -64,23 +66,26 @@ impl Config {
         }
     }
 
-    /// The interval that suspicions are measured in: the probe interval, or one second for a node
-    /// that does not probe.
+    /// Returns the base interval of suspicion timeouts: the probe interval, or one second if probing is
+    /// disabled.
     pub fn suspicion_base(&self) -> Duration {
         if self.probe_interval.is_zero() { secs(1) } else { self.probe_interval }
     }
 
-    /// The longest time for which a host may stand still:
-    /// [`frozen_host_limit`](Self::frozen_host_limit), or three probe intervals. None without
-    /// `early_verdicts`: then silence ends no suspicion sooner.
+    /// Returns how long a host may be unresponsive without being declared dead:
+    /// [`frozen_host_limit`](Self::frozen_host_limit), or three probe intervals by default.
+    ///
+    /// Returns `None` if `early_verdicts` is off, because an unresponsive host does not shorten a suspicion
+    /// in that case.
     pub fn frozen_limit(&self) -> Option<Duration> {
         self.early_verdicts.then(|| self.frozen_host_limit.unwrap_or(3 * self.suspicion_base()))
     }
 
-    /// The time after which a helper without an answer sends a nack, so that it arrives before the
-    /// deadline of the probe: `0.8 * min(probe_timeout, probe_interval - probe_timeout)`
-    /// (Lifeguard, section IV.A, sends it at 80 % of the timeout). LAN 400 ms, WAN 1.6 s, local 160
-    /// ms. Without `early_nacks` it is `probe_timeout`.
+    /// Returns how long the helper of an indirect probe waits for an ack before it sends a nack.
+    ///
+    /// The delay is `0.8 * min(probe_timeout, probe_interval - probe_timeout)`, so that the nack arrives
+    /// before the probe's deadline (Lifeguard, section IV.A, uses 80 % of the timeout). That is 400 ms for
+    /// LAN, 1.6 s for WAN and 160 ms for local. If `early_nacks` is off, the delay is `probe_timeout`.
     pub fn nack_delay(&self) -> Duration {
         if !self.early_nacks {
             return self.probe_timeout;
@@ -89,51 +94,54 @@ impl Config {
         self.probe_timeout.min(left).mul_f64(0.8)
     }
 
-    /// The time that the application has for an answer. Three answers, one after the other, must
-    /// not take longer than the other end of a stream waits.
+    /// Returns the effective timeout for calls into the application: `question_timeout`, capped at a quarter
+    /// of `tcp_timeout`.
+    ///
+    /// The cap ensures that three consecutive calls finish before the peer's stream times out.
     pub fn question_limit(&self) -> Duration {
         self.question_timeout.min(self.tcp_timeout / 4)
     }
 
-    /// The size up to which packets are filled: what every path carries, or a larger
-    /// [`udp_buffer_size`](Self::udp_buffer_size).
+    /// Returns the target size of packets, in bytes: at most 1,200, which every path carries, unless
+    /// [`udp_buffer_size`](Self::udp_buffer_size) is above 1,400.
     pub fn packet_size(&self) -> usize {
-        if self.udp_buffer_size > USUAL_PACKET {
+        if self.udp_buffer_size > DEFAULT_PACKET {
             self.udp_buffer_size
         } else {
             self.udp_buffer_size.min(SAFE_PACKET)
         }
     }
 
-    /// The number of times that a node sends each update in a cluster of `members`:
-    /// `retransmit_mult * ceil(log10(members + 1))` (SWIM, section 4.1), but at least
-    /// `min(members, 6)`, because of eight nodes that sent everything twice one or two would often
-    /// miss it.
+    /// Returns how many times a node sends each update in a cluster of `members`.
+    ///
+    /// The limit is `retransmit_mult * ceil(log10(members + 1))` (SWIM, section 4.1), but at least
+    /// `min(members, 6)`. The minimum is needed because, with eight nodes and two transmissions, one or two
+    /// nodes often miss an update.
     pub fn retransmit_limit(&self, members: usize) -> u32 {
         let digits = ((members + 1) as f64).log10().ceil() as u32;
         (self.retransmit_mult * digits).max(members.min(6) as u32)
     }
 
-    /// The time in which an update reaches all of `members`, apart from those that miss it: one
-    /// round of gossip for each time that it is sent.
+    /// Returns the expected time for an update to spread through a cluster of `members`: one gossip round per
+    /// transmission. Individual members may still miss the update.
     pub fn settling_time(&self, members: usize) -> Duration {
         self.gossip_round() * self.retransmit_limit(members)
     }
 
-    /// The highest step by which an accusation may exceed the known incarnation: half of
-    /// [`max_incarnation_step`](Self::max_incarnation_step).
+    /// Returns the maximum amount by which a suspect or dead message may exceed the known incarnation: half
+    /// of [`max_incarnation_step`](Self::max_incarnation_step).
     pub fn accusation_step(&self) -> u32 {
         self.max_incarnation_step / 2
     }
 
-    /// The round of gossip in which waiting times are measured:
+    /// Returns the length of a gossip round for computing timeouts:
     /// [`gossip_interval`](Self::gossip_interval), but at least 100 ms.
     pub fn gossip_round(&self) -> Duration {
         self.gossip_interval.max(ms(100))
     }
 
-    /// The time to the next exchange of states in a cluster of `members`: the interval up to 32
-    /// members, and one interval more with each doubling.
+    /// Returns the push/pull interval for a cluster of `members`. Above 32 members, each doubling of the
+    /// cluster adds one `push_pull_interval`.
     pub fn push_pull_pace(&self, members: usize) -> Duration {
         if members <= 32 {
             return self.push_pull_interval;
@@ -142,10 +150,10 @@ impl Config {
         self.push_pull_interval * steps
     }
 
-    /// Checks the settings.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// [`ConfigError`] names the field, its value and the limit.
+    /// Returns a [`ConfigError`] with the field, value and limit of the first invalid setting.
     pub fn validate(&self) -> Result<(), ConfigError> {
         self.check_ranges()?;
         if !self.probe_interval.is_zero() && self.probe_timeout > self.probe_interval {
@@ -154,10 +162,10 @@ impl Config {
         }
         if let Some(limit) = self.frozen_host_limit {
             check_range("frozen_host_limit", limit, ms(100)..=HOUR, "")?;
-            // With less a node could not know between two acks that it does not count as dead.
-            let least = self.probe_interval * 3 / 2;
-            if limit < least {
-                let allowed = format!("at least one and a half times probe_interval, {least:?}");
+            // With a lower limit, a node could be declared dead between two acks without knowing.
+            let min = self.probe_interval * 3 / 2;
+            if limit < min {
+                let allowed = format!("at least 1.5 times probe_interval, {min:?}");
                 return Err(ConfigError::new("frozen_host_limit", format!("{limit:?}"), allowed));
             }
         }
@@ -172,7 +180,8 @@ impl Config {
             return Err(ConfigError::new(
                 "gossip_verify_incoming",
                 "true",
-                "false without gossip_verify_outgoing: such nodes would not take in what they send",
+                "false when gossip_verify_outgoing is false, because nodes would reject each other's \
+                    packets",
             ));
         }
         check_range("cidrs_allowed", self.cidrs_allowed.as_ref().map_or(0, Vec::len), 0..=256, "")?;
@@ -198,19 +207,19 @@ impl Config {
 }
 
 impl Default for Config {
-    /// [`Config::lan`].
+    /// Returns [`Config::lan`].
     fn default() -> Self {
         Self::lan()
     }
 }
 
-/// The error for a setting that is out of its range.
+/// The error returned when a setting is out of range.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field} is {value}; allowed: {limit}")]
 pub struct ConfigError {
-    /// The name of the setting, or of the builder's method.
+    /// The name of the setting or builder method.
     pub field: &'static str,
-    /// The value.
+    /// The rejected value.
     pub value: String,
     /// The allowed values.
     pub limit: String,
@@ -219,7 +228,8 @@ pub struct ConfigError {
 crate::debug_as_display!(ConfigError);
 
 impl ConfigError {
-    /// The error for a `field` that is `value` and should be `limit`.
+    /// Creates an error stating that `value` is not allowed for `field`. `limit` describes the allowed
+    /// values.
     pub fn new(field: &'static str, value: impl Into<String>, limit: impl Into<String>) -> Self {
         Self { field, value: value.into(), limit: limit.into() }
     }
@@ -231,7 +241,7 @@ mod tests {
     use crate::wire::Wire;
 
     #[test]
-    fn packet_size_is_what_every_path_carries_unless_set_higher() {
+    fn packet_size_is_capped_at_1200_unless_set_above_1400() {
         let filled = |udp_buffer_size| Config { udp_buffer_size, ..Config::lan() }.packet_size();
         assert_eq!([1024, 1200, 1400, 1401, 8900].map(filled), [1024, 1200, 1200, 1401, 8900]);
     }
@@ -244,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn config_on_hashicorps_wire_is_without_what_needs_evidence() {
+    fn hashicorp_wire_disables_settings_that_need_evidence() {
         let config = Config { wire: Wire::HashiCorp, hashicorp_protocol: 4, ..Config::lan() }.on_its_wire();
         assert!(!config.own_verdicts && !config.early_verdicts && !config.weigh_accusers);
         assert_eq!((config.flap_probation, config.flap_limit), (Duration::ZERO, 0));
@@ -268,7 +278,7 @@ mod tests {
         assert!(with(Config::lan()).is_ok());
         assert_eq!(
             with(Config::wan()).unwrap_err().to_string(),
-            "frozen_host_limit is 1.5s; allowed: at least one and a half times probe_interval, 7.5s"
+            "frozen_host_limit is 1.5s; allowed: at least 1.5 times probe_interval, 7.5s"
         );
     }
 
@@ -295,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_of_zero_is_allowed_where_it_switches_a_loop_off() {
+    fn zero_interval_is_allowed_where_it_disables_a_task() {
         let config = Config {
             probe_interval: Duration::ZERO,
             gossip_interval: Duration::ZERO,

@@ -1,25 +1,25 @@
-//! Members, accusations and views as sentences, for logs and terminals.
+//! `Display` implementations of members, views and suspicions, for logs and terminals.
 
 use std::fmt;
 use std::fmt::Display;
 
 use crate::membership::accusation::{AccusationOutcome, MemberAccusations};
 use crate::membership::{Accusation, Evidence, Member, MemberState, View};
-use crate::util::elapsed::words;
+use crate::util::elapsed::format_elapsed;
 use crate::util::text::{list, name};
 
-/// `n4 at 10.0.0.4:7946, dead for 2m 10s`
+/// Formats as `n4 at 10.0.0.4:7946, dead for 2m 10s`.
 impl Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}, ", name(self.name()), self.addr)?;
-        match (self.state, words(self.since)) {
+        match (self.state, format_elapsed(self.since)) {
             (MemberState::Left, span) => write!(f, "left {span} ago"),
             (state, span) => write!(f, "{state} for {span}"),
         }
     }
 }
 
-/// `5 members alive, 1 suspect (n3), 2 dead (n4 and n7)`
+/// Formats as `5 members alive, 1 suspect (n3), 2 dead (n4 and n7)`.
 impl Display for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.count(MemberState::Alive) {
@@ -37,45 +37,45 @@ impl Display for View {
     }
 }
 
-/// `no answer, nor to 2 of 3 others that tried`
+/// Formats as `no answer, and 2 of 3 indirect probes also failed`.
 impl Display for Evidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoAnswer { direct, helpers, nacks, healthy } => {
                 let others = match (helpers, nacks) {
-                    (0, _) => ", and nobody else could be asked".into(),
-                    (_, 0) => ", and nobody else that was asked has replied".into(),
-                    (1, _) => ", nor to another member that tried".into(),
-                    _ => format!(", nor to {nacks} of {helpers} others that tried"),
+                    (0, _) => ", and no member was available for an indirect probe".into(),
+                    (_, 0) => ", and no member replied to the indirect probe requests".into(),
+                    (1, _) => ", and the indirect probe also failed".into(),
+                    _ => format!(", and {nacks} of {helpers} indirect probes also failed"),
                 };
                 let accuser = match (direct, healthy) {
                     (true, true) => "",
-                    (true, false) => " (the accuser was in poor health)",
-                    (false, true) => " (the accuser could not send its own ping)",
-                    (false, false) => " (the accuser was in poor health, and could not send its own ping)",
+                    (true, false) => " (the reporting node was unhealthy)",
+                    (false, true) => " (the reporting node could not send its own ping)",
+                    (false, false) => " (the reporting node was unhealthy and could not send its own ping)",
                 };
                 return write!(f, "no answer{others}{accuser}");
             }
             Self::Refused => "its host refused the connection",
-            Self::Silent { helpers: 0 } => "its host is silent: no answer, and no connection",
+            Self::Silent { helpers: 0 } => "its host is unresponsive: pings and connections timed out",
             Self::Silent { helpers } => {
                 let others =
-                    if *helpers == 1 { "another member".into() } else { format!("{helpers} others") };
+                    if *helpers == 1 { "another member".into() } else { format!("{helpers} other members") };
                 return write!(
                     f,
-                    "its host is silent: no answer, and no connection, nor for {others} that tried"
+                    "its host is unresponsive: pings and connections timed out, also for {others}"
                 );
             }
-            Self::PushPull => "another node's full state said so",
-            Self::Hearsay => "gossip that gives no reason",
+            Self::PushPull => "reported in a peer's push/pull state",
+            Self::Hearsay => "reported by gossip, without evidence",
             Self::ForceLeave => "forced to leave by an operator",
-            Self::Announced => "it said that it leaves",
-            Self::Replaced => "a new run has taken its name",
+            Self::Announced => "it announced that it is leaving",
+            Self::Replaced => "replaced by a new instance with the same name",
             Self::Unreachable { at, here, port } => {
-                write!(f, "they look for it at {at}")?;
+                write!(f, "peers try to reach it at {at}")?;
                 return match here {
                     false => f.write_str(", which is not an address of this host"),
-                    true if *port != at.port() => write!(f, ", and it listens on port {port}"),
+                    true if *port != at.port() => write!(f, ", but it listens on port {port}"),
                     true => Ok(()),
                 };
             }
@@ -83,22 +83,22 @@ impl Display for Evidence {
     }
 }
 
-/// `accused by n3, confirmed by n5 and n2: its host refused the connection`
+/// Formats as `suspected by n3, confirmed by n5 and n2: its host refused the connection`.
 impl Display for Accusation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.evidence {
-            // These outcomes have no accuser.
+            // No node raised a suspicion in these cases.
             Evidence::Announced | Evidence::Replaced => Display::fmt(&self.evidence, f),
-            Evidence::ForceLeave => write!(f, "{} at {}", self.evidence, name(&self.by)),
-            _ => write!(f, "accused by {}", Witnesses(self)),
+            Evidence::ForceLeave => write!(f, "{} on {}", self.evidence, name(&self.by)),
+            _ => write!(f, "suspected by {}", Reporters(self)),
         }
     }
 }
 
-/// The accuser, those who confirmed, and the evidence.
-struct Witnesses<'a>(&'a Accusation);
+/// Formats the reporting node, the confirming members and the evidence.
+struct Reporters<'a>(&'a Accusation);
 
-impl Display for Witnesses<'_> {
+impl Display for Reporters<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Accusation { by, confirmed_by, evidence, .. } = self.0;
         write!(f, "{}", name(by))?;
@@ -109,23 +109,23 @@ impl Display for Witnesses<'_> {
     }
 }
 
-/// `declared dead 2m 10s ago`
+/// Formats as `declared dead 2m 10s ago`.
 impl Display for AccusationOutcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Open => f.write_str("not decided yet"),
-            Self::Refuted(at) => write!(f, "refuted {} ago", words(*at)),
-            Self::Dead(at) => write!(f, "declared dead {} ago", words(*at)),
-            Self::Left(at) => write!(f, "left {} ago", words(*at)),
+            Self::Refuted(at) => write!(f, "refuted {} ago", format_elapsed(*at)),
+            Self::Dead(at) => write!(f, "declared dead {} ago", format_elapsed(*at)),
+            Self::Left(at) => write!(f, "left {} ago", format_elapsed(*at)),
         }
     }
 }
 
-/// A line for each accusation, the oldest first:
+/// Formats one line per suspicion, oldest first:
 ///
 /// ```text
 /// n4 was reported as gone
-///   5m 3s ago by n3: no answer, nor to 2 of 3 others that tried; refuted 5m 1s ago
+///   5m 3s ago by n3: no answer, and 2 of 3 indirect probes also failed; refuted 5m 1s ago
 ///   2m 14s ago by n3, confirmed by n5 and n2: its host refused the connection; declared dead 2m 10s ago
 /// ```
 impl Display for MemberAccusations {
@@ -136,7 +136,7 @@ impl Display for MemberAccusations {
         }
         write!(f, "{member} was reported as gone")?;
         self.accusations.iter().try_for_each(|(accusation, outcome)| {
-            write!(f, "\n  {} ago by {}; {outcome}", words(accusation.at), Witnesses(accusation))
+            write!(f, "\n  {} ago by {}; {outcome}", format_elapsed(accusation.at), Reporters(accusation))
         })
     }
 }
@@ -149,8 +149,8 @@ mod tests {
     use super::*;
     use crate::membership::{MemberMap, NodeId};
 
-    /// A moment so many minutes before an hour ago. It is shown in minutes, so a slow test reads
-    /// the same.
+    /// Returns the instant one hour plus `minutes` ago. Such ages are displayed without seconds, so the
+    /// output does not depend on the speed of the test.
     fn ago(minutes: u64) -> Instant {
         Instant::now() - Duration::from_secs(3600 + 60 * minutes)
     }
@@ -171,20 +171,20 @@ mod tests {
 
     #[test]
     fn member_is_shown_with_its_address_and_time_in_its_state() {
-        for (state, says) in [
+        for (state, expected) in [
             (MemberState::Alive, "n4 at 10.0.0.4:7946, alive for 1h 10m"),
             (MemberState::Suspect, "n4 at 10.0.0.4:7946, suspect for 1h 10m"),
             (MemberState::Dead, "n4 at 10.0.0.4:7946, dead for 1h 10m"),
             (MemberState::Left, "n4 at 10.0.0.4:7946, left 1h 10m ago"),
         ] {
-            assert_eq!(member("n4", state).to_string(), says);
+            assert_eq!(member("n4", state).to_string(), expected);
         }
         let forged = member("n4\n\u{1b}[2Jn5", MemberState::Alive).to_string();
         assert_eq!(forged, "n4\\n\\u{1b}[2Jn5 at 10.0.0.4:7946, alive for 1h 10m");
     }
 
     #[test]
-    fn a_view_counts_who_is_alive_and_names_the_others() {
+    fn view_counts_alive_members_and_names_the_rest() {
         let view = |members: &[(&str, MemberState)]| {
             let mut roster = MemberMap::new(1);
             for (name, state) in members {
@@ -202,64 +202,66 @@ mod tests {
         );
         let names: Vec<_> = (100..400).map(|i| format!("n{i}")).collect();
         let many: Vec<_> = names.iter().map(|name| (&**name, dead)).collect();
-        let says = "0 members alive, 300 dead (n100, n101, n102, n103, n104 and 295 more)";
-        assert_eq!(view(&many), says);
+        let expected = "0 members alive, 300 dead (n100, n101, n102, n103, n104 and 295 more)";
+        assert_eq!(view(&many), expected);
     }
 
     #[test]
-    fn evidence_says_what_the_accuser_has_seen() {
+    fn evidence_describes_what_was_observed() {
         let unfit = |direct, healthy| Evidence::NoAnswer { direct, helpers: 3, nacks: 3, healthy };
         let unreachable =
             |here, port| Evidence::Unreachable { at: "10.0.0.2:7946".parse().unwrap(), here, port };
-        for (evidence, says) in [
-            (silent(3, 2), "no answer, nor to 2 of 3 others that tried"),
-            (silent(1, 1), "no answer, nor to another member that tried"),
-            (silent(3, 0), "no answer, and nobody else that was asked has replied"),
-            (silent(0, 0), "no answer, and nobody else could be asked"),
+        for (evidence, expected) in [
+            (silent(3, 2), "no answer, and 2 of 3 indirect probes also failed"),
+            (silent(1, 1), "no answer, and the indirect probe also failed"),
+            (silent(3, 0), "no answer, and no member replied to the indirect probe requests"),
+            (silent(0, 0), "no answer, and no member was available for an indirect probe"),
             (
                 unfit(true, false),
-                "no answer, nor to 3 of 3 others that tried (the accuser was in poor health)",
+                "no answer, and 3 of 3 indirect probes also failed (the reporting node was unhealthy)",
             ),
             (
                 unfit(false, true),
-                "no answer, nor to 3 of 3 others that tried (the accuser could not send its own ping)",
+                "no answer, and 3 of 3 indirect probes also failed (the reporting node could not \
+                    send its own ping)",
             ),
             (Evidence::Refused, "its host refused the connection"),
-            (unreachable(true, 7946), "they look for it at 10.0.0.2:7946"),
-            (unreachable(true, 7947), "they look for it at 10.0.0.2:7946, and it listens on port 7947"),
+            (unreachable(true, 7946), "peers try to reach it at 10.0.0.2:7946"),
+            (unreachable(true, 7947), "peers try to reach it at 10.0.0.2:7946, but it listens on port 7947"),
             (
                 unreachable(false, 7946),
-                "they look for it at 10.0.0.2:7946, which is not an address of this host",
+                "peers try to reach it at 10.0.0.2:7946, which is not an address of this host",
             ),
         ] {
-            assert_eq!(evidence.to_string(), says);
+            assert_eq!(evidence.to_string(), expected);
         }
     }
 
     #[test]
-    fn an_accusation_names_who_accuses_and_the_first_who_confirm() {
-        for (accusation, says) in [
+    fn suspicion_names_reporter_and_first_confirmations() {
+        for (accusation, expected) in [
             (
                 accusation("n3", &[], silent(3, 2)),
-                "accused by n3: no answer, nor to 2 of 3 others that tried",
+                "suspected by n3: no answer, and 2 of 3 indirect probes also failed",
             ),
             (
                 accusation("n3", &["n5", "n2"], Evidence::Refused),
-                "accused by n3, confirmed by n5 and n2: its host refused the connection",
+                "suspected by n3, confirmed by n5 and n2: its host refused the connection",
             ),
             (
                 accusation("n3\r", &["a\u{7f}", "b", "c", "d", "e", "f", "g"], Evidence::Hearsay),
-                "accused by n3\\r, confirmed by a\\u{7f}, b, c, d, e and 2 more: gossip that gives no reason",
+                "suspected by n3\\r, confirmed by a\\u{7f}, b, c, d, e and 2 more: reported by \
+                    gossip, without evidence",
             ),
-            (accusation("n4", &[], Evidence::Replaced), "a new run has taken its name"),
-            (accusation("n1", &[], Evidence::ForceLeave), "forced to leave by an operator at n1"),
+            (accusation("n4", &[], Evidence::Replaced), "replaced by a new instance with the same name"),
+            (accusation("n1", &[], Evidence::ForceLeave), "forced to leave by an operator on n1"),
         ] {
-            assert_eq!(accusation.to_string(), says);
+            assert_eq!(accusation.to_string(), expected);
         }
     }
 
     #[test]
-    fn accusations_of_a_member_are_shown_a_line_each() {
+    fn suspicions_are_shown_one_per_line() {
         let why = |accusations| MemberAccusations { member: NodeId::new("n4", 7), accusations }.to_string();
         assert_eq!(why(Vec::new()), "n4 was never reported as gone");
         assert_eq!(
@@ -269,11 +271,11 @@ mod tests {
                 (accusation("n1", &[], Evidence::ForceLeave), AccusationOutcome::Left(ago(9))),
                 (accusation("n2", &[], Evidence::PushPull), AccusationOutcome::Open),
             ]),
-            "n4 was reported as gone\
-             \n  1h 12m ago by n3: no answer, nor to 2 of 3 others that tried; refuted 1h 11m ago\
-             \n  1h 12m ago by n3, confirmed by n5: its host refused the connection; declared dead 1h 10m ago\
-             \n  1h 12m ago by n1: forced to leave by an operator; left 1h 9m ago\
-             \n  1h 12m ago by n2: another node's full state said so; not decided yet"
+            "n4 was reported as gone\n  1h 12m ago by n3: no answer, and 2 of 3 indirect probes also \
+                failed; refuted 1h 11m ago\n  1h 12m ago by n3, confirmed by n5: its host refused the \
+                connection; declared dead 1h 10m ago\n  1h 12m ago by n1: forced to leave by an \
+                operator; left 1h 9m ago\n  1h 12m ago by n2: reported in a peer's push/pull state; not \
+                decided yet"
         );
     }
 }

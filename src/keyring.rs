@@ -1,4 +1,5 @@
-//! The keyring: the primary key, with which a node encrypts, and others with which it only decrypts.
+//! Encryption keys. A keyring has a primary key, which encrypts and decrypts, and secondary keys, which only
+//! decrypt.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -17,26 +18,29 @@ pub use text::KeysError;
 
 old_names!(keyring);
 
-/// Most keys of a ring.
+/// Maximum number of keys in a keyring.
 pub const MAX_KEYS: usize = 16;
 
-/// The salt of all keys that are derived from a cluster's key (RFC 5869, section 2.2).
+/// The HKDF salt for all keys derived from a cluster key (RFC 5869, section 2.2).
 const SALT: &[u8] = b"actix-memberlist wire 1";
 
-/// A cluster's key, of 16, 24 or 32 bytes: AES-128, AES-192 or AES-256.
+/// A cluster encryption key of 16, 24 or 32 bytes, for AES-128, AES-192 or AES-256.
 ///
-/// It is wiped from memory when dropped. `Debug` and logs show its [`KeyId`] alone. Generate it at
-/// random, as with `openssl rand -hex 32`: an attacker can try passwords against recorded packets.
+/// The key is zeroed when dropped, and `Debug` shows only its [`KeyId`]. Generate keys randomly, for example
+/// with `openssl rand -hex 32`, because an attacker can test password guesses against recorded packets.
 ///
-/// Every node with the key is a member of the cluster, and is believed under any name. Encryption
-/// keeps others from reading, changing or replaying what members send, but it does not tell one
-/// member from another. An attacker who gets the key can also read what was recorded before, so
-/// change it now and then.
+/// # Security
 ///
-/// No two packets or streams use the same key and nonce, because each start of a node draws a
-/// number of 64 bits, its instance, and counts from there: 2^32 starts under one key share an
-/// instance with a probability of one half. A program that continues twice from one copy of its
-/// memory, like a virtual machine from a snapshot, breaks that.
+/// Any node that has the key can join the cluster and impersonate any member. Encryption prevents outsiders
+/// from reading, modifying or replaying traffic, but does not authenticate individual members. An attacker
+/// who obtains the key can also decrypt previously recorded traffic, so rotate keys periodically.
+///
+/// Packets and streams never reuse a key and nonce, because each start of a node picks a random 64-bit
+/// instance ID and uses a counter within that instance. After 2^32 starts with one key, two instances share
+/// an ID with a probability of about one half. The guarantee does not hold if a process is resumed twice from
+/// the same memory image, such as a VM snapshot.
+///
+/// # Examples
 ///
 /// ```
 /// # use memberlist_protocol::keyring::{Key, KeyError};
@@ -48,23 +52,23 @@ const SALT: &[u8] = b"actix-memberlist wire 1";
 /// ```
 #[derive(Clone)]
 pub struct Key {
-    /// All clones share one copy, because a value that moves leaves its bytes behind.
+    /// Shared by all clones, because moving the bytes would leave copies in memory.
     bytes: Arc<Zeroizing<[u8; 32]>>,
     len: usize,
     id: KeyId,
 }
 
-/// The public name of a key: four bytes that are derived from it and reveal nothing else.
+/// The public identifier of a key: four bytes that are derived from the key and reveal nothing else about it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct KeyId(pub(crate) [u8; 4]);
 
 impl KeyId {
-    /// The id with these bytes.
+    /// Creates an ID from its bytes.
     pub fn from_bytes(bytes: [u8; 4]) -> Self {
         Self(bytes)
     }
 
-    /// The four bytes.
+    /// Returns the bytes of the ID.
     pub fn to_bytes(self) -> [u8; 4] {
         self.0
     }
@@ -82,7 +86,7 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Takes the same time wherever two keys differ.
+/// Compares keys in constant time.
 impl PartialEq for Key {
     fn eq(&self, other: &Self) -> bool {
         let differ = self.bytes.iter().zip(other.bytes.iter()).fold(0, |differ, (a, b)| differ | (a ^ b));
@@ -93,10 +97,10 @@ impl PartialEq for Key {
 impl Eq for Key {}
 
 impl Key {
-    /// The key with these bytes.
+    /// Creates a key from raw bytes.
     ///
     /// # Errors
-    /// [`KeyError::Length`] unless there are 16, 24 or 32 of them.
+    /// Returns [`KeyError::Length`] unless `key` is 16, 24 or 32 bytes long.
     pub fn from_bytes(key: &[u8]) -> Result<Self, KeyError> {
         if !matches!(key.len(), 16 | 24 | 32) {
             return Err(KeyError::Length(key.len()));
@@ -110,18 +114,19 @@ impl Key {
         Ok(Self { bytes, len: key.len(), id: KeyId(id) })
     }
 
-    /// Reads a key from 32, 48 or 64 hexadecimal digits, such as those of `openssl rand -hex 32`.
-    /// Colons, hyphens and blanks between them are ignored. [`parse`](str::parse) also reads
+    /// Parses a key from 32, 48 or 64 hexadecimal digits, such as the output of `openssl rand -hex 32`.
+    ///
+    /// Colons, hyphens and whitespace between bytes are ignored. Use [`parse`](str::parse) to also accept
     /// base64.
     ///
     /// # Errors
-    /// [`KeyError::Hex`] or [`KeyError::Length`]. Neither repeats any of it.
+    /// Returns [`KeyError::Hex`] or [`KeyError::Length`]. Neither error contains any part of the input.
     pub fn from_hex(digits: &str) -> Result<Self, KeyError> {
         let digits = clean(digits);
         let digits = digits.strip_prefix("0x").or(digits.strip_prefix("0X")).unwrap_or(digits);
         let (mut bytes, mut len) = (Zeroizing::new([0; 32]), 0);
-        // A group with an odd number of digits has lost one.
-        for group in digits.split(is_between) {
+        // A group with an odd number of digits is rejected, because a digit is missing.
+        for group in digits.split(is_separator) {
             for pair in group.as_bytes().chunks(2) {
                 let digit = |at: usize| {
                     pair.get(at).and_then(|byte| char::from(*byte).to_digit(16)).ok_or(KeyError::Hex)
@@ -136,16 +141,16 @@ impl Key {
         Self::from_bytes(bytes.get(..len).ok_or(KeyError::Length(len))?)
     }
 
-    /// Reads a key from hexadecimal digits, or from base64 in either alphabet, with or without padding.
+    /// Parses a key from hexadecimal, or from standard or URL-safe base64 with optional padding.
     fn read(text: &str) -> Result<Self, KeyError> {
         match Self::from_hex(text) {
-            Err(KeyError::Hex) if !text.chars().all(|c| c.is_ascii_hexdigit() || is_between(c)) => {}
+            Err(KeyError::Hex) if !text.chars().all(|c| c.is_ascii_hexdigit() || is_separator(c)) => {}
             read => return read,
         }
         let digits = text.trim_end_matches('=');
         let base64 = if digits.contains(['-', '_']) { BASE64URL_NOPAD } else { BASE64_NOPAD };
         let len = base64.decode_len(digits.len()).map_err(|_| KeyError::Text)?;
-        // Without padding the text could be any word.
+        // Without padding, the input may not have been meant as base64.
         let wrong = if digits.len() < text.len() { KeyError::Length(len) } else { KeyError::Text };
         let mut bytes = Zeroizing::new([0; 32]);
         let key = bytes.get_mut(..len).ok_or(wrong)?;
@@ -153,12 +158,12 @@ impl Key {
         Self::from_bytes(key).map_err(|_| wrong)
     }
 
-    /// The id of the key.
+    /// Returns the key's public ID.
     pub fn id(&self) -> KeyId {
         self.id
     }
 
-    /// The bytes of the key. They are all that it takes to be a member.
+    /// Returns the secret bytes of the key. Anyone who has them can join the cluster.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes[..self.len]
     }
@@ -167,63 +172,64 @@ impl Key {
         Hkdf::new(Some(SALT), bytes)
     }
 
-    /// The key derivation that starts from this key.
+    /// Returns the HKDF state from which subkeys are derived.
     pub(crate) fn root(&self) -> Hkdf<Sha256> {
         Self::extract(self.as_bytes())
     }
 }
 
-/// Whether a character may stand between hexadecimal digits.
-fn is_between(c: char) -> bool {
+/// Returns whether `c` is allowed as a separator between hexadecimal digits.
+fn is_separator(c: char) -> bool {
     c.is_whitespace() || c == ':' || c == '-'
 }
 
-/// Reads a key as tools print it: in hexadecimal digits, as [`Key::from_hex`] does, or in base64,
-/// as `serf keygen`, `consul keygen` and `openssl rand -base64 32` do. A text that could be either
-/// is read as hexadecimal digits.
+/// Parses a key from hexadecimal (see [`Key::from_hex`]) or from base64, as printed by `serf keygen`,
+/// `consul keygen` and `openssl rand -base64 32`. A string that is valid in both encodings is parsed as
+/// hexadecimal.
 impl FromStr for Key {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let text = clean(text);
         let key = Self::read(text)?;
-        // A password of 32 characters is base64 as well. Of 22 random ones at least one is a
-        // capital letter, except once in a hundred thousand times.
-        let is_drawn = text.ends_with('=') || text.contains(|c: char| c.is_ascii_uppercase());
-        if is_drawn || Self::from_hex(text).is_ok() { Ok(key) } else { Err(KeyError::Text) }
+        // Reject passwords, which can also be valid base64. A random key of 22 or more characters lacks an
+        // uppercase letter only once in 100,000 times.
+        let looks_random = text.ends_with('=') || text.contains(|c: char| c.is_ascii_uppercase());
+        if looks_random || Self::from_hex(text).is_ok() { Ok(key) } else { Err(KeyError::Text) }
     }
 }
 
-/// The reason why a key, or an operation with one, is refused.
+/// The error returned for an invalid key or a failed keyring operation.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyError {
-    /// It is not in the ring.
+    /// The key is not in the keyring.
     #[error("the key is not in the keyring; install it first")]
     Unknown,
-    /// It is the primary key: another one has to be used first.
+    /// The primary key cannot be removed. Switch to another key first.
     #[error("cannot remove the primary key; switch to another key first")]
     IsPrimary,
-    /// Another length than 16, 24 or 32 bytes.
+    /// The key is not 16, 24 or 32 bytes long.
     #[error(
         "invalid key length: {0} bytes (allowed: 16, 24 or 32); generate a key with `openssl rand -hex 32`"
     )]
     Length(usize),
-    /// These are no hexadecimal digits, or an odd number of them.
+    /// The input has non-hexadecimal characters or an odd number of digits.
     #[error(
         "invalid key: expected two hexadecimal digits for each byte; generate a key with `openssl rand -hex 32`"
     )]
     Hex,
-    /// Neither hexadecimal digits nor base64, like a password.
+    /// The input is neither hexadecimal nor base64, or looks like a password.
     #[error(
         "invalid key: expected 16, 24 or 32 random bytes in hexadecimal digits or base64; generate a key with \
          `openssl rand -hex 32`"
     )]
     Text,
-    /// The ring is full, with [`MAX_KEYS`] keys.
+    /// The keyring already has [`MAX_KEYS`] keys.
     #[error("the keyring is full (max {MAX_KEYS} keys); remove an unused key first")]
     Full,
-    /// Another key of the ring has the same id, which happens once in four thousand million times.
+    /// A different key in the keyring has the same ID. The probability is one in four billion per pair of
+    /// keys.
     #[error("another key in the keyring has the same id; generate a new key")]
     SameId,
     /// The keyring file cannot be written.
@@ -233,39 +239,39 @@ pub enum KeyError {
 
 crate::debug_as_display!(KeyError);
 
-/// The keys of a node. The first is the primary one, which encrypts; all of them decrypt.
+/// A node's keyring. The first key is the primary key, which encrypts. Every key can decrypt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     ring: Vec<Key>,
-    /// Keys that were sent under another key of the ring, in either direction.
+    /// IDs of keys that were sent or received over the network, encrypted with another key of this keyring.
     travelled: Vec<KeyId>,
 }
 
 impl Keys {
-    /// A ring of one key.
+    /// Creates a keyring that contains only the primary key.
     pub fn new(primary: Key) -> Self {
         Self { ring: vec![primary], travelled: Vec::new() }
     }
 
-    /// The primary key, which encrypts.
+    /// Returns the primary key, which encrypts outgoing traffic.
     pub fn primary(&self) -> &Key {
         &self.ring[0]
     }
 
-    /// All keys, the primary one first.
+    /// Returns all keys, starting with the primary key.
     pub fn list(&self) -> &[Key] {
         &self.ring
     }
 
-    /// The key with that id.
+    /// Returns the key with the given ID.
     pub fn find(&self, id: KeyId) -> Option<&Key> {
         self.ring.iter().find(|key| key.id == id)
     }
 
-    /// Adds a key for decryption. Adding it again changes nothing.
+    /// Adds a key for decryption. This operation is idempotent.
     ///
     /// # Errors
-    /// [`KeyError::Full`], [`KeyError::SameId`].
+    /// Returns [`KeyError::Full`] or [`KeyError::SameId`].
     pub fn install(&mut self, key: Key) -> Result<(), KeyError> {
         match self.find(key.id) {
             Some(known) if *known == key => Ok(()),
@@ -278,11 +284,11 @@ impl Keys {
         }
     }
 
-    /// Adds a key that is sent to or by this node under another key. An attacker with that other
-    /// key may learn it.
+    /// Adds a key and records that it was sent or received over the network, encrypted with another key. An
+    /// attacker who has the other key may therefore know the new key.
     ///
     /// # Errors
-    /// Those of [`install`](Self::install).
+    /// Returns the same errors as [`install`](Self::install).
     pub fn learn(&mut self, key: Key) -> Result<(), KeyError> {
         let (id, known) = (key.id, self.find(key.id).is_some());
         self.install(key)?;
@@ -292,25 +298,26 @@ impl Keys {
         Ok(())
     }
 
-    /// Whether the key with that id is there and was [learnt](Self::learn), not installed by hand.
+    /// Returns whether the key with this ID was added by [`learn`](Self::learn) rather than installed
+    /// locally.
     pub fn has_travelled(&self, id: KeyId) -> bool {
         self.travelled.contains(&id)
     }
 
-    /// Makes the key with that id the primary one.
+    /// Makes the key with this ID the primary key.
     ///
     /// # Errors
-    /// [`KeyError::Unknown`].
+    /// Returns [`KeyError::Unknown`] if the key is not in the keyring.
     pub fn use_key(&mut self, id: KeyId) -> Result<(), KeyError> {
         let place = self.ring.iter().position(|key| key.id == id).ok_or(KeyError::Unknown)?;
         self.ring[..=place].rotate_right(1);
         Ok(())
     }
 
-    /// Removes a key. Removing one that is not there changes nothing.
+    /// Removes a key. Does nothing if the key is not in the keyring.
     ///
     /// # Errors
-    /// [`KeyError::IsPrimary`].
+    /// Returns [`KeyError::IsPrimary`] for the primary key.
     pub fn remove(&mut self, id: KeyId) -> Result<(), KeyError> {
         if self.primary().id == id {
             return Err(KeyError::IsPrimary);
@@ -321,15 +328,16 @@ impl Keys {
     }
 }
 
-/// The encryption mode of a node that has keys. The three modes, one after the other on all nodes,
-/// take a running cluster from plain packets to encrypted ones.
+/// The encryption mode of a node that has keys.
+///
+/// To enable encryption in a running cluster, move all nodes through the three modes in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum EncryptionMode {
-    /// Nothing is encrypted. Both plain and encrypted packets are accepted.
+    /// Sends plaintext, and accepts both plaintext and encrypted packets.
     Off,
-    /// Outgoing packets are encrypted. Both plain and encrypted ones are accepted.
+    /// Encrypts outgoing packets, and accepts both plaintext and encrypted packets.
     Outgoing,
-    /// Outgoing packets are encrypted, and only encrypted ones are accepted.
+    /// Encrypts outgoing packets, and accepts only encrypted packets.
     #[default]
     Required,
 }
@@ -346,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_each_length_of_aes_are_taken_and_no_others() {
+    fn only_aes_key_lengths_are_accepted() {
         for len in 0..70 {
             let bytes = vec![7; len];
             let taken = matches!(len, 16 | 24 | 32);
@@ -359,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_read_as_tools_print_it_and_a_password_is_none() {
+    fn key_encodings_are_parsed_and_passwords_rejected() {
         let hex = "f0f1f2f3f4f5f6f7f8f9fafbfcfdfeff";
         let key = Key::from_hex(hex);
         for text in [
@@ -399,14 +407,14 @@ mod tests {
     fn a_key_is_never_shown() {
         let key = key(0xAB);
         let shown = format!("{key:?} {:?} {:?}", Keys::new(key.clone()), KeyError::Length(3));
-        // Neither in one piece nor byte by byte.
+        // The key must appear neither as a hex string nor as a list of bytes.
         let digits: String = shown.to_lowercase().chars().filter(char::is_ascii_alphanumeric).collect();
         assert!(!digits.contains("abab") && !digits.contains("171171"), "{shown}");
         assert!(shown.contains(&key.id().to_string()));
     }
 
     #[test]
-    fn keys_of_one_beginning_and_different_lengths_are_different() {
+    fn keys_with_same_prefix_and_different_lengths_differ() {
         let [short, long] = [16, 32].map(|len| Key::from_bytes(&vec![0; len]).unwrap());
         assert_ne!(short, long);
         assert_ne!(short.id(), long.id());
@@ -435,6 +443,6 @@ mod tests {
             ring.install(key(n as u8)).unwrap();
         }
         assert_eq!(ring.install(key(99)), Err(KeyError::Full));
-        assert_eq!(ring.install(key(3)), Ok(()), "it is there already");
+        assert_eq!(ring.install(key(3)), Ok(()), "already installed");
     }
 }

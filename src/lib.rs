@@ -1,20 +1,20 @@
 #![doc = include_str!("README.md")]
 //!
-//! # Modules by subject
+//! # Modules
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
-//! | [`membership`] | the table of members and the rules that change it, suspicions, admission control, flap damping, tombstones, the view |
-//! | [`detector`] | the failure detector: probes, direct and through others; local health |
+//! | [`membership`] | the member table and its update rules, suspicions, admission control, flap damping, tombstones, views |
+//! | [`detector`] | the failure detector: direct and indirect probes, local health |
 //! | [`gossip`] | the broadcast queue, packet filling, the duplicate filter |
-//! | [`sync`] | push/pull, anti-entropy, reconnects after a partition |
-//! | [`link`] | ordered messages between two nodes, with retry and backpressure |
-//! | [`wire`] | messages as bytes: codecs, packets, encryption |
-//! | [`keyring`] | the cluster's keys |
-//! | [`config`] | the settings with three presets, and addresses as people write them |
-//! | [`snapshot`] | the state that survives a restart |
-//! | [`restart`] | the restart policy of actors that panic |
-//! | [`util`] | rate limits, the timer queue, untrusted texts |
+//! | [`sync`] | push/pull, anti-entropy, reconnection after a partition |
+//! | [`link`] | ordered messages between two nodes, with retries and backpressure |
+//! | [`wire`] | wire formats: codecs, packets, encryption |
+//! | [`keyring`] | encryption keys |
+//! | [`config`] | settings, presets and address parsing |
+//! | [`snapshot`] | the state that survives a restart (the rejoin file) |
+//! | [`restart`] | the restart policy for actors that panic |
+//! | [`util`] | rate limits, queues, escaping of untrusted text |
 
 #[macro_use]
 mod compat;

@@ -1,11 +1,12 @@
-//! The restart policy of actors that panic: an escalation from "at once" over "after a pause" and
-//! "all of them" to "no more".
+//! The restart policy for actors that panic.
 //!
-//! ```text
-//!  panic ──► at once ──► from the 4th within 1 s: after 10 ms, doubling to 1 s ──► 10 of these within 60 s:
-//!              ▲                    │                                               all restart
-//!              └── 10 s of quiet ───┘                              again within 60 s ──► give up
-//! ```
+//! Repeated panics escalate through four steps. With the default policy:
+//!
+//! 1. The actor restarts immediately.
+//! 2. From the fourth panic within 1 s, the actor restarts after a backoff that doubles from 10 ms
+//!    to 1 s. The backoff resets after 10 s without a panic.
+//! 3. After 10 delayed restarts within 60 s, all actors restart.
+//! 4. If that happens again within 60 s, the supervisor gives up.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -14,32 +15,32 @@ use serde::{Deserialize, Serialize};
 
 old_names!(restart);
 
-/// The steps of the escalation. The default is that of a node. Fields that are left out in a
-/// settings file have their default.
+/// The thresholds at which restarts of panicking actors escalate. Fields omitted from a configuration file
+/// keep their defaults.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RestartPolicy {
-    /// Whether actors are restarted at all. If not, the first panic gives up.
+    /// Whether actors are restarted. If `false`, the supervisor gives up at the first panic.
     pub enabled: bool,
-    /// Panics of one actor within `window` after which it is restarted at once. 3.
+    /// Number of immediate restarts allowed per actor within `window`. Default: 3.
     pub immediate: u32,
-    /// The time in which panics count for `immediate`. 1 s.
+    /// The period over which panics are counted for `immediate`. Default: 1 s.
     #[serde(with = "crate::config::span")]
     pub window: Duration,
-    /// First pause before a delayed restart. It doubles each time. 10 ms.
+    /// Initial backoff before a delayed restart. The backoff doubles with each restart. Default: 10 ms.
     #[serde(with = "crate::config::span")]
     pub first_delay: Duration,
-    /// Longest pause. 1 s.
+    /// Maximum backoff. Default: 1 s.
     #[serde(with = "crate::config::span")]
     pub max_delay: Duration,
-    /// Time without a panic of an actor after which its next pause is the first one again. 10 s.
+    /// Time without a panic after which an actor's backoff resets to `first_delay`. Default: 10 s.
     #[serde(with = "crate::config::span")]
     pub quiet: Duration,
-    /// Delayed restarts, of all actors together within `escalation_window`, after which all actors
-    /// are restarted. 10.
+    /// Number of delayed restarts allowed across all actors within `escalation_window`. Exceeding it restarts
+    /// all actors. Default: 10.
     pub delayed_before_all: u32,
-    /// The time in which delayed restarts are counted. A second restart of all actors within it
-    /// gives up. 60 s.
+    /// The period over which delayed restarts are counted. The supervisor gives up instead of restarting all
+    /// actors twice within this period. Default: 60 s.
     #[serde(with = "crate::config::span")]
     pub escalation_window: Duration,
 }
@@ -60,26 +61,26 @@ impl Default for RestartPolicy {
 }
 
 impl RestartPolicy {
-    /// A policy that never restarts an actor.
+    /// Returns a policy that never restarts an actor.
     pub fn never() -> Self {
         Self { enabled: false, ..Self::default() }
     }
 }
 
-/// The answer to a panic.
+/// The action to take after a panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartDecision {
-    /// Restart that actor now.
+    /// Restart the actor immediately.
     Now,
-    /// Restart that actor after a pause.
+    /// Restart the actor after this delay.
     After(Duration),
-    /// Restart all of them now, in order.
+    /// Restart all actors immediately, in order.
     All,
-    /// Restart nothing any more.
+    /// Stop restarting actors.
     GiveUp,
 }
 
-/// The panics of one actor so far, and its last pause.
+/// The recent panics and current backoff of one actor.
 #[derive(Clone, Debug, Default)]
 pub struct PanicHistory {
     recent: VecDeque<Instant>,
@@ -87,7 +88,7 @@ pub struct PanicHistory {
     last: Option<Instant>,
 }
 
-/// The escalation of a group of actors. Each has a [`PanicHistory`] of its own.
+/// The restart state of a group of actors. Each actor also has its own [`PanicHistory`].
 #[derive(Clone, Debug)]
 pub struct RestartEscalation {
     policy: RestartPolicy,
@@ -96,12 +97,12 @@ pub struct RestartEscalation {
 }
 
 impl RestartEscalation {
-    /// An escalation at its first step.
+    /// Creates the state for a group with no panics so far.
     pub fn new(policy: RestartPolicy) -> Self {
         Self { policy, delayed: VecDeque::new(), all: None }
     }
 
-    /// Decides about a panic at `now` of the actor with that history.
+    /// Records a panic in the actor's `history` and returns the action to take.
     pub fn panicked(&mut self, history: &mut PanicHistory, now: Instant) -> RestartDecision {
         let policy = &self.policy;
         if !policy.enabled {
@@ -131,8 +132,8 @@ impl RestartEscalation {
     }
 }
 
-/// Drops times that lie further back than `window`. The rest is bounded, because an actor panics no
-/// more often than it is restarted.
+/// Removes entries older than `window`. The queue stays bounded, because an actor panics at most once per
+/// restart.
 fn expire(times: &mut VecDeque<Instant>, window: Duration, now: Instant) {
     while times.front().is_some_and(|then| now - *then >= window) {
         times.pop_front();
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn three_panics_in_a_second_restart_at_once_and_the_fourth_waits() {
+    fn fourth_panic_in_a_second_is_delayed() {
         let (mut escalation, mut history, now) =
             (RestartEscalation::new(RestartPolicy::default()), PanicHistory::default(), Instant::now());
         for _ in 0..3 {
@@ -168,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pause_doubles_up_to_a_second_and_is_forgotten_after_ten_quiet_ones() {
+    fn backoff_doubles_and_resets_after_quiet_period() {
         let policy = RestartPolicy { immediate: 0, delayed_before_all: 100, ..RestartPolicy::default() };
         let (mut escalation, mut history, mut now) =
             (RestartEscalation::new(policy), PanicHistory::default(), Instant::now());
@@ -181,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_pauses_in_a_minute_restart_all_and_ten_more_give_up() {
+    fn delayed_restarts_escalate_to_restart_all_then_give_up() {
         let policy = RestartPolicy { immediate: 0, ..RestartPolicy::default() };
         let (mut escalation, mut now) = (RestartEscalation::new(policy), Instant::now());
         let mut records = [PanicHistory::default(), PanicHistory::default()];

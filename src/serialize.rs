@@ -1,4 +1,5 @@
-//! Members, accusations and views as data, for JSON. Times are seconds ago, and a name is a text.
+//! `Serialize` implementations of members, views and suspicions, for JSON. Instants are serialized as seconds
+//! ago, and names as strings.
 
 use std::time::SystemTime;
 
@@ -15,14 +16,14 @@ impl Serialize for Name {
     }
 }
 
-/// `"alive"`, `"suspect"`, `"dead"` or `"left"`
+/// Serializes as `"alive"`, `"suspect"`, `"dead"` or `"left"`.
 impl Serialize for MemberState {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         to.collect_str(self)
     }
 }
 
-/// `{"name":"n4","run":"00c5b1f20a7d93e4"}`
+/// Serializes as `{"name":"n4","run":"00c5b1f20a7d93e4"}`.
 impl Serialize for NodeId {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut node = to.serialize_struct("NodeId", 2)?;
@@ -32,16 +33,17 @@ impl Serialize for NodeId {
     }
 }
 
-/// A run as 16 hexadecimal digits, since many readers of JSON have no 64-bit numbers.
+/// Formats the instance ID as 16 hexadecimal digits, because many JSON parsers lack 64-bit integers.
 fn run(id: &NodeId) -> String {
     format!("{:016x}", id.run())
 }
 
+/// Serializes as
 /// `{"name":"n4","addr":"10.0.0.4:7946","state":"dead","seconds_in_state":130.2,"tags":{"role":"web"},"meta":"v2",
-/// "incarnation":3,"run":"00c5b1f20a7d93e4","protocol_version":1,"delegate_version":0}`
+/// "incarnation":3,"run":"00c5b1f20a7d93e4","protocol_version":1,"delegate_version":0}`.
 ///
-/// `started` is in seconds of Unix time, if the member has one. Metadata that is no UTF-8 is in
-/// `meta_hex`. Without metadata neither key is there.
+/// If the member's start time is known, `started` holds it as Unix time in seconds. Metadata that is not
+/// UTF-8 is in `meta_hex` instead of `meta`. Both keys are omitted if the metadata is empty.
 impl Serialize for Member {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut member = to.serialize_map(None)?;
@@ -67,7 +69,7 @@ impl Serialize for Member {
     }
 }
 
-/// `{"rev":12,"local":"n1","members":[..]}`, with the members in the order of their names
+/// Serializes as `{"rev":12,"local":"n1","members":[..]}`, with the members sorted by name.
 impl Serialize for View {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut members: Vec<_> = self.all().collect();
@@ -80,9 +82,10 @@ impl Serialize for View {
     }
 }
 
-/// `{"kind":"no_answer","direct":true,"helpers":3,"nacks":2,"healthy":true,"text":"no answer, nor
-/// to 2 of 3 others that tried"}`. `unreachable` has `at`, `here` and `port`; those of other kinds
-/// have `kind` and `text` alone.
+/// Serializes as `{"kind":"no_answer","direct":true,"helpers":3,"nacks":2,"healthy":true,"text":".."}`.
+///
+/// The kind `unreachable` has the extra fields `at`, `here` and `port`. All other kinds have only `kind` and
+/// `text`.
 impl Serialize for Evidence {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let mut evidence = to.serialize_map(None)?;
@@ -103,7 +106,7 @@ impl Serialize for Evidence {
     }
 }
 
-/// `{"kind":"dead","seconds_ago":126.1}`; what is `open` has no time yet
+/// Serializes as `{"kind":"dead","seconds_ago":126.1}`. The kind `open` has no `seconds_ago`.
 impl Serialize for AccusationOutcome {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let (kind, at) = match self {
@@ -121,14 +124,15 @@ impl Serialize for AccusationOutcome {
     }
 }
 
-/// `{"by":"n3","confirmed_by":["n5","n2"],"evidence":{..},"seconds_ago":130.2}`
+/// Serializes as `{"by":"n3","confirmed_by":["n5","n2"],"evidence":{..},"seconds_ago":130.2}`.
 impl Serialize for Accusation {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         Reported::new(self, None).serialize(to)
     }
 }
 
-/// `{"member":{"name":"n4","run":".."},"accusations":[..]}`, the oldest first, each with its `outcome`
+/// Serializes as `{"member":{"name":"n4","run":".."},"accusations":[..]}`. The entries are ordered oldest
+/// first, and each has an `outcome`.
 impl Serialize for MemberAccusations {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let all = self.accusations.iter();
@@ -140,7 +144,7 @@ impl Serialize for MemberAccusations {
     }
 }
 
-/// An accusation, with its outcome where that belongs to it.
+/// The serialized form of a suspicion, with an optional outcome.
 #[derive(Serialize)]
 struct Reported<'a> {
     by: &'a Name,
@@ -176,8 +180,8 @@ mod tests {
         Member::new(NodeId::new(name, 0xc5b1), "10.0.0.4:7946".parse().unwrap(), 3, since)
     }
 
-    /// A value as programs read it, and its field `span`, which is compared separately because it
-    /// grows.
+    /// Converts `value` to JSON. The field named by `span` is returned separately, because it grows with
+    /// time.
     fn read(value: &impl Serialize, span: &str) -> (Value, f64) {
         let mut value: Value = serde_json::from_str(&serde_json::to_string(value).unwrap()).unwrap();
         let seconds = value.as_object_mut().unwrap().remove(span).unwrap();
@@ -206,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn any_text_of_a_member_comes_back_as_it_was() {
+    fn member_strings_round_trip() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         for _ in 0..500 {
             let mut text =
@@ -224,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_view_has_its_members_in_the_order_of_their_names() {
+    fn view_members_are_sorted_by_name() {
         let mut roster = MemberMap::new(1);
         for i in 0..100 {
             roster.put(Arc::new(member(&format!("n{i:02}"))));
@@ -235,14 +239,14 @@ mod tests {
         let names =
             value["members"].as_array().unwrap().iter().map(|member| member["name"].as_str().unwrap());
         assert!(names.eq((0..100).map(|i| format!("n{i:02}"))));
-        // Members that a program has selected are serialized the same way.
+        // A selection of members can be serialized too.
         let all = serde_json::to_value(view.all().collect::<Vec<_>>()).unwrap();
         assert_eq!(all.as_array().unwrap().len(), 100);
     }
 
     #[test]
     fn accusations_are_serialized_with_accuser_evidence_and_outcome() {
-        // A moment in the future is shown as no time ago.
+        // An instant in the future is serialized as 0 seconds ago.
         let later = Instant::now() + Duration::from_secs(3600);
         let accusation =
             |evidence| Accusation { by: "n3".into(), confirmed_by: vec!["n5".into()], evidence, at: later };
@@ -265,7 +269,7 @@ mod tests {
                         "by": "n3", "confirmed_by": ["n5"], "seconds_ago": 0.0,
                         "evidence": {
                             "kind": "no_answer", "direct": true, "helpers": 3, "nacks": 2, "healthy": true,
-                            "text": "no answer, nor to 2 of 3 others that tried",
+                            "text": "no answer, and 2 of 3 indirect probes also failed",
                         },
                         "outcome": { "kind": "refuted", "seconds_ago": 0.0 },
                     },

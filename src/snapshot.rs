@@ -1,9 +1,10 @@
-//! The snapshot that a node keeps over a restart: its incarnation, so that it comes back above
-//! whatever the others remember of it, and the members that it knew last, so that it finds them
-//! again without a seed.
+//! The membership snapshot that a node keeps across restarts (the rejoin file).
 //!
-//! It is a short text, the rejoin file, that people can read. A checksum at its end finds out what
-//! was torn or damaged, which then counts as no snapshot at all.
+//! The snapshot holds the node's incarnation, so that the restarted node supersedes what peers remember about
+//! it. It also holds recently known peers, so that the node can rejoin without a seed.
+//!
+//! The file is short, human-readable text. A trailing checksum detects truncation and corruption. A damaged
+//! file is treated as missing.
 //!
 //! ```text
 //! actix-memberlist rejoin 1
@@ -18,8 +19,8 @@
 //! crc32 89abcdef
 //! ```
 //!
-//! When the label was changed while the node ran, the snapshot holds that label and the configured
-//! one, and has version 2:
+//! If the cluster label was changed at runtime, the file has version 2 and holds both the current and the
+//! configured labels:
 //!
 //! ```text
 //! actix-memberlist rejoin 2
@@ -43,61 +44,66 @@ old_names!(snapshot);
 
 mod text;
 
-/// Most bytes of a snapshot: 64 peers of the longest names, four times over.
+/// Maximum size of an encoded snapshot, in bytes. This is ample for 64 peers with names of maximum length.
 pub const MAX_RECORD: usize = 256 << 10;
 
-/// Peers in a snapshot at most. 64 leave enough of them even where most are gone for good.
+/// Maximum number of peers in a snapshot. With 64, some peers are still reachable even if most are
+/// permanently gone.
 pub const MAX_PEERS: usize = 64;
 
-/// Members below which a node keeps peers of its last snapshot: it may be the one that is cut off.
-const FEW: usize = 8;
+/// With fewer live peers than this, a node keeps peers from its previous snapshot, because the node may be
+/// partitioned.
+const FEW_PEERS: usize = 8;
 
-/// Peers that such a node keeps. One that is alone keeps [`MAX_PEERS`].
-const FILLED: usize = 16;
+/// Number of peers that the snapshot is padded to in that case. A node with no live peers keeps up to
+/// [`MAX_PEERS`].
+const PADDED_PEERS: usize = 16;
 
-/// Time after which an unchanged snapshot is written again, so that its age tells how long the node
-/// has been away.
-const REFRESH: Duration = Duration::from_secs(3600);
+/// Interval at which an unchanged snapshot is rewritten, so that its age shows how long the node was down.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// A member that the node knew.
+/// A peer recorded in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Peer {
-    /// Its address.
+    /// The peer's address.
     pub addr: SocketAddr,
-    /// Its name at that time. Another node may have the address by now.
+    /// The peer's name when the snapshot was written. Another node may have the address since then.
     pub name: Name,
 }
 
-/// The state that a node keeps over a restart.
+/// The state that a node keeps across restarts.
+#[doc(alias = "rejoin file")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The label of its cluster.
+    /// The cluster label.
     pub label: String,
-    /// The node's id before the restart.
+    /// The node's ID before the restart.
     pub id: NodeId,
-    /// Its last incarnation.
+    /// The node's last incarnation.
     pub incarnation: u32,
-    /// Whether it had left. It then has no peers: a node that left comes back only when it is told
-    /// to join.
+    /// Whether the node had left the cluster. If so, `peers` is empty, because a node that left must not
+    /// rejoin automatically.
     pub left: bool,
-    /// The time at which this was written, in seconds since 1970 by the wall clock.
+    /// When the snapshot was written, as Unix time in seconds.
     pub written: u64,
-    /// The members that it knew, at most [`MAX_PEERS`].
+    /// The peers that the node knew, at most [`MAX_PEERS`].
     pub peers: Vec<Peer>,
 }
 
-/// The labels of a node whose label was changed while it ran.
+/// The configured and current labels of a node whose cluster label was changed at runtime.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LabelChange {
-    /// The labels in its configuration when it started.
+    /// The labels that were configured at startup.
     pub configured: Labels,
-    /// The labels that it had last.
+    /// The labels most recently in use.
     pub last: Labels,
 }
 
 impl LabelChange {
-    /// The labels that the next instance starts with: the latest change counts, whether it was made
-    /// in the configuration or at run time. Other labels in the configuration are accepted as well.
+    /// Returns the labels for the next instance of the node.
+    ///
+    /// The most recent change wins, whether it was made in the configuration or at runtime. Other labels in
+    /// the configuration are also accepted.
     pub fn resume(&self, configured: &Labels) -> Labels {
         let (before, last) = (&self.configured, &self.last);
         if before == configured {
@@ -113,33 +119,33 @@ impl LabelChange {
     }
 }
 
-/// The reason why a snapshot, or a part of it, is not used.
+/// The reason why a snapshot, or part of a snapshot, cannot be used.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// A part is missing, or differs from what was written.
+    /// The file is truncated or corrupt.
     #[error("the rejoin file is truncated or damaged: {0}")]
     Torn(&'static str),
-    /// The file is no snapshot.
+    /// The file is not a rejoin file.
     #[error("the file is not a rejoin file")]
     Other,
-    /// A later version of this library wrote it.
-    #[error("the rejoin file has version {0}; known: {plain} and {relabelled}", plain = text::VERSION, relabelled = text::RELABELLED)]
+    /// The file was written by a newer version of this library.
+    #[error("unsupported rejoin file version {0} (supported: {plain} and {relabelled})", plain = text::VERSION, relabelled = text::RELABELLED)]
     Version(String),
-    /// It is the snapshot of another node.
+    /// The file belongs to another node.
     #[error("the rejoin file belongs to node {found:?}, but this node is {expected:?}")]
     Name {
-        /// The name in it.
+        /// The node name in the file.
         found: String,
         /// This node's name.
         expected: String,
     },
-    /// It is of another cluster.
+    /// The file belongs to another cluster.
     #[error("the rejoin file has the cluster label {found:?}, but this node has {expected:?}")]
     Label {
-        /// The label in it.
+        /// The cluster label in the file.
         found: String,
-        /// The label here.
+        /// This node's cluster label.
         expected: String,
     },
 }
@@ -147,15 +153,15 @@ pub enum SnapshotError {
 crate::debug_as_display!(SnapshotError);
 
 impl SnapshotError {
-    /// Whether the file may be overwritten, which it may not if it belongs to something else.
+    /// Returns whether the file may be overwritten. Files of other nodes, clusters or programs must be kept.
     pub fn may_be_replaced(&self) -> bool {
         matches!(self, Self::Torn(_) | Self::Version(_))
     }
 }
 
 impl Snapshot {
-    /// The snapshot of a node that has this view, `wall` seconds after 1970. Some peers of its
-    /// `last` snapshot stay as long as the node sees few others.
+    /// Creates a snapshot from `view` at Unix time `wall`, in seconds. If the view has few live peers, some
+    /// peers from the `last` snapshot are kept.
     pub fn of(view: &View, label: &str, last: Option<&Self>, wall: u64, rng: &mut impl Rng) -> Self {
         let local = view.local();
         let left = local.state.is_gone();
@@ -165,7 +171,7 @@ impl Snapshot {
             let present = view.roster().sample(MAX_PEERS, rng, others);
             let room = match present.len() {
                 0 => MAX_PEERS,
-                n if n < FEW => FILLED,
+                n if n < FEW_PEERS => PADDED_PEERS,
                 n => n,
             };
             peers.extend(present.iter().map(|m| Peer { addr: m.addr, name: m.id.shared_name().clone() }));
@@ -184,8 +190,10 @@ impl Snapshot {
         Self { label: label.to_owned(), id, incarnation, left, written: wall, peers }
     }
 
-    /// Whether a new snapshot should be written: when the node's own state has changed, when an
-    /// eighth of the peers is gone and there are others for their places, or after an hour.
+    /// Returns whether a new snapshot should be written.
+    ///
+    /// That is the case if the node's own state has changed, if more than an eighth of the peer entries could
+    /// be filled or replaced with live members, or if the [refresh interval](Self::refresh) has passed.
     pub fn is_outdated(&self, view: &View, wall: u64, dead_retention: Duration) -> bool {
         let local = view.local();
         if self.id != local.id || self.incarnation != local.incarnation || self.left != local.state.is_gone()
@@ -201,27 +209,28 @@ impl Snapshot {
         self.peers.iter().filter(there).count() < wanted - wanted / 8
     }
 
-    /// The time after which even an unchanged snapshot is written again.
+    /// Returns the interval at which an unchanged snapshot is rewritten: a quarter of `dead_retention`,
+    /// clamped to between one second and one hour.
     pub fn refresh(dead_retention: Duration) -> Duration {
-        REFRESH.min(dead_retention / 4).max(Duration::from_secs(1))
+        REFRESH_INTERVAL.min(dead_retention / 4).max(Duration::from_secs(1))
     }
 
-    /// The time since it was written; zero if it seems to come from the future, because a clock was
-    /// set back.
+    /// Returns the age of the snapshot at Unix time `wall`, or zero if the clock was set back before the time
+    /// of writing.
     pub fn age(&self, wall: u64) -> Duration {
         Duration::from_secs(wall.saturating_sub(self.written))
     }
 
-    /// The incarnation that the next instance starts with, which is above this one's. When the
-    /// numbers are used up it starts from 1 again, as a new instance.
+    /// Returns the initial incarnation of the next instance, which is one above the recorded incarnation.
+    /// Wraps around to 1 when the incarnation numbers are exhausted.
     pub fn next_incarnation(&self) -> u32 {
         self.incarnation.checked_add(1).filter(|next| *next <= MAX_FIRST_INCARNATION).unwrap_or(1)
     }
 
-    /// Checks that it is the snapshot of this node.
+    /// Checks that the snapshot belongs to this node and cluster.
     ///
     /// # Errors
-    /// [`SnapshotError::Name`], [`SnapshotError::Label`].
+    /// Returns [`SnapshotError::Name`] or [`SnapshotError::Label`] on a mismatch.
     pub fn check(&self, name: &str, labels: &Labels) -> Result<(), SnapshotError> {
         if !labels.hears(self.label.as_bytes()) {
             return Err(SnapshotError::Label { found: self.label.clone(), expected: labels.own.clone() });

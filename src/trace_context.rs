@@ -28,22 +28,22 @@ impl TraceContext {
         (trace_id != [0; 16] && span_id != [0; 8]).then_some(Self { trace_id, span_id, flags })
     }
 
-    /// The ID of the trace.
+    /// Returns the trace ID.
     pub fn trace_id(&self) -> [u8; 16] {
         self.trace_id
     }
 
-    /// The ID of the sender's span, which W3C calls `parent-id`.
+    /// Returns the ID of the sender's span, which W3C calls `parent-id`.
     pub fn span_id(&self) -> [u8; 8] {
         self.span_id
     }
 
-    /// All eight flags, including those that this version does not know.
+    /// Returns all eight flag bits, including unknown flags.
     pub fn flags(&self) -> u8 {
         self.flags
     }
 
-    /// Whether the sender records the trace.
+    /// Returns whether the sender records the trace.
     pub fn is_sampled(&self) -> bool {
         self.flags & 1 == 1
     }

@@ -1,4 +1,4 @@
-//! Queues, rate limits and texts that several modules use.
+//! Queues, rate limits and text formatting shared by several modules.
 
 pub mod bounded_queue;
 pub(crate) mod elapsed;

@@ -1,18 +1,18 @@
-//! Messages as bytes, on two wires. Only this module depends on which one a cluster speaks.
+//! The two wire formats: native and HashiCorp. Only this module depends on which format a cluster uses.
 //!
 //! ```text
-//!   rules, probes, gossip, links  ──►  Message, State  ──►  Wire  ─┬─►  native        ─► packet, encryption, compression
-//!                                                                  └─►  hashicorp     ─► packet, encryption, framing there
+//!   membership, probes, gossip, links  ──►  Message, State  ──►  Wire  ─┬─►  native     ─► packet, encryption, compression
+//!                                                                       └─►  hashicorp  ─► packet, encryption, framing
 //! ```
 //!
-//! | look for | in |
+//! | topic | modules |
 //! |---|---|
-//! | what nodes tell each other | [`message`], [`relay`], [`state`], [`link`], [`key_rotation`] |
-//! | whom a message is for | [`handler_name`] |
-//! | the bytes of a message | [`native`], [`hashicorp`] |
-//! | the bytes around messages: label, encryption, checksum, compression | [`packet`], [`encryption`], [`compression`] |
-//! | the first bytes of a stream | [`stream`] |
-//! | what one wire can say and the other cannot | [`Wire`] |
+//! | message types | [`message`], [`relay`], [`state`], [`link`], [`key_rotation`] |
+//! | addressing of handlers | [`handler_name`] |
+//! | message encoding | [`native`], [`hashicorp`] |
+//! | packet envelope: label, encryption, checksum, compression | [`packet`], [`encryption`], [`compression`] |
+//! | stream preamble | [`stream`] |
+//! | capabilities of each format | [`Wire`] |
 
 use bytes::Bytes;
 use rand::Rng;
@@ -51,10 +51,10 @@ pub use self::error::WireError;
 old_names!(wire);
 
 impl Wire {
-    /// Encodes a message at the front of `room` and returns its length.
+    /// Encodes a message at the start of `room` and returns the encoded length.
     ///
     /// # Errors
-    /// [`DoesNotFit`] when `room` is too small, or the wire has no such message.
+    /// Returns [`DoesNotFit`] if `room` is too small, or if this format cannot express the message.
     pub fn encode(self, message: &Message, room: &mut [u8]) -> Result<usize, DoesNotFit> {
         match self {
             Self::Native => native::encode(message, room),
@@ -66,10 +66,11 @@ impl Wire {
         }
     }
 
-    /// Encodes a message.
+    /// Encodes a message into a new buffer.
     ///
     /// # Errors
-    /// [`DoesNotFit`] when it is longer than `max`, or the wire has no such message.
+    /// Returns [`DoesNotFit`] if the encoding exceeds `max` bytes, or if this format cannot express the
+    /// message.
     pub fn encoded(self, message: &Message, max: usize) -> Result<Bytes, DoesNotFit> {
         match self {
             Self::Native => native::encoded(message, max),
@@ -78,10 +79,10 @@ impl Wire {
         }
     }
 
-    /// Reads a message that takes all of `bytes`.
+    /// Decodes a message that occupies all of `bytes`.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the message is malformed.
     pub fn decode(self, bytes: &[u8]) -> Result<Message, WireError> {
         match self {
             Self::Native => native::decode(bytes),
@@ -89,7 +90,7 @@ impl Wire {
         }
     }
 
-    /// Encodes a member of a full state and appends it.
+    /// Encodes one member of a push/pull state and appends it to `out`.
     pub fn append_remembered(self, remembered: &Remembered, out: &mut Vec<u8>) {
         match self {
             Self::Native => native::encode_remembered(remembered, out),
@@ -97,11 +98,11 @@ impl Wire {
         }
     }
 
-    /// Reads the first of the remaining members of a full state, and returns how many bytes it
-    /// took. The member is `None` if it cannot be one here.
+    /// Decodes the next member of a push/pull state, and returns the member and the number of bytes consumed.
+    /// The member is `None` if the entry is well-formed but cannot be represented.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the entry is malformed.
     pub fn decode_remembered(self, bytes: &[u8]) -> Result<(Option<Remembered>, usize), WireError> {
         match self {
             Self::Native => native::decode_remembered(bytes).map(|(member, used)| (Some(member), used)),
@@ -109,8 +110,8 @@ impl Wire {
         }
     }
 
-    /// Encodes the application's states that fit into `max` bytes together, and returns the keys of
-    /// the others. Without [keys](Self::has_keyed_states) on the wire only the first one is sent.
+    /// Encodes as many application states as fit in `max` bytes, and also returns the keys of the omitted
+    /// states. If the format has no [keyed states](Self::has_keyed_states), only the first state is encoded.
     pub fn encode_shared(self, states: Vec<(&str, Bytes)>, max: usize) -> (Bytes, Vec<&str>) {
         match self {
             Self::Native => shared_state::encode(&states, max),
@@ -118,8 +119,10 @@ impl Wire {
         }
     }
 
-    /// A node's new tags and metadata as the others will have them. Without [tags](Self::has_tags)
-    /// on the wire they are one and the same: metadata replaces the tags, or the tags the metadata.
+    /// Returns a node's new tags and metadata as peers will see them.
+    ///
+    /// If the format has no separate [tags](Self::has_tags), tags are stored in the metadata, so setting
+    /// either replaces both.
     pub fn own_words(self, tags: Option<Tags>, meta: Option<Bytes>) -> (Option<Tags>, Option<Bytes>) {
         match (self, tags, meta) {
             (Self::HashiCorp, tags, Some(meta)) if !meta.is_empty() || tags.is_none() => {
@@ -133,7 +136,7 @@ impl Wire {
         }
     }
 
-    /// The bytes that tags and metadata take together.
+    /// Returns the combined encoded size of tags and metadata, in bytes.
     pub fn words_len(self, tags: &Tags, meta: &[u8]) -> usize {
         match self {
             Self::Native => meta_len(meta, tags),
@@ -141,39 +144,39 @@ impl Wire {
         }
     }
 
-    /// Whether a member with those versions answers pings over streams, which memberlist does from
-    /// version 3 on.
+    /// Returns whether a member with these versions answers pings over streams. Memberlist does from protocol
+    /// version 3.
     pub fn pings_streams(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 3
     }
 
-    /// Whether a helper with those versions answers when its target is silent, which memberlist
-    /// does from version 4 on.
+    /// Returns whether a member with these versions sends a nack when an indirect probe fails. Memberlist
+    /// does from protocol version 4.
     pub fn sends_nacks(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 4
     }
 
-    /// Whether a member with those versions understands what version 2 of the native wire has
-    /// added: broadcasts in hops, and flow control for each kind of message.
+    /// Returns whether a member supports version 2 of the native protocol, which adds relayed broadcasts and
+    /// flow control per message kind.
     pub fn has_version_2(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 2
     }
 
-    /// Whether a member with those versions understands what version 3 of the native wire has added
-    /// to links: requests with a deadline by the receiver's clock, and descriptions of types.
+    /// Returns whether a member supports version 3 of the native protocol, which adds request deadlines in
+    /// the receiver's clock and type schemas on links.
     pub fn has_version_3(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 3
     }
 
-    /// Whether a member with those versions understands what version 4 of the native wire has added:
+    /// Returns whether a member supports version 4 of the native protocol, which adds
     /// [fingerprints](tagged_kind) in datagrams and broadcasts, schemas in uploads and shared states, and
     /// [trace contexts](link::TraceFrame) on links.
     pub fn has_version_4(self, versions: Versions) -> bool {
         self == Self::Native && versions.protocol.max >= 4
     }
 
-    /// The id of a node that starts, with a random [instance](Self::has_instances) if the wire has
-    /// them.
+    /// Creates the ID of a starting node, with a random [instance ID](Self::has_instances) if the format
+    /// supports instances.
     pub fn identify(self, name: impl Into<Name>, rng: &mut impl Rng) -> NodeId {
         match self {
             Self::Native => NodeId::drawn(name, rng),
@@ -182,7 +185,7 @@ impl Wire {
     }
 }
 
-/// Takes the first `len` bytes of `rest`.
+/// Splits off the first `len` bytes of `rest`.
 fn take<'a>(rest: &mut &'a [u8], len: usize) -> Result<&'a [u8], WireError> {
     rest.split_off(..len).ok_or(WireError::Truncated)
 }

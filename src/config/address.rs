@@ -1,5 +1,5 @@
-//! Addresses as people write them: the one on which a node listens ([`BindAddr`]), and those of
-//! other nodes ([`Seed`]).
+//! Parsing of user-supplied addresses: the node's own address ([`BindAddr`]) and the addresses of peers
+//! ([`Seed`]).
 
 use std::fmt;
 use std::fmt::Display;
@@ -13,32 +13,32 @@ mod seed;
 pub use bind::BindAddr;
 pub use seed::{Seed, is_service};
 
-/// The usual port of a cluster's nodes.
+/// The default cluster port.
 pub const DEFAULT_PORT: u16 = 7946;
 
-/// Most of a text that an error repeats, in characters.
-const QUOTED: usize = 300;
+/// Maximum length of the input quoted in an error, in characters.
+const MAX_QUOTED_CHARS: usize = 300;
 
-/// A host, and a port if one is written: `10.0.0.1`, `db.example:7946`, `[::1]:7946`.
+/// A host with an optional port, such as `10.0.0.1`, `db.example:7946` or `[::1]:7946`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Address {
-    /// The host.
+    /// The IP address or host name.
     pub host: Host,
-    /// The port, if it was written.
+    /// The port, if specified.
     pub port: Option<u16>,
 }
 
-/// A host.
+/// An IP address or a host name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Host {
-    /// An address.
+    /// An IP address.
     Ip(IpAddr),
-    /// A name to be resolved, or an IPv6 address with its interface: `fe80::1%eth0`.
+    /// A host name to resolve, or an IPv6 address with a zone, such as `fe80::1%eth0`.
     Name(String),
 }
 
 impl Address {
-    /// The same address, with this port if it has none.
+    /// Returns this address, with `port` as the default if no port was specified.
     pub fn or_port(self, port: u16) -> Self {
         Self { port: self.port.or(Some(port)), ..self }
     }
@@ -56,20 +56,20 @@ impl Display for Address {
     }
 }
 
-/// The error for a text that is no address.
+/// The error returned when a string is not a valid address.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct AddressError {
-    /// The text.
+    /// The rejected input.
     pub text: String,
-    /// What is wrong with it.
+    /// The reason why the input is invalid.
     pub reason: &'static str,
-    /// The right form, if the meaning is clear.
+    /// A suggested correction, if the intent is clear.
     pub instead: Option<String>,
 }
 
 impl AddressError {
-    /// The reason, with the right form if there is one.
+    /// Returns the reason, followed by the suggested correction if there is one.
     pub fn why(&self) -> String {
         let instead = self.instead.as_ref().map(|instead| format!("; write {instead}"));
         self.reason.to_owned() + &instead.unwrap_or_default()
@@ -78,7 +78,7 @@ impl AddressError {
 
 impl Display for AddressError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{}\" is not a valid address: {}", Shown(&self.text, QUOTED), self.why())
+        write!(f, "\"{}\" is not a valid address: {}", Shown(&self.text, MAX_QUOTED_CHARS), self.why())
     }
 }
 
@@ -86,52 +86,52 @@ impl std::error::Error for AddressError {}
 
 crate::debug_as_display!(AddressError);
 
-/// The error before the text is known.
-struct Wrong(&'static str, Option<String>);
+/// The reason and suggested correction of an [`AddressError`], without the input.
+struct InvalidAddress(&'static str, Option<String>);
 
-impl From<&'static str> for Wrong {
+impl From<&'static str> for InvalidAddress {
     fn from(reason: &'static str) -> Self {
         Self(reason, None)
     }
 }
 
-impl Wrong {
+impl InvalidAddress {
     fn with(self, text: &str) -> AddressError {
         AddressError { text: text.to_owned(), reason: self.0, instead: self.1 }
     }
 }
 
-/// Reads the host and the port that are there.
-fn read(text: &str) -> Result<(Option<Host>, Option<u16>), Wrong> {
-    let right = |text: &str| read(text).is_ok().then(|| text.to_owned());
+/// Parses an optional host and an optional port.
+fn read(text: &str) -> Result<(Option<Host>, Option<u16>), InvalidAddress> {
+    let suggest = |text: &str| read(text).is_ok().then(|| text.to_owned());
     if text.is_empty() {
-        return Err("it is empty: there is no host in it".into());
+        return Err("the address is empty".into());
     }
     if let Some((_, rest)) = text.split_once("://") {
         let address = rest.split('/').next().unwrap_or_default();
-        return Err(Wrong("it is a URL, where a host and its port are wanted", right(address)));
+        return Err(InvalidAddress("expected a host and port, found a URL", suggest(address)));
     }
     if let Some((address, rest)) = text.split_once('/') {
         return Err(if is_digits(rest) {
-            "it is a network, where one host is wanted".into()
+            "expected a single host, found a network".into()
         } else {
-            Wrong("what follows the slash is no part of an address", right(address))
+            InvalidAddress("unexpected text after the slash", suggest(address))
         });
     }
     let (name, port) = match text.strip_prefix('[').map(|rest| rest.split_once(']')) {
         Some(Some((name, ""))) => (name, None),
         Some(Some((name, port))) => {
-            (name, Some(port.strip_prefix(':').ok_or("there is no colon after the bracket")?))
+            (name, Some(port.strip_prefix(':').ok_or("missing colon after the closing bracket")?))
         }
-        Some(None) => return Err("a bracket is open".into()),
+        Some(None) => return Err("unclosed bracket".into()),
         None if is_ipv6(text) && !ends_in_port(text) => (text, None),
         None => match text.rsplit_once(':') {
             Some((ip, port)) if ip.contains(':') => {
                 let ip = if ip == ":" { "::" } else { ip };
-                let right = right(&format!("[{ip}]:{port}"));
-                return Err(Wrong(
-                    "it has several colons: an IPv6 address stands in brackets if a port follows",
-                    right,
+                let suggest = suggest(&format!("[{ip}]:{port}"));
+                return Err(InvalidAddress(
+                    "an IPv6 address must be enclosed in brackets when a port follows",
+                    suggest,
                 ));
             }
             Some((name, port)) => (name, Some(port)),
@@ -142,10 +142,10 @@ fn read(text: &str) -> Result<(Option<Host>, Option<u16>), Wrong> {
         Some(port) if !is_digits(port) => Err(()),
         port => port.map(str::parse).transpose().map_err(drop),
     };
-    Ok((host(name)?, port.map_err(|()| "the port is no number from 1 to 65535")?))
+    Ok((host(name)?, port.map_err(|()| "the port must be a number from 1 to 65535")?))
 }
 
-fn host(name: &str) -> Result<Option<Host>, Wrong> {
+fn host(name: &str) -> Result<Option<Host>, InvalidAddress> {
     let last = name.trim_end_matches('.').rsplit('.').next().unwrap_or_default();
     if matches!(name, "" | "*") {
         Ok(None)
@@ -154,14 +154,14 @@ fn host(name: &str) -> Result<Option<Host>, Wrong> {
     } else if is_ipv6(name) {
         Ok(Some(Host::Name(name.to_owned())))
     } else if name.len() > 253 {
-        Err("a host name has at most 253 bytes".into())
+        Err("the host name is too long (max 253 bytes)".into())
     } else if !name.chars().all(|c| c.is_alphanumeric() || "-._".contains(c)) {
-        Err("there is a character in it that no host name has".into())
+        Err("invalid character in the host name".into())
     } else if name.parse::<u16>().is_ok() {
-        Err("it is a number alone, where a host is wanted".into())
+        Err("expected a host, found only a number".into())
     } else if name.contains('.') && is_digits(last) {
-        // The system's resolver would accept 010.0.0.1 and 10.1 as other addresses.
-        Err("an IPv4 address has four numbers, up to 255 and without zeros in front".into())
+        // The system resolver would interpret 010.0.0.1 and 10.1 as different addresses.
+        Err("an IPv4 address must be four numbers from 0 to 255, without leading zeros".into())
     } else {
         Ok(Some(Host::Name(name.to_ascii_lowercase())))
     }
@@ -171,7 +171,7 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Whether it is an IPv6 address, with or without an interface.
+/// Returns whether `text` is an IPv6 address, with or without a zone.
 fn is_ipv6(text: &str) -> bool {
     let (ip, interface) = text.split_once('%').unwrap_or((text, "0"));
     let is_name =
@@ -179,9 +179,10 @@ fn is_ipv6(text: &str) -> bool {
     is_name && ip.parse::<Ipv6Addr>().is_ok()
 }
 
-/// Whether the last group of an IPv6 address is more likely a port, as in `::1:7946`. Random groups
-/// may look like one as well, but then the group before is rarely as short as those that people
-/// choose.
+/// Returns whether the last group of an IPv6 address was probably meant as a port, as in `::1:7946`.
+///
+/// A randomly generated group can also look like a port, but the group before it is then rarely as short as
+/// in a manually assigned address.
 fn ends_in_port(ip: &str) -> bool {
     let Some((host, port)) = ip.rsplit_once(':') else { return false };
     let host = if host == ":" { "::" } else { host };
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_ipv6_address_is_one_unless_it_ends_in_a_port() {
+    fn ipv6_address_with_unbracketed_port_is_detected() {
         for ip in [
             "::1",
             "::",
@@ -216,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_back_as_printed_and_nothing_panics() {
+    fn addresses_round_trip_and_never_panic() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         let some = [
             "[",

@@ -1,4 +1,4 @@
-//! The allow list: the networks whose nodes are accepted.
+//! The allow list of networks from which peers are accepted.
 
 use std::net::IpAddr;
 
@@ -6,20 +6,24 @@ use ipnet::IpNet;
 
 use super::Config;
 
-/// Bits in front of an IPv4 address in its mapped form, `::ffff:a.b.c.d`.
-const MAPPED: u8 = 96;
+/// Prefix length of an IPv4-mapped IPv6 address, `::ffff:a.b.c.d`, in bits.
+const MAPPED_PREFIX_LEN: u8 = 96;
 
 impl Config {
-    /// Whether `ip` is in an allowed network. IPv4 addresses and networks in their mapped form
-    /// count as IPv4; `::/0` is all of IPv6, and nothing of IPv4.
+    /// Returns whether `ip` is in an allowed network.
+    ///
+    /// IPv4-mapped addresses and networks count as IPv4. `::/0` matches every IPv6 address and no IPv4
+    /// address.
     pub fn allows(&self, ip: IpAddr) -> bool {
-        self.cidrs_allowed.as_ref().is_none_or(|nets| nets.iter().any(|net| holds(net, ip.to_canonical())))
+        self.cidrs_allowed.as_ref().is_none_or(|nets| nets.iter().any(|net| contains(net, ip.to_canonical())))
     }
 }
 
-fn holds(net: &IpNet, ip: IpAddr) -> bool {
+fn contains(net: &IpNet, ip: IpAddr) -> bool {
     match (net, ip) {
-        (IpNet::V6(net), IpAddr::V4(ip)) if net.prefix_len() >= MAPPED => net.contains(&ip.to_ipv6_mapped()),
+        (IpNet::V6(net), IpAddr::V4(ip)) if net.prefix_len() >= MAPPED_PREFIX_LEN => {
+            net.contains(&ip.to_ipv6_mapped())
+        }
         _ => net.contains(&ip),
     }
 }
@@ -34,14 +38,14 @@ mod tests {
     }
 
     #[test]
-    fn allow_list_that_is_missing_allows_every_address() {
+    fn missing_allow_list_allows_every_address() {
         for ip in ["10.0.0.1", "203.0.113.9", "::1", "2001:db8::1"] {
             assert!(Config::lan().allows(ip.parse().unwrap()), "{ip}");
         }
     }
 
     #[test]
-    fn allow_list_that_is_empty_allows_nobody() {
+    fn empty_allow_list_allows_no_address() {
         assert!(!allows(&[], "127.0.0.1") && !allows(&[], "::1"));
     }
 

@@ -1,12 +1,12 @@
-//! Errors for unknown settings, which suggest the nearest name.
+//! Errors for unknown settings, with a suggestion of the closest name.
 
 use std::fmt;
 
 use serde::de::value::StringDeserializer;
 use serde::de::{DeserializeSeed, Deserializer, Error, IntoDeserializer, MapAccess, SeqAccess, Visitor};
 
-/// Settings that the program gives to the node's builder instead.
-const OF_THE_BUILDER: [&str; 13] = [
+/// Options that are set on the node's builder rather than in `Config`.
+const BUILDER_OPTIONS: [&str; 13] = [
     "name",
     "bind",
     "advertise",
@@ -22,32 +22,31 @@ const OF_THE_BUILDER: [&str; 13] = [
     "plaintext",
 ];
 
-/// The error for an unknown name, with the nearest known one if there is any.
+/// Returns the error message for an unknown field, suggesting a similar name if there is one.
 fn unknown(field: &str, fields: &[&str]) -> String {
     // Other tools write `ProbeInterval` or `probe-interval`.
     let plain = |name: &str| name.replace(['_', '-'], "").to_lowercase();
     let field = crate::util::text::name(field).to_string();
     let wanted = plain(&field);
     let nearest =
-        fields.iter().chain(&OF_THE_BUILDER).map(|name| (strsim::osa_distance(&plain(name), &wanted), name));
+        fields.iter().chain(&BUILDER_OPTIONS).map(|name| (strsim::osa_distance(&plain(name), &wanted), name));
     match nearest.min_by_key(|(distance, _)| *distance) {
         Some((distance, name)) if distance <= wanted.chars().count() / 3 => {
             if fields.contains(name) {
-                format!("unknown field `{field}`: there is `{name}`")
+                format!("unknown field `{field}`: did you mean `{name}`?")
             } else {
                 format!(
-                    "unknown field `{field}`: `{name}` is no setting, the program gives it to the node's builder"
+                    "unknown field `{field}`: `{name}` is not a setting; set it on the cluster \
+                        builder"
                 )
             }
         }
-        _ => format!(
-            "unknown field `{field}`: the documentation of `Config` has the list (docs/configuration.md)"
-        ),
+        _ => format!("unknown field `{field}`: see the documentation of `Config` or docs/configuration.md"),
     }
 }
 
-/// A deserializer of a struct whose error suggests the nearest field, where serde's own lists all
-/// of them.
+/// A struct deserializer that suggests the closest field name for an unknown field. Serde's own error would
+/// list every field.
 pub(super) struct Fields<T> {
     inner: T,
     names: &'static [&'static str],
@@ -127,20 +126,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unknown_setting_is_answered_with_the_nearest_name() {
+    fn unknown_setting_suggests_closest_name() {
         let fields = ["probe_interval", "probe_timeout", "gossip_nodes", "tcp_timeout"];
-        for (field, told) in [
-            ("probe-interval", "there is `probe_interval`"),
-            ("ProbeInterval", "there is `probe_interval`"),
-            ("TCPTimeout", "there is `tcp_timeout`"),
-            ("gosip_nodes", "there is `gossip_nodes`"),
-            ("label", "`label` is no setting"),
-            ("lable", "`label` is no setting"),
+        for (field, expected) in [
+            ("probe-interval", "did you mean `probe_interval`?"),
+            ("ProbeInterval", "did you mean `probe_interval`?"),
+            ("TCPTimeout", "did you mean `tcp_timeout`?"),
+            ("gosip_nodes", "did you mean `gossip_nodes`?"),
+            ("label", "`label` is not a setting"),
+            ("lable", "`label` is not a setting"),
             ("colour", "docs/configuration.md"),
             ("", "docs/configuration.md"),
         ] {
             let error = unknown(field, &fields);
-            assert!(error.contains(told), "{error}");
+            assert!(error.contains(expected), "{error}");
             assert_eq!(error.matches('`').count(), 4, "{error}");
         }
     }

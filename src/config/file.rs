@@ -1,4 +1,4 @@
-//! The values of a settings file that have a form of their own there.
+//! Types for settings that have a special representation in configuration files.
 
 use std::str::FromStr;
 
@@ -13,15 +13,15 @@ use crate::membership::VersionRange;
 use crate::restart::RestartPolicy;
 use crate::wire::Wire;
 
-/// A preset by its name: `lan`, `wan` or `local`.
+/// The name of a preset: `lan`, `wan` or `local`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Preset {
-    /// [`Config::lan`].
+    /// The preset [`Config::lan`].
     #[default]
     Lan,
-    /// [`Config::wan`].
+    /// The preset [`Config::wan`].
     Wan,
-    /// [`Config::local`].
+    /// The preset [`Config::local`].
     Local,
 }
 
@@ -45,12 +45,12 @@ impl From<Preset> for Config {
     }
 }
 
-/// A wire by its name.
+/// A wire format, deserialized from its name.
 pub(super) struct WireName(Wire);
 
 impl<'de> Deserialize<'de> for WireName {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        parse::deserialize(from, "a wire such as \"native\"").map(Self)
+        parse::deserialize(from, "a wire format such as \"native\"").map(Self)
     }
 }
 
@@ -70,7 +70,7 @@ impl From<Networks> for Option<Vec<IpNet>> {
     }
 }
 
-/// A struct within the settings.
+/// A struct nested in the settings.
 pub(super) struct Nested<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Nested<T> {
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_says_only_what_differs_from_its_preset() {
+    fn file_overrides_its_preset() {
         assert_eq!(read(""), Ok(Config::lan()));
         assert_eq!(read("preset = \"local\""), Ok(Config::local()));
         let some =
@@ -116,10 +116,10 @@ mod tests {
         assert_eq!(read(some), Ok(expected));
     }
 
-    /// This test also fails if a field of `Config` is missing above, because a file that names it
-    /// is refused.
+    /// This test also fails if the file format lacks a field of `Config`, because unknown fields are
+    /// rejected.
     #[test]
-    fn each_setting_is_read_as_it_was_written() {
+    fn every_setting_round_trips() {
         let mut written = Config {
             cidrs_allowed: Some(vec!["10.0.0.0/8".parse().unwrap(), "fd00::/8".parse().unwrap()]),
             disable_tcp_pings_for: ["a".to_owned(), "b".to_owned()].into(),
@@ -139,19 +139,19 @@ mod tests {
     #[test]
     fn settings_file_errors_name_what_is_wrong() {
         let cases = [
-            ("probe_intervall = \"1s\"", "unknown field `probe_intervall`: there is `probe_interval`"),
-            ("[restarts]\nimediate = 1", "unknown field `imediate`: there is `immediate`"),
-            ("delegate_version = { min = 1, maxx = 2 }", "unknown field `maxx`: there is `max`"),
-            ("preset = \"lunar\"", "\"lunar\" is no preset: there are lan, wan and local"),
-            ("wire = \"serf\"", "\"serf\" is no wire: there are native and hashicorp"),
-            ("probe_interval = \"soon\"", "\"soon\" is no span of time such as \"200ms\""),
-            ("probe_interval = \"99999999999999999999y\"", "is no span of time"),
+            ("probe_intervall = \"1s\"", "unknown field `probe_intervall`: did you mean `probe_interval`?"),
+            ("[restarts]\nimediate = 1", "unknown field `imediate`: did you mean `immediate`?"),
+            ("delegate_version = { min = 1, maxx = 2 }", "unknown field `maxx`: did you mean `max`?"),
+            ("preset = \"lunar\"", "\"lunar\" is not a valid preset: the choices are lan, wan and local"),
+            ("wire = \"serf\"", "\"serf\" is not a valid wire: the choices are native and hashicorp"),
+            ("probe_interval = \"soon\"", "\"soon\" is not a valid duration such as \"200ms\""),
+            ("probe_interval = \"99999999999999999999y\"", "is not a valid duration"),
             ("probe_interval = 1", "1 has no unit: write \"1s\""),
             ("probe_interval = 0.5", "write \"0.5s\""),
-            ("probe_interval = true", "expected a span of time such as"),
-            ("max_message_size = -1", "\"-1\" is no number of bytes"),
+            ("probe_interval = true", "expected a duration such as"),
+            ("max_message_size = -1", "\"-1\" is not a valid size"),
             ("gossip_nodes = -1", "invalid value: integer `-1`"),
-            ("cidrs_allowed = [\"10.0.0.0/33\"]", "\"10.0.0.0/33\" is no network"),
+            ("cidrs_allowed = [\"10.0.0.0/33\"]", "\"10.0.0.0/33\" is not a valid network"),
         ];
         for (text, expected) in cases {
             let error = read(text).unwrap_err();

@@ -1,4 +1,4 @@
-//! Networks as people write them.
+//! Parsing of IP networks.
 
 use std::fmt;
 use std::fmt::Display;
@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::config::parse::{ParseError, clean, read_from_text};
 
-/// A network as people write it: `10.0.0.0/8`, `10.0.0.0/255.0.0.0`, or one address alone.
+/// An IP network parsed from a string: `10.0.0.0/8`, `10.0.0.0/255.0.0.0`, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Network(pub IpNet);
 
@@ -28,7 +28,7 @@ impl FromStr for Network {
             None => (clean(text), None),
         };
         let ip: IpAddr = ip.parse().map_err(|_| {
-            ParseError::new(text, "is no network such as 10.0.0.0/8 or fd00::/8, and no address")
+            ParseError::new(text, "is not an IP address or a network such as 10.0.0.0/8 or fd00::/8")
         })?;
         let all = if ip.is_ipv4() { 32 } else { 128 };
         let network = match prefix {
@@ -41,7 +41,7 @@ impl FromStr for Network {
         network.map(Self).ok_or_else(|| {
             ParseError::new(
                 text,
-                format_args!("is no network: after the slash comes a number from 0 to {all}"),
+                format_args!("is not a valid network: the prefix length must be from 0 to {all}"),
             )
         })
     }

@@ -1,5 +1,5 @@
-//! What all parsers of text from people share: settings, keys and addresses as they are typed, and
-//! as shells, editors and other tools leave them.
+//! Shared helpers for parsing user-supplied settings, keys and addresses. The parsers tolerate the quotes and
+//! whitespace that shells and editors add.
 
 use std::fmt;
 use std::fmt::Display;
@@ -11,10 +11,10 @@ use serde::de::{Deserializer, Visitor};
 
 use crate::util::text::{Shown, list};
 
-/// Most of a text that an error repeats, in characters.
-const QUOTED: usize = 80;
+/// Maximum length of the input quoted in an error, in characters.
+const MAX_QUOTED_CHARS: usize = 80;
 
-/// The error for a text that cannot be read, which shows the right form.
+/// The error returned when a value cannot be parsed. The message shows the expected format.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseError(String);
@@ -23,32 +23,32 @@ crate::debug_as_display!(ParseError);
 
 impl ParseError {
     pub(crate) fn new(text: &str, why: impl Display) -> Self {
-        Self(format!("\"{}\" {why}", Shown(text, QUOTED)))
+        Self(format!("\"{}\" {why}", Shown(text, MAX_QUOTED_CHARS)))
     }
 }
 
-/// Whether a character may surround a value without meaning: blanks, line ends, a byte-order mark,
-/// quotes.
-pub(crate) fn is_around(c: char) -> bool {
+/// Returns whether `c` is ignored around a value: whitespace, a byte-order mark or a quote.
+pub(crate) fn is_padding(c: char) -> bool {
     c.is_whitespace() || "\u{feff}\u{200b}\"'“”‘’".contains(c)
 }
 
-/// The text without such characters around it.
+/// Strips surrounding whitespace, byte-order marks and quotes.
 pub(crate) fn clean(text: &str) -> &str {
-    text.trim_matches(is_around)
+    text.trim_matches(is_padding)
 }
 
-/// Finds the one of `all` that a text names, in large or small letters. `kind` says what they are.
+/// Returns the entry of `all` that `text` names, ignoring case. `kind` describes the entries in the error
+/// message.
 pub(crate) fn choose<T: Copy>(text: &str, kind: &str, all: &[(&str, T)]) -> Result<T, ParseError> {
     let named = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(clean(text)));
     named.map(|(_, one)| *one).ok_or_else(|| {
         let names = list(all.iter().map(|(name, _)| name));
-        ParseError::new(text, format_args!("is no {kind}: there are {names}"))
+        ParseError::new(text, format_args!("is not a valid {kind}: the choices are {names}"))
     })
 }
 
-/// Makes the type `$name`, which may wrap an `$inner` value, readable from a settings file by its
-/// `FromStr`.
+/// Implements `Deserialize` for `$name` through its `FromStr`. If `$name` wraps an `$inner` value, also
+/// implements the conversion to `$inner`.
 macro_rules! read_from_text {
     ($name:ident($inner:ty), $expected:literal) => {
         impl From<$name> for $inner {
@@ -70,7 +70,7 @@ macro_rules! read_from_text {
 
 pub(super) use read_from_text;
 
-/// Reads a value of a settings file from its text, or from a number without quotes.
+/// Deserializes a value from a string or an unquoted number.
 pub(crate) fn deserialize<'de, T, D>(from: D, expected: &'static str) -> Result<T, D::Error>
 where
     T: FromStr<Err: Display>,
@@ -103,6 +103,6 @@ where
     }
 
     let reader = Reader(expected, PhantomData);
-    // A binary format does not say what comes next.
+    // Binary formats are not self-describing.
     if from.is_human_readable() { from.deserialize_any(reader) } else { from.deserialize_str(reader) }
 }

@@ -1,6 +1,7 @@
-//! The table of settings. A setting is one row of it: the meaning, the name, the type (`as` the one
-//! that it is read from a file by), the default of each preset, and the range. The documentation of
-//! all of them in `docs/configuration.md` is tested against it.
+//! The definitions of all settings.
+//!
+//! Each entry has the documentation, the name, the type (`as` gives the type that deserializes it), the
+//! default of each preset, and the range. Tests check `docs/configuration.md` against these entries.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -27,23 +28,25 @@ pub(super) const fn secs(n: u64) -> Duration {
 
 pub(super) const HOUR: Duration = secs(3600);
 const YEAR: Duration = secs(366 * 24 * 3600);
-const MANY: usize = 1_000_000;
+const MAX_COUNT: usize = 1_000_000;
 
-/// Bytes of a packet that every path carries: IPv6 wants 1,280, with its own headers and UDP's (RFC
-/// 9000, section 14.1).
+/// The packet size that every path carries, in bytes. IPv6 guarantees an MTU of 1,280, including the IP and
+/// UDP headers (RFC 9000, section 14.1).
 pub(super) const SAFE_PACKET: usize = 1200;
 
-/// The default of `udp_buffer_size`, memberlist's. A path that carries 1,500 bytes has room for it,
-/// if no tunnel is on it.
-pub(super) const USUAL_PACKET: usize = 1400;
+/// The default of `udp_buffer_size`, as in memberlist. Fits an MTU of 1,500 bytes unless the path has a
+/// tunnel.
+pub(super) const DEFAULT_PACKET: usize = 1400;
 
-/// Smallest packet that holds each single message of the protocol: 255 bytes of name, 512 of metadata.
+/// The smallest packet size that fits any single protocol message, with a 255-byte name and 512 bytes of
+/// metadata.
 const MIN_PACKET: usize = 1024;
 
-/// Largest packet that UDP over IPv6 carries, with room for encryption.
+/// The largest packet size that UDP over IPv6 carries, leaving space for encryption.
 const MAX_PACKET: usize = 65_000;
 
-/// Checks the value of a setting. `or_zero` is empty, or says that 0 is allowed as well.
+/// Checks that a setting is in range. If `or_zero` is not empty, 0 is also allowed and `or_zero` is appended
+/// to the limit in the error.
 pub(super) fn check_range<T: PartialOrd + Default + Debug>(
     field: &'static str,
     value: T,
@@ -57,8 +60,8 @@ pub(super) fn check_range<T: PartialOrd + Default + Debug>(
     Err(ConfigError::new(field, format!("{value:?}"), limit))
 }
 
-/// The type that a setting is read from a file by.
-macro_rules! read_by {
+/// Expands to the type that deserializes a setting.
+macro_rules! deserialized_as {
     ($type:ty) => {
         $type
     };
@@ -77,17 +80,17 @@ macro_rules! settings {
         }
 
         impl $config {
-            /// The settings for one data centre.
+            /// Returns the preset for a single data centre. This is the default.
             pub fn lan() -> Self {
                 Self { $($name: $lan,)* }
             }
 
-            /// The settings for nodes that are far apart: slower and more patient.
+            /// Returns the preset for wide-area networks, with longer intervals and timeouts.
             pub fn wan() -> Self {
                 Self { $($($name: $wan,)?)* ..Self::lan() }
             }
 
-            /// The settings for one host, in tests and demonstrations.
+            /// Returns the preset for nodes on a single host, as in tests and demos.
             pub fn local() -> Self {
                 Self { $($($name: $local,)?)* ..Self::lan() }
             }
@@ -98,12 +101,12 @@ macro_rules! settings {
             }
         }
 
-        /// The settings of a file, each of which may be left out.
+        /// The contents of a configuration file. Every field is optional.
         #[derive(Default, Deserialize)]
         #[serde(default, deny_unknown_fields)]
         struct Settings {
             preset: Preset,
-            $($name: Option<read_by!($type $(, $read)?)>,)*
+            $($name: Option<deserialized_as!($type $(, $read)?)>,)*
         }
 
         impl From<Settings> for $config {
@@ -119,20 +122,22 @@ macro_rules! settings {
 }
 
 settings! {
-    /// The settings of a node. Start from [`Config::lan`], [`Config::wan`] or [`Config::local`] and
-    /// change what you must. All nodes of a cluster should have the same ones.
+    /// The settings of a node.
     ///
-    /// An interval of zero switches its loop off.
+    /// Start from [`Config::lan`], [`Config::wan`] or [`Config::local`] and override individual fields. All
+    /// nodes of a cluster should use the same settings.
     ///
-    /// # As data
+    /// Setting an interval to zero disables the corresponding periodic task.
     ///
-    /// Settings can be read from a file, in any format that serde knows. `preset` says where it
-    /// starts from, `lan` if it is left out; then follows what differs. Spans of time are texts. A
-    /// field that does not exist is an error that names it; a value out of its range is found by
-    /// [`Config::validate`], which a node calls when it starts.
+    /// # Loading from a file
     ///
-    /// An error of `toml` shows the line that it is about. If there are keys in the file as well,
-    /// log its `message()` alone.
+    /// `Config` can be deserialized from any serde format. The `preset` field selects the defaults (`lan` if
+    /// omitted), and the other fields override them. Durations are strings such as `"200ms"`. Unknown fields
+    /// are rejected during deserialization. Ranges are checked by [`Config::validate`], which the node calls
+    /// at startup.
+    ///
+    /// A `toml` error quotes the offending line. If the file also contains encryption keys, log only the
+    /// error's `message()`.
     ///
     /// ```
     /// # use memberlist_protocol::config::Config;
@@ -159,304 +164,432 @@ settings! {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     ///
-    /// The [table of all
-    /// settings](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/configuration.md)
-    /// has defaults and ranges.
+    /// The [configuration
+    /// reference](https://github.com/actix-memberlist/actix-memberlist/blob/main/docs/configuration.md) lists
+    /// all defaults and ranges.
     #[derive(Clone, Debug, PartialEq, Serialize)]
     pub struct Config;
 
-    /// Time between two probes by this node; each probes one member. A shorter one finds crashes
-    /// sooner and costs packets. 10 ms to 1 min; 0 = this node probes no members. LAN 1 s, WAN 5 s,
-    /// local 1 s.
+    /// Interval between probes. Each probe checks one member. A shorter interval detects failures sooner but
+    /// sends more packets.
+    ///
+    /// Range: 10 ms to 1 min, or 0 to disable probing. Default: 1 s (WAN: 5 s).
     #[serde(with = "crate::config::span")]
     probe_interval: Duration as Span = secs(1), wan: secs(5) => ms(10)..=secs(60), or 0;
-    /// Time that a direct ping has for its answer before other members are asked to ping. Set it to
-    /// the 99th percentile of the round-trip time. At most `probe_interval`. LAN 500 ms, WAN 3 s,
-    /// local 200 ms.
+    /// Timeout of a direct ping, after which the node asks other members to ping the target. Set it to the
+    /// 99th percentile of the round-trip time.
+    ///
+    /// Must not exceed `probe_interval`. Default: 500 ms (WAN: 3 s, local: 200 ms).
     #[serde(with = "crate::config::span")]
     probe_timeout: Duration as Span = ms(500), wan: secs(3), local: ms(200) => ms(1)..=secs(60);
-    /// Members that are asked to ping one that did not answer (indirect probes). 0 to 16. LAN 3,
-    /// WAN 3, local 1.
+    /// Number of members asked to ping a target that did not answer a direct ping (indirect probes).
+    ///
+    /// Range: 0 to 16. Default: 3 (local: 1).
     indirect_checks: u32 = 3, local: 1 => 0..=16;
-    /// Whether to leave out the ping over a stream that is tried beside the indirect ones. Off.
+    /// Whether to skip the fallback TCP ping that is sent alongside indirect probes. Default: `false`.
     disable_tcp_pings: bool = false;
-    /// Names of members for which it is left out. At most 4,096. None.
+    /// Names of members for which the fallback TCP ping is skipped.
+    ///
+    /// At most 4,096 names. Default: empty.
     disable_tcp_pings_for: BTreeSet<String> = BTreeSet::new();
-    /// Bound of the local health score, which goes from 0 to one less than this. 1 to 64; 1 = the
-    /// same pace in any health. 8.
+    /// Exclusive upper bound of the local health score, which slows down the probes of an unhealthy node.
+    /// With 1, local health does not affect probing.
+    ///
+    /// Range: 1 to 64. Default: 8.
     awareness_max_multiplier: u32 = 8 => 1..=64;
 
-    /// Shortest time-out of a suspicion, in probe intervals, which grows with the logarithm of the
-    /// cluster's size. Two less is the number of confirmations that it waits for. 1 to 64. LAN 4,
-    /// WAN 6, local 3.
+    /// Minimum suspicion timeout, in probe intervals. The timeout also grows with the logarithm of the
+    /// cluster size. A suspicion expects `suspicion_mult - 2` confirmations.
+    ///
+    /// Range: 1 to 64. Default: 4 (WAN: 6, local: 3).
     suspicion_mult: u32 = 4, wan: 6, local: 3 => 1..=64;
-    /// Longest time-out of a suspicion, as a multiple of the shortest. 1 to 64. 6.
+    /// Maximum suspicion timeout, as a multiple of the minimum.
+    ///
+    /// Range: 1 to 64. Default: 6.
     suspicion_max_timeout_mult: u32 = 6 => 1..=64;
 
-    /// Whether a helper without an answer sends its nack early enough to arrive before the probe
-    /// ends. If not, it waits until its own ping times out, which is too late wherever
-    /// `probe_interval` is twice `probe_timeout`. On.
+    /// Whether the helper of an indirect probe sends its nack early enough to arrive before the probe ends.
+    ///
+    /// If disabled, the helper waits until its own ping times out, which is too late when `probe_interval` is
+    /// twice `probe_timeout`. Default: `true`.
     early_nacks: bool = true;
-    /// Whether each node judges for itself. Another node's message that a member is dead then
-    /// counts as the accusations behind it, and the member has the time of a suspicion to refute
-    /// them. Before it is over, each node that still suspects the member pings it, unless enough
-    /// others in good health found it silent. If off, the message is believed at once. On.
+    /// Whether each node decides independently that a member is dead.
+    ///
+    /// If enabled, a dead message from a peer counts only as the suspicions on which it was based, and the
+    /// member can refute them until the suspicion times out. Before the timeout, each node that still
+    /// suspects the member pings it, unless enough healthy peers have found it unresponsive. If disabled,
+    /// dead messages take effect immediately. Default: `true`.
     own_verdicts: bool = true;
-    /// Whether more confirmations than a suspicion needs end it sooner, down to half of its
-    /// shortest time-out. Only those of members in good health count, whose helpers have all said
-    /// that they had no answer either. And whether members find out together that a host is silent,
-    /// with `frozen_host_limit` as its time-out. On.
+    /// Whether strong evidence shortens a suspicion.
+    ///
+    /// If enabled, confirmations beyond the expected number reduce the timeout to as little as half of the
+    /// minimum. A confirmation counts only if it comes from a healthy member whose helpers all sent a nack.
+    /// Members also cooperate to detect unresponsive hosts, with `frozen_host_limit` as the timeout. Default:
+    /// `true`.
     early_verdicts: bool = true;
-    /// Longest time for which a host may stand still and be silent, without being declared dead: as
-    /// when a virtual machine is moved, or a switch fails over. A host that other members found
-    /// silent, too, is dead soon after that: it answers no ping and takes no connection. A process
-    /// that is stopped or overloaded has more time, since its kernel still takes connections. A
-    /// host that stands still again and again falls under `flap_limit`. 100 ms to 1 h, and at least
-    /// one and a half probe intervals. None: three probe intervals, which is 3 s on a LAN.
+    /// Maximum time that a host may be unresponsive without being declared dead, for example during a VM
+    /// migration or a switch failover.
+    ///
+    /// A host is unresponsive if it neither answers pings nor accepts connections. If other members confirm
+    /// this, the host is declared dead soon after the limit. A stopped or overloaded process gets more time,
+    /// because its kernel still accepts connections. A host that pauses repeatedly is subject to
+    /// `flap_limit`.
+    ///
+    /// Range: 100 ms to 1 h, and at least 1.5 probe intervals. Default: `None`, which means three probe
+    /// intervals (3 s on a LAN).
     #[serde(serialize_with = "crate::config::span::serialize_option")]
     frozen_host_limit: Option<Duration> as Span = None;
 
-    /// Whether a refused connection to a member's address is evidence that its process is gone.
-    /// Others then look for it as well, and the suspicion ends at once when as many have seen it as
-    /// would bring the time-out down to its shortest. If off, a refusal counts as much as silence.
-    /// On.
+    /// Whether a refused connection to a member counts as evidence that its process has exited.
+    ///
+    /// If enabled, other members also try to connect. The suspicion ends immediately once the refusals reach
+    /// the number of confirmations needed for the minimum timeout. If disabled, a refused connection is
+    /// treated like a timeout. Default: `true`.
     count_refusals: bool = true;
 
-    /// Whether other members are asked to ping as soon as an answer is later than usual (the
-    /// measured round trip and four deviations, at least a tenth of `probe_timeout`), and helpers
-    /// that stay silent once more. If off, or while this node's own health is in doubt, they are
-    /// asked after `probe_timeout`. Accusations come no sooner. And whether probes and gossip wait
-    /// where most answers take long: the cluster is overloaded then, and nobody at fault. On.
+    /// Whether probes adapt to measured round-trip times.
+    ///
+    /// If enabled, indirect probes start as soon as an ack is later than usual: the measured round-trip time
+    /// plus four deviations, and at least a tenth of `probe_timeout`. Helpers that do not respond are asked
+    /// once more. Members are not suspected any sooner. Probes and gossip also slow down when most acks are
+    /// slow, because that indicates an overloaded cluster rather than a failed member.
+    ///
+    /// If disabled, or while this node is unhealthy, indirect probes start after `probe_timeout`. Default:
+    /// `true`.
     measured_timeouts: bool = true;
 
-    /// Whether accusations are weighed by their source. Those by dead members then count nothing,
-    /// and an accusation is not sent on if none of its two or more helpers has at least said that
-    /// it has no answer (which takes `early_nacks`). If off, one member that receives nothing makes
-    /// all others suspect each other. On.
+    /// Whether suspicions are weighted by their source.
+    ///
+    /// If enabled, suspicions raised by dead members are ignored. A node also does not gossip a suspicion if
+    /// it asked two or more helpers and none sent a nack (this requires `early_nacks`). If disabled, a single
+    /// member that cannot receive packets causes suspicions throughout the cluster. Default: `true`.
     weigh_accusers: bool = true;
 
-    /// Whether members compare their views (anti-entropy). Answers to pings then carry a digest of
-    /// the present members, 4 bytes, once there have been no updates for a while. A node whose
-    /// digest differs from two in a row exchanges states with the second at once, and again after a
-    /// sixth of `push_pull_interval`, but less and less often if that does not help. If off, or
-    /// while there are updates all the time, what gossip has missed waits for the next regular
-    /// exchange, which takes minutes in large clusters. On.
+    /// Whether members compare digests of their membership views (anti-entropy).
+    ///
+    /// If enabled, acks carry a 4-byte digest of the live members once there have been no updates for a
+    /// while. If two consecutive digests differ from its own, a node immediately runs a push/pull with the
+    /// second peer. The node retries after a sixth of `push_pull_interval`, and backs off if the views still
+    /// differ.
+    ///
+    /// If disabled, or while updates never pause, missed updates are repaired only by the next regular
+    /// push/pull, which can take minutes in large clusters. Default: `true`.
     compare_views: bool = true;
 
-    /// Probation of a member that flaps: the time without a well-founded accusation, by any member,
-    /// before it counts as alive again. It concerns members that die again within ten times this,
-    /// or that exceeded `flap_limit`, and is suspended while many flap at once. Make it longer than
-    /// the disturbances that it is to outlast, such as a path that is gone every other 20 s. 1 s to
-    /// 1 h; 0 = none. LAN 30 s, WAN 2 min, local 10 s.
+    /// Flap damping period: how long a flapping member must go without a well-founded suspicion from any
+    /// member before it counts as alive again.
+    ///
+    /// Damping applies to members that die again within ten times this period, or that exceed `flap_limit`.
+    /// It is suspended while many members flap simultaneously. Choose a period longer than the disturbance to
+    /// be damped, such as a network path that goes down every other 20 s.
+    ///
+    /// Range: 1 s to 1 h, or 0 to disable. Default: 30 s (WAN: 2 min, local: 10 s).
     #[serde(with = "crate::config::span")]
     flap_probation: Duration as Span = secs(30), wan: secs(120), local: secs(10) => secs(1)..=HOUR, or 0;
-    /// Well-founded accusations (by a node in good health, all of whose helpers had no answer
-    /// either) that a member can refute within 60 probe intervals; the next one is its death. It
-    /// applies only to members that have many more of them than the others. 2 to 1,000; 0 = any
-    /// number. 8.
+    /// Maximum number of well-founded suspicions that a member may refute within 60 probe intervals. The next
+    /// suspicion declares the member dead.
+    ///
+    /// A suspicion is well-founded if it comes from a healthy node whose helpers all failed to reach the
+    /// member too. The limit applies only to members that are suspected much more often than their peers.
+    ///
+    /// Range: 2 to 1,000, or 0 for no limit. Default: 8.
     flap_limit: u32 = 8 => 2..=1000, or 0;
 
-    /// Time between two rounds of gossip, while there are updates to send. 10 ms to 1 min; 0 = no
-    /// rounds: updates travel on pings and acks alone. LAN 200 ms, WAN 500 ms, local 100 ms.
+    /// Interval between gossip rounds while there are updates to send.
+    ///
+    /// Range: 10 ms to 1 min, or 0 to send updates only piggybacked on pings and acks. Default: 200 ms (WAN:
+    /// 500 ms, local: 100 ms).
     #[serde(with = "crate::config::span")]
     gossip_interval: Duration as Span = ms(200), wan: ms(500), local: ms(100) => ms(10)..=secs(60), or 0;
-    /// Whether new updates are sent before the next round, in at most eight more rounds per
-    /// `gossip_interval`. Each update is sent as often as without that. On.
+    /// Whether new updates are sent without waiting for the next gossip round.
+    ///
+    /// This adds at most eight rounds per `gossip_interval`, and does not change how many times each update
+    /// is sent. Default: `true`.
     gossip_at_once: bool = true;
-    /// Members to which a round of gossip goes. 0 to 64; 0 = no rounds. LAN 3, WAN 4, local 3.
+    /// Number of members that each gossip round is sent to (the fanout).
+    ///
+    /// Range: 0 to 64, where 0 disables gossip rounds. Default: 3 (WAN: 4).
     gossip_nodes: usize = 3, wan: 4 => 0..=64;
-    /// Time for which a dead member still gets gossip, so that it can learn of its death and refute
-    /// it. On HashiCorp's wire it is also the time for which full states include dead members,
-    /// because memberlist forgets them then. LAN 30 s, WAN 60 s, local 15 s.
+    /// How long a dead member still receives gossip, so that it can refute its death.
+    ///
+    /// With the HashiCorp wire format, this is also how long push/pull includes dead members, because
+    /// memberlist forgets them after this time. Default: 30 s (WAN: 60 s, local: 15 s).
     #[serde(with = "crate::config::span")]
     gossip_to_the_dead_time: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(1)..=YEAR, or 0;
-    /// Factor of the number of times that each node sends an update:
-    /// `retransmit_mult * ceil(log10(members + 1))`, but at least six times, or as often as there
-    /// are members if these are fewer. 1 to 64. LAN 4, WAN 4, local 2.
+    /// Multiplier for the number of times that each node sends an update:
+    /// `retransmit_mult * ceil(log10(members + 1))`, but at least `min(members, 6)`.
+    ///
+    /// Range: 1 to 64. Default: 4 (local: 2).
     retransmit_mult: u32 = 4, local: 2 => 1..=64;
-    /// Size of the largest packet, in bytes. Up to 1,400, messages share packets of at most 1,200,
-    /// which every path carries; only a longer message that cannot go over a stream makes a longer
-    /// packet. A higher value says that all paths carry as much, such as 8,900 with jumbo frames,
-    /// and packets are filled up to it. 1,024 to 65,000. 1,400.
-    udp_buffer_size: usize as Size = USUAL_PACKET => MIN_PACKET..=MAX_PACKET;
+    /// Maximum packet size, in bytes.
+    ///
+    /// With a value up to 1,400, messages are batched into packets of at most 1,200 bytes, which every path
+    /// carries. A packet is larger only if it holds a single larger message that cannot be sent over a
+    /// stream. A value above 1,400 asserts that all paths carry that size (such as 8,900 with jumbo frames),
+    /// and packets are filled up to it.
+    ///
+    /// Range: 1,024 to 65,000. Default: 1,400.
+    udp_buffer_size: usize as Size = DEFAULT_PACKET => MIN_PACKET..=MAX_PACKET;
 
-    /// Wire format, the same on all nodes. `native`; with `hashicorp` this node joins a cluster of
-    /// HashiCorp's memberlist, and what that wire cannot say is off: see `docs/hashicorp.md`.
+    /// The wire format, which must be the same on all nodes.
+    ///
+    /// With `hashicorp`, the node can join a HashiCorp memberlist cluster, and features that this format
+    /// cannot express are disabled (see `docs/hashicorp.md`). Default: `native`.
     wire: Wire as WireName = Wire::Native;
-    /// Version of HashiCorp's protocol that this node speaks on that wire; it understands all of
-    /// them. 1 to 5. 2.
+    /// The memberlist protocol version that this node sends with the HashiCorp wire format. The node accepts
+    /// all versions.
+    ///
+    /// Range: 1 to 5. Default: 2.
     hashicorp_protocol: u8 = 2 => 1..=5;
 
-    /// Whether outgoing packets are encrypted, if this node has a key. On. Off is the first of
-    /// three steps from a plain to an encrypted cluster: see
-    /// [`EncryptionMode`](crate::keyring::EncryptionMode).
+    /// Whether a node that has a key encrypts outgoing packets.
+    ///
+    /// Disable this for the first of the three steps that enable encryption in a running cluster (see
+    /// [`EncryptionMode`](crate::keyring::EncryptionMode)). Default: `true`.
     gossip_verify_outgoing: bool = true;
-    /// Whether only encrypted packets are accepted, if this node has a key. On. It requires
-    /// `gossip_verify_outgoing`: otherwise such nodes would not accept each other's packets.
+    /// Whether a node that has a key rejects unencrypted packets.
+    ///
+    /// Requires `gossip_verify_outgoing`, because nodes would otherwise reject each other's packets. Default:
+    /// `true`.
     gossip_verify_incoming: bool = true;
-    /// Whether packets without encryption carry a checksum. Received checksums are always checked. On.
+    /// Whether unencrypted packets carry a checksum. Received checksums are always verified. Default: `true`.
     packet_checksum: bool = true;
-    /// Whether packets are compressed if that makes them shorter. An attacker who can choose a part
-    /// of a packet's content learns something about the rest from its length. Off.
+    /// Whether packets are compressed when that reduces their size.
+    ///
+    /// An attacker who controls part of a packet's content can infer information about the rest from the
+    /// packet's length. Default: `false`.
     compress_packets: bool = false;
-    /// Whether streams are compressed if that makes them shorter: full states, messages of the bulk
-    /// lane, and uploads. Ordered messages are not. On.
+    /// Whether push/pull states, bulk-lane messages and uploads are compressed when that reduces their size.
+    /// Ordered messages are never compressed. Default: `true`.
     compress_streams: bool = true;
 
-    /// Time between two exchanges of the full state with a random member (push/pull); clusters
-    /// above 32 members stretch it. 100 ms to 1 h; 0 = only when joining. LAN 30 s, WAN 60 s, local
-    /// 15 s.
+    /// Interval between full state exchanges (push/pull) with a random member. The interval is scaled up in
+    /// clusters of more than 32 members.
+    ///
+    /// Range: 100 ms to 1 h, or 0 to run push/pull only when joining. Default: 30 s (WAN: 60 s, local: 15 s).
     #[serde(with = "crate::config::span")]
     push_pull_interval: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(100)..=HOUR, or 0;
-    /// Time-out of connecting, and of each phase of a stream. 10 ms to 5 min. LAN 10 s, WAN 30 s,
-    /// local 1 s.
+    /// Timeout for connecting, and for each phase of a stream.
+    ///
+    /// Range: 10 ms to 5 min. Default: 10 s (WAN: 30 s, local: 1 s).
     #[serde(with = "crate::config::span")]
     tcp_timeout: Duration as Span = secs(10), wan: secs(30), local: secs(1) => ms(10)..=secs(300);
-    /// Time-out of a whole join. 10 ms to 10 min. LAN 10 s, WAN 30 s, local 2 s.
+    /// Overall timeout of a join.
+    ///
+    /// Range: 10 ms to 10 min. Default: 10 s (WAN: 30 s, local: 2 s).
     #[serde(with = "crate::config::span")]
     join_timeout: Duration as Span = secs(10), wan: secs(30), local: secs(2) => ms(10)..=secs(600);
-    /// Time between two queries of each source of seeds once this node has found others, give or
-    /// take a quarter. While it is alone, it queries after 1 s and then less and less often, down
-    /// to every 10 s. When the last seed of a source has gone, some members query every second for
-    /// ten minutes. 100 ms to 1 h; 0 = only while it is alone. LAN 30 s, WAN 60 s, local 15 s.
+    /// Interval between queries of each seed source once the node has peers, with ±25 % jitter.
+    ///
+    /// A node without peers queries after 1 s and then backs off to every 10 s. When the last seed of a
+    /// source disappears, some members query that source every second for ten minutes.
+    ///
+    /// Range: 100 ms to 1 h, or 0 to query only while the node has no peers. Default: 30 s (WAN: 60 s, local:
+    /// 15 s).
     #[serde(with = "crate::config::span")]
     discover_interval: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(100)..=HOUR, or 0;
-    /// Time between two attempts to reconnect after a partition, give or take a half. They go to
-    /// dead members, not to those that left, and to seeds where no member is present, so the halves
-    /// of a partition find each other however long it lasted. If none is missing, nothing is sent.
-    /// 100 ms to 1 h; 0 = no attempts. 5 s.
+    /// Interval between reconnection attempts after a partition, with ±50 % jitter.
+    ///
+    /// The node tries dead members (but not members that left) and seed addresses that have no live member.
+    /// The two sides of a partition therefore merge however long the partition lasted. Nothing is sent if no
+    /// member or seed is missing.
+    ///
+    /// Range: 100 ms to 1 h, or 0 to disable. Default: 5 s.
     #[serde(with = "crate::config::span")]
     heal_interval: Duration as Span = secs(5) => ms(100)..=HOUR, or 0;
-    /// Shortest time between two writes of the snapshot (the rejoin file), which is written when
-    /// something in it has changed. 100 ms to 1 h; 0 = only when this node ends. 5 s.
+    /// Minimum interval between writes of the rejoin file (the membership snapshot). The file is written only
+    /// when its content changes.
+    ///
+    /// Range: 100 ms to 1 h, or 0 to write only at shutdown. Default: 5 s.
     #[serde(with = "crate::config::span")]
     rejoin_interval: Duration as Span = secs(5) => ms(100)..=HOUR, or 0;
 
-    /// Allow list of networks. Packets and streams from elsewhere are dropped unread; members and
-    /// seeds with an address elsewhere are refused. At most 256. None, which allows all; an empty
-    /// list allows this node alone.
+    /// Allow list of networks. Packets and streams from other networks are dropped unread, and members and
+    /// seeds in other networks are rejected.
+    ///
+    /// At most 256 networks. An empty list allows only this node. Default: `None`, which allows all networks.
     cidrs_allowed: Option<Vec<IpNet>> as Networks = None;
-    /// Versions of the application's own protocol. Two nodes are members of one cluster only if
-    /// each understands what the other one speaks. Anything with `min <= current <= max`. All zero.
+    /// Versions of the application's own protocol. Two nodes can be in the same cluster only if each supports
+    /// the other's current version.
+    ///
+    /// Requires `min <= current <= max`. Default: all zero.
     delegate_version: VersionRange as Nested<VersionRange> = VersionRange { min: 0, max: 0, current: 0 };
 
-    /// Time for which a dead member stays in the table. 72 h.
+    /// How long a dead member stays in the member table. Default: 72 h.
     #[serde(with = "crate::config::span")]
     dead_retention: Duration as Span = secs(72 * 3600) => ms(1)..=YEAR;
-    /// Time for which a member that left stays in the table. 24 h.
+    /// How long a member that left stays in the member table. Default: 24 h.
     #[serde(with = "crate::config::span")]
     left_retention: Duration as Span = secs(24 * 3600) => ms(1)..=YEAR;
-    /// On HashiCorp's wire, the time after which a dead member's name can be taken at another
-    /// address; 0 = `gossip_to_the_dead_time`. On the native wire there is no wait: another
-    /// instance, or the same one with a higher incarnation, can take it at once. 0.
+    /// With the HashiCorp wire format, the delay before a node at another address can reuse a dead member's
+    /// name.
+    ///
+    /// The native format has no delay: a new instance, or the same instance with a higher incarnation, can
+    /// reuse the name immediately. Default: 0, which means `gossip_to_the_dead_time`.
     #[serde(with = "crate::config::span")]
     dead_node_reclaim_time: Duration as Span = Duration::ZERO => ms(1)..=YEAR, or 0;
-    /// Time for which the last incarnation of a forgotten member is kept (its tombstone), so that
-    /// old updates cannot revive it. 24 h.
+    /// How long the last incarnation of a removed member is kept as a tombstone, so that stale updates cannot
+    /// revive the member. Default: 24 h.
     #[serde(with = "crate::config::span")]
     tombstone_retention: Duration as Span = secs(24 * 3600) => ms(1)..=YEAR, or 0;
-    /// Most tombstones. 4,096.
-    max_tombstones: usize = 4096 => 0..=MANY;
-    /// Most members in the table, dead ones included. Beyond it, the gone member that would be
-    /// forgotten first makes room; if there is none, the new one is refused. One exchange of
-    /// states may fill the table, since a new node has to learn of all members at once; invented
-    /// members are probed like all others, and delay their probes. Twice the expected number of
-    /// members is a good bound. 1 to 1,000,000. 100,000.
-    max_members: usize = 100_000 => 1..=MANY;
+    /// Maximum number of tombstones. Default: 4,096.
+    max_tombstones: usize = 4096 => 0..=MAX_COUNT;
+    /// Maximum number of members in the table, including dead members. Twice the expected cluster size is a
+    /// good value.
+    ///
+    /// When the table is full, the dead or departed member that would expire first is evicted. If there is no
+    /// such member, the new member is rejected. A single push/pull can fill the table, because a joining node
+    /// must learn all members in one exchange. Forged members are probed like real members, and so delay the
+    /// probes of real members.
+    ///
+    /// Range: 1 to 1,000,000. Default: 100,000.
+    max_members: usize = 100_000 => 1..=MAX_COUNT;
 
-    /// Capacity of each actor's queue of membership updates; beyond it the oldest is dropped. 64 to
-    /// 1,000,000. 4,096.
-    handoff_queue_depth: usize = 4096 => 64..=MANY;
-    /// Capacity of the queue of acks, commands, and updates about this node itself. A command
-    /// beyond it fails as "busy". 64 to 1,000,000. 1,024.
-    control_queue_depth: usize = 1024 => 64..=MANY;
-    /// Capacity of the gossip queue, in updates. 16 to 1,000,000. 16,384.
-    max_broadcasts: usize = 16_384 => 16..=MANY;
-    /// Capacity of the gossip queue, in bytes. 64 KiB to 1 GiB. 4 MiB.
+    /// Capacity of each actor's queue of membership updates. When the queue is full, the oldest update is
+    /// dropped.
+    ///
+    /// Range: 64 to 1,000,000. Default: 4,096.
+    handoff_queue_depth: usize = 4096 => 64..=MAX_COUNT;
+    /// Capacity of the queue for acks, commands, and updates about this node. When the queue is full,
+    /// commands fail as "busy".
+    ///
+    /// Range: 64 to 1,000,000. Default: 1,024.
+    control_queue_depth: usize = 1024 => 64..=MAX_COUNT;
+    /// Capacity of the gossip queue, in updates.
+    ///
+    /// Range: 16 to 1,000,000. Default: 16,384.
+    max_broadcasts: usize = 16_384 => 16..=MAX_COUNT;
+    /// Capacity of the gossip queue, in bytes.
+    ///
+    /// Range: 64 KiB to 1 GiB. Default: 4 MiB.
     max_broadcast_bytes: usize as Size = 4 << 20 => 64 << 10..=1 << 30;
-    /// Capacity of the queue of application broadcasts, in messages. 16 to 1,000,000. 4,096.
-    max_user_broadcasts: usize = 4096 => 16..=MANY;
-    /// Capacity of the queue of application broadcasts, in bytes. 64 KiB to 1 GiB. 4 MiB.
+    /// Capacity of the queue of application broadcasts, in messages.
+    ///
+    /// Range: 16 to 1,000,000. Default: 4,096.
+    max_user_broadcasts: usize = 4096 => 16..=MAX_COUNT;
+    /// Capacity of the queue of application broadcasts, in bytes.
+    ///
+    /// Range: 64 KiB to 1 GiB. Default: 4 MiB.
     max_user_broadcast_bytes: usize as Size = 4 << 20 => 64 << 10..=1 << 30;
-    /// Capacity of each subscriber's queue of events. A subscriber that lags further behind gets a
-    /// snapshot instead. 1 to 1,000,000. 1,024.
-    subscriber_queue_depth: usize = 1024 => 1..=MANY;
-    /// Largest application broadcast that goes by gossip, in bytes. A larger one, or one that fits
-    /// into no packet beside the names in front of it, goes over a stream to each member. 0 to
-    /// 65,000. Half a packet: 700.
+    /// Capacity of each subscriber's event queue. A subscriber that falls further behind receives a snapshot
+    /// instead of the missed events.
+    ///
+    /// Range: 1 to 1,000,000. Default: 1,024.
+    subscriber_queue_depth: usize = 1024 => 1..=MAX_COUNT;
+    /// Maximum size of an application broadcast that is sent by gossip, in bytes. A broadcast that is larger,
+    /// or that does not fit in a packet with its header, is sent to each member over a stream.
+    ///
+    /// Range: 0 to 65,000. Default: 700, which is half a packet.
     gossiped_broadcast_size: usize as Size = 700 => 0..=MAX_PACKET;
-    /// Largest application message over a stream, in bytes. On HashiCorp's wire it is no larger
-    /// than memberlist accepts: see `docs/hashicorp.md`. 1 KiB to 1 GiB. 20 MiB.
+    /// Maximum size of an application message sent over a stream, in bytes. With the HashiCorp wire format,
+    /// memberlist's own limit also applies (see `docs/hashicorp.md`).
+    ///
+    /// Range: 1 KiB to 1 GiB. Default: 20 MiB.
     max_message_size: usize as Size = 20 << 20 => 1 << 10..=1 << 30;
-    /// Capacity of the queue to one peer, in application messages. 1 to 1,000,000. 4,096.
-    peer_queue_depth: usize = 4096 => 1..=MANY;
-    /// Capacity of the queue to one peer, in bytes; a single message may be larger. 1 KiB to 1 GiB.
-    /// 32 MiB.
+    /// Capacity of the send queue for each peer, in application messages.
+    ///
+    /// Range: 1 to 1,000,000. Default: 4,096.
+    peer_queue_depth: usize = 4096 => 1..=MAX_COUNT;
+    /// Capacity of the send queue for each peer, in bytes. A single message may exceed this limit.
+    ///
+    /// Range: 1 KiB to 1 GiB. Default: 32 MiB.
     peer_queue_bytes: usize as Size = 32 << 20 => 1 << 10..=1 << 30;
-    /// Capacity of the queues to all peers together, in bytes. A message to several peers counts
-    /// for each of them, broadcasts have a bound of their own, and a single message may be larger.
-    /// 1 KiB to 1 GiB. 64 MiB.
+    /// Total capacity of the send queues for all peers, in bytes. A message to several peers counts once per
+    /// peer, and a single message may exceed this limit. Broadcasts have a separate limit.
+    ///
+    /// Range: 1 KiB to 1 GiB. Default: 64 MiB.
     total_queue_bytes: usize as Size = 64 << 20 => 1 << 10..=1 << 30;
-    /// Largest message on the ordered and urgent lanes of a link, in bytes. A larger one takes the
-    /// bulk lane. 1 KiB to 1 MiB. 64 KiB.
+    /// Maximum size of a message on the ordered and urgent lanes of a link, in bytes. Larger messages use the
+    /// bulk lane.
+    ///
+    /// Range: 1 KiB to 1 MiB. Default: 64 KiB.
     max_ordered_size: usize as Size = 64 << 10 => 1 << 10..=1 << 20;
-    /// Time for which a link without a connection keeps its messages. 1 s to 10 min. 30 s.
+    /// How long a disconnected link keeps its pending messages.
+    ///
+    /// Range: 1 s to 10 min. Default: 30 s.
     #[serde(with = "crate::config::span")]
     link_window: Duration as Span = secs(30) => secs(1)..=secs(600);
-    /// Most open connections of links, counted separately for those that this node has dialled and
-    /// those that others have. They do not count for `max_streams`. 4 to 65,536. 2,048.
+    /// Maximum number of open link connections, counted separately for inbound and outbound connections. They
+    /// do not count towards `max_streams`.
+    ///
+    /// Range: 4 to 65,536. Default: 2,048.
     max_links: usize = 2048 => 4..=65_536;
-    /// Time that the application has for an answer: whether to admit a new member, or what its
-    /// state is. Without an answer the member is refused, or the state is empty. It is never more
-    /// than a quarter of `tcp_timeout`, because the other end of a stream waits. 10 ms to 1 min. 1
-    /// s.
+    /// Timeout for the application to decide whether to admit a new member, or to provide its state for a
+    /// push/pull.
+    ///
+    /// On timeout, the member is rejected or an empty state is sent. The timeout is capped at a quarter of
+    /// `tcp_timeout`, because the peer is waiting on the stream.
+    ///
+    /// Range: 10 ms to 1 min. Default: 1 s.
     #[serde(with = "crate::config::span")]
     question_timeout: Duration as Span = secs(1) => ms(10)..=secs(60);
-    /// Most new members about which the application is being asked. Further ones are not admitted
-    /// yet, and try again. 1 to 1,000,000. 1,024.
-    admit_queue_depth: usize = 1024 => 1..=MANY;
-    /// Most bytes of the application's shared states, all keys together, and never more than half
-    /// of `max_state_size`. A state without room is not sent, and is counted. The shared maps that
-    /// were opened without options have this budget again, together. 0 to 1 GiB. 8 MiB.
+    /// Maximum number of joining nodes that are waiting for the application's admission decision. Further
+    /// nodes are not admitted until they retry.
+    ///
+    /// Range: 1 to 1,000,000. Default: 1,024.
+    admit_queue_depth: usize = 1024 => 1..=MAX_COUNT;
+    /// Maximum total size of the application's shared states, in bytes, capped at half of `max_state_size`.
+    ///
+    /// A state that does not fit is counted and not sent. Shared maps opened without options share a second
+    /// budget of the same size.
+    ///
+    /// Range: 0 to 1 GiB. Default: 8 MiB.
     max_shared_state: usize as Size = 8 << 20 => 0..=1 << 30;
-    /// Largest full state that is accepted from a peer, in bytes, and the memory for those that are
-    /// being sent in answer. 64 KiB to 1 GiB. 20 MiB.
+    /// Maximum size of a push/pull state accepted from a peer, in bytes. Also limits the memory used for
+    /// push/pull responses in flight.
+    ///
+    /// Range: 64 KiB to 1 GiB. Default: 20 MiB.
     max_state_size: usize as Size = 20 << 20 => 64 << 10..=1 << 30;
-    /// Most open streams. Further ones wait to be accepted, or are not dialled. Streams that others
-    /// have dialled take at most half of them. 4 to 65,536. 512.
+    /// Maximum number of open streams. At the limit, inbound streams wait to be accepted and outbound streams
+    /// are not opened. Inbound streams may use at most half of the limit.
+    ///
+    /// Range: 4 to 65,536. Default: 512.
     max_streams: usize = 512 => 4..=65_536;
-    /// Most streams from one address that are served at once. As many again wait, and further ones
-    /// are closed. Loopback addresses do not count, since all processes of the host share them.
-    /// With many nodes behind one address, set it to the number of them that may join at the same
-    /// moment. 1 to 65,536. 32.
+    /// Maximum number of concurrent inbound streams from one IP address.
+    ///
+    /// The same number of streams may wait, and further streams are closed. Loopback addresses are exempt,
+    /// because all processes on the host share them. If many nodes share one address, set this to the number
+    /// that may join simultaneously.
+    ///
+    /// Range: 1 to 65,536. Default: 32.
     max_streams_per_source: usize = 32 => 1..=65_536;
-    /// Most indirect pings for other members at once. 0 to 65,536. 1,024.
+    /// Maximum number of concurrent indirect pings on behalf of other members.
+    ///
+    /// Range: 0 to 65,536. Default: 1,024.
     max_relays: usize = 1024 => 0..=65_536;
-    /// Most indirect pings for one member at once; an honest one asks for one in each probe
-    /// interval. 1 to 65,536. 16.
+    /// Maximum number of concurrent indirect pings on behalf of a single member. A well-behaved member
+    /// requests one per probe interval.
+    ///
+    /// Range: 1 to 65,536. Default: 16.
     max_relays_per_source: usize = 16 => 1..=65_536;
-    /// Rate limit of answers to pings of strangers, per second and all together. Strangers are
-    /// senders that are no members, or that send from another address than theirs. A new member is
-    /// one for a moment, so some have to be answered. 1 to 1,000,000. 1,000.
-    max_stranger_answers: usize = 1000 => 1..=MANY;
-    /// Largest step that a member's own message may raise its incarnation by; an accusation may
-    /// raise it by half as much, so that the answer to it is believed by members that have not
-    /// received it, too. Larger steps are refused, because a chain of them would use up the
-    /// incarnations of a name. It must not be small: a member that refuted or changed more often
-    /// than that while it was out of reach could not come back. 65,536 to 2,147,483,648.
-    /// 16,777,216.
+    /// Maximum total number of acks per second to pings from unknown senders.
+    ///
+    /// A sender is unknown if it is not a member, or if it sends from an address other than its advertised
+    /// address. Some of these pings must be answered, because a joining node is briefly unknown.
+    ///
+    /// Range: 1 to 1,000,000. Default: 1,000.
+    max_stranger_answers: usize = 1000 => 1..=MAX_COUNT;
+    /// Maximum amount by which a member's own message may raise its incarnation.
+    ///
+    /// Larger steps are rejected, because a series of them could exhaust a member's incarnation numbers. A
+    /// suspect or dead message may raise the incarnation by half as much, so that members that missed the
+    /// message still accept the refutation. Keep this value large: a member that raises its incarnation by
+    /// more while unreachable cannot rejoin.
+    ///
+    /// Range: 65,536 to 2,147,483,648. Default: 16,777,216.
     max_incarnation_step: u32 = 1 << 24 => 1 << 16..=1 << 31;
 
-    /// Running time after which one of the node's own handlers is reported as stalled. 10 ms to 1
-    /// min. 1 s.
+    /// How long one of the node's internal handlers may run before it is reported as stalled.
+    ///
+    /// Range: 10 ms to 1 min. Default: 1 s.
     #[serde(with = "crate::config::span")]
     stall_after: Duration as Span = secs(1) => ms(10)..=secs(60);
-    /// The rules by which the supervisor restarts an actor that panicked.
+    /// The supervisor's policy for restarting actors that panic.
     restarts: RestartPolicy as Nested<RestartPolicy> = RestartPolicy::default();
 }
 
 impl<'de> Deserialize<'de> for Config {
-    /// Reads a preset and the settings that differ from it. The result is not validated yet.
+    /// Deserializes a preset and its overrides. Does not validate the result.
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         Settings::deserialize(Fields::of(from)).map(Self::from)
     }

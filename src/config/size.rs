@@ -1,4 +1,4 @@
-//! Sizes in bytes as people write them.
+//! Parsing of sizes in bytes.
 
 use std::fmt;
 use std::fmt::Display;
@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use crate::config::parse::{ParseError, clean, read_from_text};
 
-/// A number of bytes as people write it: `1400`, `64 KiB`, `20 MB`, in large or small letters.
+/// A size in bytes parsed from a string, such as `1400`, `64 KiB` or `20 MB`. Units are case-insensitive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Size(pub usize);
 
@@ -34,16 +34,20 @@ impl FromStr for Size {
             unit @ ("k" | "m" | "g") => {
                 let unit = unit.to_uppercase();
                 let why = format!(
-                    "could be a power of 1000 or of 1024: write \"{number}{unit}B\" or \"{number}{unit}iB\""
+                    "has an ambiguous unit: write \"{number}{unit}B\" (power of 1000) or \
+                        \"{number}{unit}iB\" (power of 1024)"
                 );
                 return Err(ParseError::new(text, why));
             }
             _ => f64::NAN,
         };
-        // Exact up to 2^53, which is more than any setting may be.
+        // `f64` is exact up to 2^53, which exceeds the range of every setting.
         match number.parse::<f64>().map(|number| number * unit) {
             Ok(bytes) if bytes >= 0.0 && bytes.fract() == 0.0 => Ok(Self(bytes as usize)),
-            _ => Err(ParseError::new(text, "is no number of bytes such as 1400, \"64 KiB\" or \"20 MiB\"")),
+            _ => Err(ParseError::new(
+                text,
+                "is not a valid size: expected a number of bytes such as 1400, \"64 KiB\" or \"20 MiB\"",
+            )),
         }
     }
 }
@@ -62,13 +66,13 @@ mod tests {
             assert_eq!(text.parse(), Ok(Size(expected)), "{text}");
         }
         for (text, reason) in [
-            ("64k", "\"64KB\" or \"64KiB\""),
-            ("", "no number"),
-            ("-1", "no number"),
-            ("1,400", "no number"),
-            ("0.3 KiB", "no number"),
-            ("inf", "no number"),
-            ("1e3", "no number"),
+            ("64k", "\"64KB\" (power of 1000) or \"64KiB\""),
+            ("", "not a valid size"),
+            ("-1", "not a valid size"),
+            ("1,400", "not a valid size"),
+            ("0.3 KiB", "not a valid size"),
+            ("inf", "not a valid size"),
+            ("1e3", "not a valid size"),
         ] {
             let error = text.parse::<Size>().expect_err(text).to_string();
             assert!(error.contains(reason), "{text}: {error}");
@@ -76,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_read_back_as_printed() {
+    fn sizes_round_trip() {
         for size in (0..53).flat_map(|bits| [(1 << bits) - 1, 1 << bits]).map(Size) {
             assert_eq!(size.to_string().parse(), Ok(size));
         }

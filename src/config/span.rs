@@ -1,4 +1,4 @@
-//! Spans of time as people write them.
+//! Parsing of durations.
 
 use std::fmt;
 use std::fmt::Display;
@@ -9,7 +9,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::config::parse::{ParseError, clean, read_from_text};
 
-/// A span of time as people write it: `200ms`, `1m 30s`, `3days`, in large or small letters.
+/// A duration parsed from a string, such as `200ms`, `1m 30s` or `3days`. Units are case-insensitive, except
+/// that `M` is rejected as ambiguous.
 ///
 /// ```
 /// # use memberlist_protocol::config::Span;
@@ -18,6 +19,7 @@ use crate::config::parse::{ParseError, clean, read_from_text};
 /// # Ok::<(), memberlist_protocol::config::parse::ParseError>(())
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[doc(alias = "duration")]
 pub struct Span(pub Duration);
 
 impl Display for Span {
@@ -31,18 +33,21 @@ impl FromStr for Span {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let wrong = |why: String| {
-            ParseError::new(text, format_args!("is no span of time such as \"200ms\" or \"1m 30s\": {why}"))
+            ParseError::new(
+                text,
+                format_args!("is not a valid duration such as \"200ms\" or \"1m 30s\": {why}"),
+            )
         };
         let (mut rest, mut sum) = (clean(text), Duration::ZERO);
         if rest == "0" {
             return Ok(Self(sum));
         }
-        // One number and its unit after the other.
+        // Parse one number and unit per iteration.
         loop {
             let (number, more) = rest.split_at(rest.find(char::is_alphabetic).unwrap_or(rest.len()));
             let (unit, more) = more.split_at(more.find(|c: char| !c.is_alphabetic()).unwrap_or(more.len()));
             let part = part(number.trim(), unit).map_err(wrong)?;
-            sum = sum.checked_add(part).ok_or_else(|| wrong("it is too long".to_owned()))?;
+            sum = sum.checked_add(part).ok_or_else(|| wrong("the duration is too long".to_owned()))?;
             rest = more.trim_start();
             if rest.is_empty() {
                 return Ok(Self(sum));
@@ -51,30 +56,30 @@ impl FromStr for Span {
     }
 }
 
-/// So many of a unit.
+/// Parses a single number with its unit.
 fn part(number: &str, unit: &str) -> Result<Duration, String> {
     let is_number = !number.is_empty() && number.chars().all(|c| c.is_ascii_digit() || c == '.');
     if number.contains(',') {
-        Err("it has a comma, where a fraction has a point".into())
+        Err("use a decimal point instead of a comma".into())
     } else if unit.is_empty() && is_number {
         Err(format!("{number} has no unit: write \"{number}s\" for seconds"))
     } else if unit == "M" {
         Err(format!("M could be minutes or months: write \"{number}m\" or \"{number}months\""))
     } else if number.split_whitespace().skip(1).any(|digits| digits.len() != 3) {
-        Err("there is a blank within a number".into())
+        Err("unexpected space in a number".into())
     } else {
-        // What Greek keyboards have for the sign of a millionth.
+        // Accept the Greek letter mu as the micro sign.
         let unit = unit.to_lowercase().replace('μ', "µ");
         humantime::parse_duration(&format!("{number}{unit}")).map_err(|error| match error {
             humantime::DurationError::UnknownUnit { .. } => {
-                "its unit is none of ns, us, ms, s, m, h, days, weeks, months and years".into()
+                "unknown unit (expected ns, us, ms, s, m, h, days, weeks, months or years)".into()
             }
             error => error.to_string(),
         })
     }
 }
 
-read_from_text!(Span(Duration), "a span of time such as \"5s\"");
+read_from_text!(Span(Duration), "a duration such as \"5s\"");
 
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     Span::deserialize(from).map(Duration::from)
@@ -106,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn units_are_read_in_large_and_small_letters_and_with_blanks() {
+    fn units_ignore_case_and_whitespace() {
         let second = 1_000_000_000;
         for (text, expected) in [
             ("1MIN 30 Sec", 90 * second),
@@ -123,12 +128,12 @@ mod tests {
     }
 
     #[test]
-    fn span_that_is_ambiguous_is_refused_with_the_reason() {
+    fn ambiguous_duration_is_rejected_with_reason() {
         for (text, reason) in [
             ("", "empty"),
             ("1m 5", "write \"5s\""),
             ("1h 5M", "\"5months\""),
-            ("1 30s", "a blank within a number"),
+            ("1 30s", "space in a number"),
             ("1,5h", "comma"),
             ("-5s", "expected number"),
             ("soon", "expected number"),
@@ -144,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_read_back_as_printed_and_nothing_panics() {
+    fn durations_round_trip_and_never_panic() {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
         for _ in 0..20_000 {
             let span = Span(Duration::from_nanos(rng.random::<u64>() >> rng.random_range(0..64)));

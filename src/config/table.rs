@@ -13,7 +13,7 @@ struct Row {
     range: &'static str,
 }
 
-/// The rows by the name of the setting.
+/// Returns the table rows, keyed by setting name.
 fn rows() -> BTreeMap<&'static str, Row> {
     let (_, settings) = TABLE.split_once("## All settings").unwrap();
     let (settings, _) = settings.split_once("\n## ").unwrap();
@@ -43,7 +43,7 @@ fn shown(value: &Value) -> String {
     }
 }
 
-/// The settings as text by name; those of `restarts` one by one.
+/// Returns the formatted settings by name, with the fields of `restarts` flattened.
 fn settings(config: &Config) -> BTreeMap<String, String> {
     let Value::Object(map) = serde_json::to_value(config).unwrap() else { panic!() };
     let mut all = BTreeMap::new();
@@ -62,19 +62,19 @@ fn settings(config: &Config) -> BTreeMap<String, String> {
 fn the_table_names_each_setting_and_its_three_defaults() {
     let rows = rows();
     for (i, config) in [Config::lan(), Config::wan(), Config::local()].iter().enumerate() {
-        let told: BTreeMap<String, String> =
+        let expected: BTreeMap<String, String> =
             rows.iter().map(|(name, row)| (name.to_string(), row.defaults[i].to_owned())).collect();
-        assert_eq!(told, settings(config));
+        assert_eq!(expected, settings(config));
     }
 }
 
-/// A configuration in which one setting has another value.
+/// Returns the default configuration with one setting overridden.
 fn with(name: &str, value: Value) -> Config {
     let mut data = match name.split_once('.') {
         Some((outer, inner)) => json!({ outer: { inner: value } }),
         None => json!({ name: value }),
     };
-    // The other setting is changed so that only the range of this one limits it.
+    // Adjust the related setting, so that only the range under test applies.
     match name {
         "probe_timeout" | "frozen_host_limit" => data["probe_interval"] = "0s".into(),
         "probe_interval" => data["probe_timeout"] = "1ms".into(),
@@ -84,7 +84,7 @@ fn with(name: &str, value: Value) -> Config {
 }
 
 #[test]
-fn the_ranges_of_the_table_are_those_that_are_allowed() {
+fn documented_ranges_match_validation() {
     let mut checked = 0;
     for (name, Row { range, .. }) in rows() {
         let Some((min, rest)) = range.split_once(" to ") else { continue };

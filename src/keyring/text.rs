@@ -1,12 +1,14 @@
-//! The keyring file: a list in JSON with each key in base64, the primary one first, as Serf and
-//! Consul have it. During a key rotation it also says which keys were sent under others, so that
-//! the rotation can go on after a restart:
+//! The keyring file format.
+//!
+//! As in Serf and Consul, the file is a JSON array of base64 keys that starts with the primary key. During a
+//! key rotation, the file also records which keys were sent over the network, so that the rotation can resume
+//! after a restart:
 //!
 //! ```text
 //! ["mfaeolKZ..=", "T9jncgl9..="]        {"keys": ["mfaeolKZ..=", "T9jncgl9..="], "travelled": ["89abcdef"]}
 //! ```
 //!
-//! People may also write one key a line, in base64 or in hexadecimal digits, with comments after `#`.
+//! A hand-written file may instead have one key per line, in base64 or hexadecimal, with `#` comments.
 
 use std::borrow::Cow;
 
@@ -17,60 +19,60 @@ use zeroize::Zeroizing;
 use super::{Key, KeyError, Keys, MAX_KEYS};
 use crate::config::parse::clean;
 
-/// The reason why a keyring file cannot be read. It shows nothing of the text.
+/// The error returned when a keyring file cannot be parsed. The error never contains the file's content.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {
-    /// It is empty.
+    /// The file contains no keys.
     #[error("the list of keys is empty")]
     Empty,
-    /// It is neither UTF-8 nor UTF-16.
+    /// The file is neither UTF-8 nor UTF-16.
     #[error("the list of keys is not UTF-8 text")]
     NoText,
-    /// It begins as JSON, but is no list of keys.
+    /// The file starts like JSON but is not a list of keys.
     #[error("the list of keys is not a JSON array of strings: see line {line}, column {column}")]
     Json {
-        /// The line of the error, from 1.
+        /// The line of the error, starting at 1.
         line: usize,
-        /// The column of the error, from 1.
+        /// The column of the error, starting at 1.
         column: usize,
     },
-    /// One of the keys cannot be read.
+    /// The key at this position (starting at 1) is neither base64 nor hexadecimal.
     #[error("key {0} of the list is neither base64 nor hexadecimal")]
     Written(usize),
-    /// One of the keys cannot be used.
+    /// The key at this position (starting at 1) is invalid or cannot be added.
     #[error("cannot use key {0} of the list: {1}")]
     Key(usize, KeyError),
 }
 
 crate::debug_as_display!(KeysError);
 
-/// A text in the file, which is copied only if it has escapes.
+/// A JSON string, which is borrowed unless it contains escapes.
 #[derive(Deserialize)]
 struct Text<'a>(#[serde(borrow)] Cow<'a, str>);
 
-/// The file during a key rotation.
+/// The file format during a key rotation.
 #[derive(Deserialize)]
 struct Changing<'a> {
     #[serde(borrow)]
     keys: Vec<Text<'a>>,
-    /// Ids of keys that were sent under another one.
+    /// IDs of the keys that were sent over the network.
     travelled: Vec<Text<'a>>,
 }
 
 impl Keys {
-    /// Encodes the keys as text, which is wiped when dropped.
+    /// Encodes the keyring in the keyring file format. The string is zeroed when dropped.
     pub fn encode(&self) -> Zeroizing<String> {
-        // Large enough from the start, because a text that grows leaves a copy behind.
+        // Allocate the full capacity, because a reallocation would leave a copy of the keys in memory.
         let mut text = Zeroizing::new(String::with_capacity(64 + MAX_KEYS * 80));
-        // A single key was sent under no other.
+        // With a single key, the key that protected it in transit has been removed.
         let changing = self.ring.len() > 1 && !self.travelled.is_empty();
         text.push_str(if changing { "{\n\"keys\": [\n" } else { "[\n" });
         for (i, key) in self.ring.iter().enumerate() {
             text.push_str(if i == 0 { "  \"" } else { ",\n  \"" });
             let start = text.len();
             BASE64.encode_append(key.as_bytes(), &mut text);
-            // The base64 of 24 bytes can look like hexadecimal digits, which are tried first.
+            // The base64 of a 24-byte key can also be valid hexadecimal, which the parser tries first.
             if Key::read(&text[start..]).as_ref() != Ok(key) {
                 text.truncate(start);
                 HEXLOWER.encode_append(key.as_bytes(), &mut text);
@@ -86,10 +88,10 @@ impl Keys {
         text
     }
 
-    /// Reads keys that were [encoded](Self::encode) or written by people.
+    /// Parses a keyring file that was written by [`encode`](Self::encode) or by hand.
     ///
     /// # Errors
-    /// [`KeysError`].
+    /// Returns a [`KeysError`] if the file is empty or malformed, or contains an invalid key.
     pub fn decode(bytes: &[u8]) -> Result<Self, KeysError> {
         let text = text(bytes)?;
         let text = text.trim_start_matches('\u{feff}').trim();
@@ -121,8 +123,8 @@ impl Keys {
     }
 }
 
-/// Reads the text of a file. Some editors write UTF-16, and some file systems leave zeros where a
-/// write did not finish.
+/// Decodes a file as UTF-8 or UTF-16, which some editors write. A file of only zeros counts as empty, because
+/// some file systems leave zeros after an interrupted write.
 fn text(bytes: &[u8]) -> Result<Zeroizing<String>, KeysError> {
     if bytes.iter().all(|byte| *byte == 0) {
         return Err(KeysError::Empty);
@@ -164,9 +166,9 @@ mod tests {
         assert_eq!(Keys::decode(ring(3).encode().as_bytes()), Ok(ring(3)));
     }
 
-    /// Elsewhere people type keys, and such a text could be a password.
+    /// `Key::from_str` rejects such a string as a likely password, but the file parser must accept it.
     #[test]
-    fn a_key_whose_base64_has_small_letters_alone_comes_back_from_its_file() {
+    fn key_with_lowercase_base64_round_trips() {
         let text = "abcdefghijklmnopqrstuvwxyzabcdef";
         assert_eq!(text.parse::<Key>(), Err(KeyError::Text));
         let keys = Keys::new(Key::from_bytes(&BASE64.decode(text.as_bytes()).unwrap()).unwrap());
@@ -175,13 +177,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_whose_base64_looks_like_hexadecimal_digits_comes_back_from_its_file() {
+    fn key_with_hex_like_base64_round_trips() {
         let keys = Keys::new(Key::from_bytes(&BASE64.decode(&[b'7'; 32]).unwrap()).unwrap());
         assert_eq!(Keys::decode(keys.encode().as_bytes()), Ok(keys));
     }
 
     #[test]
-    fn keyring_file_says_which_keys_travelled_while_there_are_others() {
+    fn keyring_file_records_transmitted_keys_during_rotation() {
         let mut keys = ring(1);
         let new = Key::from_bytes(&bytes(9)).unwrap();
         keys.learn(new.clone()).unwrap();
@@ -190,17 +192,17 @@ mod tests {
         assert_eq!(read, keys);
         assert!(read.has_travelled(new.id()) && !read.has_travelled(ring(1).primary().id()));
         keys.remove(ring(1).primary().id()).unwrap();
-        assert!(keys.encode().starts_with('['), "the usual form again");
+        assert!(keys.encode().starts_with('['), "back to the array format");
         assert_eq!(Keys::decode(keys.encode().as_bytes()).unwrap().list(), [new]);
         for n in 1..=255 {
             let mut full = ring(1);
             (2..17).for_each(|m| full.learn(Key::from_bytes(&[n, m].repeat(16)).unwrap()).unwrap());
-            assert!(full.encode().capacity() == ring(1).encode().capacity(), "it was never moved");
+            assert!(full.encode().capacity() == ring(1).encode().capacity(), "the buffer was reallocated");
         }
     }
 
     #[test]
-    fn keyring_file_is_read_in_every_form_that_people_write() {
+    fn keyring_file_accepts_hand_written_formats() {
         let (one, two) = (bytes(1), bytes(2));
         let (b1, b2, h1, h2) = (BASE64.encode(&one), BASE64.encode(&two), hex::encode(one), hex::encode(two));
         let url = data_encoding::BASE64URL_NOPAD.encode(&two);
@@ -222,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn keyring_file_errors_give_the_place_and_not_the_key() {
+    fn keyring_file_errors_give_position_but_not_key() {
         let (b1, h1) = (BASE64.encode(&bytes(1)), hex::encode(bytes(1)));
         let (short, shorter) = (format!("{h1}\n{}", &h1[..40]), BASE64.encode(&bytes(1)[..20]));
         let many: Vec<_> = (0..17).map(|n| hex::encode(bytes(n))).collect();

@@ -29,7 +29,7 @@ struct Node {
 }
 
 impl Node {
-    /// A node that knows `n` others.
+    /// Creates a node that knows `n` peers.
     fn knowing(n: usize) -> Self {
         let now = Instant::now();
         let local = Member::new(NodeId::new("self", 7), addr(0), 3, now);
@@ -48,7 +48,7 @@ impl Node {
     fn lose(&mut self, i: usize, left: bool) {
         let record = self.table.roster().get(&format!("n{i}")).unwrap();
         let farewell = Dead::farewell(record);
-        // A leave message, or this node's verdict.
+        // Either a leave message, or a dead message from this node.
         let from = if left { farewell.from.clone() } else { "self".into() };
         let decision = self.table.dead(&Dead { from, ..farewell }, self.now, &mut self.rng).unwrap();
         self.table.apply(decision, self.now);
@@ -73,7 +73,7 @@ fn sample() -> Snapshot {
 }
 
 #[test]
-fn a_record_is_a_text_and_reads_as_it_was_written() {
+fn snapshot_round_trips_as_text() {
     let text = sample().encode();
     let expected = "actix-memberlist rejoin 1\nlabel shop\\n\\\\1\nname n1\nstate running\nincarnation 7\n\
                     run 0000000000c0ffee\nwritten 1763747153\npeer 10.0.0.2:7946 n 2\npeer [fd00::3]:1 größe\n";
@@ -86,7 +86,7 @@ fn a_record_is_a_text_and_reads_as_it_was_written() {
 }
 
 #[test]
-fn a_record_torn_at_any_byte_is_known_as_torn() {
+fn truncation_at_any_byte_is_detected() {
     let text = sample().encode();
     for n in 0..text.len() {
         let read = Snapshot::decode(&text[..n]);
@@ -131,7 +131,7 @@ fn snapshot_errors_tell_foreign_torn_and_later_files_apart() {
 }
 
 #[test]
-fn a_record_that_somebody_forged_is_held_to_the_same_limits() {
+fn forged_snapshot_is_validated() {
     let forged = |from: &str, to: &str| {
         let text = String::from_utf8(sample().encode().to_vec()).unwrap();
         let (body, _) = text.split_once("crc32").unwrap();
@@ -160,7 +160,7 @@ fn a_record_that_somebody_forged_is_held_to_the_same_limits() {
 }
 
 #[test]
-fn snapshot_reader_panics_at_no_bytes() {
+fn snapshot_parser_never_panics() {
     let (mut rng, text) = (rng(), sample().encode());
     for _ in 0..20_000 {
         let mut bytes = text.to_vec();
@@ -186,7 +186,7 @@ fn next_instance_starts_above_the_last_incarnation() {
 }
 
 #[test]
-fn peers_are_drawn_evenly_from_present_members() {
+fn peers_are_sampled_uniformly_from_live_members() {
     let mut node = Node::knowing(200);
     (1..=20).for_each(|i| node.lose(i, i % 2 == 0));
     let mut seen = std::collections::BTreeMap::<String, usize>::new();
@@ -196,27 +196,27 @@ fn peers_are_drawn_evenly_from_present_members() {
         record.peers.iter().for_each(|peer| *seen.entry(peer.name.to_string()).or_default() += 1);
     }
     assert_eq!(seen.len(), 180);
-    // 178 times each, with a deviation of 11.
+    // The mean is 178, with a standard deviation of 11.
     assert!(seen.values().all(|n| (118..238).contains(n)), "{seen:?}");
     assert!((21..=200).all(|i| seen.contains_key(&format!("n{i}"))));
 }
 
 #[test]
-fn a_node_that_is_alone_keeps_the_peers_that_it_had() {
+fn isolated_node_keeps_previous_peers() {
     let last = Node::knowing(200).record(None, 0);
     let mut node = Node::knowing(0);
     assert_eq!(names(&node.record(Some(&last), 1)), names(&last));
-    // With few members it keeps some of them, and with more none.
+    // With few live members, the node keeps some old peers. With more, it keeps none.
     node.meet(1);
     let record = node.record(Some(&last), 1);
     assert!(names(&record).contains("n1"));
-    assert_eq!(record.peers.len(), FILLED);
-    (2..=FEW).for_each(|i| node.meet(i));
-    assert_eq!(node.record(Some(&last), 1).peers.len(), FEW);
+    assert_eq!(record.peers.len(), PADDED_PEERS);
+    (2..=FEW_PEERS).for_each(|i| node.meet(i));
+    assert_eq!(node.record(Some(&last), 1).peers.len(), FEW_PEERS);
 }
 
 #[test]
-fn dead_peers_stay_in_small_company_and_left_ones_do_not() {
+fn small_cluster_keeps_dead_peers_but_not_departed_peers() {
     let mut node = Node::knowing(4);
     let last = node.record(None, 0);
     node.lose(1, false);
@@ -242,9 +242,12 @@ fn record_is_outdated_by_an_incarnation_new_peers_or_an_hour() {
     let record = node.record(None, 10_000);
     let outdated = |node: &Node, wall| record.is_outdated(&node.table.view(), wall, 3 * DAY);
     assert!(!outdated(&node, 10_000) && !outdated(&node, 13_599));
-    assert!(outdated(&node, 13_600), "an hour");
+    assert!(outdated(&node, 13_600), "an hour has passed");
     assert!(outdated(&node, 6_000), "the clock was set back");
-    assert!(record.is_outdated(&node.table.view(), 10_015, Duration::from_secs(60)), "soon stale");
+    assert!(
+        record.is_outdated(&node.table.view(), 10_015, Duration::from_secs(60)),
+        "a short retention shortens the refresh interval"
+    );
     (41..=45).for_each(|i| node.meet(i));
     assert!(!outdated(&node, 10_000));
     node.meet(46);
@@ -253,11 +256,11 @@ fn record_is_outdated_by_an_incarnation_new_peers_or_an_hour() {
     let mut node = Node::knowing(40);
     let decision = node.table.update(None, Some(Bytes::from_static(b"m")), &mut rng()).unwrap();
     node.table.apply(decision, node.now);
-    assert!(outdated(&node, 10_000), "another incarnation");
+    assert!(outdated(&node, 10_000), "the incarnation changed");
 }
 
 #[test]
-fn the_loss_of_all_others_does_not_outdate_a_record_that_names_them() {
+fn losing_all_peers_does_not_outdate_snapshot() {
     let mut node = Node::knowing(40);
     let record = node.record(None, 0);
     (1..=40).for_each(|i| node.lose(i, false));
@@ -265,7 +268,7 @@ fn the_loss_of_all_others_does_not_outdate_a_record_that_names_them() {
 }
 
 #[test]
-fn the_age_of_a_record_from_the_future_is_none() {
+fn snapshot_from_the_future_has_zero_age() {
     assert_eq!(sample().age(1_763_747_153 + 60), Duration::from_secs(60));
     assert_eq!(sample().age(0), Duration::ZERO);
 }
@@ -276,44 +279,45 @@ fn labels(own: &str, accepted: &[&str]) -> Labels {
 
 #[test]
 fn record_with_changed_labels_is_read_with_and_without_them() {
-    let told = LabelChange { configured: labels("old", &["a", "b\n"]), last: labels("shop\n\\1", &["old"]) };
-    let text = sample().encode_relabelled(Some(&told));
+    let change =
+        LabelChange { configured: labels("old", &["a", "b\n"]), last: labels("shop\n\\1", &["old"]) };
+    let text = sample().encode_relabelled(Some(&change));
     let begins = "actix-memberlist rejoin 2\nlabel shop\\n\\\\1\nhears old\nconfigured old\naccepted a\naccepted b\\n\nname";
     assert!(text.starts_with(begins.as_bytes()), "{}", String::from_utf8_lossy(&text));
-    assert_eq!(Snapshot::decode_relabelled(&text), Ok((sample(), Some(told))));
+    assert_eq!(Snapshot::decode_relabelled(&text), Ok((sample(), Some(change))));
     assert_eq!(Snapshot::decode(&text), Ok(sample()));
     assert_eq!(Snapshot::decode_relabelled(&sample().encode()), Ok((sample(), None)));
     for n in 0..text.len() {
         assert!(matches!(Snapshot::decode(&text[..n]), Err(SnapshotError::Torn(_))), "{n}");
     }
     let many = vec!["x"; MAX_LABELS + 1];
-    let told = LabelChange { configured: labels("old", &many), last: labels("shop\n\\1", &[]) };
+    let change = LabelChange { configured: labels("old", &many), last: labels("shop\n\\1", &[]) };
     assert_eq!(
-        Snapshot::decode(&sample().encode_relabelled(Some(&told))),
+        Snapshot::decode(&sample().encode_relabelled(Some(&change))),
         Err(SnapshotError::Torn("accepted"))
     );
 }
 
 #[test]
-fn label_that_was_changed_last_counts() {
+fn latest_label_change_wins() {
     let resume = |before: &Labels, last: &Labels, now: Labels| {
         LabelChange { configured: before.clone(), last: last.clone() }.resume(&now)
     };
     let (old, new) = (labels("old", &[]), labels("new", &[]));
-    // The label was changed while the node ran, and the configuration is the old one.
+    // The label was changed at runtime, and the configuration still has the old label.
     assert_eq!(resume(&old, &new, old.clone()), new);
     // The node was restarted in the middle of the change.
     let (first, second) = (labels("old", &["new"]), labels("new", &["old"]));
     assert_eq!(resume(&old, &first, old.clone()), first);
     assert_eq!(resume(&old, &second, old.clone()), second);
-    // Then the configuration catches up, in one step or in three. In the first step it still has
-    // the old label.
+    // The configuration is then updated, in one step or in three. In the first of the three steps it still
+    // has the old label.
     assert_eq!(resume(&old, &new, new.clone()), new);
     assert_eq!(resume(&old, &new, first.clone()), second);
     assert_eq!(resume(&old, &first, first.clone()), first);
     assert_eq!(resume(&first, &second, second.clone()), second);
     assert_eq!(resume(&second, &labels("new", &["old", "x"]), new.clone()), new);
-    // The configuration has yet another label.
+    // The configuration has a third label.
     assert_eq!(resume(&old, &new, labels("bank", &["x"])), labels("bank", &["x"]));
     let full = vec!["x"; MAX_LABELS];
     assert_eq!(resume(&old, &new, labels("old", &full)).check(), Ok(()));

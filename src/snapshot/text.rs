@@ -1,4 +1,4 @@
-//! The text of a snapshot, written and read.
+//! Encoding and parsing of the rejoin file.
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -13,23 +13,22 @@ use crate::membership::{NodeId, canonical, check_name};
 use crate::wire::packet::header::MAX_LABEL;
 use crate::wire::packet::{Labels, MAX_LABELS};
 
-/// The first bytes of each version.
+/// The prefix of every version of the file.
 const MAGIC: &str = "actix-memberlist rejoin ";
 
-/// The version of a usual snapshot.
+/// The default file version.
 pub(super) const VERSION: &str = "1";
 
-/// The version with the labels of a node whose label was changed. Releases that do not know it
-/// start without a snapshot.
+/// The file version that records a label change. Releases that do not support it start without a snapshot.
 pub(super) const RELABELLED: &str = "2";
 
 impl Snapshot {
-    /// Writes it as text.
+    /// Encodes the snapshot in the rejoin file format.
     pub fn encode(&self) -> Bytes {
         self.encode_relabelled(None)
     }
 
-    /// Writes it as text, with the labels if they were changed while the node ran.
+    /// Encodes the snapshot, including the `labels` if they were changed at runtime.
     pub fn encode_relabelled(&self, labels: Option<&LabelChange>) -> Bytes {
         let version = if labels.is_some() { RELABELLED } else { VERSION };
         let mut text = format!("{MAGIC}{version}\nlabel {}\n", escaped(&self.label));
@@ -52,19 +51,19 @@ impl Snapshot {
         text.into()
     }
 
-    /// Reads a snapshot. This never takes more memory than a few times that of the text, and that
-    /// is bounded.
+    /// Parses a rejoin file. Memory use is a small multiple of the file size, which is limited to
+    /// [`MAX_RECORD`].
     ///
     /// # Errors
-    /// [`SnapshotError::Torn`], [`SnapshotError::Other`], [`SnapshotError::Version`].
+    /// Returns [`SnapshotError::Torn`], [`SnapshotError::Other`] or [`SnapshotError::Version`].
     pub fn decode(bytes: &[u8]) -> Result<Self, SnapshotError> {
         Self::decode_relabelled(bytes).map(|(record, _)| record)
     }
 
-    /// Reads a snapshot, and the labels if they were changed while the node ran.
+    /// Parses a rejoin file, and also returns the labels if they were changed at runtime.
     ///
     /// # Errors
-    /// Those of [`decode`](Self::decode).
+    /// Returns the same errors as [`decode`](Self::decode).
     pub fn decode_relabelled(bytes: &[u8]) -> Result<(Self, Option<LabelChange>), SnapshotError> {
         let (body, is_relabelled) = checked(bytes)?;
         let mut lines = Lines(body.split_terminator('\n').peekable());
@@ -98,16 +97,16 @@ impl Snapshot {
             peers.push(Peer { addr, name: name.into() });
         }
         let record = Snapshot { label, id: NodeId::new(name, run), incarnation, left, written, peers };
-        // There is one way to write each record.
+        // Accept only the canonical encoding.
         if record.encode_relabelled(labels.as_ref()) == bytes {
             Ok((record, labels))
         } else {
-            Err(Torn("written in another way"))
+            Err(Torn("non-canonical encoding"))
         }
     }
 }
 
-/// A label without line breaks, which it may hold while a line ends at one.
+/// Escapes newlines and backslashes in a label, because the format is line-based.
 fn escaped(label: &str) -> Cow<'_, str> {
     if label.contains(['\\', '\n']) {
         label.replace('\\', "\\\\").replace('\n', "\\n").into()
@@ -116,7 +115,7 @@ fn escaped(label: &str) -> Cow<'_, str> {
     }
 }
 
-/// A line for each label.
+/// Writes one line per label.
 fn list(text: &mut String, key: &str, labels: &[String]) {
     for label in labels {
         let _ = writeln!(text, "{key} {}", escaped(label));
@@ -138,11 +137,11 @@ fn unescaped(text: &str) -> Option<String> {
     Some(label)
 }
 
-/// The lines of a snapshot, one after the other. A carriage return is part of its line.
+/// A line reader for the rejoin file. Carriage returns are not stripped.
 struct Lines<'a>(std::iter::Peekable<std::str::SplitTerminator<'a, char>>);
 
 impl<'a> Lines<'a> {
-    /// The rest of the next line, which must begin like this.
+    /// Returns the value of the next line, which must start with `key`.
     fn next(&mut self, key: &'static str) -> Result<&'a str, SnapshotError> {
         let line = self.0.next().and_then(|line| line.strip_prefix(key)?.strip_prefix(' '));
         line.ok_or(Torn(key))
@@ -157,7 +156,7 @@ impl<'a> Lines<'a> {
         label.ok_or(Torn(key))
     }
 
-    /// The labels of all following lines with that key.
+    /// Returns the labels from all consecutive lines that start with `key`.
     fn labels(&mut self, key: &'static str) -> Result<Vec<String>, SnapshotError> {
         let mut labels = Vec::new();
         while self.0.peek().is_some_and(|line| line.split(' ').next() == Some(key)) {
@@ -170,17 +169,17 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// Checks what surrounds the lines: the size, the version, and the checksum. Returns the lines, and
-/// whether the label was changed.
+/// Checks the size, version and checksum. Returns the text without the checksum line, and whether the file
+/// records a label change.
 fn checked(bytes: &[u8]) -> Result<(&str, bool), SnapshotError> {
     if bytes.len() > MAX_RECORD {
         return Err(SnapshotError::Other);
     }
     let Some(rest) = bytes.strip_prefix(MAGIC.as_bytes()) else {
-        // Some file systems leave zeros where a write has not come to its end.
+        // Some file systems leave zeros after an interrupted write.
         let written = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
         let begun = MAGIC.as_bytes().starts_with(&bytes[..written]);
-        return Err(if begun { Torn("its beginning") } else { SnapshotError::Other });
+        return Err(if begun { Torn("header") } else { SnapshotError::Other });
     };
     let version = rest.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let is_relabelled = version == RELABELLED.as_bytes();

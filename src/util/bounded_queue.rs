@@ -1,9 +1,11 @@
-//! The bounded queue: a limit on the items that wait, and on their bytes.
+//! A queue bounded by item count and total size.
 
 use std::collections::VecDeque;
 
-/// Items that wait in order, up to a limit. The owner decides what happens to an item without room:
-/// refuse it, drop older ones, or start again.
+/// A FIFO queue bounded by item count and total bytes.
+///
+/// When the queue is full, the caller decides whether to reject the new item, drop older items or clear the
+/// queue.
 #[derive(Debug)]
 pub struct BoundedQueue<T> {
     items: VecDeque<(T, usize)>,
@@ -13,21 +15,21 @@ pub struct BoundedQueue<T> {
 }
 
 impl<T> BoundedQueue<T> {
-    /// Room for `max` items of `max_bytes` together.
+    /// Creates a queue that holds at most `max` items and `max_bytes` bytes in total.
     pub fn new(max: usize, max_bytes: usize) -> Self {
         Self { items: VecDeque::new(), bytes: 0, max, max_bytes }
     }
 
-    /// Whether there is room for an item of `bytes`. An item that is larger than the limit has room
-    /// while the queue is empty; otherwise it could never be queued.
+    /// Returns whether an item of size `bytes` fits. An empty queue accepts an item of any size, because an
+    /// oversized item could otherwise never be queued.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.items.len() < self.max && (self.items.is_empty() || self.bytes + bytes <= self.max_bytes)
     }
 
-    /// Adds an item of `bytes`.
+    /// Appends an item of size `bytes`.
     ///
     /// # Errors
-    /// The item, when there is no room for it.
+    /// Returns the item if it does not fit.
     pub fn push(&mut self, item: T, bytes: usize) -> Result<(), T> {
         if !self.has_room(bytes) {
             return Err(item);
@@ -36,47 +38,47 @@ impl<T> BoundedQueue<T> {
         Ok(())
     }
 
-    /// Adds an item even if there is no room.
+    /// Appends an item, ignoring the limits.
     pub fn push_over(&mut self, item: T, bytes: usize) {
         self.bytes += bytes;
         self.items.push_back((item, bytes));
     }
 
-    /// Puts an item back in front that [`pop`](Self::pop) has returned.
+    /// Returns a [popped](Self::pop) item to the front of the queue.
     pub fn put_back(&mut self, item: T, bytes: usize) {
         self.bytes += bytes;
         self.items.push_front((item, bytes));
     }
 
-    /// Removes the first item.
+    /// Removes and returns the first item.
     pub fn pop(&mut self) -> Option<T> {
         let (item, bytes) = self.items.pop_front()?;
         self.bytes -= bytes;
         Some(item)
     }
 
-    /// The first item, and its bytes.
+    /// Returns the first item and its size in bytes.
     pub fn front(&self) -> Option<(&T, usize)> {
         self.items.front().map(|(item, bytes)| (item, *bytes))
     }
 
-    /// Removes all items.
+    /// Removes and returns all items.
     pub fn take_all(&mut self) -> impl ExactSizeIterator<Item = T> + use<T> {
         self.bytes = 0;
         std::mem::take(&mut self.items).into_iter().map(|(item, _)| item)
     }
 
-    /// The number of items.
+    /// Returns the number of items.
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// The bytes of all items together.
+    /// Returns the total size of all items, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether the queue is empty.
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
@@ -87,13 +89,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_and_their_bytes_are_limited_but_a_single_large_one_has_room() {
+    fn limits_apply_except_to_a_single_large_item() {
         let mut queue = BoundedQueue::new(3, 10);
         assert_eq!(["large", "x"].map(|item| queue.push(item, 11)), [Ok(()), Err("x")]);
         assert_eq!(queue.pop(), Some("large"));
         assert_eq!(["a", "b"].map(|item| queue.push(item, 5)), [Ok(()), Ok(())]);
-        assert_eq!(queue.push("c", 1), Err("c"), "its bytes have no room");
-        assert_eq!(["d", "e"].map(|item| queue.push(item, 0)), [Ok(()), Err("e")], "nor has a fourth item");
+        assert_eq!(queue.push("c", 1), Err("c"), "exceeds the byte limit");
+        assert_eq!(["d", "e"].map(|item| queue.push(item, 0)), [Ok(()), Err("e")], "exceeds the item limit");
         queue.push_over("f", 7);
         assert_eq!((queue.len(), queue.bytes(), queue.front()), (4, 17, Some((&"a", 5))));
         let first = queue.pop().unwrap();

@@ -1,27 +1,27 @@
-//! The time since a moment, for texts and JSON.
+//! Elapsed time for `Display` and JSON output.
 //!
-//! The rules take the time as an argument. Texts for people are not given one, so they read the
-//! clock here; no decision depends on it.
+//! The protocol logic takes the current time as an argument. Formatting traits cannot, so they read the clock
+//! here. No protocol decision depends on this module.
 
 use std::time::{Duration, Instant};
 
-/// The time since `since`; zero if that is in the future, as it may be in a test that moves its own
-/// clock.
+/// Returns the time elapsed since `since`, or zero if `since` is in the future, as can happen with a
+/// simulated clock.
 fn elapsed(since: Instant) -> Duration {
     Instant::now().saturating_duration_since(since)
 }
 
-/// The time since `since` in seconds, to the millisecond.
+/// Returns the elapsed time in seconds, with millisecond precision.
 pub(crate) fn seconds(since: Instant) -> f64 {
     elapsed(since).as_millis() as f64 / 1000.0
 }
 
-/// The time since `since` as text: `2m 10s`.
-pub(crate) fn words(since: Instant) -> String {
+/// Formats the elapsed time, such as `2m 10s`.
+pub(crate) fn format_elapsed(since: Instant) -> String {
     rounded(elapsed(since))
 }
 
-/// The two largest units of a span. Milliseconds count only below a second.
+/// Formats the two largest units of a duration. Milliseconds are shown only below one second.
 fn rounded(span: Duration) -> String {
     let span = match span.as_secs() {
         0 => Duration::from_millis(span.subsec_millis().into()),
@@ -36,8 +36,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_span_is_told_in_its_two_largest_units() {
-        for (millis, words) in [
+    fn duration_shows_two_largest_units() {
+        for (millis, expected) in [
             (0, "0s"),
             (350, "350ms"),
             (1_999, "1s"),
@@ -45,13 +45,13 @@ mod tests {
             (3_600_000, "1h"),
             (2 * 86_400_000 + 3_723_000, "2days 1h"),
         ] {
-            assert_eq!(rounded(Duration::from_millis(millis)), words);
+            assert_eq!(rounded(Duration::from_millis(millis)), expected);
         }
     }
 
     #[test]
-    fn moment_in_the_future_was_no_time_ago() {
+    fn future_instant_has_zero_elapsed_time() {
         let later = Instant::now() + Duration::from_secs(3600);
-        assert_eq!((words(later).as_str(), seconds(later)), ("0s", 0.0));
+        assert_eq!((format_elapsed(later).as_str(), seconds(later)), ("0s", 0.0));
     }
 }

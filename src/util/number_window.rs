@@ -1,22 +1,22 @@
-//! The number window: which of a sender's latest numbers have been seen.
+//! A sliding window that tracks which sequence numbers have been seen.
 
-/// The numbers that were seen among the last `64 * WORDS`, the highest one included.
+/// A bitmap of the last `64 * WORDS` sequence numbers, up to and including the highest number seen.
 #[derive(Clone, Debug)]
 pub(crate) struct NumberWindow<const WORDS: usize> {
     top: u64,
-    /// Bit `n % SIZE` stands for the number `n`.
+    /// Bit `n % SIZE` is set if `n` has been seen.
     seen: [u64; WORDS],
 }
 
 impl<const WORDS: usize> NumberWindow<WORDS> {
     const SIZE: u64 = 64 * WORDS as u64;
 
-    /// A window that ends at `top`, in which no number has been seen.
+    /// Creates an empty window that ends at `top`.
     pub(crate) fn new(top: u64) -> Self {
         Self { top, seen: [0; WORDS] }
     }
 
-    /// The number at which the window ends.
+    /// Returns the highest number in the window.
     pub(crate) fn top(&self) -> u64 {
         self.top
     }
@@ -25,7 +25,7 @@ impl<const WORDS: usize> NumberWindow<WORDS> {
         ((number % Self::SIZE / 64) as usize, 1 << (number % 64))
     }
 
-    /// Whether a number has not been seen. One that is older than the window counts as seen.
+    /// Returns whether `number` has not been seen. Numbers older than the window count as seen.
     pub(crate) fn is_new(&self, number: u64) -> bool {
         let (word, bit) = Self::place(number);
         number > self.top || self.top - number < Self::SIZE && self.seen[word] & bit == 0

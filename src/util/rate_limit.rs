@@ -1,64 +1,63 @@
-//! Rate limits for events that unknown peers could cause again and again.
+//! Rate limits for events that untrusted peers can trigger repeatedly.
 //!
 //! | limit | allows |
 //! |---|---|
-//! | [`TokenBucket`] | so many a second, of whatever kind |
-//! | [`KeyedRateLimit`] | each key once in an interval |
-//! | [`LogRateLimit`] | a few of each kind in an interval, and counts those it has suppressed |
+//! | [`TokenBucket`] | a fixed number of events per second |
+//! | [`KeyedRateLimit`] | one event per key and interval |
+//! | [`LogRateLimit`] | a few log lines per kind and interval, and counts the suppressed lines |
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::util::timer_queue::TimerQueue;
 
-/// A token bucket: it allows a number of events per second, and as many at once after a quiet second.
+/// A token bucket that allows a fixed number of events per second, with bursts of up to one second's worth.
 #[derive(Clone, Copy, Debug)]
 pub struct TokenBucket {
-    /// The time that pays for one event.
-    each: Duration,
-    /// When all events so far are paid for.
-    paid: Option<Instant>,
+    /// The time needed to refill one token.
+    refill_interval: Duration,
+    /// The instant at which the bucket is full again.
+    full_at: Option<Instant>,
 }
 
-/// The size of the bucket, in time.
+/// The capacity of the bucket, as refill time.
 const SECOND: Duration = Duration::from_secs(1);
 
 impl TokenBucket {
-    /// A limit of `rate` events per second, at least one.
+    /// Creates a bucket that allows `rate` events per second. A rate of 0 is treated as 1.
     pub fn new(rate: usize) -> Self {
-        Self { each: SECOND / u32::try_from(rate.max(1)).unwrap_or(u32::MAX), paid: None }
+        Self { refill_interval: SECOND / u32::try_from(rate.max(1)).unwrap_or(u32::MAX), full_at: None }
     }
 
-    /// Takes a token for an event at `now`, if there is one.
+    /// Takes a token at `now`, and returns whether a token was available.
     pub fn take(&mut self, now: Instant) -> bool {
-        let paid = self.paid.map_or(now, |paid| paid.max(now)) + self.each;
-        let may = paid <= now + SECOND;
-        if may {
-            self.paid = Some(paid);
+        let full_at = self.full_at.map_or(now, |full_at| full_at.max(now)) + self.refill_interval;
+        let allowed = full_at <= now + SECOND;
+        if allowed {
+            self.full_at = Some(full_at);
         }
-        may
+        allowed
     }
 }
 
-/// Most keys that are remembered. When all places are taken, no new key is allowed until the oldest
-/// one expires.
+/// Maximum number of tracked keys. At the limit, new keys are denied until the oldest key expires.
 const MAX_KEYS: usize = 1024;
 
-/// A rate limit for each key: once per interval.
+/// A rate limit that allows one event per key and interval.
 #[derive(Debug)]
 pub struct KeyedRateLimit<K> {
     interval: Duration,
-    /// When each key was noted last.
+    /// The time of each key's last event.
     last: TimerQueue<K>,
 }
 
 impl<K: Ord + Clone> KeyedRateLimit<K> {
-    /// A limit of once per `interval`.
+    /// Creates a limit of one event per key and `interval`.
     pub fn new(interval: Duration) -> Self {
         Self { interval, last: TimerQueue::default() }
     }
 
-    /// Whether `key` is allowed at `now`.
+    /// Returns whether an event for `key` is allowed at `now`.
     pub fn allows(&self, key: &K, now: Instant) -> bool {
         let is_over = |last| now.saturating_duration_since(last) >= self.interval;
         match self.last.get(key) {
@@ -67,7 +66,7 @@ impl<K: Ord + Clone> KeyedRateLimit<K> {
         }
     }
 
-    /// Notes an event of `key`, from which its interval counts.
+    /// Records an event for `key`, which starts the key's interval.
     pub fn note(&mut self, key: K, now: Instant) {
         while self.last.next_due().is_some_and(|last| now.saturating_duration_since(last) >= self.interval) {
             self.last.pop();
@@ -76,35 +75,37 @@ impl<K: Ord + Clone> KeyedRateLimit<K> {
     }
 }
 
-/// The current interval of one kind of line.
+/// The current interval for one kind of log line.
 #[derive(Clone, Copy, Debug, Default)]
 struct LogWindow {
-    /// The end of the interval that began with the first line.
+    /// The end of the interval, which starts with the first line.
     until: Option<Instant>,
     logged: u32,
     left_out: u64,
 }
 
-/// A rate limit for log lines of `N` kinds: a few lines of each kind per interval, and then the
-/// number of those that were suppressed. So a flood does not fill the log, and is still reported.
-/// The kinds are numbers from 0 to `N - 1`; other numbers are never allowed.
+/// A rate limit for `N` kinds of log lines.
+///
+/// Allows a few lines of each kind per interval and counts the rest, so that a flood is reported without
+/// filling the log. Kinds are numbered from 0 to `N - 1`. Lines of any other kind are always suppressed.
 #[derive(Clone, Debug)]
 pub struct LogRateLimit<const N: usize> {
     interval: Duration,
-    /// The kinds that were logged: most never are.
+    /// A map rather than an array, because most kinds are never logged.
     windows: BTreeMap<usize, LogWindow>,
 }
 
 impl<const N: usize> LogRateLimit<N> {
-    /// A limit without any interval so far. The first line after an interval has ended begins the
-    /// next one.
+    /// Creates a limit with the given interval. For each kind, the first line starts an interval.
     pub fn new(interval: Duration) -> Self {
         Self { interval, windows: BTreeMap::new() }
     }
 
-    /// Decides whether a line of `kind` may be logged at `now`, where `most` are allowed in an
-    /// interval. Returns the number of suppressed lines that were not reported yet, or `None` if
-    /// this line is suppressed.
+    /// Decides whether a line of `kind` may be logged at `now`, given a limit of `most` lines per interval.
+    ///
+    /// Returns `None` if the line is suppressed. Otherwise, returns the number of suppressed lines not yet
+    /// reported.
+    #[doc(alias = "allow")]
     pub fn say(&mut self, kind: usize, most: u32, now: Instant) -> Option<u64> {
         let interval = self.interval;
         if kind >= N {
@@ -124,32 +125,35 @@ impl<const N: usize> LogRateLimit<N> {
         None
     }
 
-    /// Whether no interval of `kind` runs at `now`, so that the next line begins one.
+    /// Returns whether `kind` has no active interval at `now`, so that the next line starts a new interval.
     pub fn is_over(&self, kind: usize, now: Instant) -> bool {
         let until = self.windows.get(&kind).and_then(|window| window.until);
         until.is_none_or(|until| until <= now)
     }
 
-    /// The number of lines of `kind` that were suppressed and not reported.
+    /// Returns the number of suppressed lines of `kind` not yet reported.
+    #[doc(alias = "suppressed")]
     pub fn unsaid(&self, kind: usize) -> u64 {
         self.windows.get(&kind).map_or(0, |window| window.left_out)
     }
 
-    /// When [`LogRateLimit::left_out`] has something to report.
+    /// Returns when [`LogRateLimit::left_out`] next has suppressed lines to report.
     pub fn due(&self) -> Option<Instant> {
         self.windows.values().filter(|window| window.left_out > 0).filter_map(|window| window.until).min()
     }
 
-    /// The next kind whose interval is over at `now` and of which lines were suppressed, with their
-    /// number. The report counts as a line, so a flood that goes on is reported once per interval.
+    /// Returns the next kind whose interval has ended with suppressed lines, and the number of those lines.
+    ///
+    /// The report counts as a logged line, so a continuing flood is reported once per interval.
     pub fn left_out(&mut self, now: Instant) -> Option<(usize, u64)> {
         let over = |window: &LogWindow| window.left_out > 0 && window.until.is_none_or(|until| until <= now);
         let (&kind, _) = self.windows.iter().find(|(_, window)| over(window))?;
         Some((kind, self.say(kind, 0, now)?))
     }
 
-    /// The next kind with suppressed lines that were not reported, for the last report when the
-    /// node stops.
+    /// Returns the next kind with unreported suppressed lines, and their number, regardless of the interval.
+    /// Used for the final report at shutdown.
+    #[doc(alias = "flush")]
     pub fn last_words(&mut self) -> Option<(usize, u64)> {
         let (kind, window) = self.windows.iter_mut().find(|(_, window)| window.left_out > 0)?;
         Some((*kind, std::mem::take(&mut window.left_out)))
@@ -172,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_key_is_allowed_once_in_a_while_and_their_number_is_bounded() {
+    fn keys_are_limited_per_interval_and_bounded() {
         let (mut limiter, now) = (KeyedRateLimit::new(Duration::from_secs(1)), Instant::now());
         limiter.note(1, now);
         assert!(!limiter.allows(&1, now + Duration::from_millis(999)));
@@ -190,7 +194,7 @@ mod tests {
     const MINUTE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_flood_is_said_once_and_counted_at_the_end_of_each_interval() {
+    fn flood_is_logged_once_and_summarized_each_interval() {
         let (mut throttle, start) = (LogRateLimit::<2>::new(MINUTE), Instant::now());
         let logged = (0..10_000).filter_map(|_| throttle.say(0, 1, start)).count();
         assert_eq!(logged, 1);
@@ -198,7 +202,7 @@ mod tests {
         assert_eq!(throttle.left_out(start + MINUTE - Duration::from_nanos(1)), None);
         assert_eq!(throttle.left_out(start + MINUTE), Some((0, 9_999)));
         assert_eq!((throttle.left_out(start + MINUTE), throttle.due()), (None, None));
-        // The flood goes on: the report counted as the first line of the new interval.
+        // The flood continues. The report counted as the first line of the new interval.
         assert_eq!(throttle.say(0, 1, start + MINUTE), None);
         assert_eq!(throttle.left_out(start + 2 * MINUTE), Some((0, 1)));
     }
@@ -207,14 +211,18 @@ mod tests {
     fn kind_is_logged_at_once_after_a_quiet_interval() {
         let (mut throttle, start) = (LogRateLimit::<1>::new(MINUTE), Instant::now());
         assert_eq!(throttle.say(0, 1, start), Some(0));
-        assert_eq!(throttle.due(), None, "nothing was left out");
+        assert_eq!(throttle.due(), None, "nothing was suppressed");
         assert_eq!(throttle.say(0, 1, start + MINUTE), Some(0));
         assert_eq!(throttle.say(0, 1, start + MINUTE), None);
-        assert_eq!(throttle.say(0, 1, start + 3 * MINUTE), Some(1), "nobody has asked what was left out");
+        assert_eq!(
+            throttle.say(0, 1, start + 3 * MINUTE),
+            Some(1),
+            "the suppressed line was not reported yet"
+        );
     }
 
     #[test]
-    fn kinds_are_counted_apart_and_each_may_be_said_as_often_as_allowed() {
+    fn kinds_have_separate_limits() {
         let (mut throttle, start) = (LogRateLimit::<2>::new(MINUTE), Instant::now());
         for logged in [Some(0), Some(0), Some(0), None] {
             assert_eq!(throttle.say(1, 3, start), logged);

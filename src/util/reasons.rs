@@ -1,7 +1,6 @@
-//! Reasons for which messages and bytes are dropped, each declared in one line: a variant, and the
-//! name under which it is counted.
+//! A macro that declares drop reasons together with their metric labels.
 
-/// Makes an enum of reasons from a table of `Variant "name"`, or `Variant "name": "text of the error"`.
+/// Declares an enum of reasons from rows of `Variant "label"` or `Variant "label": "error message"`.
 macro_rules! reasons {
     ($(#[$meta:meta])* $name:ident { $($(#[$doc:meta])* $reason:ident $label:literal $(: $text:literal)?,)* }) => {
         $(#[$meta])*
@@ -15,7 +14,7 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: [Self; [$($label),*].len()] = [$(Self::$reason),*];
 
-            /// The name under which it is counted.
+            /// Returns the label of this reason in metrics.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$reason => $label,)*

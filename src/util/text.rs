@@ -1,16 +1,16 @@
-//! Untrusted text in sentences: names that may hold any character, and lists that may be long.
+//! Safe formatting of untrusted names and long lists.
 
 use std::fmt;
 use std::fmt::{Display, Write};
 
-/// Most characters of a name that are shown.
+/// Maximum displayed length of a name, in characters.
 pub const NAME: usize = 64;
 
-/// Most items of a list that are shown.
-const ITEMS: usize = 5;
+/// Maximum number of list items displayed.
+const MAX_ITEMS: usize = 5;
 
-/// Untrusted text, cut to a number of characters and escaped, so that it can neither garble a
-/// terminal nor forge a line of the log.
+/// Displays an untrusted string escaped and truncated to a number of characters, so that the string cannot
+/// garble a terminal or forge a log line.
 #[derive(Clone, Copy, Debug)]
 pub struct Shown<'a>(pub &'a str, pub usize);
 
@@ -26,15 +26,15 @@ impl Display for Shown<'_> {
     }
 }
 
-/// A name as it is shown: escaped, and cut to [`NAME`] characters.
+/// Displays a name escaped and truncated to [`NAME`] characters.
 pub fn name(name: &str) -> Shown<'_> {
     Shown(name, NAME)
 }
 
-/// A list as text: `a, b and c`, or `a, b, c, d, e and 12 more`.
+/// Formats a list as `a, b and c`, or as `a, b, c, d, e and 12 more` if it is long.
 pub fn list<T: Display>(items: impl ExactSizeIterator<Item = T>) -> String {
-    let more = items.len().saturating_sub(ITEMS);
-    let mut words: Vec<String> = items.take(ITEMS).map(|item| item.to_string()).collect();
+    let more = items.len().saturating_sub(MAX_ITEMS);
+    let mut words: Vec<String> = items.take(MAX_ITEMS).map(|item| item.to_string()).collect();
     if more > 0 {
         words.push(format!("{more} more"));
     }

@@ -1,10 +1,10 @@
-//! The timer queue: one timer for each key.
+//! A timer queue with one timer per key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// Timers in the order in which they are due, one for each key. Those due at the same moment are in
-/// the order of their keys.
+/// A queue of timers ordered by deadline, with at most one timer per key. Timers with equal deadlines are
+/// ordered by key.
 #[derive(Clone, Debug)]
 pub struct TimerQueue<K> {
     timers: BTreeMap<K, Instant>,
@@ -18,7 +18,7 @@ impl<K> Default for TimerQueue<K> {
 }
 
 impl<K: Ord + Clone> TimerQueue<K> {
-    /// Sets the timer of `key`, and replaces the one that it has.
+    /// Sets the timer for `key`, replacing any existing timer.
     pub fn set(&mut self, key: K, at: Instant) {
         if let Some(before) = self.timers.insert(key.clone(), at) {
             self.order.remove(&(before, key.clone()));
@@ -34,43 +34,43 @@ impl<K: Ord + Clone> TimerQueue<K> {
         }
     }
 
-    /// When the timer of `key` is due, if it has one.
+    /// Returns the deadline for `key`, if it has a timer.
     pub fn get(&self, key: &K) -> Option<Instant> {
         self.timers.get(key).copied()
     }
 
-    /// The number of timers.
+    /// Returns the number of timers.
     pub fn len(&self) -> usize {
         self.timers.len()
     }
 
-    /// Whether there is no timer.
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.timers.is_empty()
     }
 
-    /// When the first timer is due.
+    /// Returns the earliest deadline.
     pub fn next_due(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// The key of the first timer, due or not.
+    /// Returns the key of the earliest timer, whether or not it is due.
     pub fn first(&self) -> Option<&K> {
         self.order.first().map(|(_, key)| key)
     }
 
-    /// The key of the first timer, if that is due at `now`.
+    /// Returns the key of the earliest timer if it is due at `now`.
     pub fn first_due(&self, now: Instant) -> Option<&K> {
         self.order.first().filter(|(at, _)| *at <= now).map(|(_, key)| key)
     }
 
-    /// Takes the first timer out if it is due at `now`.
+    /// Removes the earliest timer and returns its key, if it is due at `now`.
     pub fn pop_due(&mut self, now: Instant) -> Option<K> {
         self.first_due(now)?;
         self.pop()
     }
 
-    /// Takes the first timer out, due or not.
+    /// Removes the earliest timer and returns its key, whether or not it is due.
     pub fn pop(&mut self) -> Option<K> {
         let (_, key) = self.order.pop_first()?;
         self.timers.remove(&key);
@@ -78,8 +78,8 @@ impl<K: Ord + Clone> TimerQueue<K> {
         Some(key)
     }
 
-    /// Frees the memory of an empty queue. An emptied map keeps a node of eleven places, and in a
-    /// calm cluster most queues are empty.
+    /// Frees the memory of an empty queue. An emptied `BTreeMap` keeps a node of 11 entries, and most queues
+    /// are empty in an idle cluster.
     fn shrink(&mut self) {
         if self.is_empty() {
             *self = Self::default();
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timers_come_when_they_are_due_one_for_each_key() {
+    fn timers_fire_in_order_once_per_key() {
         let (mut timers, start) = (TimerQueue::default(), Instant::now());
         let at = |seconds| start + Duration::from_secs(seconds);
         for (key, second) in [("b", 2), ("a", 2), ("c", 1), ("d", 9), ("d", 3), ("e", 1)] {

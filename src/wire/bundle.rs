@@ -1,11 +1,11 @@
-//! Application messages for one node that share a packet, each with the name of its type.
+//! Bundles: application messages for one node that share a packet, each tagged with its kind.
 //!
 //! ```text
-//! part:  length of kind   length of bytes (2)   kind   bytes
+//! part:  kind length   payload length (2)   kind   payload
 //! ```
 //!
-//! Bytes without a type have an empty kind. A kind is not repeated when the part before has the
-//! same: its length is [`SAME`] then.
+//! Untyped messages have an empty kind. If a part has the same kind as the previous part, the kind is omitted
+//! and its length is [`SAME`].
 
 use bytes::Bytes;
 
@@ -13,40 +13,40 @@ use super::WireError;
 
 old_names!(wire::bundle);
 
-/// Longest name of a message type, in bytes.
+/// Maximum length of a message kind, in bytes.
 pub const MAX_KIND: usize = 64;
 
-/// The length that stands for the same kind as that of the part before.
+/// The kind length that means "same kind as the previous part".
 pub const SAME: u8 = 255;
 
-/// Bytes in front of a part's kind.
-const HEAD: usize = 3;
+/// Size of a part's header, in bytes.
+const HEADER_LEN: usize = 3;
 
-/// Size up to which a part shares the memory of its packet, even if it is kept for longer.
-const SHARED: usize = 4096;
+/// In a bundle of up to this many bytes, parts always share the bundle's buffer instead of being copied.
+const MAX_SHARED_LEN: usize = 4096;
 
-/// Bytes of a part, its kind included.
+/// Returns the encoded size of a part, given the lengths of its kind and payload.
 pub const fn part_len(kind: usize, bytes: usize) -> usize {
-    HEAD + kind + bytes
+    HEADER_LEN + kind + bytes
 }
 
-/// A bundle that is being filled.
+/// A builder for a [`Bundle`].
 #[derive(Debug, Default)]
 pub struct Bundler {
     bytes: Vec<u8>,
     parts: usize,
-    /// The place of the last kind.
+    /// The offset and length of the most recent kind.
     kind: (usize, usize),
 }
 
 impl Bundler {
-    /// An empty one that reuses this memory.
+    /// Creates an empty builder that reuses the allocation of `bytes`.
     pub fn reuse(mut bytes: Vec<u8>) -> Self {
         bytes.clear();
         Self { bytes, ..Self::default() }
     }
 
-    /// Adds a part and returns true, if everything fits into `room` bytes with it.
+    /// Appends a part if the bundle stays within `room` bytes, and returns whether the part was added.
     pub fn push(&mut self, kind: &str, bytes: &[u8], room: usize) -> bool {
         let (at, len) = self.kind;
         let same = self.parts > 0 && self.bytes.get(at..at + len) == Some(kind.as_bytes());
@@ -69,39 +69,40 @@ impl Bundler {
         true
     }
 
-    /// The number of parts so far.
+    /// Returns the number of parts added.
     pub fn parts(&self) -> usize {
         self.parts
     }
 
-    /// The encoded parts.
+    /// Returns the encoded parts.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The memory, for [`reuse`](Self::reuse).
+    /// Returns the underlying buffer, for [`reuse`](Self::reuse).
     pub fn into_bytes(self) -> Vec<u8> {
         self.bytes
     }
 }
 
-/// The parts of a received packet, which have been checked.
+/// A validated bundle of application messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Bundle(Bytes);
 
 impl Bundle {
-    /// A bundle of one part.
+    /// Creates a bundle with a single part.
     pub fn of(kind: &str, bytes: &[u8]) -> Self {
         let mut bundler = Bundler::default();
         bundler.push(kind, bytes, usize::MAX);
         Self(bundler.bytes.into())
     }
 
-    /// Checks encoded parts and copies them.
+    /// Validates and copies an encoded bundle.
     ///
     /// # Errors
-    /// [`WireError::Empty`] without any part, [`WireError::Truncated`], [`WireError::Name`] for a
-    /// kind that is no text or too long, or that repeats one which is not there.
+    /// - [`WireError::Empty`] if there are no parts.
+    /// - [`WireError::Truncated`] if a part is incomplete.
+    /// - [`WireError::Name`] if a kind is too long or not UTF-8, or if the first part uses [`SAME`].
     pub fn read(bytes: &[u8]) -> Result<Self, WireError> {
         if bytes.is_empty() {
             return Err(WireError::Empty);
@@ -117,17 +118,17 @@ impl Bundle {
         Ok(Self(Bytes::copy_from_slice(bytes)))
     }
 
-    /// The encoded parts.
+    /// Returns the encoded parts.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The number of parts.
+    /// Returns the number of parts.
     pub fn count(&self) -> usize {
         self.split().count()
     }
 
-    /// The kinds in order; several parts in a row with one kind count once.
+    /// Returns the kinds in order, once for each run of parts with the same kind.
     pub fn kinds(&self) -> impl Iterator<Item = &str> {
         self.split().filter(|part| !part.same).filter_map(|part| std::str::from_utf8(part.kind).ok())
     }
@@ -141,13 +142,13 @@ impl Bundle {
         })
     }
 
-    /// The parts in order: kind and bytes.
+    /// Returns the kind and payload of each part, in order.
     pub fn parts(&self) -> BundleParts<'_> {
         BundleParts { all: &self.0, at: 0, kind: "" }
     }
 }
 
-/// The parts of a [`Bundle`].
+/// An iterator over the parts of a [`Bundle`].
 #[derive(Debug)]
 pub struct BundleParts<'a> {
     all: &'a Bytes,
@@ -159,13 +160,13 @@ impl<'a> Iterator for BundleParts<'a> {
     type Item = (&'a str, Bytes);
 
     fn next(&mut self) -> Option<Self::Item> {
-        // It was checked when it was read.
+        // The bundle was validated when it was read.
         let (part, after) = split(self.all.get(self.at..)?).ok().flatten()?;
         self.at = self.all.len() - after.len();
         if !part.same {
             self.kind = std::str::from_utf8(part.kind).ok()?;
         }
-        let shared = self.all.len() <= SHARED || part.bytes.len() >= self.all.len() / 16;
+        let shared = self.all.len() <= MAX_SHARED_LEN || part.bytes.len() >= self.all.len() / 16;
         let bytes = if shared { self.all.slice_ref(part.bytes) } else { Bytes::copy_from_slice(part.bytes) };
         Some((self.kind, bytes))
     }
@@ -181,7 +182,8 @@ fn split(bytes: &[u8]) -> Result<Option<(Part<'_>, &[u8])>, WireError> {
     if bytes.is_empty() {
         return Ok(None);
     }
-    let (&[kind_len, low, high], rest) = bytes.split_first_chunk::<HEAD>().ok_or(WireError::Truncated)?;
+    let (&[kind_len, low, high], rest) =
+        bytes.split_first_chunk::<HEADER_LEN>().ok_or(WireError::Truncated)?;
     let same = kind_len == SAME;
     let kind_len = if same { 0 } else { usize::from(kind_len) };
     if kind_len > MAX_KIND {
@@ -211,7 +213,7 @@ mod tests {
         }
         let expected = parts.map(|(kind, bytes)| (kind.to_owned(), Bytes::from(bytes)));
         assert_eq!((of(&bundler), bundler.parts()), (expected.to_vec(), 5));
-        assert_eq!(bundler.as_bytes().len(), 5 * HEAD + 2 * 3 + 3 + 3 + 4 + 3);
+        assert_eq!(bundler.as_bytes().len(), 5 * HEADER_LEN + 2 * 3 + 3 + 3 + 4 + 3);
         let bundle = Bundle::read(bundler.as_bytes()).unwrap();
         assert_eq!((bundle.kinds().collect::<Vec<_>>(), bundle.count()), (vec!["a/1", "", "a/1"], 5));
     }
@@ -227,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn part_without_room_is_left_out_whole() {
+    fn part_that_does_not_fit_is_omitted() {
         let mut bundler = Bundler::reuse(vec![1; 10]);
         assert!(bundler.push("", b"12345", 8) && !bundler.push("", b"", 10));
         assert!(!bundler.push("", &[0; 70_000], usize::MAX) && !bundler.push(&"k".repeat(65), b"", 1000));
@@ -236,13 +238,17 @@ mod tests {
     }
 
     #[test]
-    fn parts_that_are_cut_or_broken_are_none() {
+    fn truncated_or_invalid_parts_are_rejected() {
         let whole = b"\x02\x03\x00ab123\xff\x01\x00x";
         assert!(Bundle::read(whole).is_ok());
         for cut in (0..whole.len()).filter(|cut| *cut != 8) {
             assert!(Bundle::read(&whole[..cut]).is_err(), "{cut}");
         }
-        assert_eq!(Bundle::read(b"\xff\x00\x00"), Err(WireError::Name), "the first repeats nothing");
+        assert_eq!(
+            Bundle::read(b"\xff\x00\x00"),
+            Err(WireError::Name),
+            "the first part has no kind to repeat"
+        );
         assert_eq!(Bundle::read(b"\x01\x00\x00\xff"), Err(WireError::Name));
         let long = [&[65, 0, 0][..], &[b'k'; 65]].concat();
         assert_eq!(Bundle::read(&long), Err(WireError::Name));

@@ -1,8 +1,7 @@
-//! The two wires, and what each of them supports.
+//! The capabilities of the two wire formats.
 //!
-//! A cluster speaks one wire. Code outside of [`wire`](super) does not ask which one, but whether
-//! it has the needed capability: features for which HashiCorp's memberlist has no message are
-//! switched off there.
+//! A cluster uses a single format. Code outside [`wire`](super) checks for a capability rather than for a
+//! format. Features that HashiCorp's memberlist cannot express are disabled with that format.
 
 use std::str::FromStr;
 
@@ -12,14 +11,14 @@ use super::hashicorp;
 use crate::config::parse::{ParseError, choose};
 use crate::membership::{VersionRange, Versions};
 
-/// The wire format of a cluster. All of its nodes have the same.
+/// The wire format of a cluster. All nodes must use the same format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Wire {
-    /// This library's own.
+    /// This library's own format.
     #[default]
     Native,
-    /// That of HashiCorp's memberlist, which Consul, Nomad, Serf and Alertmanager speak as well.
+    /// The format of HashiCorp's memberlist, which Consul, Nomad, Serf and Alertmanager also use.
     HashiCorp,
 }
 
@@ -31,7 +30,7 @@ impl FromStr for Wire {
     }
 }
 
-/// Writes one method for each row: its doc comment, its name, and the answers of the two wires.
+/// Generates one method per row. A row has a doc comment, a method name, and the value for each format.
 macro_rules! capabilities {
     ($($(#[$doc:meta])* $name:ident: $native:literal $hashicorp:literal)*) => {
         impl Wire {
@@ -46,56 +45,57 @@ macro_rules! capabilities {
     };
 }
 
-// The columns: native, HashiCorp's.
+// Columns: native, HashiCorp.
 capabilities! {
-    /// Whether each start of a node is an instance of its own, with a random number and a start
-    /// time. If not, a name is all that a node is known by, and a message about it may stem from an
-    /// earlier start.
+    /// Returns whether each start of a node is a distinct instance, with a random ID and a start time.
+    /// Otherwise a node is identified only by its name, and a message about the node may refer to an earlier
+    /// start.
     has_instances: true false
-    /// Whether accusations and deaths say on what evidence they stand.
+    /// Returns whether suspect and dead messages carry evidence.
     has_evidence: true false
-    /// Whether a message of the application says of what type it is.
+    /// Returns whether application messages carry their kind.
     has_typed_messages: true false
-    /// Whether tags are fields of their own. If not, they are metadata in Serf's form.
+    /// Returns whether tags have their own field. Otherwise they are stored in the metadata, in Serf's
+    /// encoding.
     has_tags: true false
-    /// Whether an exchange of states carries any number of the application's, each under a key. If
-    /// not, it carries one.
+    /// Returns whether a push/pull carries multiple application states, identified by key. Otherwise it
+    /// carries a single state.
     has_keyed_states: true false
-    /// Whether a joiner can wait for the answer before it decides whether it joins.
+    /// Returns whether a joining node can inspect the peer's response before committing to the join.
     has_tentative_joins: true false
-    /// Whether messages between two nodes go over links, which keep their order and acknowledge
-    /// them. If not, each has a connection of its own.
+    /// Returns whether messages between two nodes use links, which order and acknowledge them. Otherwise each
+    /// message opens its own connection.
     has_links: true false
-    /// Whether streams are cut into frames that say their length in front.
+    /// Returns whether streams consist of length-prefixed frames.
     has_framed_streams: true false
-    /// Whether keys and labels can be changed from one node on all others.
+    /// Returns whether one node can change the keys and labels of the whole cluster.
     has_key_rotation: true false
-    /// Whether an encrypted packet opens at one receiver alone. If not, it opens at every node that
-    /// has the key.
+    /// Returns whether only the intended receiver accepts an encrypted packet. Otherwise every node that has
+    /// the key accepts the packet.
     encrypts_for_one_receiver: true false
-    /// Whether nonces start at a random number, because all nodes encrypt with one and the same key.
+    /// Returns whether nonces start at a random value, which is necessary when all nodes encrypt with the
+    /// same key.
     has_random_nonces: false true
-    /// Whether a message that cannot be read is skipped. If not, the rest of its packet is dropped
-    /// as well.
+    /// Returns whether an undecodable message is skipped. Otherwise the rest of its packet is dropped too.
     skips_bad_messages: false true
-    /// Whether a node answers before it has started, with a state that lacks itself.
+    /// Returns whether a node that is still starting may respond with a state that does not include the node
+    /// itself.
     answers_while_starting: false true
-    /// Whether an address keeps the form in which its node has written it, because nodes compare
-    /// its bytes.
+    /// Returns whether addresses must keep their original encoding, because nodes compare them byte by byte.
     keeps_address_form: false true
-    /// Whether an address may lack its port, which then is the reader's own.
+    /// Returns whether an address may omit its port, in which case the receiver uses its own port.
     has_default_port: false true
-    /// Whether nodes forget a dead member after `gossip_to_the_dead_time`, and take later messages
-    /// about it for new ones.
+    /// Returns whether nodes forget a dead member after `gossip_to_the_dead_time`, and treat later messages
+    /// about the member as new.
     forgets_the_dead_early: false true
-    /// Whether a whole state is refused because the versions of one member do not fit, even of a
-    /// dead one.
+    /// Returns whether a single member with incompatible versions, even a dead member, causes a whole
+    /// push/pull state to be rejected.
     checks_versions_of_the_dead: false true
 }
 
 impl Wire {
-    /// The versions of the protocol that a node understands, and the one that it speaks: on
-    /// HashiCorp's wire `chosen`.
+    /// Returns the supported and current protocol versions. With the HashiCorp format, the current version is
+    /// `chosen`.
     pub fn protocol_versions(self, chosen: u8) -> VersionRange {
         match self {
             Self::Native => Versions::CURRENT.protocol,
@@ -106,8 +106,8 @@ impl Wire {
         }
     }
 
-    /// Most bytes of the application in one message over a stream. memberlist drops a longer one
-    /// without telling its sender. `protocol` is the version that this node speaks there.
+    /// Returns the maximum size of an application message on a stream, in bytes. Memberlist silently drops
+    /// larger messages. `protocol` is the memberlist protocol version that this node uses.
     pub fn max_message(self, protocol: u8, has_keys: bool) -> usize {
         match self {
             Self::Native => usize::MAX,
@@ -115,7 +115,7 @@ impl Wire {
         }
     }
 
-    /// Most bytes of the application in an exchange of states.
+    /// Returns the maximum size of the application state in a push/pull, in bytes.
     pub fn max_state(self) -> usize {
         match self {
             Self::Native => usize::MAX,

@@ -1,63 +1,64 @@
-//! Compression of packets and streams in LZ4 blocks, with a bound on how much a few bytes may
-//! expand to.
+//! LZ4 block compression of packets and streams, with a limit on the expansion ratio.
 //!
 //! ```text
 //! packet:  length (2)  block
-//! stream:  (packed length (4)  length (4)  block)*      highest bit of the first length set: the block is not compressed
+//! stream:  (compressed length (4)  length (4)  block)*
 //! ```
 //!
-//! Nothing is compressed twice: a packet has one flag for it, and holds messages.
+//! In a stream, the highest bit of the compressed length is set if the block is stored uncompressed.
+//! Compression cannot be nested, because it is a single flag on the packet.
 
 use lz4_flex::block;
 
 use super::WireError;
 
-/// The factor by which a block may expand at most.
+/// Maximum ratio of decompressed to compressed size.
 pub const MAX_RATIO: usize = 128;
 
-/// Bytes of a stream that are compressed together.
+/// Maximum uncompressed size of a stream block, in bytes.
 pub const BLOCK: usize = 64 * 1024;
 
-/// Length below which compression is not tried.
+/// Minimum size of a packet body for compression to be attempted, in bytes.
 pub const WORTHWHILE: usize = 256;
 
-/// Bytes in front of each block of a stream.
+/// Size of a stream block's header, in bytes.
 pub const BLOCK_HEAD: usize = 8;
 
 const STORED: u32 = 1 << 31;
 
-/// Most bytes of a compressed block.
+/// Maximum size of a compressed block, in bytes.
 const MAX_PACKED: usize = BLOCK + BLOCK / 128 + 64;
 
-/// Appends `body` compressed and returns true, if that makes it shorter by a sixteenth; otherwise
-/// `out` stays as it is.
+/// Compresses `body`, appends it to `out` and returns `true` if that saves more than a sixteenth of its size.
+/// Otherwise leaves `out` unchanged and returns `false`.
 pub fn pack(body: &[u8], out: &mut Vec<u8>) -> bool {
     let Ok(len) = u16::try_from(body.len()) else { return false };
     let start = out.len();
     out.extend_from_slice(&len.to_le_bytes());
-    let packed = body.len() >= WORTHWHILE && squeeze(body, out).is_some();
+    let packed = body.len() >= WORTHWHILE && compress_block(body, out).is_some();
     if !packed {
         out.truncate(start);
     }
     packed
 }
 
-/// Appends the compressed block and returns its length, if it is short enough.
-fn squeeze(body: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+/// Appends the compressed block and returns its length, unless the saving is too small or the ratio exceeds
+/// `MAX_RATIO`.
+fn compress_block(body: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let start = out.len();
-    let most = body.len() - body.len() / 16;
+    let max_len = body.len() - body.len() / 16;
     out.resize(start + block::get_maximum_output_size(body.len()), 0);
     let len = block::compress_into(body, &mut out[start..])
         .ok()
-        .filter(|len| *len < most && len * MAX_RATIO >= body.len());
+        .filter(|len| *len < max_len && len * MAX_RATIO >= body.len());
     out.truncate(start + len.unwrap_or(0));
     len
 }
 
-/// Decompresses the body of a packet and appends it to `out`.
+/// Decompresses a packet body and appends it to `out`.
 ///
 /// # Errors
-/// [`WireError::Truncated`], [`WireError::Compressed`].
+/// Returns [`WireError::Truncated`] or [`WireError::Compressed`] if the input is malformed.
 pub fn unpack(packed: &[u8], out: &mut Vec<u8>) -> Result<(), WireError> {
     let (len, packed) = packed.split_first_chunk::<2>().ok_or(WireError::Truncated)?;
     expand(packed, usize::from(u16::from_le_bytes(*len)), out)
@@ -75,13 +76,13 @@ fn expand(packed: &[u8], len: usize, out: &mut Vec<u8>) -> Result<(), WireError>
     }
 }
 
-/// Appends a block of a stream with its header, of at most [`BLOCK`] bytes, and returns whether
-/// compression made it shorter.
+/// Appends the first [`BLOCK`] bytes of `body` to `out` as a stream block with its header. Returns whether
+/// the block was compressed.
 pub fn pack_block(body: &[u8], out: &mut Vec<u8>) -> bool {
     let body = &body[..body.len().min(BLOCK)];
     let start = out.len();
     out.extend_from_slice(&[0; BLOCK_HEAD]);
-    let packed = squeeze(body, out);
+    let packed = compress_block(body, out);
     let first = match packed {
         Some(len) => len as u32,
         None => {
@@ -94,21 +95,21 @@ pub fn pack_block(body: &[u8], out: &mut Vec<u8>) -> bool {
     packed.is_some()
 }
 
-/// The header of a block.
+/// The header of a stream block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlockHead {
-    /// Bytes of the block as it is sent.
+    /// Size of the block on the wire, in bytes.
     pub packed: usize,
-    /// Bytes of the block when it is decompressed.
+    /// Decompressed size of the block, in bytes.
     pub len: usize,
     stored: bool,
 }
 
 impl BlockHead {
-    /// Reads a header, when `left` bytes are still expected.
+    /// Parses a block header. `left` is the number of decompressed bytes still expected.
     ///
     /// # Errors
-    /// [`WireError::Compressed`] if the block claims to be empty or too large, or to expand too much.
+    /// Returns [`WireError::Compressed`] if the block is empty, is too large, or exceeds [`MAX_RATIO`].
     pub fn read(head: [u8; BLOCK_HEAD], left: usize) -> Result<Self, WireError> {
         let [a, b, c, d, e, f, g, h] = head;
         let first = u32::from_le_bytes([a, b, c, d]);
@@ -122,7 +123,7 @@ impl BlockHead {
     /// Decompresses the block and appends it to `out`.
     ///
     /// # Errors
-    /// [`WireError::Compressed`].
+    /// Returns [`WireError::Compressed`] if the block is corrupt.
     pub fn unpack(self, block: &[u8], out: &mut Vec<u8>) -> Result<(), WireError> {
         if self.stored {
             out.extend_from_slice(block);
@@ -176,7 +177,7 @@ mod tests {
         let mut out = Vec::new();
         let packed = [&u16::MAX.to_le_bytes()[..], &bomb].concat();
         assert_eq!(unpack(&packed, &mut out), Err(WireError::Compressed));
-        assert_eq!(out.capacity(), 0, "nothing was reserved");
+        assert_eq!(out.capacity(), 0, "nothing was allocated");
     }
 
     #[test]
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_a_stream_come_out_as_they_were_packed_or_not() {
+    fn stream_blocks_round_trip() {
         for (body, shorter) in [(text(BLOCK), true), (noise(BLOCK), false), (noise(1), false)] {
             let (mut packed, mut out) = (Vec::new(), Vec::new());
             assert_eq!(pack_block(&body, &mut packed), shorter);
@@ -213,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_of_blocks_that_claim_too_much_are_refused() {
+    fn oversized_block_headers_are_rejected() {
         let head = |packed: u32, len: u32| {
             let mut head = [0; BLOCK_HEAD];
             head[..4].copy_from_slice(&packed.to_le_bytes());
@@ -223,7 +224,7 @@ mod tests {
         assert!(head(100, 100 * MAX_RATIO as u32).is_ok());
         let refused = Err(WireError::Compressed);
         assert_eq!(head(100, 100 * MAX_RATIO as u32 + 1), refused);
-        assert_eq!(head(0, 0), refused, "an empty block could follow another for ever");
+        assert_eq!(head(0, 0), refused, "empty blocks would allow an endless stream");
         assert_eq!(head(STORED, 0), refused);
         assert_eq!(head(STORED | 5, 6), refused);
         assert_eq!(head(5, 5), refused);

@@ -1,20 +1,25 @@
-//! Encryption of packets and streams: AES-GCM under keys that are derived from the cluster's key,
-//! one for each instance of a node and one for each stream.
+//! AES-GCM encryption of packets and streams. Each node instance and each stream has its own key, derived
+//! from the cluster key.
 //!
 //! ```text
 //! packet:  … flags  key id (4)  instance (8)  counter (8)   encrypted body   tag (16)
 //! ```
 //!
-//! A packet's key is derived (HKDF, RFC 5869) from the cluster's key and the sender's instance, and
-//! its nonce is the sender's counter, so no two packets of a cluster share both. Everything in
-//! front of the body is authenticated with it, and so is the instance that the packet is for: it
-//! opens at no other node, nor at the same node after a restart. A [`ReplayWindow`] catches the
-//! remaining replays. An attacker who holds a packet back can still deliver it late, until its
-//! sender has encrypted [`WINDOW`] more.
+//! # Packets
 //!
-//! A stream's key is derived from its label and from the instances and counters of both ends, so a
-//! recorded stream never opens again, nor under another label. A stream is cut into records, whose
-//! nonces number them for each direction.
+//! The packet key is derived from the cluster key and the sender's instance ID (HKDF, RFC 5869). The nonce is
+//! the sender's counter, so no two packets in a cluster share both key and nonce.
+//!
+//! The associated data covers everything before the body, plus the receiver's instance ID. A packet therefore
+//! fails authentication at any other node, and at the same node after a restart. A [`ReplayWindow`] rejects
+//! the remaining replays. An attacker can still delay a packet until the sender has encrypted [`WINDOW`]
+//! further packets.
+//!
+//! # Streams
+//!
+//! The stream key is derived from the cluster label and from the instance IDs and counters of both ends, so a
+//! recorded stream cannot be replayed or used with another label. A stream is split into records. The nonce
+//! is the record's sequence number in its direction.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,20 +41,19 @@ pub use replay::{ReplayWindow, WINDOW};
 
 old_names!(wire::encryption);
 
-/// Bytes in front of an encrypted body.
+/// Size of the encryption header that precedes an encrypted body, in bytes.
 pub const SEAL_HEAD: usize = 20;
 
-/// Bytes of the authentication tag behind an encrypted body.
+/// Size of the authentication tag that follows an encrypted body, in bytes.
 pub const TAG: usize = 16;
 
-/// Most bytes of a stream that are encrypted together.
+/// Maximum plaintext size of a stream record, in bytes.
 pub const MAX_RECORD: usize = 16 * 1024;
 
-/// Instances that have a replay window although they are no members, beside as many as there are
-/// members.
-const SPARE_RUNS: usize = 1024;
+/// Maximum number of replay windows for instances that are not members.
+const MAX_UNKNOWN_SENDERS: usize = 1024;
 
-/// An AES key that is ready to encrypt and decrypt.
+/// An initialized AES-GCM cipher.
 pub(super) enum Cipher {
     Aes128(Box<AesGcm<Aes128, U12>>),
     Aes192(Box<AesGcm<Aes192, U12>>),
@@ -65,29 +69,29 @@ impl Cipher {
         })
     }
 
-    pub(super) fn seal(&self, nonce: [u8; 12], around: &[u8], body: &mut [u8]) -> Option<[u8; TAG]> {
+    pub(super) fn seal(&self, nonce: [u8; 12], aad: &[u8], body: &mut [u8]) -> Option<[u8; TAG]> {
         let (nonce, body) = (Nonce::from(nonce), body.into());
         let tag = match self {
-            Self::Aes128(cipher) => cipher.encrypt_inout_detached(&nonce, around, body),
-            Self::Aes192(cipher) => cipher.encrypt_inout_detached(&nonce, around, body),
-            Self::Aes256(cipher) => cipher.encrypt_inout_detached(&nonce, around, body),
+            Self::Aes128(cipher) => cipher.encrypt_inout_detached(&nonce, aad, body),
+            Self::Aes192(cipher) => cipher.encrypt_inout_detached(&nonce, aad, body),
+            Self::Aes256(cipher) => cipher.encrypt_inout_detached(&nonce, aad, body),
         };
         tag.ok().map(Into::into)
     }
 
-    /// Decrypts in place and returns whether the tag was right; if not, the body is unchanged.
-    pub(super) fn open(&self, nonce: [u8; 12], around: &[u8], body: &mut [u8], tag: [u8; TAG]) -> bool {
+    /// Decrypts `body` in place and returns whether the tag is valid. Leaves `body` unchanged on failure.
+    pub(super) fn open(&self, nonce: [u8; 12], aad: &[u8], body: &mut [u8], tag: [u8; TAG]) -> bool {
         let (nonce, body, tag) = (Nonce::from(nonce), body.into(), Tag::from(tag));
         match self {
-            Self::Aes128(cipher) => cipher.decrypt_inout_detached(&nonce, around, body, &tag),
-            Self::Aes192(cipher) => cipher.decrypt_inout_detached(&nonce, around, body, &tag),
-            Self::Aes256(cipher) => cipher.decrypt_inout_detached(&nonce, around, body, &tag),
+            Self::Aes128(cipher) => cipher.decrypt_inout_detached(&nonce, aad, body, &tag),
+            Self::Aes192(cipher) => cipher.decrypt_inout_detached(&nonce, aad, body, &tag),
+            Self::Aes256(cipher) => cipher.decrypt_inout_detached(&nonce, aad, body, &tag),
         }
         .is_ok()
     }
 }
 
-/// A cluster key, from which the keys of packets and streams are derived.
+/// A cluster key from which packet and stream keys are derived.
 struct DerivationKey {
     id: KeyId,
     len: usize,
@@ -117,34 +121,34 @@ fn nonce(first: u8, counter: u64) -> [u8; 12] {
     nonce
 }
 
-/// The key and the replay window of one instance that sends encrypted packets.
+/// The derived key and replay window of one sending instance.
 struct Sender {
     key: KeyId,
     derived: Zeroizing<[u8; 32]>,
     window: ReplayWindow,
-    /// When its last packet came, as the number of packets decrypted by then.
-    heard: u64,
+    /// The value of `Encryption::opened` at the sender's last packet, used for LRU eviction.
+    last_used: u64,
 }
 
-/// The sender of an encrypted packet, and whether it was for one receiver.
+/// The authenticated sender and addressing of a decrypted packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacketOrigin {
-    /// The instance that encrypted it.
+    /// The instance ID of the sender.
     pub by: u64,
-    /// Whether it opens at this instance alone. A sender that does not know the receiver's instance
-    /// encrypts for all.
+    /// Whether the packet was encrypted for this instance only. This is `false` if the sender did not know
+    /// the receiver's instance ID.
     pub addressed: bool,
 }
 
-/// The packet encryption of a node, with a replay window for each sender.
+/// A node's packet encryption state, with a replay window for each sender.
 pub struct Encryption {
     roots: Vec<DerivationKey>,
-    /// The cipher of this node's own packets, under the primary key.
+    /// This node's instance ID and the cipher for its outgoing packets, derived from the primary key.
     own: Option<(u64, Cipher)>,
     counter: u64,
     senders: BTreeMap<u64, Sender>,
-    /// The number of senders that were members when room was last made.
-    of_members: usize,
+    /// Number of senders that were members at the last eviction.
+    member_senders: usize,
     opened: u64,
 }
 
@@ -155,34 +159,35 @@ impl std::fmt::Debug for Encryption {
 }
 
 impl Encryption {
-    /// With these keys, the primary one first. Without any it decrypts nothing.
+    /// Creates the state from `keys`, which start with the primary key. Without keys, nothing can be
+    /// decrypted.
     pub fn new(keys: &[Key]) -> Self {
         let roots = keys.iter().map(DerivationKey::of).collect();
-        Self { roots, own: None, counter: 0, senders: BTreeMap::new(), of_members: 0, opened: 0 }
+        Self { roots, own: None, counter: 0, senders: BTreeMap::new(), member_senders: 0, opened: 0 }
     }
 
-    /// Replaces the keys. Replay windows and counters stay.
+    /// Replaces the keys. Replay windows and counters are kept.
     pub fn set_keys(&mut self, keys: &[Key]) {
         self.roots = keys.iter().map(DerivationKey::of).collect();
         self.own = None;
     }
 
-    /// Whether there is a key.
+    /// Returns whether at least one key is installed.
     pub fn has_key(&self) -> bool {
         !self.roots.is_empty()
     }
 
-    /// Whether there is a key of that id.
+    /// Returns whether the key with this ID is installed.
     pub fn has(&self, id: KeyId) -> bool {
         self.root(id).is_some()
     }
 
-    /// The id of the primary key, which encrypts.
+    /// Returns the ID of the primary key.
     pub fn primary(&self) -> Option<KeyId> {
         self.roots.first().map(|root| root.id)
     }
 
-    /// The next counter, which this object returns only once.
+    /// Returns the next counter value. No value is returned twice.
     pub fn count(&mut self) -> u64 {
         self.counter += 1;
         self.counter
@@ -192,8 +197,11 @@ impl Encryption {
         self.roots.iter().find(|root| root.id == id)
     }
 
-    /// Encrypts a packet in place: `packet` holds everything up to `head` in clear, then the body.
-    /// `to` is the instance that it is for, or `None` for any. Returns `None` without a key.
+    /// Encrypts a packet in place. The first `head` bytes of `packet` stay in plaintext, and the rest is the
+    /// body.
+    ///
+    /// `to` is the receiver's instance ID, or `None` for any receiver. Returns `None` if there is no key.
+    #[doc(alias = "encrypt")]
     pub fn seal(&mut self, own: u64, to: Option<u64>, head: usize, packet: &mut Vec<u8>) -> Option<()> {
         let root = self.roots.first()?;
         if self.own.as_ref().is_none_or(|(run, _)| *run != own) {
@@ -206,19 +214,21 @@ impl Encryption {
         packet.extend_from_slice(&[0; SEAL_HEAD]);
         packet.copy_within(head..head + body, head + SEAL_HEAD);
         packet[head..head + SEAL_HEAD].copy_from_slice(&seal.to_bytes());
-        let (around, body) = packet.split_at_mut(head + SEAL_HEAD);
-        let tag = with_run(around, to, |around| cipher.seal(nonce(0, seal.half.number), around, body))?;
+        let (aad, body) = packet.split_at_mut(head + SEAL_HEAD);
+        let tag = with_receiver(aad, to, |aad| cipher.seal(nonce(0, seal.half.number), aad, body))?;
         packet.extend_from_slice(&tag);
         Some(())
     }
 
-    /// Decrypts a packet in place and returns its sender; the body is what lies between the
-    /// encryption header and the tag. `own` is this node's instance, `runs` lists those of the
-    /// members.
+    /// Decrypts a packet in place and returns its origin. The plaintext body lies between the encryption
+    /// header and the tag.
+    ///
+    /// `own` is this node's instance ID, and `runs` enumerates the instance IDs of the members.
     ///
     /// # Errors
-    /// [`WireError::Sealed`] without that key, [`WireError::Seal`], [`WireError::Replayed`],
-    /// [`WireError::Reflected`], [`WireError::Truncated`].
+    /// Returns [`WireError::Sealed`] if the packet's key is not installed, and [`WireError::Seal`] if
+    /// authentication fails. Can also return [`WireError::Replayed`], [`WireError::Reflected`] or
+    /// [`WireError::Truncated`].
     pub fn open(
         &mut self,
         own: u64,
@@ -243,75 +253,74 @@ impl Encryption {
             _ => root.packets_of(by).ok_or(WireError::Seal)?,
         };
         let cipher = Cipher::new(&derived[..root.len]).ok_or(WireError::Seal)?;
-        let (around, rest) = packet.split_at_mut(head + SEAL_HEAD);
+        let (aad, rest) = packet.split_at_mut(head + SEAL_HEAD);
         let (body, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(WireError::Truncated)?;
         let to = addressed.then_some(own);
-        if !with_run(around, to, |around| cipher.open(nonce(0, counter), around, body, *tag)) {
+        if !with_receiver(aad, to, |aad| cipher.open(nonce(0, counter), aad, body, *tag)) {
             return Err(WireError::Seal);
         }
         self.opened += 1;
-        let heard = self.opened;
+        let last_used = self.opened;
         match self.senders.get_mut(&by) {
             Some(sender) => {
                 sender.window.note(counter);
-                sender.heard = heard;
+                sender.last_used = last_used;
                 if sender.key != key {
                     (sender.key, sender.derived) = (key, derived);
                 }
             }
             None => {
-                self.make_room(runs);
+                self.evict_unknown_senders(runs);
                 let mut window = ReplayWindow::default();
                 window.note(counter);
-                self.senders.insert(by, Sender { key, derived, window, heard });
+                self.senders.insert(by, Sender { key, derived, window, last_used });
             }
         }
         Ok(PacketOrigin { by, addressed })
     }
 
-    /// Whether a packet opens for that instance. This leaves the replay window as it is.
+    /// Returns whether the packet was encrypted for instance `run`. Does not update the replay window.
     pub(super) fn is_for(&self, run: u64, head: usize, packet: &mut [u8]) -> bool {
         let mut opens = || {
-            let (around, rest) = packet.split_at_mut_checked(head + SEAL_HEAD)?;
+            let (aad, rest) = packet.split_at_mut_checked(head + SEAL_HEAD)?;
             let (body, tag) = rest.split_last_chunk_mut::<TAG>()?;
-            let Opening { key, half } = Opening::read(*around.last_chunk()?);
+            let Opening { key, half } = Opening::read(*aad.last_chunk()?);
             let root = self.root(key)?;
             let cipher = Cipher::new(&root.packets_of(half.run)?[..root.len])?;
             let nonce = nonce(0, half.number);
-            Some(with_run(around, Some(run), |around| cipher.open(nonce, around, body, *tag)))
+            Some(with_receiver(aad, Some(run), |aad| cipher.open(nonce, aad, body, *tag)))
         };
         opens().unwrap_or_default()
     }
 
-    /// Drops the replay windows of instances that are no members and were silent for the longest
-    /// time, when there are too many.
-    fn make_room(&mut self, runs: impl FnOnce(&mut dyn FnMut(u64))) {
-        if self.senders.len() < self.of_members + SPARE_RUNS {
+    /// Evicts the least recently used replay windows of non-members when there are too many.
+    fn evict_unknown_senders(&mut self, runs: impl FnOnce(&mut dyn FnMut(u64))) {
+        if self.senders.len() < self.member_senders + MAX_UNKNOWN_SENDERS {
             return;
         }
         let mut members = Vec::new();
         runs(&mut |run| members.push(run));
         members.sort_unstable();
-        let strangers = self.senders.iter().filter(|(run, _)| members.binary_search(run).is_err());
-        let mut strangers: Vec<_> = strangers.map(|(run, sender)| (Reverse(sender.heard), *run)).collect();
-        self.of_members = self.senders.len() - strangers.len();
-        // Half of the room is free afterwards, so that not each new sender has all members listed.
-        strangers.sort_unstable();
-        strangers.iter().skip(SPARE_RUNS / 2).for_each(|(_, run)| drop(self.senders.remove(run)));
+        let unknown = self.senders.iter().filter(|(run, _)| members.binary_search(run).is_err());
+        let mut unknown: Vec<_> = unknown.map(|(run, sender)| (Reverse(sender.last_used), *run)).collect();
+        self.member_senders = self.senders.len() - unknown.len();
+        // Free half of the capacity, so that the members are not enumerated for every new sender.
+        unknown.sort_unstable();
+        unknown.iter().skip(MAX_UNKNOWN_SENDERS / 2).for_each(|(_, run)| drop(self.senders.remove(run)));
     }
 
-    /// This node's share of a new stream's key.
+    /// Returns this node's key share for a new stream.
     pub fn half(&mut self, own: u64) -> KeyShare {
         KeyShare { run: own, number: self.count() }
     }
 
-    /// The number of instances with a replay window.
+    /// Returns the number of instances that have a replay window.
     pub fn senders(&self) -> usize {
         self.senders.len()
     }
 
-    /// The encryption of a stream that began with `opening` under that label, and to whose key the
-    /// other end has added `accepted`. Returns `None` without that key.
+    /// Derives the encryption state of a stream from the label, the initiator's `opening` and the acceptor's
+    /// share `accepted`. Returns `None` if the key named in `opening` is not installed.
     pub fn stream(
         &self,
         label: &[u8],
@@ -326,42 +335,42 @@ impl Encryption {
     }
 }
 
-/// One end's share of a stream's key. No two are the same.
+/// One end's contribution to a stream key. Every share is unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyShare {
-    /// The instance of that end.
+    /// The instance ID of this end.
     pub run: u64,
-    /// A counter that this instance uses once.
+    /// A counter value that the instance uses only once.
     pub number: u64,
 }
 
 impl KeyShare {
-    /// Bytes on the wire.
+    /// The encoded size, in bytes.
     pub const LEN: usize = 16;
 
-    /// The share as it goes on the wire.
+    /// Encodes the share.
     pub fn to_bytes(self) -> [u8; Self::LEN] {
         (u128::from(self.number) << 64 | u128::from(self.run)).to_le_bytes()
     }
 
-    /// Reads what [`KeyShare::to_bytes`] has written.
+    /// Decodes the output of [`KeyShare::to_bytes`].
     pub fn read(bytes: [u8; Self::LEN]) -> Self {
         let both = u128::from_le_bytes(bytes);
         Self { run: both as u64, number: (both >> 64) as u64 }
     }
 }
 
-/// The header of an encrypted stream, from the end that dials.
+/// The header that the initiator of an encrypted stream sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Opening {
-    /// The cluster key from which the stream's key is derived.
+    /// The ID of the cluster key from which the stream key is derived.
     pub key: KeyId,
-    /// The dialling end's share of the key.
+    /// The initiator's key share.
     pub half: KeyShare,
 }
 
 impl Opening {
-    /// The header as it goes on the wire.
+    /// Encodes the header.
     pub fn to_bytes(self) -> [u8; SEAL_HEAD] {
         let mut bytes = [0; SEAL_HEAD];
         bytes[..4].copy_from_slice(&self.key.0);
@@ -369,30 +378,30 @@ impl Opening {
         bytes
     }
 
-    /// Reads what [`Opening::to_bytes`] has written.
+    /// Decodes the output of [`Opening::to_bytes`].
     pub fn read(bytes: [u8; SEAL_HEAD]) -> Self {
         let [a, b, c, d, rest @ ..] = bytes;
         Self { key: KeyId([a, b, c, d]), half: KeyShare::read(rest) }
     }
 }
 
-/// Adds the instance that a packet is for to the bytes that are authenticated with it.
-fn with_run<T>(around: &[u8], to: Option<u64>, act: impl FnOnce(&[u8]) -> T) -> T {
-    let mut all = smallvec::SmallVec::<[u8; 320]>::from_slice(around);
+/// Calls `act` with the receiver's instance ID appended to the associated data.
+fn with_receiver<T>(aad: &[u8], to: Option<u64>, act: impl FnOnce(&[u8]) -> T) -> T {
+    let mut all = smallvec::SmallVec::<[u8; 320]>::from_slice(aad);
     all.extend_from_slice(&to.unwrap_or_default().to_le_bytes());
     act(&all)
 }
 
-/// The end of a stream that a node is.
+/// A node's role in a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamEnd {
-    /// The end that has dialled.
+    /// The node opened the connection.
     Dialled,
-    /// The end that was dialled.
+    /// The node accepted the connection.
     Accepted,
 }
 
-/// The encryption of the records of one stream, in both directions.
+/// The encryption state of one stream, for both directions.
 pub struct StreamEncryption {
     cipher: Cipher,
     end: StreamEnd,
@@ -414,11 +423,11 @@ impl StreamEncryption {
         }
     }
 
-    /// Appends a record to `out`: its length in two bytes, then at most [`MAX_RECORD`] bytes of
-    /// `body`, encrypted. Returns how many bytes of `body` that were.
+    /// Encrypts up to [`MAX_RECORD`] bytes of `body` and appends them to `out` as a record with a two-byte
+    /// length prefix. Returns the number of bytes of `body` consumed.
     ///
     /// # Errors
-    /// [`WireError::Seal`], which does not happen.
+    /// Returns [`WireError::Seal`] if the cipher fails, which does not happen in practice.
     pub fn seal(&mut self, body: &[u8], out: &mut Vec<u8>) -> Result<usize, WireError> {
         let body = &body[..body.len().min(MAX_RECORD)];
         let len = (body.len() + TAG) as u16;
@@ -432,10 +441,12 @@ impl StreamEncryption {
         Ok(body.len())
     }
 
-    /// Decrypts a record in place; its length has been taken off. The body is what is left.
+    /// Decrypts a record in place. `record` must not include the length prefix, and holds the plaintext
+    /// afterwards.
     ///
     /// # Errors
-    /// [`WireError::Seal`], [`WireError::Truncated`].
+    /// Returns [`WireError::Seal`] if authentication fails, or [`WireError::Truncated`] if the record is too
+    /// short.
     pub fn open(&mut self, record: &mut Vec<u8>) -> Result<(), WireError> {
         let len = u16::try_from(record.len()).map_err(|_| WireError::TooLong)?;
         let other = if self.end == StreamEnd::Dialled { StreamEnd::Accepted } else { StreamEnd::Dialled };

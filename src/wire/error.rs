@@ -1,57 +1,57 @@
-//! The reasons for which received bytes are dropped.
+//! The reasons why received data is dropped.
 
 use crate::util::reasons::reasons;
 
 reasons! {
-    /// The reason why a peer's bytes are dropped. It is counted, and never shown to users.
+    /// The reason why data from a peer was dropped. Drops are counted by reason.
     #[derive(thiserror::Error)]
     WireError {
-        /// The first byte is that of no known protocol.
-        Foreign "foreign": "the first byte is not that of this wire",
-        /// The first byte is one that HashiCorp's memberlist sends.
-        ForeignMemberlist "foreign_memberlist": "the first byte is one of HashiCorp memberlist's",
-        /// The first byte is that of TLS, which this node does not use.
-        Tls "tls": "the first byte is that of TLS",
-        /// The first byte is that of another version of this wire.
-        WireVersion "wire_version": "another version of this wire",
-        /// The label is missing, broken, or that of another cluster.
-        Label "label": "the label is not this cluster's",
-        /// A flag that this version does not know.
+        /// The first byte does not belong to a known protocol.
+        Foreign "foreign": "unknown protocol",
+        /// The first byte belongs to HashiCorp's memberlist protocol.
+        ForeignMemberlist "foreign_memberlist": "unexpected HashiCorp memberlist traffic",
+        /// The first byte belongs to TLS, which this node does not use.
+        Tls "tls": "unexpected TLS traffic",
+        /// The first byte belongs to another version of this wire format.
+        WireVersion "wire_version": "unsupported wire format version",
+        /// The label is missing, malformed, or belongs to another cluster.
+        Label "label": "cluster label mismatch",
+        /// The header has a flag that this version does not support.
         Flags "flags": "unknown flags",
-        /// It is encrypted with a key that this node does not have.
-        Sealed "sealed": "sealed with a key that this node does not have",
-        /// It is not encrypted, and this node accepts only what is.
-        Unsealed "unsealed": "not sealed",
-        /// It does not decrypt: forged, damaged, or for another node.
-        Seal "seal": "the seal does not open",
-        /// An encrypted packet that was received before, or is too old to tell.
-        Replayed "replayed": "received before, or too old to tell",
-        /// A packet that this node has sent itself.
-        Reflected "reflected": "sent by this node itself",
-        /// A message that must be for one receiver came in a packet that is encrypted for all.
-        Unaddressed "unaddressed": "a message of members under a seal for strangers",
-        /// The checksum is wrong: the packet was damaged.
-        Checksum "checksum": "the checksum is wrong",
-        /// Bytes that do not decompress, or expand to more than is accepted.
-        Compressed "compressed": "bad compression, or more of it than is accepted",
-        /// The bytes end too early.
-        Truncated "truncated": "the bytes end too early",
-        /// There are more bytes behind the end.
-        Trailing "trailing": "bytes are left behind the end",
-        /// A packet without a message.
-        Empty "empty": "there is no message in it",
-        /// A kind of message or stream that this version does not know.
+        /// The data is encrypted with a key that this node does not have.
+        Sealed "sealed": "encrypted with an unknown key",
+        /// The data is not encrypted, but this node requires encryption.
+        Unsealed "unsealed": "not encrypted",
+        /// Decryption failed, because the data is forged, corrupt, or intended for another node.
+        Seal "seal": "decryption failed",
+        /// An encrypted packet was already received, or is older than the replay window.
+        Replayed "replayed": "replayed, or older than the replay window",
+        /// The packet was sent by this node.
+        Reflected "reflected": "sent by this node",
+        /// A message that requires a specific receiver arrived in a packet encrypted for any receiver.
+        Unaddressed "unaddressed": "member-only message in a packet not addressed to this node",
+        /// The checksum does not match, so the packet is corrupt.
+        Checksum "checksum": "checksum mismatch",
+        /// The compressed data is invalid or expands beyond the limit.
+        Compressed "compressed": "compressed data is invalid or expands beyond the limit",
+        /// The input ends unexpectedly.
+        Truncated "truncated": "unexpected end of input",
+        /// The input has trailing bytes.
+        Trailing "trailing": "trailing bytes",
+        /// The packet contains no messages.
+        Empty "empty": "empty packet or message",
+        /// The message or stream kind is unknown to this version.
         Kind "kind": "unknown kind",
-        /// The bytes are no message of their kind.
+        /// The bytes are not a valid message of the declared kind.
         Malformed "malformed": "malformed",
-        /// A length that claims more memory than any honest message takes.
-        Claim "claim": "claims more memory than any honest message takes",
-        /// A name that is empty, too long or unprintable.
-        Name "name": "bad name",
-        /// Metadata, tags, or the payload of an answer, that are broken or too large.
-        Meta "meta": "bad metadata or tags",
-        /// A stream announces more bytes than are accepted.
-        TooLong "too_long": "longer than is accepted",
+        /// A declared length or nesting depth exceeds what any valid message needs.
+        Claim "claim": "declared size exceeds the decoding limit",
+        /// A name is empty, too long or unprintable.
+        Name "name": "invalid name",
+        /// Metadata, tags or an ack payload are invalid or too large.
+        Meta "meta": "invalid metadata or tags",
+        /// A stream declares a length above the limit.
+        TooLong "too_long": "length exceeds the limit",
     }
 }
 

@@ -1,5 +1,5 @@
-//! Golden bytes of wire 1 on streams; those of single messages are in the tests of packets. A
-//! change of these bytes is another version of the wire.
+//! Golden-byte tests for streams in wire format 1. The tests for single messages are with the packet tests.
+//! Changing these bytes breaks compatibility with released versions.
 
 use bytes::Bytes;
 use hex::encode as hex;
@@ -20,8 +20,8 @@ fn id(name: &str) -> NodeId {
     NodeId::new(name, 0x0102_0304_0506_0708)
 }
 
-/// The expected digits: `text` with the instance in place of `RUN`, and without the underscores
-/// that make it readable.
+/// Returns the expected hex string: `text` with `RUN` replaced by the instance ID and the underscores
+/// removed.
 fn golden(text: &str) -> String {
     text.replace("RUN", RUN).replace('_', "")
 }
@@ -82,14 +82,14 @@ fn golden_bytes_of_each_refusal() {
         assert_eq!(State::decode(bytes, "me"), Ok(Err(refusal)));
     }
     let later = State::decode(Bytes::from_static(&[1, 99, 0]), "me");
-    assert_eq!(later, Ok(Err(Refusal::Vetoed("refusal 99".into()))), "one that a later version may add");
+    assert_eq!(later, Ok(Err(Refusal::Vetoed("refusal 99".into()))), "a code from a future version");
 }
 
 #[test]
 fn golden_bytes_of_each_evidence() {
     let all = [
         (Evidence::NoAnswer { direct: true, helpers: 3, nacks: 2, healthy: true }, "00_030302"),
-        // Released nodes read it as the row above, with three nacks.
+        // Older releases decode this like the row above, with three nacks.
         (Evidence::Silent { helpers: 3 }, "00_070303"),
         (Evidence::Refused, "01_000000"),
         (Evidence::PushPull, "02_000000"),
@@ -116,7 +116,7 @@ fn golden_bytes_that_open_a_stream_and_that_refuse_its_wire() {
 }
 
 #[test]
-fn golden_bytes_of_the_last_word_of_a_join() {
+fn golden_bytes_of_join_flags() {
     let versions = Versions::from_bytes([1, 1, 1, 0, 0, 0]);
     for (join, tentative, byte) in
         [(false, false, "00"), (true, false, "01"), (true, true, "02"), (false, true, "03")]
@@ -127,7 +127,7 @@ fn golden_bytes_of_the_last_word_of_a_join() {
 }
 
 #[test]
-fn golden_bytes_of_users_streams() {
+fn golden_bytes_of_application_streams() {
     let direct = native::encode_address(&PayloadAddress::Direct { from: id("a"), to: id("b") });
     assert_eq!(hex(&direct), golden("00_0161RUN_0162RUN"));
     let broadcast =
@@ -143,7 +143,7 @@ fn golden_bytes_of_users_streams() {
 }
 
 #[test]
-fn golden_bytes_of_the_first_words_of_a_link() {
+fn golden_bytes_of_link_handshake() {
     let lanes = vec![SentRange { first: 1, next: 2 }, SentRange { first: 3, next: 300 }];
     let (from, to) = (id("a"), id("b"));
     let (carrier, longest_answer) = (Carrier::Main, 70_000);
@@ -184,7 +184,7 @@ fn golden_bytes_of_relayed_broadcasts() {
     let (bytes, _) = native::encode_graft(&id("c"), &ids, 1000);
     assert_eq!(hex(&bytes), golden(&format!("0d{expected}")));
     assert_eq!(native::decode_relay(&bytes), Some(Ok(RelayMessage::Graft(message))));
-    // Only the ids that have room are encoded.
+    // Only the IDs that fit are encoded.
     let (bytes, count) = native::encode_graft(&id("c"), &ids, 40);
     assert_eq!((bytes.len(), count), (38, 2));
 }

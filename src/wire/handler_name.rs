@@ -1,55 +1,55 @@
-//! The name by which a message finds its handler: the KIND of its type, and a number if several
-//! handlers take that KIND.
+//! The name that routes a message to its handler: the `KIND` of the message type, plus a number if several
+//! handlers accept that `KIND`.
 //!
 //! ```text
-//! quote/1                    the handler of that KIND
-//! \x1f 2a \x1f quote/1       the one with the number 42
+//! quote/1                    the default handler for the KIND
+//! \x1f 2a \x1f quote/1       handler number 42
 //! ```
 //!
-//! A node of the first release, which does not know numbers, refuses such a message as if it had no
-//! handler.
+//! Version 0.1.0 does not support handler numbers, and rejects a numbered message as having no handler.
 
 use std::io::Write;
 
 use super::message::MAX_KIND;
 
-/// The character before and after a number. No KIND of a program begins with it.
-const MARK: char = '\x1f';
+/// The delimiter around a handler number. No application `KIND` starts with this character.
+const DELIMITER: char = '\x1f';
 
-/// The longest KIND of a handler with a number, in bytes: 16 digits and their marks need room as well.
+/// Maximum length of the `KIND` of a numbered handler, in bytes. This leaves space for 16 digits and two
+/// delimiters.
 pub const MAX_NUMBERED_KIND: usize = MAX_KIND - 18;
 
-/// Room for a name on the wire.
+/// A buffer for an encoded handler name.
 pub type NameRoom = [u8; MAX_KIND];
 
 /// The name of a handler.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HandlerName<'a> {
-    /// The KIND of its messages; empty for bytes without a type.
+    /// The `KIND` of the handler's messages. Empty for untyped bytes.
     pub kind: &'a str,
-    /// Its number, or 0 for the handler that messages without a number go to.
+    /// The handler number, or 0 for the default handler of the `KIND`.
     pub number: u64,
 }
 
 impl<'a> HandlerName<'a> {
-    /// The handler of that KIND without a number.
+    /// Returns the name of the default handler for `kind`.
     pub const fn of(kind: &'a str) -> Self {
         Self { kind, number: 0 }
     }
 
-    /// Reads a name as it is on the wire. An invalid number belongs to the KIND.
+    /// Parses an encoded name. An invalid number prefix is treated as part of the `KIND`.
     pub fn read(text: &'a str) -> Self {
         let numbered = |rest: &'a str| {
-            let (digits, kind) = rest.split_once(MARK)?;
+            let (digits, kind) = rest.split_once(DELIMITER)?;
             let canonical = digits.bytes().all(|digit| digit.is_ascii_hexdigit()) && !digits.starts_with('0');
             let number = u64::from_str_radix(digits, 16).ok().filter(|_| canonical)?;
             Some(Self { kind, number })
         };
-        text.strip_prefix(MARK).and_then(numbered).unwrap_or(Self::of(text))
+        text.strip_prefix(DELIMITER).and_then(numbered).unwrap_or(Self::of(text))
     }
 
-    /// The name as it is on the wire. One that is longer than [`MAX_KIND`] is cut: see
-    /// [`MAX_NUMBERED_KIND`].
+    /// Encodes the name, using `room` as the buffer. A numbered name is truncated to [`MAX_KIND`] bytes (see
+    /// [`MAX_NUMBERED_KIND`]).
     pub fn write<'r>(self, room: &'r mut NameRoom) -> &'r str
     where
         'a: 'r,
@@ -58,7 +58,7 @@ impl<'a> HandlerName<'a> {
             return self.kind;
         }
         let mut rest = &mut room[..];
-        let _ = write!(rest, "{MARK}{:x}{MARK}{}", self.number, self.kind);
+        let _ = write!(rest, "{DELIMITER}{:x}{DELIMITER}{}", self.number, self.kind);
         let len = MAX_KIND - rest.len();
         std::str::from_utf8(&room[..len]).unwrap_or_default()
     }
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_read_as_it_was_written_and_one_without_a_number_is_its_kind() {
+    fn names_round_trip_and_unnumbered_name_equals_kind() {
         let longest = "k".repeat(MAX_NUMBERED_KIND);
         for kind in ["", "a", "quote/1", "\x1f", "\x1f17", "17\x1f", &longest] {
             for number in [0, 1, 9, 10, 0xabcdef, u64::MAX] {

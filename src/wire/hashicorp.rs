@@ -1,7 +1,7 @@
-//! The codec of HashiCorp's wire, byte for byte, with which a node can be a member of clusters of
-//! Consul, Serf or Alertmanager.
+//! A byte-compatible codec for HashiCorp's memberlist, which lets a node join Consul, Serf and Alertmanager
+//! clusters.
 //!
-//! This wire has no message for some features of the native one: see [`Wire`](super::Wire).
+//! This format cannot express some native features. See [`Wire`](super::Wire) for the differences.
 
 use std::net::SocketAddr;
 
@@ -28,10 +28,10 @@ pub mod stream;
 #[cfg(test)]
 mod tests;
 
-/// The versions of the protocol that this codec speaks.
+/// The memberlist protocol versions that this codec supports.
 pub const PROTOCOLS: std::ops::RangeInclusive<u8> = 1..=5;
 
-/// The byte in front of Serf's tags.
+/// The magic byte that precedes Serf's tags in the metadata.
 const TAGS: u8 = 255;
 
 fn id(name: &str) -> Result<NodeId, WireError> {
@@ -50,7 +50,7 @@ fn addr(octets: Option<&[u8]>, port: u16) -> Result<SocketAddr, WireError> {
         .map_err(|_| WireError::Malformed)
 }
 
-/// The bytes of an address, and their number.
+/// Returns the octets of an address and their count.
 fn octets(addr: SocketAddr) -> ([u8; 16], usize) {
     match addr {
         SocketAddr::V6(addr) => (addr.ip().octets(), 16),
@@ -62,7 +62,7 @@ fn octets(addr: SocketAddr) -> ([u8; 16], usize) {
     }
 }
 
-/// Encodes tags as metadata, in Serf's form.
+/// Encodes tags as metadata in Serf's format.
 pub fn tags_as_meta(tags: &Tags) -> Vec<u8> {
     if tags.is_empty() {
         return Vec::new();
@@ -75,7 +75,7 @@ pub fn tags_as_meta(tags: &Tags) -> Vec<u8> {
     out
 }
 
-/// Reads the tags from metadata in Serf's form; there are none in any other.
+/// Decodes tags from metadata in Serf's format. Returns no tags for metadata in any other format.
 pub fn tags_of_meta(meta: &[u8]) -> Tags {
     let [TAGS, rest @ ..] = meta else { return Tags::new() };
     let (mut rest, mut tags) = (rest, Tags::new());
@@ -88,7 +88,7 @@ pub fn tags_of_meta(meta: &[u8]) -> Tags {
     if read.is_ok() && rest.is_empty() { tags } else { Tags::new() }
 }
 
-/// Calls `then` with a member in this wire's form.
+/// Converts `alive` to a memberlist record and passes the record to `then`.
 fn record<T>(alive: &Alive, then: impl FnOnce(MemberRecord<'_>) -> T) -> T {
     let (octets, len) = octets(alive.addr);
     let tags = if alive.meta.is_empty() { tags_as_meta(&alive.tags.unpack()) } else { Vec::new() };
@@ -103,8 +103,8 @@ fn record<T>(alive: &Alive, then: impl FnOnce(MemberRecord<'_>) -> T) -> T {
     })
 }
 
-/// Reads an alive message. Its metadata stays as it is even if it holds tags, because the node that
-/// sent it compares the bytes.
+/// Converts a memberlist record to an alive message. The metadata is kept verbatim even if it encodes tags,
+/// because the originating node compares the bytes.
 fn alive(record: &MemberRecord<'_>) -> Result<Alive, WireError> {
     let meta = record.meta.unwrap_or_default();
     if meta.len() > MAX_META {
@@ -125,7 +125,8 @@ fn alive(record: &MemberRecord<'_>) -> Result<Alive, WireError> {
     })
 }
 
-/// The sender of a ping. Its address is that of the packet.
+/// Returns the source fields of a ping. The address is omitted, so the receiver replies to the packet's
+/// source address.
 fn source(id: &NodeId) -> PingSource<'_> {
     PingSource { node: id.name(), ..PingSource::default() }
 }
@@ -133,7 +134,7 @@ fn source(id: &NodeId) -> PingSource<'_> {
 /// Encodes a message.
 ///
 /// # Errors
-/// [`DoesNotFit`] if this wire has no such message.
+/// Returns [`DoesNotFit`] if this format cannot express the message.
 pub fn encoded(message: &Message) -> Result<Vec<u8>, DoesNotFit> {
     let mut bytes = Vec::with_capacity(128);
     let out = &mut bytes;
@@ -163,7 +164,7 @@ pub fn encoded(message: &Message) -> Result<Vec<u8>, DoesNotFit> {
         }
         Message::Alive(m) => record(m, |record| RawMessage::Alive(record).write(out)),
         Message::Dead(m) => {
-            // On this wire only a node itself says that it has left.
+            // In this format, a dead message means "left" only if the node itself is the sender.
             let from = if m.is_left() { m.id.name() } else { &m.from };
             RawMessage::Dead { node: m.id.name(), incarnation: m.incarnation, from }.write(out);
         }
@@ -180,22 +181,22 @@ pub fn encoded(message: &Message) -> Result<Vec<u8>, DoesNotFit> {
     Ok(bytes)
 }
 
-/// Reads a message.
+/// Decodes a message.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the message is malformed.
 pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
     Ok(match RawMessage::read(bytes)? {
         RawMessage::Ping { seq, node, source } => {
             Message::Ping(Ping { seq, target: id_or_anybody(node)?, from: id_or_anybody(source.node)? })
         }
         RawMessage::IndirectPing { seq, node, target, port, nack: _, source } => {
-            // A member has one form of its address here, whichever the sender uses.
+            // Canonicalize the address, because the sender may use the 4-byte or the 16-byte form.
             let (target, addr) = (id(node)?, canonical(addr(target, port)?));
             Message::IndirectPing(IndirectPing { seq, target, addr, from: id_or_anybody(source.node)? })
         }
         RawMessage::Ack { seq, payload } => {
-            // On this wire it may be as long as a packet.
+            // In this format, the payload is limited only by the packet size.
             let payload = payload.unwrap_or_default();
             Message::Ack(Ack { seq, payload: Bytes::copy_from_slice(payload), digest: None })
         }
@@ -219,16 +220,16 @@ pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
     })
 }
 
-/// Encodes a member of a full state and appends it.
+/// Encodes one member of a push/pull state and appends it to `out`.
 pub fn append_remembered(remembered: &Remembered, out: &mut Vec<u8>) {
     record(&remembered.alive, |record| StateMember { record, state: remembered.state as u32 }.write(out));
 }
 
-/// Reads the next member of a full state, and returns how many bytes it took. One that cannot be a
-/// member here is skipped.
+/// Decodes the next member of a push/pull state, and returns the member and the number of bytes consumed. The
+/// member is `None` if it has an invalid name, address or state.
 ///
 /// # Errors
-/// The reason why the next one cannot be read.
+/// Returns a [`WireError`] if the entry is malformed.
 pub fn decode_remembered(bytes: &[u8]) -> Result<(Option<Remembered>, usize), WireError> {
     let mut rest = bytes;
     let listed = match StateMember::read(&mut rest) {
@@ -245,24 +246,25 @@ pub fn decode_remembered(bytes: &[u8]) -> Result<(Option<Remembered>, usize), Wi
     Ok((remembered, bytes.len() - rest.len()))
 }
 
-/// Encodes the header of a full state.
+/// Encodes the header of a push/pull state.
 pub(super) fn head(nodes: u32, user_state_len: u32, join: bool) -> Vec<u8> {
     let mut out = Vec::with_capacity(48);
     PushPullHeader { nodes, user_state_len, join, old: false }.write(&mut out);
     out
 }
 
-/// Encodes the error that answers a stream which is not served.
+/// Encodes the error message that rejects a stream.
 pub fn error(error: &str) -> Vec<u8> {
     let mut out = Vec::new();
     RawMessage::Error { error }.write(&mut out);
     out
 }
 
-/// Reads the header of a full state, and returns how many bytes it took; or reads an error.
+/// Decodes the header of a push/pull state and returns it with the number of bytes consumed. The inner `Err`
+/// is an error message from the peer.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the input is malformed.
 pub(super) fn decode_head(bytes: &[u8]) -> Result<Result<(PushPullHeader, usize), &str>, WireError> {
     let [kind::PUSH_PULL, rest @ ..] = bytes else {
         return match RawMessage::read(bytes)? {

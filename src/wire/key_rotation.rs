@@ -1,8 +1,8 @@
-//! Key rotation: the commands with which one node changes the keys, the label and the encryption
-//! mode of the others, and the status that they answer with. Both go over encrypted streams alone.
+//! Key rotation messages: commands that change a peer's keys, label or encryption mode, and the status that
+//! the peer returns. Both are sent only over encrypted streams.
 //!
 //! ```text
-//! request:  length (command)     answer:  length (status)
+//! request:  length (command)     response:  length (status)
 //! ```
 
 use crate::keyring::{EncryptionMode, Key, KeyId};
@@ -10,35 +10,35 @@ use crate::membership::NodeId;
 
 old_names!(wire::key_rotation);
 
-/// Most bytes of a command.
+/// Maximum size of an encoded command, in bytes.
 pub const MAX_ORDER: usize = 2048;
 
-/// Most bytes of a status: sixteen keys and seventeen labels.
+/// Maximum size of an encoded status, in bytes. Fits 16 keys and 17 labels.
 pub const MAX_STANDING: usize = 8192;
 
-/// A step of a rotation, for one node.
+/// One step of a rotation, to be applied by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RotationCommand {
-    /// Report the status.
+    /// Report the status without changing anything.
     Tell,
-    /// Accept this key too.
+    /// Add this key for decryption.
     Install(Key),
-    /// Encrypt with the key of that id.
+    /// Make the key with this ID the primary key.
     Use(KeyId),
-    /// Remove all keys but that one, which is the primary one.
+    /// Remove all keys except this key, which must be the primary key.
     Keep(KeyId),
-    /// Accept this label too.
+    /// Also accept this label.
     Hear(String),
-    /// Send this label.
+    /// Use this label for outgoing traffic.
     Say(String),
-    /// Accept no label but this, which is the one sent.
+    /// Accept only this label, which must be the label of outgoing traffic.
     HearOnly(String),
-    /// Change the encryption mode. It only ever becomes stricter.
+    /// Change the encryption mode. The mode can only become stricter.
     Seal(EncryptionMode),
 }
 
 impl RotationCommand {
-    /// The name of the step, for logs and reports.
+    /// Returns the name of the step, for logs and reports.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Tell => "tell",
@@ -54,7 +54,7 @@ impl RotationCommand {
     }
 }
 
-/// A command with its sender and its receiver.
+/// A command with its sender and receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddressedCommand {
     /// The sender.
@@ -68,22 +68,22 @@ pub struct AddressedCommand {
 /// The keys, labels and encryption mode of a node after a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationStatus {
-    /// The node.
+    /// The reporting node.
     pub id: NodeId,
-    /// Its keys, the primary one first.
+    /// The node's key IDs, starting with the primary key.
     pub keys: Vec<KeyId>,
-    /// Its encryption mode.
+    /// The node's encryption mode.
     pub sealing: EncryptionMode,
-    /// The label that it sends.
+    /// The label of the node's outgoing traffic.
     pub label: String,
-    /// Other labels that it accepts.
+    /// The other labels that the node accepts.
     pub hears: Vec<String>,
-    /// The reason why the command was not carried out, if it was not.
+    /// The reason why the command was rejected, if it was.
     pub refused: Option<String>,
 }
 
 impl RotationStatus {
-    /// Whether this is the status that the command asks for.
+    /// Returns whether this status shows that the command has taken effect.
     pub fn follows(&self, order: &RotationCommand) -> bool {
         match order {
             RotationCommand::Tell => true,

@@ -1,23 +1,26 @@
-//! The frames on a connection of a [link](crate::link), behind its handshake. They are written by
-//! hand, since every message of the application has one.
+//! The frames that follow the handshake on a [link](crate::link) connection. The codec is hand-written,
+//! because every application message passes through it.
 //!
 //! ```text
-//! there:  length 1 lane number(8) kind payload        a message; kind: length, text
-//!         length 2 lane number(8) kind within(4) payload   a request, to be answered within so many ms
-//!         length 3 lane number(8) payload             a broadcast: its address, and its bytes
-//!         length 4 number(8)                          answers below this number have arrived
-//!         length 5 token(8)                           ping
-//!         length 7 lane number(8) kind until(8) payload    a request with a deadline, by the receiver's clock: version 3
-//!         length 8 kind schema                        the type of the messages of this kind that follow: version 3
-//!         length 9 trace(16) span(8) flags            the trace context of the next message: version 4
-//! back:   length 16 lane number(8) { number(8) receipt }   everything below is taken, except these
-//!         length 17 number(8) lane request(8) how payload  an answer
-//!         length 18 token(8)                          the answer to a ping
-//!         length 19 kind                              messages of this kind have to wait: version 2
-//!         length 20 kind                              they may go on: version 2
-//!         length 21 now(8)                            the receiver's clock, in ms: version 3
-//!         length 22 kind schema                       the type that is served there, which is another one: version 3
-//! both:   length 6 why                                the end of the connection: a refusal
+//! sender to receiver:
+//!   length 1 lane number(8) kind payload              message; kind is a length and a string
+//!   length 2 lane number(8) kind within(4) payload    request with a timeout in ms
+//!   length 3 lane number(8) payload                   broadcast: its address, then its bytes
+//!   length 4 number(8)                                ack of all responses below this number
+//!   length 5 token(8)                                 ping
+//!   length 7 lane number(8) kind until(8) payload     request with a deadline in the receiver's clock (version 3)
+//!   length 8 kind schema                              schema of the following messages of this kind (version 3)
+//!   length 9 trace(16) span(8) flags                  trace context of the next message (version 4)
+//! receiver to sender:
+//!   length 16 lane number(8) { number(8) receipt }    ack of all messages below, listing the rejected ones
+//!   length 17 number(8) lane request(8) how payload   response
+//!   length 18 token(8)                                pong
+//!   length 19 kind                                    pause messages of this kind (version 2)
+//!   length 20 kind                                    resume messages of this kind (version 2)
+//!   length 21 now(8)                                  the receiver's clock in ms (version 3)
+//!   length 22 kind schema                             the handler's schema, if it differs (version 3)
+//! both directions:
+//!   length 6 why                                      close, with a refusal code
 //! ```
 
 use super::message::{MAX_KIND, Receipt};
@@ -35,89 +38,90 @@ pub use self::trace::TraceFrame;
 
 old_names!(wire::link);
 
-/// Bytes of a frame's length.
+/// Size of a frame's length prefix, in bytes.
 pub const LENGTH: usize = 4;
 
-/// Most bytes around the payload of a frame, its length included.
+/// Maximum size of a frame without its payload, in bytes, including the length prefix.
 pub const MAX_AROUND: usize = LENGTH + 1 + 1 + 8 + 1 + MAX_KIND + 8;
 
-/// A frame.
+/// A frame on a link connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Frame<'a> {
-    /// A message of the application.
+    /// An application message.
     Message {
-        /// Its lane.
+        /// The message's lane.
         lane: Lane,
-        /// Its number in the lane.
+        /// The message's sequence number in the lane.
         number: u64,
-        /// Its kind.
+        /// Whether this is a one-way message, a request or a broadcast.
         what: MessageKind<'a>,
         /// The payload.
         payload: &'a [u8],
     },
-    /// Answers below this number have arrived.
+    /// Acknowledges all responses below this sequence number.
     Answered(u64),
-    /// A ping of the connection, with a token.
+    /// A keepalive ping with a token.
     Ping(u64),
-    /// The answer to a ping, with its token.
+    /// The response to a ping, which echoes the token.
     Pong(u64),
-    /// Everything in the lane below `next` has arrived and was taken, except what [`refused`] reads.
+    /// Acknowledges all messages in the lane below `next`. All were accepted, except those that [`refused`]
+    /// decodes.
     Ack {
-        /// Its lane.
+        /// The acknowledged lane.
         lane: Lane,
-        /// The next number that is expected.
+        /// The next expected sequence number.
         next: u64,
-        /// The messages that were not taken.
+        /// The encoded list of rejected messages.
         refused: &'a [u8],
     },
-    /// The answer to a request.
+    /// The response to a request.
     Answer {
-        /// Its number among the answers.
+        /// The response's own sequence number.
         number: u64,
         /// The lane of the request.
         lane: Lane,
-        /// The number of the request.
+        /// The sequence number of the request.
         question: u64,
-        /// Whether there is a result.
+        /// Whether the payload is a result or an error.
         how: AnswerKind,
         /// The payload.
         payload: &'a [u8],
     },
-    /// The end of the connection, with the code of a [`Refusal`](super::state::Refusal).
+    /// Closes the connection with the code of a [`Refusal`](super::state::Refusal).
     Bye(u8),
 }
 
 /// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKind<'a> {
-    /// A message of this type; an empty name stands for bytes without a type.
+    /// A one-way message of this type. An empty name means untyped bytes.
     Tell(&'a str),
-    /// A request of this type, and the milliseconds in which it is to be answered.
+    /// A request of this type, with its timeout in milliseconds.
     Ask(&'a str, u32),
     /// A broadcast. Its payload begins with an encoded
     /// [`PayloadAddress`](super::message::PayloadAddress).
     Broadcast,
 }
 
-/// The kind of an answer.
+/// The kind of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AnswerKind {
     /// The handler's result.
     Reply,
-    /// No result: the handler has stopped, or panicked.
+    /// There is no result, because the handler stopped or panicked.
     HandlerGone,
-    /// No result that could be sent; the payload says why.
+    /// The result could not be sent. The payload holds the reason.
     Unfit,
 }
 
 impl AnswerKind {
-    /// The kind with that byte.
+    /// Decodes the kind from its byte.
     pub fn of(byte: u8) -> Option<Self> {
         [Self::Reply, Self::HandlerGone, Self::Unfit].get(usize::from(byte)).copied()
     }
 }
 
-/// Appends a frame without its payload, of which `payload` bytes are to follow.
+/// Appends a frame without its payload. The caller must append `payload` bytes next.
 pub fn begin(frame: &Frame<'_>, payload: usize, out: &mut Vec<u8>) {
     let at = out.len();
     out.extend_from_slice(&[0; LENGTH]);
@@ -156,19 +160,20 @@ pub fn begin(frame: &Frame<'_>, payload: usize, out: &mut Vec<u8>) {
     end(at, payload, out);
 }
 
-/// Writes the length of the frame that begins at `at`, of which `payload` bytes are to follow.
+/// Fills in the length prefix of the frame at offset `at`, counting `payload` bytes that are still to be
+/// appended.
 fn end(at: usize, payload: usize, out: &mut [u8]) {
     let len = (out.len() - at - LENGTH + payload) as u32;
     out[at..at + LENGTH].copy_from_slice(&len.to_le_bytes());
 }
 
-/// A frame of flow control. Only peers that [understand it](super::Wire::has_version_2) get one.
+/// A flow control frame. Sent only to peers that support [version 2](super::Wire::has_version_2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FlowControl<'a> {
-    /// Messages of this type have to wait, because their handler's queue is full.
+    /// The sender must pause messages of this type, because the handler's queue is full.
     Pause(&'a str),
-    /// Messages of this type may be sent again.
+    /// The sender may resume messages of this type.
     Resume(&'a str),
 }
 
@@ -179,13 +184,13 @@ impl<'a> FlowControl<'a> {
     /// Appends the frame.
     pub fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Pause(kind) => write_about(kind, Self::PAUSE, &[], out),
-            Self::Resume(kind) => write_about(kind, Self::RESUME, &[], out),
+            Self::Pause(kind) => write_kind_frame(kind, Self::PAUSE, &[], out),
+            Self::Resume(kind) => write_kind_frame(kind, Self::RESUME, &[], out),
         }
     }
 
-    /// Reads a frame, without its length, that takes all of `bytes`. Nothing if it is another
-    /// [`Frame`].
+    /// Decodes a frame that occupies all of `bytes`, excluding the length prefix. Returns `None` for any
+    /// other type of [`Frame`].
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
         let (&byte, mut rest) = bytes.split_first()?;
         let of = match byte {
@@ -198,14 +203,14 @@ impl<'a> FlowControl<'a> {
     }
 }
 
-/// A frame about a type of messages, with its [schema](super::schema::Schema). Only peers that
-/// [understand it](super::Wire::has_version_3) get one.
+/// A frame that carries the [schema](super::schema::Schema) of a message type. Sent only to peers that
+/// support [version 3](super::Wire::has_version_3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TypeFrame<'a> {
-    /// The type of the messages for this handler that follow.
+    /// The schema of the following messages for this handler.
     Sent(&'a str, &'a [u8]),
-    /// The type that this handler takes. It differs from the one that was sent.
+    /// The schema that this handler accepts, which differs from the sender's schema.
     Served(&'a str, &'a [u8]),
 }
 
@@ -216,13 +221,13 @@ impl<'a> TypeFrame<'a> {
     /// Appends the frame.
     pub fn write(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Sent(kind, schema) => write_about(kind, Self::SENT, schema, out),
-            Self::Served(kind, schema) => write_about(kind, Self::SERVED, schema, out),
+            Self::Sent(kind, schema) => write_kind_frame(kind, Self::SENT, schema, out),
+            Self::Served(kind, schema) => write_kind_frame(kind, Self::SERVED, schema, out),
         }
     }
 
-    /// Reads a frame, without its length, that takes all of `bytes`. Nothing if it is another
-    /// [`Frame`].
+    /// Decodes a frame that occupies all of `bytes`, excluding the length prefix. Returns `None` for any
+    /// other type of [`Frame`].
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
         let (&byte, mut rest) = bytes.split_first()?;
         let of = match byte {
@@ -234,9 +239,8 @@ impl<'a> TypeFrame<'a> {
     }
 }
 
-/// Appends a frame about the message type `kind`, whose first byte is `byte` and whose last ones
-/// are `rest`.
-fn write_about(kind: &str, byte: u8, rest: &[u8], out: &mut Vec<u8>) {
+/// Appends a frame that consists of the frame type `byte`, the message `kind`, and `rest`.
+fn write_kind_frame(kind: &str, byte: u8, rest: &[u8], out: &mut Vec<u8>) {
     let at = out.len();
     out.extend_from_slice(&[0; LENGTH]);
     out.push(byte);
@@ -256,15 +260,15 @@ fn named(kind: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(kind.as_bytes());
 }
 
-/// A delivery receipt as a byte.
+/// Encodes a delivery receipt as a byte.
 pub fn encode_receipt(receipt: Receipt) -> u8 {
     receipt as u8
 }
 
-/// Reads a receipt.
+/// Decodes a delivery receipt.
 ///
 /// # Errors
-/// [`WireError::Kind`] for one that this version does not know.
+/// Returns [`WireError::Kind`] for an unknown receipt.
 pub fn decode_receipt(byte: u8) -> Result<Receipt, WireError> {
     [Receipt::Taken, Receipt::NoHandler, Receipt::Busy, Receipt::NotMe, Receipt::Undecodable]
         .get(usize::from(byte))
@@ -272,7 +276,7 @@ pub fn decode_receipt(byte: u8) -> Result<Receipt, WireError> {
         .ok_or(WireError::Kind)
 }
 
-/// Appends the messages that were not taken to an acknowledgement.
+/// Appends the list of rejected messages to an ack frame.
 pub fn append_refused(refused: &[(u64, Receipt)], out: &mut Vec<u8>) {
     for (number, receipt) in refused {
         out.extend_from_slice(&number.to_le_bytes());
@@ -280,10 +284,10 @@ pub fn append_refused(refused: &[(u64, Receipt)], out: &mut Vec<u8>) {
     }
 }
 
-/// Reads the messages that were not taken from an acknowledgement.
+/// Decodes the list of rejected messages in an ack frame.
 ///
 /// # Errors
-/// [`WireError`] if it is malformed.
+/// Returns a [`WireError`] if the list is malformed.
 pub fn refused(bytes: &[u8]) -> Result<Vec<(u64, Receipt)>, WireError> {
     let (each, rest) = bytes.as_chunks::<9>();
     if !rest.is_empty() {
@@ -294,10 +298,10 @@ pub fn refused(bytes: &[u8]) -> Result<Vec<(u64, Receipt)>, WireError> {
         .collect()
 }
 
-/// Reads a frame, without its length, that takes all of `bytes`.
+/// Decodes a frame that occupies all of `bytes`, excluding the length prefix.
 ///
 /// # Errors
-/// [`WireError`] if it is malformed.
+/// Returns a [`WireError`] if the frame is malformed.
 pub fn read(bytes: &[u8]) -> Result<Frame<'_>, WireError> {
     let (&kind, mut rest) = bytes.split_first().ok_or(WireError::Empty)?;
     let rest = &mut rest;
@@ -330,7 +334,7 @@ pub fn read(bytes: &[u8]) -> Result<Frame<'_>, WireError> {
     if rest.is_empty() { Ok(frame) } else { Err(WireError::Trailing) }
 }
 
-/// Reads the name of a type.
+/// Reads a length-prefixed message kind.
 fn name<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
     let len = usize::from(byte(rest)?);
     if len > MAX_KIND {
@@ -389,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn flow_control_comes_out_as_it_went_in_and_is_no_other_frame() {
+    fn flow_control_frames_round_trip() {
         for flow in [FlowControl::Pause("cache.lookup/1"), FlowControl::Resume("")] {
             let mut out = vec![9];
             flow.write(&mut out);
@@ -405,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn types_come_out_as_they_went_in_and_are_no_other_frame() {
+    fn type_frames_round_trip() {
         for of in [TypeFrame::Sent("cache.lookup/1", b"schema"), TypeFrame::Served("", b"")] {
             let mut out = vec![9];
             of.write(&mut out);
@@ -421,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_out_as_they_went_in_and_their_length_is_right() {
+    fn frames_round_trip_with_correct_length() {
         for frame in frames() {
             let bytes = encoded(&frame);
             let (len, body) = bytes.split_first_chunk().unwrap();

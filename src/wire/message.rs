@@ -1,4 +1,4 @@
-//! The messages between nodes. Each wire has a codec for them.
+//! The messages that nodes exchange, independent of the wire format.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -13,43 +13,43 @@ pub use super::bundle::MAX_KIND;
 
 old_names!(wire::message);
 
-/// One message of a packet.
+/// A message in a packet.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
     /// A ping.
     Ping(Ping),
     /// A request to ping another member.
     IndirectPing(IndirectPing),
-    /// The answer to a ping.
+    /// The response to a ping.
     Ack(Ack),
-    /// A helper's answer that the target is silent so far.
+    /// A helper's report that the target of an indirect ping has not answered yet.
     Nack(Nack),
-    /// An accusation: a member did not answer.
+    /// A report that a member is suspected to have failed.
     Suspect(Suspect),
-    /// A node's own state.
+    /// An announcement that a member is alive.
     Alive(Alive),
-    /// A death, or that a node has left.
+    /// A report that a member is dead or has left.
     Dead(Dead),
-    /// A broadcast of the application.
+    /// An application broadcast.
     User(UserBroadcast),
-    /// The application's messages for one node.
+    /// Application messages for a single node.
     Direct(Direct),
-    /// A request to pause the application's messages.
+    /// A request to pause application datagrams.
     Wait(Wait),
 }
 
 impl Message {
-    /// The number of kinds.
+    /// The number of message kinds.
     pub const KINDS: usize = 10;
 
-    /// The names of the kinds, by [`Message::kind`].
+    /// The names of the message kinds, indexed by [`Message::kind`].
     pub const NAMES: [&'static str; Self::KINDS] =
         ["ping", "indirect_ping", "ack", "nack", "suspect", "alive", "dead", "user", "direct", "wait"];
 
     /// The kind of [`Message::User`].
     pub const USER: usize = 7;
 
-    /// The kind as a number, which is the one on the wire.
+    /// Returns the number of this message's kind in the native format.
     pub fn kind(&self) -> usize {
         match self {
             Self::Ping(_) => 0,
@@ -66,95 +66,95 @@ impl Message {
     }
 }
 
-/// A ping. The target answers it with an [`Ack`] to the address that the packet came from.
+/// A ping. The target sends an [`Ack`] to the packet's source address.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ping {
-    /// A number that the answer repeats. It cannot be guessed.
+    /// An unpredictable sequence number, which the ack echoes.
     pub seq: u32,
-    /// The target. No other name answers, nor another instance, unless this is [`NodeId::ANY_RUN`].
-    /// Every node answers to [`NodeId::anybody`].
+    /// The intended target. A node answers only if its name and instance match. [`NodeId::ANY_RUN`] matches
+    /// any instance, and [`NodeId::anybody`] matches any node.
     pub target: NodeId,
     /// The sender.
     pub from: NodeId,
 }
 
-/// A request to ping another member. The helper passes on the target's [`Ack`], or answers with a
-/// [`Nack`].
+/// A request to ping another member. The helper forwards the target's [`Ack`], or sends a [`Nack`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct IndirectPing {
-    /// A number that the answer repeats; each helper gets another one.
+    /// The sequence number, which the ack or nack echoes. Each helper gets a different number.
     pub seq: u32,
     /// The member to ping.
     pub target: NodeId,
-    /// Its address, as the sender knows it.
+    /// The target's address, as known to the sender.
     pub addr: SocketAddr,
     /// The sender.
     pub from: NodeId,
 }
 
-/// The answer to a ping.
+/// The response to a ping.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Ack {
-    /// The number of the ping.
+    /// The sequence number of the ping.
     pub seq: u32,
-    /// Bytes of the application, at most [`Ack::MAX_PAYLOAD`]. Only direct pings of members are
-    /// answered with any.
+    /// An application-defined payload of at most [`Ack::MAX_PAYLOAD`] bytes. Sent only in response to direct
+    /// pings from members.
     pub payload: Bytes,
-    /// A digest of the members that the node holds for present, if they have not changed for a
-    /// while: see [`View::digest`](crate::membership::view::View::digest). Like `payload` it is for
-    /// members alone.
+    /// A digest of the sender's live members (see [`View::digest`](crate::membership::view::View::digest)).
+    /// Sent only to members, and only if the membership has been stable for a while.
     pub digest: Option<u32>,
 }
 
 impl Ack {
-    /// Most bytes of the payload. With the longest label they still fit into the smallest packet.
+    /// Maximum payload size, in bytes. A payload of this size fits in the smallest packet even with the
+    /// longest label.
     pub const MAX_PAYLOAD: usize = 512;
 
-    /// An answer without payload and digest.
+    /// Creates an ack without a payload or digest.
     pub(crate) fn bare(seq: u32) -> Self {
         Self { seq, payload: Bytes::new(), digest: None }
     }
 }
 
-/// A helper's answer that the target is silent so far. An [`Ack`] may still follow.
+/// A helper's report that the target of an indirect ping has not answered yet. An [`Ack`] may still follow.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Nack {
-    /// The number of the indirect ping.
+    /// The sequence number of the indirect ping.
     pub seq: u32,
 }
 
-/// An accusation: a member did not answer.
+/// A report that a member is suspected to have failed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Suspect {
-    /// The accused member.
+    /// The suspected member.
     pub id: NodeId,
-    /// Its incarnation.
+    /// The suspected member's incarnation.
     pub incarnation: u32,
-    /// The accuser.
+    /// The node that raised the suspicion.
     pub from: Name,
-    /// The accuser's evidence.
+    /// The evidence for the suspicion.
     pub evidence: Evidence,
 }
 
-/// A node's state as it says itself. Others pass it on.
+/// A member's announcement that it is alive, with its address and metadata. Peers spread the announcement by
+/// gossip.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Alive {
-    /// The node.
+    /// The member's ID.
     pub id: NodeId,
-    /// Its incarnation.
+    /// The member's incarnation.
     pub incarnation: u32,
-    /// Its address.
+    /// The member's advertised address.
     pub addr: SocketAddr,
-    /// Its tags.
+    /// The member's tags.
     pub tags: PackedTags,
-    /// Its metadata.
+    /// The member's metadata.
     pub meta: Bytes,
-    /// The versions that it speaks.
+    /// The protocol versions that the member supports.
     pub versions: Versions,
 }
 
 impl Alive {
-    /// The message about a member.
+    /// Creates the alive message for `member`.
     pub fn of(member: &Member) -> Self {
         Self {
             id: member.id.clone(),
@@ -166,7 +166,7 @@ impl Alive {
         }
     }
 
-    /// The member that this message is about.
+    /// Converts this message into a member that has been alive since `since`.
     pub fn into_member(self, since: Instant) -> Member {
         let mut member = Member::new(self.id, canonical(self.addr), self.incarnation, since);
         member.in_sixteen = self.addr != member.addr;
@@ -176,7 +176,7 @@ impl Alive {
         member.with_start(self.tags.start())
     }
 
-    /// Whether it says the same as the table does, apart from the incarnation.
+    /// Returns whether this message has the same address, metadata, tags and versions as `member`.
     pub fn matches(&self, member: &Member) -> bool {
         canonical(self.addr) == member.addr
             && member.meta == self.meta
@@ -185,151 +185,154 @@ impl Alive {
     }
 }
 
-/// A death. If the node says it about itself, it is a leave message; with [`Evidence::ForceLeave`]
-/// an operator declares that a dead node has left.
+/// A report that a member is dead or has left.
+///
+/// If the member itself is the sender, this is a leave message. With [`Evidence::ForceLeave`], an operator
+/// has marked a dead member as left.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Dead {
-    /// The node that is gone.
+    /// The member that is dead or has left.
     pub id: NodeId,
-    /// Its incarnation.
+    /// The member's incarnation.
     pub incarnation: u32,
-    /// The sender; the node itself when it leaves.
+    /// The sender. In a leave message, this is the member itself.
     pub from: Name,
-    /// The first accuser.
+    /// The node that first raised the suspicion.
     pub by: Name,
-    /// Members that confirmed the accusation, at most [`Dead::MAX_CONFIRMATIONS`].
+    /// Members that confirmed the suspicion, at most [`Dead::MAX_CONFIRMATIONS`].
     pub confirmed_by: Vec<Name>,
-    /// The first accuser's evidence.
+    /// The evidence for the first suspicion.
     pub evidence: Evidence,
 }
 
 impl Suspect {
-    /// An accusation against a member.
+    /// Creates a suspect message for `member`.
     pub(crate) fn of(member: &Member, from: &Name, evidence: Evidence) -> Self {
         Self { id: member.id.clone(), incarnation: member.incarnation, from: from.clone(), evidence }
     }
 }
 
 impl Dead {
-    /// Most names of confirming members in the message, which keep it small.
+    /// Maximum number of confirming members listed, which keeps the message small.
     pub const MAX_CONFIRMATIONS: usize = 2;
 
-    /// The leave message of a node.
+    /// Creates the leave message of the local node.
+    #[doc(alias = "leave")]
     pub fn farewell(local: &Member) -> Self {
         Self::by(local.id.shared_name(), &local.id, local.incarnation, Evidence::Announced)
     }
 
-    /// The verdict of one node alone.
+    /// Creates a dead message from a single node, without confirmations.
     pub(crate) fn by(node: &Name, id: &NodeId, incarnation: u32, evidence: Evidence) -> Self {
         let (from, by) = (node.clone(), node.clone());
         Self { id: id.clone(), incarnation, from, by, confirmed_by: Vec::new(), evidence }
     }
 
-    /// Whether it is a leave message.
+    /// Returns whether this is a leave message sent by the member itself.
     pub fn is_farewell(&self) -> bool {
         *self.from == *self.id.name()
     }
 
-    /// Whether the node has left, by its own message or an operator's, and is not just dead.
+    /// Returns whether the member has left, voluntarily or forced by an operator, rather than failed.
     pub fn is_left(&self) -> bool {
         self.is_farewell() || self.evidence == Evidence::ForceLeave
     }
 }
 
-/// A broadcast of the application. Each node passes it on once.
+/// An application broadcast. Each node forwards it once.
 #[derive(Clone, Debug, PartialEq)]
 pub struct UserBroadcast {
-    /// The node that sent it first.
+    /// The originating node.
     pub origin: NodeId,
-    /// Its number at that node.
+    /// The broadcast's sequence number at the originating node.
     pub id: u64,
-    /// The name of its type, of at most [`MAX_KIND`] bytes; empty for bytes without a type.
+    /// The message kind, of at most [`MAX_KIND`] bytes. Empty for untyped bytes.
     pub kind: Cow<'static, str>,
-    /// The content.
+    /// The payload.
     pub bytes: Bytes,
 }
 
-/// The application's messages for one node.
+/// Application messages for a single node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Direct {
-    /// The sender, as it says itself.
+    /// The sender's self-reported ID.
     pub from: NodeId,
-    /// The receiver; `None` stands for any.
+    /// The receiver, or `None` for any node.
     pub to: Option<NodeId>,
     /// The messages.
     pub parts: Bundle,
 }
 
-/// A request to pause the application's datagrams, because more have come than its handlers have taken.
+/// A request to pause application datagrams, sent when they arrive faster than the handlers process them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Wait {
     /// The sender.
     pub from: NodeId,
     /// The receiver.
     pub to: NodeId,
-    /// The length of the pause in milliseconds.
+    /// The duration of the pause, in milliseconds.
     pub millis: u8,
 }
 
-/// The sender and the receiver of application bytes that go over a stream.
+/// The addressing of an application payload sent over a stream.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PayloadAddress {
-    /// Bytes for the node at the other end.
+    /// A payload for the peer at the other end of the stream.
     Direct {
-        /// The sender, as it says itself.
+        /// The sender's self-reported ID.
         from: NodeId,
         /// The receiver.
         to: NodeId,
     },
     /// A broadcast that is too large for gossip.
     Broadcast {
-        /// The node that sent it first.
+        /// The originating node.
         origin: NodeId,
-        /// Its number at that node.
+        /// The broadcast's sequence number at the originating node.
         id: u64,
-        /// The name of its type; empty for bytes without a type.
+        /// The message kind. Empty for untyped bytes.
         kind: Cow<'static, str>,
     },
 }
 
-/// The delivery receipt for application bytes that went over a stream. The order of the variants is
-/// the format.
+/// The delivery receipt for an application message sent over a stream. The variant order is part of the wire
+/// format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Receipt {
-    /// They are queued for a handler.
+    /// The message was queued for a handler.
     Taken,
-    /// There is no handler.
+    /// There is no handler for the message.
     NoHandler,
-    /// The handlers are too busy.
+    /// The handlers are too busy to accept the message.
     Busy,
-    /// They are for another node, or for another instance of it.
+    /// The message is addressed to another node, or to another instance of this node.
     NotMe,
-    /// Their handler cannot read them.
+    /// The handler cannot decode the message.
     Undecodable,
 }
 
-/// A member in a node's full state.
+/// A member in a push/pull state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Remembered {
-    /// Its last alive message.
+    /// The member's latest alive message.
     pub alive: Alive,
-    /// Its state, as that node has it.
+    /// The member's state in the sender's view.
     pub state: MemberState,
 }
 
-/// The header of a full state.
+/// The header of a push/pull state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StateHeader {
-    /// The node whose state it is.
+    /// The sender.
     pub from: NodeId,
-    /// The versions that it speaks.
+    /// The protocol versions that the sender supports.
     pub versions: Versions,
     /// Whether the exchange is a join.
     pub join: bool,
-    /// Whether the joiner decides last: its application may still refuse.
+    /// Whether the join is tentative, so that the joining node's application can still reject it.
     pub tentative: bool,
     /// The number of members that follow.
     pub members: u32,
-    /// Bytes of the application's state behind the members.
+    /// Size of the application state that follows the members, in bytes.
     pub user_len: u32,
 }

@@ -1,8 +1,16 @@
-//! The codec of the native wire. This file and its folder are all that uses bincode, which is
-//! unmaintained, so that it can be replaced here.
+//! The codec for the native wire format.
 //!
-//! Decoded values borrow from the bytes until they have been checked, so a length that a peer
-//! claims never makes this node reserve memory.
+//! Only this module uses bincode, so that the unmaintained crate can be replaced in one place. Decoded values
+//! borrow from the input until they are validated, so a length declared by a peer never causes an allocation.
+//!
+//! # Adding a message kind
+//!
+//! A node that receives an unknown kind drops the rest of the packet. To add a kind compatibly:
+//!
+//! 1. Add it after the last existing kind, including the kinds of relayed broadcasts.
+//! 2. Raise `protocol.max`.
+//! 3. Send it only to members that support the new version.
+//! 4. Add a golden-byte test.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -36,14 +44,14 @@ use super::message::{
 use crate::membership::member::MAX_META;
 use crate::membership::{Evidence, MemberState, Name, NodeId, PackedTags, Versions, check_name};
 
-/// Memory that one message may claim: far more than any honest one does, and still harmless.
-const CLAIM: usize = 256 * 1024;
+/// Maximum memory that decoding one message may claim, in bytes. Far above what any valid message needs.
+const DECODE_LIMIT: usize = 256 * 1024;
 
-type Config = Configuration<LittleEndian, Varint, Limit<CLAIM>>;
+type Config = Configuration<LittleEndian, Varint, Limit<DECODE_LIMIT>>;
 
-const CONFIG: Config = config::standard().with_limit::<CLAIM>();
+const CONFIG: Config = config::standard().with_limit::<DECODE_LIMIT>();
 
-/// The error for a message that does not fit into its room.
+/// The error returned when an encoded message does not fit in the available space.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the message does not fit into the remaining space")]
 pub struct DoesNotFit;
@@ -63,14 +71,14 @@ impl<'a> From<&'a NodeId> for WireId<'a> {
 }
 
 impl<'a> WireId<'a> {
-    /// The id that stands for none, since a name is never empty.
-    const NOBODY: Self = Self { name: "", run: [0; 8] };
+    /// The encoding of an absent ID. Valid names are never empty.
+    const NONE: Self = Self { name: "", run: [0; 8] };
 
-    fn or_nobody(id: Option<&'a NodeId>) -> Self {
-        id.map_or(Self::NOBODY, Self::from)
+    fn from_option(id: Option<&'a NodeId>) -> Self {
+        id.map_or(Self::NONE, Self::from)
     }
 
-    fn unless_nobody(self) -> Result<Option<NodeId>, WireError> {
+    fn into_option(self) -> Result<Option<NodeId>, WireError> {
         if self.name.is_empty() { Ok(None) } else { self.checked().map(Some) }
     }
 }
@@ -107,7 +115,7 @@ struct WireEvidence {
     details: [u8; 3],
 }
 
-/// The flag of [`Evidence::Silent`].
+/// The flag that marks [`Evidence::Silent`].
 const SILENT: u8 = 4;
 
 impl From<Evidence> for WireEvidence {
@@ -116,7 +124,7 @@ impl From<Evidence> for WireEvidence {
             Evidence::NoAnswer { .. } | Evidence::Silent { .. } => 0,
             Evidence::Refused => 1,
             Evidence::PushPull => 2,
-            // This evidence is for the node itself.
+            // `Unreachable` is only used locally.
             Evidence::Hearsay | Evidence::Unreachable { .. } => 3,
             Evidence::ForceLeave => 4,
             Evidence::Announced => 5,
@@ -126,7 +134,7 @@ impl From<Evidence> for WireEvidence {
             Evidence::NoAnswer { direct, helpers, nacks, healthy } => {
                 [u8::from(direct) | u8::from(healthy) << 1, helpers, nacks]
             }
-            // Earlier versions read that neither the accuser nor its helpers had an answer.
+            // Older versions decode this as `NoAnswer` with a nack from every helper.
             Evidence::Silent { helpers } => [1 | 2 | SILENT, helpers, helpers],
             _ => [0; 3],
         };
@@ -135,7 +143,7 @@ impl From<Evidence> for WireEvidence {
 }
 
 impl From<WireEvidence> for Evidence {
-    /// Reads evidence. A later version's kinds count as hearsay.
+    /// Decodes evidence. Unknown kinds from later versions become `Hearsay`.
     fn from(WireEvidence { kind, details: [flags, helpers, nacks] }: WireEvidence) -> Self {
         match kind {
             0 if flags & SILENT != 0 => Self::Silent { helpers: nacks },
@@ -160,7 +168,7 @@ struct WireAlive<'a> {
     versions: [u8; 6],
 }
 
-/// Packed tags: one string of bytes on the wire, and two here.
+/// Packed tags. The start time and the tags are encoded together as one byte string.
 enum WireTags<'a> {
     Written(&'a PackedTags),
     Read(&'a [u8]),
@@ -217,8 +225,8 @@ impl WireAlive<'_> {
     }
 }
 
-/// The encoded messages. The order of the variants is the format. The kinds that follow the last
-/// one are those of [relayed broadcasts](super::relay).
+/// The encoding of messages. The variant order is part of the wire format. The kind numbers after the last
+/// variant are used by [relayed broadcasts](super::relay).
 #[derive(Encode, BorrowDecode)]
 enum WireMessage<'a> {
     Ping {
@@ -251,7 +259,7 @@ enum WireMessage<'a> {
         incarnation: u32,
         from: &'a str,
         by: &'a str,
-        /// An empty name stands for none.
+        /// Unused entries are empty.
         confirmed_by: [&'a str; Dead::MAX_CONFIRMATIONS],
         evidence: WireEvidence,
     },
@@ -263,7 +271,7 @@ enum WireMessage<'a> {
     },
     Direct {
         from: WireId<'a>,
-        /// An empty name stands for any node.
+        /// An empty name means any node.
         to: WireId<'a>,
         parts: &'a [u8],
     },
@@ -273,7 +281,7 @@ enum WireMessage<'a> {
         millis: u8,
     },
     /// An ack with a digest.
-    Settled {
+    AckWithDigest {
         seq: u32,
         digest: u32,
         payload: &'a [u8],
@@ -292,7 +300,7 @@ impl<'a> From<&'a Message> for WireMessage<'a> {
             },
             Message::Ack(Ack { seq, payload, digest: None }) => Self::Ack { seq: *seq, payload },
             Message::Ack(Ack { seq, payload, digest: Some(digest) }) => {
-                Self::Settled { seq: *seq, digest: *digest, payload }
+                Self::AckWithDigest { seq: *seq, digest: *digest, payload }
             }
             Message::Nack(m) => Self::Nack { seq: m.seq },
             Message::Suspect(m) => Self::Suspect {
@@ -315,7 +323,7 @@ impl<'a> From<&'a Message> for WireMessage<'a> {
             }
             Message::Direct(m) => Self::Direct {
                 from: (&m.from).into(),
-                to: WireId::or_nobody(m.to.as_ref()),
+                to: WireId::from_option(m.to.as_ref()),
                 parts: m.parts.as_bytes(),
             },
             Message::Wait(m) => Self::Wait { from: (&m.from).into(), to: (&m.to).into(), millis: m.millis },
@@ -327,7 +335,7 @@ impl WireMessage<'_> {
     fn checked(self) -> Result<Message, WireError> {
         Ok(match self {
             Self::Ping { seq, target, from } => {
-                let target = target.unless_nobody()?.unwrap_or_else(NodeId::anybody);
+                let target = target.into_option()?.unwrap_or_else(NodeId::anybody);
                 Message::Ping(Ping { seq, target, from: from.checked()? })
             }
             Self::IndirectPing { seq, target, addr, from } => Message::IndirectPing(IndirectPing {
@@ -337,7 +345,7 @@ impl WireMessage<'_> {
                 from: from.checked()?,
             }),
             Self::Ack { seq, payload } => Message::Ack(ack(seq, payload, None)?),
-            Self::Settled { seq, digest, payload } => Message::Ack(ack(seq, payload, Some(digest))?),
+            Self::AckWithDigest { seq, digest, payload } => Message::Ack(ack(seq, payload, Some(digest))?),
             Self::Nack { seq } => Message::Nack(Nack { seq }),
             Self::Suspect { id, incarnation, from, evidence } => Message::Suspect(Suspect {
                 id: id.checked()?,
@@ -365,7 +373,7 @@ impl WireMessage<'_> {
             }),
             Self::Direct { from, to, parts } => Message::Direct(Direct {
                 from: from.checked()?,
-                to: to.unless_nobody()?,
+                to: to.into_option()?,
                 parts: Bundle::read(parts)?,
             }),
             Self::Wait { from, to, millis } => {
@@ -375,49 +383,50 @@ impl WireMessage<'_> {
     }
 }
 
-/// Encodes a message at the front of `room` and returns its length.
+/// Encodes a message at the start of `room` and returns the encoded length.
 ///
 /// # Errors
-/// [`DoesNotFit`] when `room` is too small.
+/// Returns [`DoesNotFit`] if `room` is too small.
 pub fn encode(message: &Message, room: &mut [u8]) -> Result<usize, DoesNotFit> {
     bincode::encode_into_slice(WireMessage::from(message), room, CONFIG).map_err(|_| DoesNotFit)
 }
 
-/// Encodes a [`Direct`] of encoded parts at the front of `room` and returns its length.
+/// Encodes a [`Direct`] message with already encoded `parts` at the start of `room`, and returns the encoded
+/// length.
 ///
 /// # Errors
-/// [`DoesNotFit`] when `room` is too small.
+/// Returns [`DoesNotFit`] if `room` is too small.
 pub fn encode_direct(
     from: &NodeId,
     to: Option<&NodeId>,
     parts: &[u8],
     room: &mut [u8],
 ) -> Result<usize, DoesNotFit> {
-    let wire = WireMessage::Direct { from: from.into(), to: WireId::or_nobody(to), parts };
+    let wire = WireMessage::Direct { from: from.into(), to: WireId::from_option(to), parts };
     bincode::encode_into_slice(wire, room, CONFIG).map_err(|_| DoesNotFit)
 }
 
-/// Most bytes around the parts of a [`Direct`], with names of these lengths; 0 stands for no name.
+/// Returns the maximum overhead of a [`Direct`] message in bytes, given the lengths of the sender's and
+/// receiver's names. Pass 0 for an absent name.
 pub const fn around_direct(from: usize, to: usize) -> usize {
-    /// The kind of the message, two instances, the lengths of the names, and a length within a
-    /// datagram.
+    /// The message kind, two instance IDs, and the length prefixes of both names and the parts.
     const REST: usize = 1 + 2 * 8 + 3 * 3;
     REST + from + to
 }
 
-/// Encodes a message.
+/// Encodes a message into a new buffer.
 ///
 /// # Errors
-/// [`DoesNotFit`] when it is longer than `max`.
+/// Returns [`DoesNotFit`] if the encoding exceeds `max` bytes.
 pub fn encoded(message: &Message, max: usize) -> Result<Bytes, DoesNotFit> {
     let bytes = bincode::encode_to_vec(WireMessage::from(message), CONFIG).map_err(|_| DoesNotFit)?;
     if bytes.len() > max { Err(DoesNotFit) } else { Ok(bytes.into()) }
 }
 
-/// Reads a message that takes all of `bytes`.
+/// Decodes a message that occupies all of `bytes`.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the message is malformed.
 pub fn decode(bytes: &[u8]) -> Result<Message, WireError> {
     exactly::<WireMessage<'_>>(bytes)?.checked()
 }
@@ -428,16 +437,16 @@ struct WireRemembered<'a> {
     alive: WireAlive<'a>,
 }
 
-/// Encodes a member of a full state and appends it.
+/// Encodes one member of a push/pull state and appends it to `out`.
 pub fn encode_remembered(remembered: &Remembered, out: &mut Vec<u8>) {
     let state = remembered.state as u8;
     append(WireRemembered { state, alive: (&remembered.alive).into() }, out);
 }
 
-/// Reads the first of the remaining members of a full state, and returns how many bytes it took.
+/// Decodes the next member of a push/pull state, and returns the member and the number of bytes consumed.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the entry is malformed.
 pub fn decode_remembered(bytes: &[u8]) -> Result<(Remembered, usize), WireError> {
     let (wire, used): (WireRemembered<'_>, _) = first(bytes)?;
     let state = *MemberState::ALL.get(usize::from(wire.state)).ok_or(WireError::Kind)?;
@@ -458,7 +467,7 @@ fn first<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<(T, usize), Wir
     })
 }
 
-/// Writing to memory does not fail.
+/// Appends the encoding of `value`. Writing to a `Vec` cannot fail.
 fn append(value: impl Encode, out: &mut Vec<u8>) {
     let _ = bincode::encode_into_std_write(value, out, CONFIG);
 }

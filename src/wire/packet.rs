@@ -1,6 +1,5 @@
-//! The packet codec: it puts a node's label, encryption, checksum and compression around the
-//! messages that it sends, and checks and removes those of received packets. It begins and admits
-//! streams by the same rules.
+//! The packet codec, which applies the label, encryption, checksum and compression to outgoing packets, and
+//! verifies and removes them on incoming packets. It applies the same label and encryption rules to streams.
 
 use self::header::{ADDRESSED, CHECKSUM, COMPRESSED, CRC, Envelope, PacketHeader, SEALED, checked};
 use super::encryption::{Encryption, Opening, PacketOrigin, SEAL_HEAD, TAG};
@@ -15,32 +14,32 @@ old_names!(wire::packet);
 pub mod header;
 pub mod packing;
 
-/// The length up to which a node can change its label at run time, if none of its first labels is
-/// longer.
+/// Space reserved for the label in each packet, in bytes. A label set at runtime may be this long, or as long
+/// as the longest initial label.
 pub const SPARE_LABEL: usize = 32;
 
-/// Labels at most that a node accepts besides its own.
+/// Maximum number of labels that a node accepts in addition to its own.
 pub const MAX_LABELS: usize = 16;
 
-/// The labels of a node: its own, and others that it accepts.
+/// A node's own cluster label and the other labels that it accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Labels {
-    /// The label that it sends; an empty one is none.
+    /// The label of outgoing traffic. Empty for no label.
     pub own: String,
-    /// Other labels that it accepts.
+    /// Other labels accepted on incoming traffic.
     pub accepted: Vec<String>,
 }
 
 impl Labels {
-    /// The label `own` alone.
+    /// Creates a set that sends and accepts only `own`.
     pub fn new(own: impl Into<String>) -> Self {
         Self { own: own.into(), accepted: Vec::new() }
     }
 
-    /// Checks that no label is too long, and that there are not too many.
+    /// Checks the length and number of the labels.
     ///
     /// # Errors
-    /// [`ConfigError`] names the field.
+    /// Returns a [`ConfigError`] that names the invalid field.
     pub fn check(&self) -> Result<(), ConfigError> {
         Envelope::new(&self.own)?;
         for label in &self.accepted {
@@ -53,12 +52,12 @@ impl Labels {
         Ok(())
     }
 
-    /// Whether packets and streams with that label are accepted.
+    /// Returns whether packets and streams with this label are accepted.
     pub fn hears(&self, label: &[u8]) -> bool {
         self.own.as_bytes() == label || self.accepted.iter().any(|accepted| accepted.as_bytes() == label)
     }
 
-    /// The length of the longest label.
+    /// Returns the length of the longest label, in bytes.
     pub fn longest(&self) -> usize {
         self.accepted.iter().map(String::len).max().unwrap_or(0).max(self.own.len())
     }
@@ -67,21 +66,21 @@ impl Labels {
 /// The content of a received packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unwrapped<'a> {
-    /// A count and the messages: see [`PacketMessages`](packing::PacketMessages).
+    /// The message count and the messages. See [`PacketMessages`](packing::PacketMessages).
     pub body: &'a [u8],
-    /// Who encrypted it, if it was encrypted.
+    /// The packet's origin, if the packet was encrypted.
     pub sealed: Option<PacketOrigin>,
 }
 
-/// The first bytes of a stream that a node dials.
+/// The first bytes of an outbound stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamPreamble {
-    /// Without encryption. The stream's kind follows these bytes.
+    /// An unencrypted stream. The stream kind follows these bytes.
     Plain(Vec<u8>),
-    /// On HashiCorp's wire, where each message has its kind and is encrypted by itself.
+    /// A stream in the HashiCorp format, where each message has its own kind and encryption.
     HashiCorp,
-    /// With encryption. The other end answers with its share of the key, then the kind follows in
-    /// the first record.
+    /// An encrypted stream. The peer responds with its key share, and the stream kind then follows in the
+    /// first record.
     Sealed(Vec<u8>, Opening),
 }
 
@@ -96,16 +95,16 @@ pub struct PacketCodec {
     compress: bool,
     overhead: usize,
     packing: Vec<u8>,
-    /// The codec of HashiCorp's wire, on that wire alone.
+    /// The HashiCorp codec, if the node uses that format.
     hashicorp: Option<HashiCorpCodec>,
 }
 
 impl PacketCodec {
-    /// A codec with the settings of a node. `ring` holds its keys; a node without a keyring never
-    /// gets one later.
+    /// Creates a codec from a node's settings. `ring` holds the node's keys, and must be `Some` if the node
+    /// will ever have keys.
     ///
     /// # Errors
-    /// [`Labels::check`].
+    /// Returns the error of [`Labels::check`].
     pub fn new(
         config: &Config,
         labels: Labels,
@@ -132,8 +131,7 @@ impl PacketCodec {
         })
     }
 
-    /// Sets the random number at which nonces start, on a wire that [needs
-    /// one](Wire::has_random_nonces).
+    /// Sets the random nonce prefix, for formats that [require it](Wire::has_random_nonces).
     pub fn salted(mut self, salt: u64) -> Self {
         if let Some(hashicorp) = &mut self.hashicorp {
             hashicorp.set_salt(salt);
@@ -144,7 +142,7 @@ impl PacketCodec {
     /// Replaces the labels, the keys and the encryption mode.
     ///
     /// # Errors
-    /// [`Labels::check`]; then nothing has changed.
+    /// Returns the error of [`Labels::check`], and leaves the codec unchanged.
     pub fn change(&mut self, labels: Labels, keys: &[Key], mode: EncryptionMode) -> Result<(), ConfigError> {
         labels.check()?;
         self.envelope = Envelope::new(&labels.own)?;
@@ -156,12 +154,13 @@ impl PacketCodec {
         Ok(())
     }
 
-    /// Most bytes around the body of a packet.
+    /// Returns the maximum overhead of a packet, in bytes.
     pub fn overhead(&self) -> usize {
         self.overhead
     }
 
-    /// Fewest bytes around the body of a packet: its header, and what encryption or the checksum adds.
+    /// Returns the minimum overhead of a packet in bytes: the header, plus the encryption or checksum
+    /// overhead.
     pub fn least_overhead(&self) -> usize {
         let seal = match self.seals_out() {
             true => SEAL_HEAD + TAG,
@@ -171,31 +170,31 @@ impl PacketCodec {
         self.envelope.len() + seal
     }
 
-    /// Whether outgoing packets are encrypted.
+    /// Returns whether outgoing packets are encrypted.
     pub fn seals_out(&self) -> bool {
         self.encryption.has_key() && self.mode >= EncryptionMode::Outgoing
     }
 
-    /// Whether received packets must be encrypted.
+    /// Returns whether incoming packets must be encrypted.
     pub fn requires_seals(&self) -> bool {
         self.encryption.has_key() && self.mode == EncryptionMode::Required
     }
 
-    /// Whether this node has a key and accepts packets without encryption all the same.
+    /// Returns whether this node has a key but still accepts unencrypted packets.
     pub fn is_open(&self) -> bool {
         self.encryption.has_key() && self.mode != EncryptionMode::Required
     }
 
-    /// The packet encryption.
+    /// Returns the packet encryption state.
     pub fn seals(&mut self) -> &mut Encryption {
         &mut self.encryption
     }
 
-    /// Writes the packet around `body` into `out`. `own` is this node's instance, `to` that of the
-    /// receiver, if it is known.
+    /// Writes a packet containing `body` to `out`. `own` is this node's instance ID, and `to` is the
+    /// receiver's instance ID, if known.
     ///
     /// # Errors
-    /// [`WireError::Seal`] if it cannot be encrypted.
+    /// Returns [`WireError::Seal`] if encryption fails.
     pub fn wrap(
         &mut self,
         own: u64,
@@ -228,10 +227,11 @@ impl PacketCodec {
         Ok(())
     }
 
-    /// Checks a received packet and decrypts it in place; `runs` lists the instances of the members.
+    /// Validates an incoming packet and decrypts it in place. `runs` enumerates the instance IDs of the
+    /// members.
     ///
     /// # Errors
-    /// The reason why it is dropped.
+    /// Returns the reason if the packet must be dropped.
     pub fn unwrap<'a>(
         &'a mut self,
         own: u64,
@@ -242,7 +242,7 @@ impl PacketCodec {
         if let Some(hashicorp) = &mut self.hashicorp {
             let hears = |label: &[u8]| self.labels.hears(label);
             let sealed = hashicorp.unwrap(packet, hears, taken, &mut self.packing)?;
-            // The wire says neither by whom nor for whom.
+            // This format identifies neither the sender nor the receiver.
             let by_somebody = PacketOrigin { by: NodeId::ANY_RUN, addressed: true };
             return Ok(Unwrapped { body: &self.packing, sealed: sealed.then_some(by_somebody) });
         }
@@ -268,14 +268,14 @@ impl PacketCodec {
         Ok(Unwrapped { body: &self.packing, sealed })
     }
 
-    /// Whether a packet that [does not decrypt](WireError::Seal) does so for that instance, usually
-    /// an earlier one of this node. Its content is not to be used.
+    /// Returns whether a packet that [failed to decrypt](WireError::Seal) was encrypted for instance `run`,
+    /// usually an earlier instance of this node. The packet's content must not be used afterwards.
     pub fn is_for(&self, run: u64, packet: &mut [u8]) -> bool {
         let head = PacketHeader::of(packet).ok().filter(|head| head.flags & SEALED != 0).map(|head| head.len);
         self.hashicorp.is_none() && head.is_some_and(|head| self.encryption.is_for(run, head, packet))
     }
 
-    /// Begins a stream to dial, encrypted if outgoing packets are.
+    /// Returns the preamble of an outbound stream, which is encrypted if outgoing packets are encrypted.
     pub fn open_stream(&mut self, own: u64) -> StreamPreamble {
         if self.hashicorp.is_some() {
             return StreamPreamble::HashiCorp;
@@ -290,8 +290,8 @@ impl PacketCodec {
         StreamPreamble::Plain(head)
     }
 
-    /// Begins a stream that is always encrypted, with the key of that id and perhaps another label
-    /// than this node's.
+    /// Returns the preamble of an outbound stream that is encrypted with `key` regardless of the encryption
+    /// mode. `label` overrides this node's label.
     pub fn open_sealed(&mut self, own: u64, key: KeyId, label: Option<&Envelope>) -> StreamPreamble {
         let mut head = Vec::new();
         label.unwrap_or(&self.envelope).begin(SEALED, &mut head);
@@ -300,10 +300,11 @@ impl PacketCodec {
         StreamPreamble::Sealed(head, opening)
     }
 
-    /// A message as it goes over a stream of HashiCorp's wire that was dialled with that label.
+    /// Encodes a message for a HashiCorp-format stream that was opened with `label`.
     ///
     /// # Errors
-    /// [`WireError::TooLong`], [`WireError::Seal`], [`WireError::Foreign`] on any other wire.
+    /// Returns [`WireError::TooLong`] or [`WireError::Seal`], or [`WireError::Foreign`] if the node uses the
+    /// native format.
     pub fn wrap_message(
         &mut self,
         label: &[u8],
@@ -315,11 +316,11 @@ impl PacketCodec {
         hashicorp.wrap_message(label, seal, compress, message)
     }
 
-    /// The message in the bytes received from such a stream, of at most `max` bytes, and whether it
-    /// was encrypted.
+    /// Decodes a message of at most `max` bytes from a HashiCorp-format stream. Returns the message and
+    /// whether it was encrypted.
     ///
     /// # Errors
-    /// The reason why it is dropped.
+    /// Returns the reason if the message must be dropped.
     pub fn unwrap_message(
         &mut self,
         label: &[u8],
@@ -331,20 +332,21 @@ impl PacketCodec {
         hashicorp.unwrap_message(label, taken, bytes, max)
     }
 
-    /// The label that this node sends.
+    /// Returns the label of outgoing traffic.
     pub fn label(&self) -> &str {
         &self.labels.own
     }
 
-    /// Whether packets and streams with that label are accepted.
+    /// Returns whether packets and streams with this label are accepted.
     pub fn hears(&self, label: &[u8]) -> bool {
         self.labels.hears(label)
     }
 
-    /// Decides whether a stream with that header is served, and returns whether it is encrypted.
+    /// Checks the header of an inbound stream, and returns whether the stream is encrypted.
     ///
     /// # Errors
-    /// [`WireError::Label`], [`WireError::Unsealed`], [`WireError::Flags`], [`WireError::Sealed`].
+    /// Returns [`WireError::Label`], [`WireError::Unsealed`], [`WireError::Flags`] or [`WireError::Sealed`]
+    /// if the stream must be rejected.
     pub fn admit_stream(&self, head: PacketHeader<'_>) -> Result<bool, WireError> {
         if !self.labels.hears(head.label) {
             return Err(WireError::Label);

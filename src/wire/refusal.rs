@@ -1,44 +1,43 @@
-//! The reasons for which a node refuses another one.
+//! The reasons why a node rejects a peer.
 
-/// The reason for which a node refuses another one.
+/// The reason why a node rejects a peer.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The labels differ.
+    /// The nodes have different cluster labels.
     #[error("the peer belongs to a cluster with another label")]
     Label,
-    /// The wires differ.
+    /// The nodes use different wire formats.
     #[error("the peer uses another wire protocol; set the same `wire` on both nodes")]
     Wire,
-    /// Neither understands the versions that the other one speaks.
+    /// The nodes have incompatible protocol versions.
     #[error("the nodes have incompatible protocol versions; compare their releases and delegate_version")]
     Version,
-    /// The keys differ.
+    /// The nodes have different encryption keys.
     #[error("the two nodes have different keys, or only one of them has any")]
     Key,
-    /// Another node has that name, at another address.
+    /// A member with the same name is alive at another address.
     #[error("another member of that name is alive at another address")]
     NameTaken,
     /// The node was removed from the cluster.
     #[error("this node was removed from the cluster")]
     Removed,
-    /// One node's address is outside the networks that the other one allows.
+    /// One node's address is outside the other node's allowed networks.
     #[error("one of the two addresses is outside the networks that the other node allows")]
     Address,
-    /// This is another node, or another instance of it.
+    /// The connection reached a different node or instance than intended.
     #[error("the address belongs to another node, or the peer has restarted")]
     NotMe,
-    /// The link has a later connection already, or what the dialling node says about the link
-    /// cannot be right.
+    /// The link already has a newer connection, or the initiator's link state is inconsistent.
     #[error("a newer connection has replaced this connection")]
     Overtaken,
-    /// The dialling node is not known as a member.
+    /// The initiator is not a known member.
     #[error("the peer does not know this node as a member")]
     Stranger,
-    /// There is no room for another connection.
+    /// The peer has reached its connection limit.
     #[error("the peer is at capacity; retry later")]
     Crowded,
-    /// The application refused.
+    /// The application rejected the node, with this reason.
     #[error("vetoed: {0}")]
     Vetoed(String),
 }
@@ -46,12 +45,12 @@ pub enum Refusal {
 crate::debug_as_display!(Refusal);
 
 impl Refusal {
-    /// The code of a refusal that needs no text.
+    /// Returns the wire code of this refusal.
     pub fn code(&self) -> u8 {
         self.to_wire().0
     }
 
-    /// The refusal with that code.
+    /// Returns the refusal for a wire code.
     pub fn of_code(code: u8) -> Self {
         Self::from_wire(code, "")
     }
@@ -73,7 +72,7 @@ impl Refusal {
         }
     }
 
-    /// Reads a refusal. One of a later version is kept as a text with its number.
+    /// Decodes a refusal. An unknown code becomes `Vetoed`, with the code in the message.
     pub(super) fn from_wire(code: u8, text: &str) -> Self {
         match code {
             0 => Self::Label,

@@ -1,59 +1,59 @@
-//! The messages by which broadcasts are relayed: eager push to members that hand a payload on, lazy
-//! push of ids, and the request for what is missing, as in Plumtree. Released nodes know none of
-//! them, and are sent none.
+//! Messages for relayed broadcasts, as in Plumtree: eager push of payloads, lazy push of IDs, and requests
+//! for missing broadcasts. They are sent only to peers that support [version 2](super::Wire::has_version_2).
 
 use crate::gossip::ring::Segment;
 use crate::membership::NodeId;
 use crate::wire::message::UserBroadcast;
 
-/// A broadcast's origin and its number there.
+/// The ID of a broadcast: its origin and sequence number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BroadcastId {
-    /// The node that sent it first.
+    /// The originating node.
     pub origin: NodeId,
-    /// Its number at that node.
+    /// The broadcast's sequence number at the originating node.
     pub number: u64,
 }
 
 impl BroadcastId {
-    /// The id of a broadcast.
+    /// Returns the ID of `broadcast`.
     pub fn of(broadcast: &UserBroadcast) -> Self {
         Self { origin: broadcast.origin.clone(), number: broadcast.id }
     }
 }
 
-/// One message about broadcasts.
+/// A message of the broadcast relay protocol.
 #[derive(Clone, Debug, PartialEq)]
 pub enum RelayMessage {
-    /// A broadcast, to be handed on.
+    /// A broadcast for the receiver to forward.
     Relay(Relay),
-    /// The ids of broadcasts that the sender has: IHAVE.
+    /// The IDs of broadcasts that the sender has (IHAVE).
     IHave(BroadcastIds),
-    /// A request for broadcasts that the sender lacks: GRAFT.
+    /// A request for broadcasts that the sender is missing (GRAFT).
     Graft(BroadcastIds),
 }
 
-/// A broadcast, with the segment of the ring that the receiver is to look after.
+/// A broadcast, with the segment of the member ring that the receiver must forward it to.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Relay {
-    /// The number that the receiver's [`Ack`](crate::wire::message::Ack) repeats; 0 wants none.
+    /// The sequence number that the receiver's [`Ack`](crate::wire::message::Ack) echoes, or 0 if no ack is
+    /// needed.
     pub seq: u32,
-    /// The members that get the broadcast from the receiver.
+    /// The members to which the receiver must forward the broadcast.
     pub segment: Segment,
     /// The broadcast.
     pub broadcast: UserBroadcast,
 }
 
-/// Ids of broadcasts.
+/// A list of broadcast IDs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BroadcastIds {
     /// The sender.
     pub from: NodeId,
-    /// The broadcasts, at most [`BroadcastIds::MAX`].
+    /// The IDs, at most [`BroadcastIds::MAX`].
     pub ids: Vec<BroadcastId>,
 }
 
 impl BroadcastIds {
-    /// Most ids in one message.
+    /// Maximum number of IDs in one message.
     pub const MAX: usize = 512;
 }

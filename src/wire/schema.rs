@@ -1,9 +1,9 @@
-//! Descriptions of types: which fields a message has, in which order, and how each is encoded.
+//! Schemas of message types: their fields, field order and encodings.
 //!
-//! Values travel as [bincode](super::native), which has no names of fields, so a reader with
-//! another type may take one field for another. A [`Schema`] prevents that: it is sent before the
-//! values. It is [traced](trace) by watching what the type's `Deserialize` asks for, and
-//! [compared](compare) with that of the other side.
+//! Values are encoded with [bincode](super::native), which omits field names, so a receiver with a different
+//! type could misread one field as another. To prevent this, the sender sends a [`Schema`] before the values.
+//! The schema is [traced](trace) from the calls that the type's `Deserialize` makes, and [compared](compare)
+//! with the receiver's schema.
 //!
 //! ```text
 //! schema:  name, shape of the message, shape of its result
@@ -11,8 +11,8 @@
 //! shape:   0                              unknown
 //!          1 to 16                        a scalar
 //!          32 shape                       an optional value
-//!          33 shape                       a list of any length; a map is one of pairs
-//!          34 count(2) { name shape }     fields, one after the other
+//!          33 shape                       a list of any length; a map is a list of pairs
+//!          34 count(2) { name shape }     fields, in order
 //!          35 count(2) { name shape }     variants, with the fields of each
 //! ```
 
@@ -26,51 +26,51 @@ pub mod trace;
 #[cfg(test)]
 mod tests;
 
-/// The longest encoded schema, in bytes. If a type would take more, its deepest parts are unknown.
+/// Maximum size of an encoded schema, in bytes. For larger types, the deepest parts are encoded as unknown.
 pub const MAX_SCHEMA: usize = 8 << 10;
 
-/// The most levels of a shape.
-const DEEPEST: usize = 32;
+/// Maximum nesting depth of a shape.
+const MAX_DEPTH: usize = 32;
 
-/// Most bytes of a name. A longer one is cut.
+/// Maximum length of a name, in bytes. Longer names are truncated.
 const MAX_NAME: usize = u8::MAX as usize;
 
-/// The name of a field or a variant; empty if it has none.
+/// The name of a field or variant. Empty if it is unnamed.
 pub type Label = Box<str>;
 
-/// A type of messages.
+/// The schema of a message type and its result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Schema {
-    /// The name of the type, with its path. Comparisons ignore it.
+    /// The full path of the type. Ignored in comparisons.
     pub name: Box<str>,
-    /// The message itself.
+    /// The shape of the message.
     pub message: Shape,
-    /// The result of a request, which travels back.
+    /// The shape of the result that a request returns.
     pub result: Shape,
 }
 
-/// The encoding of a type.
+/// The structure of a type's encoding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Shape {
-    /// A type that cannot be traced. It fits any shape.
+    /// A type that cannot be traced. It is compatible with every shape.
     Unknown,
-    /// A value without parts.
+    /// A primitive value.
     Scalar(Scalar),
-    /// A value that may be missing.
+    /// An optional value.
     Optional(Box<Self>),
-    /// Values of one shape, after their number.
+    /// A length-prefixed list of values with the same shape.
     List(Box<Self>),
-    /// Values one after the other, with nothing around them: a struct, a tuple, an array.
+    /// A fixed sequence of values without framing: a struct, tuple or array.
     Fields(Vec<(Label, Self)>),
-    /// One of several variants, after its number.
+    /// An enum: a variant index followed by the variant's fields.
     Variants(Vec<(Label, Self)>),
 }
 
 macro_rules! scalars {
     ($($name:ident $byte:literal $text:literal)*) => {
-        /// A value without parts.
+        /// A primitive type.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        #[allow(missing_docs, reason = "they are called like the types")]
+        #[allow(missing_docs, reason = "the variants are named after their types")]
         pub enum Scalar { $($name = $byte,)* }
 
         impl Scalar {
@@ -123,37 +123,37 @@ const FIELDS: u8 = 34;
 const VARIANTS: u8 = 35;
 
 impl Schema {
-    /// The schema as it is on the wire.
+    /// Encodes the schema.
     pub fn to_bytes(&self) -> Vec<u8> {
-        for depth in (0..=DEEPEST).rev() {
+        for depth in (0..=MAX_DEPTH).rev() {
             let mut out = Vec::new();
             write_name(&self.name, &mut out);
             if self.message.write(depth, &mut out) && self.result.write(depth, &mut out) {
                 return out;
             }
         }
-        // A single unknown shape always fits.
+        // Unreachable, because unknown shapes at depth 0 always fit.
         Vec::new()
     }
 
-    /// Reads a schema that takes all of `bytes`.
+    /// Decodes a schema that occupies all of `bytes`.
     ///
     /// # Errors
-    /// [`WireError`] if it is malformed.
+    /// Returns a [`WireError`] if the schema is malformed.
     pub fn read(mut bytes: &[u8]) -> Result<Self, WireError> {
         if bytes.len() > MAX_SCHEMA {
             return Err(WireError::TooLong);
         }
         let rest = &mut bytes;
         let name = read_name(rest)?;
-        let (message, result) = (Shape::read(rest, DEEPEST)?, Shape::read(rest, DEEPEST)?);
+        let (message, result) = (Shape::read(rest, MAX_DEPTH)?, Shape::read(rest, MAX_DEPTH)?);
         if rest.is_empty() { Ok(Self { name, message, result }) } else { Err(WireError::Trailing) }
     }
 }
 
 impl Shape {
-    /// Appends the shape, in which parts deeper than `depth` levels are unknown. Returns false if
-    /// it takes too much.
+    /// Appends the shape, encoding parts deeper than `depth` as unknown. Returns `false` if the output
+    /// exceeds `MAX_SCHEMA`.
     fn write(&self, depth: usize, out: &mut Vec<u8>) -> bool {
         let parts = |kind, parts: &[(Label, Self)], out: &mut Vec<u8>| {
             let Ok(count) = u16::try_from(parts.len()) else { return false };
@@ -199,7 +199,7 @@ impl Shape {
         let parts = |rest: &mut &[u8]| {
             let count = take(rest, 2)?;
             let count = u16::from_le_bytes([count[0], count[1]]);
-            // Each part takes two bytes, so there are not many more than bytes have come.
+            // Each part consumes at least two bytes, so the input size bounds the allocation.
             (0..count)
                 .map(|_| Ok((read_name(rest)?, Self::read(rest, deeper)?)))
                 .collect::<Result<Vec<_>, _>>()

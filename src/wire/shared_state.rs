@@ -1,4 +1,4 @@
-//! The application's states in an exchange, each under its key.
+//! The encoding of keyed application states in a push/pull.
 //!
 //! ```text
 //! key length (1)  key  length (4)  state
@@ -8,16 +8,16 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use super::WireError;
 
-/// Most keys of one node.
+/// Maximum number of keys per node.
 pub const MAX_KEYS: usize = 64;
 
-/// Longest key, in bytes.
+/// Maximum length of a key, in bytes.
 pub const MAX_KEY: usize = 255;
 
-/// Bytes around each state, apart from its key.
+/// Overhead per state in bytes, excluding the key.
 pub const OVERHEAD: usize = 5;
 
-/// Encodes the states that fit into `max` bytes together, and returns the keys of the others.
+/// Encodes as many states as fit in `max` bytes, and also returns the keys of the omitted states.
 pub fn encode<'a>(states: &[(&'a str, Bytes)], max: usize) -> (Bytes, Vec<&'a str>) {
     let (mut out, mut left) = (BytesMut::new(), Vec::new());
     for (count, (key, state)) in states.iter().enumerate() {
@@ -35,19 +35,19 @@ pub fn encode<'a>(states: &[(&'a str, Bytes)], max: usize) -> (Bytes, Vec<&'a st
     (out.freeze(), left)
 }
 
-/// Encodes the first state alone, without its key, if it fits into `max` bytes; and returns the
-/// keys of the others.
+/// Encodes only the first state, without its key, if it fits in `max` bytes. Also returns the keys of the
+/// omitted states.
 pub fn bare(mut states: Vec<(&str, Bytes)>, max: usize) -> (Bytes, Vec<&str>) {
     let fits = states.first().is_some_and(|(_, state)| state.len() <= max);
     let (_, first) = if fits { states.remove(0) } else { Default::default() };
     (first, states.into_iter().map(|(key, _)| key).collect())
 }
 
-/// Reads states, which share the memory of `bytes`.
+/// Decodes states without copying their bytes.
 ///
 /// # Errors
-/// [`WireError::Truncated`], [`WireError::Name`] for a key that is no text, [`WireError::Claim`]
-/// for more than [`MAX_KEYS`].
+/// Returns [`WireError::Truncated`] for incomplete input, [`WireError::Name`] if a key is not UTF-8, or
+/// [`WireError::Claim`] if there are more than [`MAX_KEYS`] keys.
 pub fn decode(mut bytes: Bytes) -> Result<Vec<(String, Bytes)>, WireError> {
     let mut states = Vec::new();
     while bytes.has_remaining() {

@@ -1,6 +1,7 @@
 //! The full state that two nodes exchange over a stream (push/pull).
 //!
-//! The members of a received state stay bytes until each is needed, so a state of 20 MiB costs 20 MiB.
+//! The members of a received state stay encoded until they are needed, so a 20 MiB state uses only 20 MiB of
+//! memory.
 
 use std::collections::VecDeque;
 use std::mem::take;
@@ -15,16 +16,16 @@ pub use super::refusal::Refusal;
 use super::{Wire, WireError, hashicorp, native};
 use crate::membership::{MemberState, NodeId, Versions, canonical};
 
-/// A node's own state, without that of the application.
+/// A node's encoded membership state, without the application state.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OwnBytes {
     /// The header.
     pub header: StateHeader,
-    /// The encoded members, this node first.
+    /// The encoded members, starting with this node.
     pub members: Bytes,
 }
 
-/// A received state. All of its members have been checked.
+/// A received state whose members have all been validated.
 #[derive(Clone, Debug, PartialEq)]
 pub struct State {
     /// The header.
@@ -34,37 +35,36 @@ pub struct State {
     question: Option<Question>,
     wire: Wire,
     members: Bytes,
-    /// The parts of `members` that are still to be read, without those that the reader knows already.
+    /// The unread ranges of `members`, excluding members that the receiver already knows.
     unread: VecDeque<Bytes>,
-    /// The sender's own record, on a wire on which it is not the first member.
+    /// The sender's own record, in formats where it is not the first member.
     sender: Option<Box<Remembered>>,
-    /// The first members with the reader's own name.
+    /// The first few members that have the receiver's name.
     namesakes: Vec<Remembered>,
 }
 
-/// The question of a node that wants less than the full state in answer to its own.
+/// A request for less than the full state in the response.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Question {
-    /// The list of the members that it [knows](crate::sync::push_pull::known): it asks for the rest.
+    /// The members that the sender [knows](crate::sync::push_pull::known). Requests all other members.
     Known(Bytes),
-    /// The [summary](crate::sync::differences::summary) of its table: it asks for a comparison.
+    /// A [summary](crate::sync::differences::summary) of the sender's member table. Requests a comparison.
     Summary(Bytes),
-    /// The names whose records it [wants](crate::sync::differences::wanted).
+    /// The names of the members whose records the sender [wants](crate::sync::differences::wanted).
     Wanted(Bytes),
 }
 
-/// Most members with the reader's own name that are kept apart. An honest state has one at most.
-const NAMESAKES: usize = 4;
+/// Maximum number of members with the receiver's name that are collected. A valid state has at most one.
+const MAX_NAMESAKES: usize = 4;
 
-/// A state whose members are being checked, a part at a time since it may be large.
+/// A received state that is being validated. Validation is incremental, because a state can be large.
 #[derive(Debug)]
 pub struct Unchecked {
     state: State,
-    /// The sender's address, on a wire on which nothing else tells who that is; port 0 matches any
-    /// port.
+    /// The sender's address, in formats that do not otherwise identify the sender. Port 0 matches any port.
     at: Option<SocketAddr>,
     read: usize,
-    /// Where the members begin that are unknown to the reader, as far as they have been checked.
+    /// The start offset of the current run of members that the receiver does not know.
     unknown: usize,
     left: u32,
 }
@@ -77,25 +77,25 @@ impl Unchecked {
         Self { state, at: None, read: 0, unknown: 0, left }
     }
 
-    /// The header.
+    /// Returns the header.
     pub fn header(&self) -> &StateHeader {
         &self.state.header
     }
 
-    /// Checks up to `n` more members for a reader called `own`. Returns the state once all have
-    /// been checked.
+    /// Validates up to `n` more members. `own` is the receiver's name. Returns the state when all members are
+    /// validated, and otherwise returns `self` as the inner `Err`.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the state is malformed.
     pub fn check(self, n: usize, own: &str) -> Result<Result<State, Self>, WireError> {
         self.check_unknown(n, own, |_| false)
     }
 
-    /// Checks the same way, and leaves out members for which `is_known` holds, because the reader
-    /// would learn nothing from them.
+    /// Like [`check`](Self::check), but omits members for which `is_known` returns `true`, because they carry
+    /// no new information.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the state is malformed.
     pub fn check_unknown(
         mut self,
         n: usize,
@@ -114,8 +114,8 @@ impl Unchecked {
             if is_known(&member) {
                 self.keep_unknown(start);
             }
-            self.meet(&member);
-            if member.alive.id.name() == own && self.state.namesakes.len() < NAMESAKES {
+            self.identify_sender(&member);
+            if member.alive.id.name() == own && self.state.namesakes.len() < MAX_NAMESAKES {
                 self.state.namesakes.push(member);
             }
         }
@@ -129,8 +129,7 @@ impl Unchecked {
         }
     }
 
-    /// Keeps the unknown members before `end` to be read, and goes on behind those that have been
-    /// checked.
+    /// Queues the current run of unknown members, up to `end`, and starts a new run at the read position.
     fn keep_unknown(&mut self, end: usize) {
         if self.unknown < end {
             self.state.unread.push_back(self.state.members.slice(self.unknown..end));
@@ -138,9 +137,9 @@ impl Unchecked {
         self.unknown = self.read;
     }
 
-    /// Compares a member's address with the sender's. If several members have that address, the
-    /// sender stays unknown.
-    fn meet(&mut self, member: &Remembered) {
+    /// Records `member` as the sender if it has the sender's address. If several members match, the sender
+    /// stays unknown.
+    fn identify_sender(&mut self, member: &Remembered) {
         let Some(at) = self.at else { return };
         let addr = canonical(member.alive.addr);
         let fits = if at.port() == 0 { addr.ip() == at.ip() } else { addr == at };
@@ -158,8 +157,8 @@ impl Unchecked {
 }
 
 impl State {
-    /// Encodes a state: the header, the members with the sender first, the application's state. It
-    /// sets the header's lengths.
+    /// Encodes a state and fills in the lengths in the header. `members` must start with the sender, and
+    /// `user` is the application state.
     pub fn encode(
         mut header: StateHeader,
         members: impl ExactSizeIterator<Item = Remembered>,
@@ -176,8 +175,7 @@ impl State {
         out.into()
     }
 
-    /// Encodes the header for members that are encoded already, and `user_len` bytes of the
-    /// application.
+    /// Encodes the header for already encoded members and an application state of `user_len` bytes.
     pub fn head(header: &StateHeader, user_len: usize) -> Vec<u8> {
         let user_len = u32::try_from(user_len).unwrap_or(u32::MAX);
         let mut out = Vec::with_capacity(64);
@@ -185,15 +183,17 @@ impl State {
         out
     }
 
-    /// Encodes the header of a node that sends only its own record, and a list of `known_len` bytes
-    /// with what it [knows](crate::sync::push_pull::known), which the answer is to leave out. Only
-    /// for nodes that [understand it](Wire::has_version_2).
+    /// Encodes the header of a request that contains only the sender's record and a list of
+    /// [known](crate::sync::push_pull::known) members, `known_len` bytes long. The response omits those
+    /// members. Requires a peer that supports [version 2](Wire::has_version_2).
     pub fn head_asking_for_rest(header: &StateHeader, known_len: usize) -> Vec<u8> {
         Self::head(&StateHeader { join: false, tentative: true, ..header.clone() }, known_len)
     }
 
-    /// Encodes the parts of a state with a question. Only [`Question::Wanted`] has the application's state beside
-    /// it. The last two are only for nodes that [understand them](Wire::has_version_3).
+    /// Encodes a state with a [`Question`], as three consecutive parts.
+    ///
+    /// Only [`Question::Wanted`] includes the application state. [`Question::Summary`] and
+    /// [`Question::Wanted`] require a peer that supports [version 3](Wire::has_version_3).
     pub fn asking(own: OwnBytes, question: Question, user: &[u8]) -> [Bytes; 3] {
         let (step, rest) = match question {
             Question::Known(known) => {
@@ -209,7 +209,7 @@ impl State {
         [head.into(), own.members, rest]
     }
 
-    /// Encodes the header for members that are encoded already on that wire.
+    /// Like [`head`](Self::head), but in the given wire format.
     pub fn head_on(wire: Wire, header: &StateHeader, user_len: usize) -> Vec<u8> {
         match wire {
             Wire::Native => Self::head(header, user_len),
@@ -220,7 +220,7 @@ impl State {
         }
     }
 
-    /// Encodes a refusal for that wire.
+    /// Encodes a refusal in the given wire format.
     pub fn refuse_on(wire: Wire, refusal: Refusal) -> Bytes {
         match wire {
             Wire::Native => Self::refuse(refusal),
@@ -228,17 +228,17 @@ impl State {
         }
     }
 
-    /// Encodes a refusal.
+    /// Encodes a refusal in the native format.
     pub fn refuse(refusal: Refusal) -> Bytes {
         let mut out = Vec::new();
         native::encode_reply(&Err(refusal), &mut out);
         out.into()
     }
 
-    /// Reads and checks a state, or a refusal, for a reader called `own`.
+    /// Decodes and validates a state or a refusal. `own` is the receiver's name.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the input is malformed.
     pub fn decode(bytes: Bytes, own: &str) -> Result<Result<Self, Refusal>, WireError> {
         match Self::begin(bytes)? {
             Ok(unchecked) => Ok(unchecked.check(usize::MAX, own)?.map_err(|_| Refusal::Wire)),
@@ -246,10 +246,10 @@ impl State {
         }
     }
 
-    /// Reads a state up to its members, which are to be checked next; or a refusal.
+    /// Decodes a refusal, or a state without validating its members yet.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the input is malformed.
     pub fn begin(bytes: Bytes) -> Result<Result<Unchecked, Refusal>, WireError> {
         let (reply, step, head) = native::decode_reply_and_step(&bytes)?;
         let mut header = match reply {
@@ -277,10 +277,11 @@ impl State {
         Ok(Ok(unchecked))
     }
 
-    /// Reads the same on that wire. `at` is the sender's address; with port 0 only its host is known.
+    /// Like [`begin`](Self::begin), but in the given wire format. `at` is the sender's address, with port 0
+    /// if only the host is known.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the input is malformed.
     pub fn begin_on(
         wire: Wire,
         bytes: Bytes,
@@ -307,26 +308,27 @@ impl State {
         Ok(Ok(Unchecked { at: Some(canonical(at)), ..unchecked }))
     }
 
-    /// What the sender [knows](crate::sync::push_pull::known), if it asks for the rest alone.
+    /// Returns the list of members that the sender [knows](crate::sync::push_pull::known), if it requested
+    /// only the remaining members.
     pub fn known(&self) -> Option<&[u8]> {
         if let Some(Question::Known(known)) = &self.question { Some(known) } else { None }
     }
 
-    /// The sender's question, if it wants less than the full state.
+    /// Returns the sender's request, if it asked for less than the full state.
     pub fn question(&self) -> Option<&Question> {
         self.question.as_ref()
     }
 
-    /// The members with the reader's own name.
+    /// Returns the members that have the receiver's name.
     pub fn namesakes(&self) -> &[Remembered] {
         &self.namesakes
     }
 
-    /// The member whose state it is, which is the first one. On HashiCorp's wire it is not always
-    /// known.
+    /// Returns the sender's own record. With the HashiCorp format, returns `None` if the sender cannot be
+    /// identified.
     ///
     /// # Errors
-    /// [`WireError::Malformed`] if the first member is another one.
+    /// Returns [`WireError::Malformed`] if a native state does not start with the sender.
     pub fn sender(&self) -> Result<Option<Remembered>, WireError> {
         if self.wire == Wire::HashiCorp {
             return Ok(self.sender.as_deref().cloned());
@@ -335,12 +337,12 @@ impl State {
         if first.alive.id == self.header.from { Ok(Some(first)) } else { Err(WireError::Malformed) }
     }
 
-    /// Bytes of the members that are left.
+    /// Returns the encoded size of the unread members, in bytes.
     pub fn len(&self) -> usize {
         self.unread.iter().map(Bytes::len).sum()
     }
 
-    /// The next member, until none is left.
+    /// Decodes and returns the next unread member.
     pub fn next_member(&mut self) -> Option<Remembered> {
         loop {
             let part = self.unread.front_mut()?;
@@ -355,7 +357,7 @@ impl State {
         }
     }
 
-    /// Whether no member is left.
+    /// Returns whether all members have been read.
     pub fn is_empty(&self) -> bool {
         self.unread.is_empty()
     }
@@ -410,7 +412,7 @@ mod tests {
                     Err(rest) => unchecked = rest,
                 }
             };
-            assert_eq!(state.namesakes(), [member(2)], "known or not");
+            assert_eq!(state.namesakes(), [member(2)], "collected even if known");
             let unknown = (0..100).filter(|i| !known.contains(i)).map(member);
             assert!(std::iter::from_fn(|| state.next_member()).eq(unknown), "{known:?}");
             assert_eq!((state.is_empty(), state.len()), (true, 0));
@@ -418,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn join_says_whether_the_joiner_decides_last() {
+    fn join_flags_round_trip() {
         for (join, tentative) in [(false, false), (true, false), (true, true)] {
             let header = StateHeader { join, tentative, ..header() };
             let read = State::decode(State::head(&header, 0).into(), "me").unwrap().unwrap();
@@ -438,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_question_survives_the_wire_and_one_that_is_cut_is_refused() {
+    fn question_round_trips_and_truncation_is_rejected() {
         let (own, list) = (OwnBytes { header: header(), members: Bytes::new() }, Bytes::from_static(b"list"));
         for (question, user) in [
             (Question::Known(list.clone()), &b""[..]),
@@ -463,7 +465,7 @@ mod tests {
         let lying = StateHeader { members: u32::MAX, ..header() };
         native::encode_reply(&Ok(lying), &mut out);
         assert!(out.len() < 40);
-        let Ok(Ok(begun)) = State::begin(out.clone().into()) else { panic!("it begins well") };
+        let Ok(Ok(begun)) = State::begin(out.clone().into()) else { panic!("the header is valid") };
         assert_eq!(begun.state.namesakes.capacity(), 0);
         assert_eq!(State::decode(out.into(), "me"), Err(WireError::Truncated));
     }
@@ -472,7 +474,7 @@ mod tests {
     fn members_with_the_readers_name_are_kept_up_to_a_few() {
         let bytes = State::encode(header(), (0..100).map(|_| member(7)), b"");
         let mut state = State::decode(bytes, "n7").unwrap().unwrap();
-        assert_eq!(state.namesakes(), vec![member(7); NAMESAKES]);
+        assert_eq!(state.namesakes(), vec![member(7); MAX_NAMESAKES]);
         assert_eq!(std::iter::from_fn(|| state.next_member()).count(), 100);
     }
 

@@ -1,4 +1,4 @@
-//! The kinds of streams, and the answers to a stream that is refused before anything in it is read.
+//! Stream kinds, and the responses to streams that are rejected before their content is read.
 //!
 //! ```text
 //! B1 [F4 length label] flags  [encryption header]  kind  (length bytes)*
@@ -12,40 +12,38 @@ use super::packet::header::{Envelope, WIRE};
 
 old_names!(wire::stream);
 
-/// The answer to a stream of another version of the wire, which is the same in all versions: a
-/// length that no answer has, then the lowest and the highest first byte that the answering node
-/// understands.
+/// The response to a stream in another version of the wire format. In every version, it is an invalid length
+/// followed by the lowest and highest format byte that the responder supports.
 pub const OTHER_WIRE: [u8; 6] = [0xFF, 0xFF, 0xFF, 0xFF, WIRE, WIRE];
 
-/// The first bytes of the answer to a refused stream. One more byte follows, the reason: a
-/// [`StreamRejection`].
+/// The prefix of the response to a rejected stream. A [`StreamRejection`] byte follows.
 pub const REFUSED: [u8; 4] = [0xFE, 0xFF, 0xFF, 0xFF];
 
-/// Whether the first four bytes of an answer may be a TLS alert, from a node that accepts TLS
-/// alone. They could also be the length of an answer, but an alert ends three bytes later.
+/// Returns whether the first four bytes of a response could be a TLS alert from a node that accepts only TLS.
+/// The bytes could also be a valid length, but an alert ends three bytes later.
 pub fn may_be_alert(answer: [u8; 4]) -> bool {
     matches!(answer, [0x15, 3, _, 0])
 }
 
-/// The kind of a stream, which says what it is for.
+/// The purpose of a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {
-    /// An exchange of full states.
+    /// A full state exchange (push/pull).
     PushPull,
-    /// A ping of a node that did not answer a datagram.
+    /// A fallback ping to a node that did not answer over UDP.
     Ping,
     /// A connection of a [link](crate::link).
     Link,
     /// A command of a [key rotation](super::key_rotation).
     Order,
-    /// An upload: a message with a body behind it.
+    /// An upload: a message followed by a body.
     Upload,
-    /// A message of the application, on HashiCorp's wire alone.
+    /// An application message. Used only in the HashiCorp format.
     User,
 }
 
 impl StreamKind {
-    /// The kind as a byte.
+    /// Encodes the kind as a byte.
     pub fn byte(self) -> u8 {
         match self {
             Self::PushPull => 1,
@@ -57,10 +55,10 @@ impl StreamKind {
         }
     }
 
-    /// Reads a kind.
+    /// Decodes a native stream kind.
     ///
     /// # Errors
-    /// [`WireError::Kind`].
+    /// Returns [`WireError::Kind`] for an unknown kind.
     pub fn of(byte: u8) -> Result<Self, WireError> {
         [Self::PushPull, Self::Ping, Self::Link, Self::Order, Self::Upload]
             .into_iter()
@@ -70,7 +68,7 @@ impl StreamKind {
 }
 
 impl Envelope {
-    /// The first bytes of a stream of that kind.
+    /// Returns the first bytes of an unencrypted stream of this kind.
     pub fn open_stream(&self, kind: StreamKind) -> SmallVec<[u8; 16]> {
         let mut head = SmallVec::from_slice(self.as_bytes());
         head.push(kind.byte());
@@ -78,17 +76,17 @@ impl Envelope {
     }
 }
 
-/// The reason why a stream is refused before anything in it is read.
+/// The reason why a stream is rejected before its content is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamRejection {
     /// The label is not accepted.
     Label = 1,
-    /// It is not encrypted, or with another key, or does not decrypt.
+    /// The stream is unencrypted, uses an unknown key, or fails to decrypt.
     Key = 2,
 }
 
 impl StreamRejection {
-    /// The reason to answer with after an error, if the error is to be answered.
+    /// Returns the rejection to send for `error`, or `None` if the error gets no response.
     pub fn of(error: WireError) -> Option<Self> {
         match error {
             WireError::Label => Some(Self::Label),
@@ -97,28 +95,28 @@ impl StreamRejection {
         }
     }
 
-    /// The answer as bytes.
+    /// Encodes the response.
     pub fn answer(self) -> [u8; 5] {
         let [a, b, c, d] = REFUSED;
         [a, b, c, d, self as u8]
     }
 
-    /// Reads the byte behind [`REFUSED`].
+    /// Decodes the byte that follows [`REFUSED`].
     ///
     /// # Errors
-    /// [`WireError::Kind`].
+    /// Returns [`WireError::Kind`] for an unknown reason.
     pub fn read(byte: u8) -> Result<Self, WireError> {
         [Self::Label, Self::Key].into_iter().find(|why| *why as u8 == byte).ok_or(WireError::Kind)
     }
 }
 
-/// Whether the first four bytes of an answer are those of [`OTHER_WIRE`].
+/// Returns whether a response starts like [`OTHER_WIRE`].
 pub fn is_other_wire(answer: [u8; 4]) -> bool {
     OTHER_WIRE.starts_with(&answer)
 }
 
-/// Whether they are those of the error with which HashiCorp's memberlist answers a stream that it
-/// does not understand.
+/// Returns whether a response starts like the error that HashiCorp's memberlist sends for an unrecognized
+/// stream.
 pub fn is_memberlist(answer: [u8; 4]) -> bool {
     answer == [kind::ERROR, 0x81, 0xa5, b'E']
 }

@@ -1,13 +1,14 @@
-//! The KIND of a datagram or a broadcast, with a fingerprint of its type's fields.
+//! The `KIND` of a datagram or broadcast, tagged with a fingerprint of the type's fields.
 //!
-//! Such messages have no connection on which a [schema](super::schema) could go first. The fingerprint lets a
-//! receiver see that the sender has the same fields. Otherwise the receiver asks the sender for the schema.
+//! These messages have no connection on which a [schema](super::schema) could be sent first. The fingerprint
+//! lets the receiver verify that the sender has the same fields. If the fingerprints differ, the receiver
+//! requests the sender's schema.
 //!
 //! ```text
 //! pay/1 \x1e 0aZ;k        the KIND, a mark, and 30 bits of a checksum in five characters
 //! ```
 //!
-//! Before [version 4](super::Wire::has_version_4), a node has no handler for a tagged KIND.
+//! Nodes older than [version 4](super::Wire::has_version_4) have no handler for a tagged `KIND`.
 
 use super::message::MAX_KIND;
 use super::schema::{Schema, Shape};

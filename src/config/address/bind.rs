@@ -1,4 +1,4 @@
-//! The address on which a node listens.
+//! The address that a node binds or advertises.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -9,8 +9,8 @@ use std::str::FromStr;
 use super::{Address, AddressError, Host, host, read};
 use crate::config::parse::{clean, read_from_text};
 
-/// The address on which a node listens, or is reached: `127.0.0.1:7946`, `10.0.0.1`, `[::1]:7946`,
-/// `localhost:7946`, or `:7946` for all addresses of the host.
+/// The address that a node binds or advertises: `127.0.0.1:7946`, `10.0.0.1`, `[::1]:7946`, `localhost:7946`,
+/// or `:7946` for all interfaces.
 ///
 /// ```
 /// # use memberlist_protocol::config::address::{BindAddr, DEFAULT_PORT};
@@ -29,8 +29,8 @@ impl Display for BindAddr {
     }
 }
 
-/// The host on which a node listens. Without one it listens on all addresses.
-fn this(host: Option<Host>) -> Host {
+/// Returns the host to bind. A missing host means all interfaces.
+fn bind_host(host: Option<Host>) -> Host {
     match host {
         None => Host::Ip(Ipv4Addr::UNSPECIFIED.into()),
         Some(Host::Name(name)) if name == "localhost" => Host::Ip(Ipv4Addr::LOCALHOST.into()),
@@ -43,7 +43,7 @@ impl FromStr for BindAddr {
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let (host, port) = read(clean(text)).map_err(|wrong| wrong.with(text))?;
-        Ok(Self(Address { host: this(host), port }))
+        Ok(Self(Address { host: bind_host(host), port }))
     }
 }
 
@@ -82,7 +82,7 @@ macro_rules! from_text {
 
             fn try_from((name, port): ($text, u16)) -> Result<Self, AddressError> {
                 let host = host(clean(&name)).map_err(|wrong| wrong.with(&name))?;
-                Ok(Self(Address { host: this(host), port: Some(port) }))
+                Ok(Self(Address { host: bind_host(host), port: Some(port) }))
             }
         }
     )* };
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bind_address_from_rust_types_equals_that_from_text() {
+    fn bind_address_from_rust_types_matches_parsed_string() {
         let read = |text: &str| text.parse::<BindAddr>();
         let socket = |text: &str| BindAddr::from(text.parse::<SocketAddr>().unwrap());
         assert_eq!(read("10.0.0.1:7"), Ok(socket("10.0.0.1:7")));
@@ -119,25 +119,25 @@ mod tests {
     }
 
     #[test]
-    fn address_error_gives_the_reason_and_the_right_form() {
-        for (text, told) in [
+    fn address_error_gives_reason_and_suggestion() {
+        for (text, expected) in [
             ("", "empty"),
-            ("7946", "a number alone"),
-            ("[::1", "a bracket is open"),
-            ("[::1]7946", "no colon"),
+            ("7946", "only a number"),
+            ("[::1", "unclosed bracket"),
+            ("[::1]7946", "missing colon"),
             ("::1:7946", "write [::1]:7946"),
             (":::7946", "write [::]:7946"),
             ("https://[::1]:7946/metrics", "write [::1]:7946"),
             ("127.0.0.1:7946/udp", "write 127.0.0.1:7946"),
-            ("10.0.0.5/24", "it is a network"),
+            ("10.0.0.5/24", "found a network"),
             ("10.0.0.256", "four numbers"),
             ("010.0.0.1:7946", "four numbers"),
-            ("db:+7", "the port is no number"),
-            ("db:", "the port is no number"),
+            ("db:+7", "the port must be a number"),
+            ("db:", "the port must be a number"),
             ("a b:7", "character"),
         ] {
             let error = text.parse::<BindAddr>().expect_err(text).to_string();
-            assert!(error.contains(told), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,17 +1,19 @@
-//! The addresses of other nodes.
+//! Seed addresses.
 
 use std::fmt;
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use super::{Address, AddressError, Host, Wrong, is_digits, read};
-use crate::config::parse::{clean, is_around, read_from_text};
+use super::{Address, AddressError, Host, InvalidAddress, is_digits, read};
+use crate::config::parse::{clean, is_padding, read_from_text};
 use crate::membership::check_name;
 
-/// The address of other nodes: `10.0.0.1:7946`, `db.example`, `[::1]:7946`, or the name of a
-/// service, `_gossip._tcp.shop.example`. The name of a node may stand before it, `n1/10.0.0.1`, but
-/// it is not checked.
+/// An address through which a node joins a cluster: `10.0.0.1:7946`, `db.example`, `[::1]:7946`, or a DNS SRV
+/// name such as `_gossip._tcp.shop.example`.
+///
+/// The address may have a node name as a prefix, as in `n1/10.0.0.1`. The name is not compared with the
+/// peer's name.
 ///
 /// ```
 /// # use memberlist_protocol::config::address::Seed;
@@ -25,15 +27,15 @@ use crate::membership::check_name;
 pub struct Seed(pub Address);
 
 impl Seed {
-    /// Splits a text with several seeds at commas, semicolons and blanks.
+    /// Splits a list of seeds at commas, semicolons and whitespace.
     pub fn split(text: &str) -> impl Iterator<Item = &str> {
-        text.split(|c| is_around(c) || c == ',' || c == ';').filter(|seed| !seed.is_empty())
+        text.split(|c| is_padding(c) || c == ',' || c == ';').filter(|seed| !seed.is_empty())
     }
 
-    /// Reads all seeds of a text. An empty text has none.
+    /// Parses a list of seeds. An empty string yields an empty list.
     ///
     /// # Errors
-    /// The first [`AddressError`].
+    /// Returns an [`AddressError`] for the first invalid seed.
     pub fn list(text: &str) -> Result<Vec<Self>, AddressError> {
         Self::split(text).map(str::parse).collect()
     }
@@ -57,59 +59,58 @@ impl FromStr for Seed {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        one(clean(text)).map_err(|Wrong(reason, instead)| {
-            // A suggestion need not be the address of a node.
-            Wrong(reason, instead.filter(|instead| one(instead).is_ok())).with(text)
+        parse_seed(clean(text)).map_err(|InvalidAddress(reason, instead)| {
+            // Drop the suggestion unless it is a valid seed itself.
+            InvalidAddress(reason, instead.filter(|instead| parse_seed(instead).is_ok())).with(text)
         })
     }
 }
 
-fn one(text: &str) -> Result<Seed, Wrong> {
+fn parse_seed(text: &str) -> Result<Seed, InvalidAddress> {
     let address = match text.split_once('/') {
-        Some((name, rest)) if !text.contains("://") && !is_after_address(name, rest) => {
-            check_name(name).map_err(|_| "the name before the slash is no node's")?;
+        Some((name, rest)) if !text.contains("://") && !is_address_suffix(name, rest) => {
+            check_name(name).map_err(|_| "invalid node name before the slash")?;
             rest
         }
         _ => text,
     };
     let (host, port) = read(address)?;
-    let host = match host.ok_or("there is no host in it")? {
-        Host::Ip(ip) => Host::Ip(of_one_host(ip.to_canonical())?),
+    let host = match host.ok_or("missing host")? {
+        Host::Ip(ip) => Host::Ip(check_unicast(ip.to_canonical())?),
         Host::Name(name) if name.contains('%') => return Err(LINK_LOCAL.into()),
         Host::Name(name) if port.is_some() && is_service(&name) => {
-            return Err("the records of a service have ports of their own".into());
+            return Err("an SRV name must not have a port, because the SRV records provide the ports".into());
         }
         name => name,
     };
-    if port == Some(0) { Err("port 0 is nobody's".into()) } else { Ok(Seed(Address { host, port })) }
+    if port == Some(0) { Err("the port must not be 0".into()) } else { Ok(Seed(Address { host, port })) }
 }
 
-/// Whether the part behind a slash belongs to an address, as in `10.0.0.0/8` and
-/// `10.0.0.1:7946/tcp`, and is not the address behind a node's name.
-fn is_after_address(address: &str, rest: &str) -> bool {
+/// Returns whether the text after a slash is a suffix of an address, as in `10.0.0.0/8` and
+/// `10.0.0.1:7946/tcp`, rather than an address that follows a node name.
+fn is_address_suffix(address: &str, rest: &str) -> bool {
     rest.is_empty()
         || is_digits(rest)
         || (!rest.contains(['.', ':']) && matches!(read(address), Ok((Some(_), Some(_)))))
 }
 
-const LINK_LOCAL: &str = "a link-local address of IPv6 needs an interface, which is another one on each host: \
-                          take another address of that node";
+const LINK_LOCAL: &str = "link-local IPv6 addresses are not supported, because the interface differs between hosts; use \
+    another address of that node";
 
-/// Checks that a node can have that address. One that stands for all addresses of a host leads back
-/// to this one.
-fn of_one_host(ip: IpAddr) -> Result<IpAddr, Wrong> {
+/// Checks that `ip` is a unicast address that a node can have. Maps the unspecified address to loopback.
+fn check_unicast(ip: IpAddr) -> Result<IpAddr, InvalidAddress> {
     match ip {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Ok(Ipv4Addr::LOCALHOST.into()),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Ok(Ipv6Addr::LOCALHOST.into()),
         IpAddr::V6(ip) if ip.is_unicast_link_local() => Err(LINK_LOCAL.into()),
         ip if ip.is_multicast() || ip == IpAddr::V4(Ipv4Addr::BROADCAST) => {
-            Err("it is an address of many hosts, where nobody can be joined".into())
+            Err("cannot join a multicast or broadcast address".into())
         }
         ip => Ok(ip),
     }
 }
 
-/// Whether a name is that of a service, `_service._proto.domain` (RFC 2782).
+/// Returns whether `name` is a DNS SRV name, `_service._proto.domain` (RFC 2782).
 #[doc(hidden)]
 pub fn is_service(name: &str) -> bool {
     let mut labels = name.split('.');
@@ -125,16 +126,16 @@ mod tests {
     #[test]
     fn seed_at_a_multicast_or_link_local_address_is_refused() {
         for (seed, reason) in [
-            ("255.255.255.255:1", "many hosts"),
-            ("224.0.0.1", "many hosts"),
-            ("[ff02::1]:7946", "many hosts"),
+            ("255.255.255.255:1", "multicast or broadcast"),
+            ("224.0.0.1", "multicast or broadcast"),
+            ("[ff02::1]:7946", "multicast or broadcast"),
             ("fe80::1%2", "interface"),
             ("[fe80::1%eth0]:7946", "interface"),
             ("fe80::1", "interface"),
-            ("7946", "a number alone"),
+            ("7946", "only a number"),
             ("db.example:7946/", "write db.example:7946"),
             ("https://db.example/x", "write db.example"),
-            ("[\"a\"", "a bracket is open"),
+            ("[\"a\"", "unclosed bracket"),
         ] {
             let error = Seed::list(seed).expect_err(seed).to_string();
             assert!(error.contains(reason), "{error}");
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn bind_address_and_seeds_are_read_from_a_programs_settings() {
+    fn bind_address_and_seeds_deserialize() {
         #[derive(serde::Deserialize)]
         struct Settings {
             bind: BindAddr,

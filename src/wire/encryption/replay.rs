@@ -1,18 +1,19 @@
-//! The replay window, by which a packet is accepted only once.
+//! The replay window, which ensures that a packet is accepted at most once.
 
 use crate::util::number_window::NumberWindow;
 
-/// Packets of one instance that may overtake each other.
+/// Size of the replay window: how far packets from one instance may be reordered.
 pub const WINDOW: u64 = 1024;
 
 type Counters = NumberWindow<{ (WINDOW / 64) as usize }>;
 
-/// The replay window of one instance: which of its last [`WINDOW`] counters have been received.
+/// The replay window for one sending instance. Tracks which of the last [`WINDOW`] counter values have been
+/// received.
 #[derive(Clone, Debug, Default)]
 pub struct ReplayWindow(Received);
 
-/// The counters in a window. A sender counts its packets to all members, so in a large cluster most
-/// windows have one.
+/// The received counter values. A sender uses one counter for all receivers, so in a large cluster most
+/// windows hold a single value.
 #[derive(Clone, Debug, Default)]
 enum Received {
     #[default]
@@ -22,8 +23,7 @@ enum Received {
 }
 
 impl ReplayWindow {
-    /// Whether a packet with that counter may be new: it is neither in the window already nor too
-    /// old for it.
+    /// Returns whether `counter` has not been received yet and is not older than the window.
     pub fn is_new(&self, counter: u64) -> bool {
         let is_new = match &self.0 {
             Received::None => true,

@@ -10,20 +10,20 @@ fn keys(ns: &[u8]) -> Vec<Key> {
     ns.iter().map(|n| key(*n)).collect()
 }
 
-fn seal(seals: &mut Encryption, own: u64, to: Option<u64>, body: &[u8]) -> Vec<u8> {
+fn seal(encryption: &mut Encryption, own: u64, to: Option<u64>, body: &[u8]) -> Vec<u8> {
     let mut packet = [&HEAD[..], body].concat();
-    seals.seal(own, to, HEAD.len(), &mut packet).unwrap();
+    encryption.seal(own, to, HEAD.len(), &mut packet).unwrap();
     packet
 }
 
 fn open(
-    seals: &mut Encryption,
+    encryption: &mut Encryption,
     own: u64,
     addressed: bool,
     packet: &[u8],
 ) -> Result<(PacketOrigin, Vec<u8>), WireError> {
     let mut packet = packet.to_vec();
-    let sealed = seals.open(own, addressed, HEAD.len(), &mut packet, |_| {})?;
+    let sealed = encryption.open(own, addressed, HEAD.len(), &mut packet, |_| {})?;
     Ok((sealed, packet[HEAD.len() + SEAL_HEAD..packet.len() - TAG].to_vec()))
 }
 
@@ -36,7 +36,7 @@ fn encrypted_packet_opens_at_its_receiver_with_each_key_size() {
             let packet = seal(&mut a, 1, Some(2), body);
             assert_eq!(packet.len(), HEAD.len() + SEAL_HEAD + body.len() + TAG);
             if body.len() > 16 {
-                assert!(!packet.windows(16).any(|part| body.starts_with(part)), "it can be read");
+                assert!(!packet.windows(16).any(|part| body.starts_with(part)), "plaintext is visible");
             }
             let (sealed, opened) = open(&mut b, 2, true, &packet).unwrap();
             assert_eq!((sealed.by, opened.as_slice()), (1, body));
@@ -45,7 +45,7 @@ fn encrypted_packet_opens_at_its_receiver_with_each_key_size() {
 }
 
 #[test]
-fn a_packet_opens_once_and_at_one_node_and_not_after_its_restart() {
+fn packet_decrypts_once_and_only_at_its_receiver_instance() {
     let ring = keys(&[1]);
     let (mut a, mut b, mut c) = (Encryption::new(&ring), Encryption::new(&ring), Encryption::new(&ring));
     let packet = seal(&mut a, 1, Some(2), b"body");
@@ -59,18 +59,20 @@ fn a_packet_opens_once_and_at_one_node_and_not_after_its_restart() {
 }
 
 #[test]
-fn packet_for_a_former_instance_is_told_from_a_forged_one() {
+fn packet_for_former_instance_is_distinguished_from_forgery() {
     let ring = keys(&[1]);
     let (mut a, mut b) = (Encryption::new(&ring), Encryption::new(&ring));
     let packet = seal(&mut a, 1, Some(2), b"body");
     assert_eq!(open(&mut b, 3, true, &packet).unwrap_err(), WireError::Seal);
-    let is_for = |seals: &Encryption, run, packet: &[u8]| seals.is_for(run, HEAD.len(), &mut packet.to_vec());
+    let is_for = |encryption: &Encryption, run, packet: &[u8]| {
+        encryption.is_for(run, HEAD.len(), &mut packet.to_vec())
+    };
     assert!(is_for(&b, 2, &packet) && !is_for(&b, 3, &packet));
     let mut forged = packet.clone();
     forged[HEAD.len() + SEAL_HEAD] ^= 1;
     assert!(!is_for(&b, 2, &forged));
     assert!((0..packet.len()).all(|len| !is_for(&b, 2, &packet[..len])));
-    assert!(!is_for(&Encryption::new(&keys(&[2])), 2, &packet), "under another key nothing can be told");
+    assert!(!is_for(&Encryption::new(&keys(&[2])), 2, &packet), "cannot be checked without the key");
 }
 
 #[test]
@@ -84,15 +86,15 @@ fn encrypted_packet_opens_only_with_every_byte_unchanged() {
             changed[place] ^= 1 << bit;
             assert!(open(&mut b, 2, true, &changed).is_err(), "bit {bit} of byte {place}");
         }
-        assert!(open(&mut b, 2, true, &packet[..place]).is_err(), "{place} bytes of it");
+        assert!(open(&mut b, 2, true, &packet[..place]).is_err(), "truncated to {place} bytes");
     }
     assert!(open(&mut b, 2, true, &[&packet[..], &[0]].concat()).is_err());
-    assert_eq!(b.senders(), 0, "nothing was kept of all that");
-    assert!(open(&mut b, 2, true, &packet).is_ok(), "nor is it taken for received");
+    assert_eq!(b.senders(), 0, "invalid packets leave no state");
+    assert!(open(&mut b, 2, true, &packet).is_ok(), "the original is not treated as a replay");
 }
 
 #[test]
-fn keys_change_one_after_the_other_and_nothing_is_lost() {
+fn key_rotation_loses_no_packets() {
     let (mut a, mut b) = (Encryption::new(&keys(&[1])), Encryption::new(&keys(&[1])));
     assert!(open(&mut b, 2, true, &seal(&mut a, 1, Some(2), b"old")).is_ok());
     a.set_keys(&keys(&[2, 1]));
@@ -104,7 +106,11 @@ fn keys_change_one_after_the_other_and_nothing_is_lost() {
     a.set_keys(&keys(&[2]));
     assert_eq!(open(&mut a, 1, true, &seal(&mut b, 2, Some(1), b"old")).unwrap_err(), WireError::Sealed);
     b.set_keys(&keys(&[2]));
-    assert_eq!(open(&mut b, 2, true, &packet).unwrap_err(), WireError::Replayed, "also after another change");
+    assert_eq!(
+        open(&mut b, 2, true, &packet).unwrap_err(),
+        WireError::Replayed,
+        "the replay window survives a key change"
+    );
 }
 
 #[test]
@@ -119,7 +125,7 @@ fn nonces_never_repeat_even_when_old_keys_come_back() {
 }
 
 #[test]
-fn a_window_takes_each_counter_once_in_any_order_within_its_length() {
+fn window_accepts_each_counter_once_in_any_order() {
     let mut window = ReplayWindow::default();
     let mut take = |counter| {
         let new = window.is_new(counter);
@@ -134,7 +140,7 @@ fn a_window_takes_each_counter_once_in_any_order_within_its_length() {
     for counter in 5001..5001 + 3 * WINDOW {
         assert!(take(counter) && !take(counter), "{counter}");
     }
-    assert!(!take(u64::MAX), "there is none after it");
+    assert!(!take(u64::MAX), "the maximum counter is rejected");
     assert!(take(u64::MAX - 1) && !take(u64::MAX - 1) && take(u64::MAX - 2));
 }
 
@@ -145,7 +151,7 @@ fn a_window_agrees_with_a_set() {
     let mut state = 1_u64;
     for _ in 0..50_000 {
         state = state.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-        // Now and then the sender has sent much to others.
+        // Occasionally simulate a large gap, caused by packets to other receivers.
         let step = if state >> 60 == 0 { 3000 } else { 200 };
         let counter = (highest + (state >> 33) % step).saturating_sub((state >> 50) % 1500);
         let expected = !seen.contains(&counter) && (counter > highest || highest - counter < WINDOW);
@@ -166,19 +172,19 @@ fn windows_of_members_outlive_any_number_of_other_runs() {
     let first = seal(&mut member, 7, Some(2), b"first");
     assert!(open(&mut b, 2, true, &first).is_ok());
     for run in 1000..5000 {
-        let mut stranger = Encryption::new(&ring);
-        let mut packet = seal(&mut stranger, run, Some(2), b"x");
+        let mut unknown = Encryption::new(&ring);
+        let mut packet = seal(&mut unknown, run, Some(2), b"x");
         assert!(b.open(2, true, HEAD.len(), &mut packet, |known| known(7)).is_ok());
-        assert!(b.senders() <= SPARE_RUNS + 1);
+        assert!(b.senders() <= MAX_UNKNOWN_SENDERS + 1);
     }
     assert_eq!(open(&mut b, 2, true, &first).unwrap_err(), WireError::Replayed);
 }
 
 #[test]
-fn members_are_seldom_listed_however_many_of_them_send() {
+fn members_are_rarely_enumerated() {
     let (ring, mut listed) = (keys(&[1]), 0);
     let (mut b, mut sender) = (Encryption::new(&ring), Encryption::new(&ring));
-    // Every fourth is a stranger.
+    // Every fourth sender is not a member.
     let members = || (1000..9000).filter(|run| run % 4 != 0);
     for run in 1000..9000 {
         let list = |known: &mut dyn FnMut(u64)| {
@@ -187,8 +193,8 @@ fn members_are_seldom_listed_however_many_of_them_send() {
         };
         b.open(2, true, HEAD.len(), &mut seal(&mut sender, run, Some(2), b"x"), list).unwrap();
     }
-    assert!(listed <= 8000 / (SPARE_RUNS / 2), "{listed}");
-    assert!((6000..=6000 + SPARE_RUNS).contains(&b.senders()), "{}", b.senders());
+    assert!(listed <= 8000 / (MAX_UNKNOWN_SENDERS / 2), "{listed}");
+    assert!((6000..=6000 + MAX_UNKNOWN_SENDERS).contains(&b.senders()), "{}", b.senders());
 }
 
 fn half([run, number]: [u64; 2]) -> KeyShare {
@@ -200,14 +206,14 @@ fn opening(n: u8, dialled: [u64; 2]) -> Opening {
 }
 
 fn ends() -> (StreamEncryption, StreamEncryption) {
-    let seals = Encryption::new(&keys(&[1]));
-    let end = |end| seals.stream(b"", opening(1, [1, 10]), half([2, 20]), end).unwrap();
+    let encryption = Encryption::new(&keys(&[1]));
+    let end = |end| encryption.stream(b"", opening(1, [1, 10]), half([2, 20]), end).unwrap();
     (end(StreamEnd::Dialled), end(StreamEnd::Accepted))
 }
 
-fn record(seals: &mut StreamEncryption, body: &[u8]) -> Vec<u8> {
+fn record(encryption: &mut StreamEncryption, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    assert_eq!(seals.seal(body, &mut out), Ok(body.len().min(MAX_RECORD)));
+    assert_eq!(encryption.seal(body, &mut out), Ok(body.len().min(MAX_RECORD)));
     assert_eq!(usize::from(u16::from_le_bytes([out[0], out[1]])), out.len() - 2);
     out.split_off(2)
 }
@@ -216,13 +222,13 @@ fn record(seals: &mut StreamEncryption, body: &[u8]) -> Vec<u8> {
 fn records_of_a_stream_open_in_their_order_and_direction_only() {
     let (mut there, mut back) = ends();
     let [first, second] = [b"first", b"secnd"].map(|body| record(&mut there, body));
-    assert_eq!(back.open(&mut second.clone()), Err(WireError::Seal), "the second before the first");
-    assert_eq!(there.open(&mut first.clone()), Err(WireError::Seal), "its own first, reflected");
+    assert_eq!(back.open(&mut second.clone()), Err(WireError::Seal), "out of order");
+    assert_eq!(there.open(&mut first.clone()), Err(WireError::Seal), "first record reflected");
     let mut body = first.clone();
     back.open(&mut body).unwrap();
     assert_eq!(body, b"first");
-    assert_eq!(back.open(&mut first.clone()), Err(WireError::Seal), "the first again");
-    assert_eq!(there.open(&mut second.clone()), Err(WireError::Seal), "its own, reflected");
+    assert_eq!(back.open(&mut first.clone()), Err(WireError::Seal), "replayed");
+    assert_eq!(there.open(&mut second.clone()), Err(WireError::Seal), "second record reflected");
     back.open(&mut second.clone()).unwrap();
     let mut large = record(&mut back, &vec![7; 3 * MAX_RECORD]);
     there.open(&mut large).unwrap();
@@ -230,23 +236,24 @@ fn records_of_a_stream_open_in_their_order_and_direction_only() {
 }
 
 #[test]
-fn records_of_one_stream_open_in_no_other() {
-    let seals = Encryption::new(&keys(&[1]));
+fn records_do_not_decrypt_in_another_stream() {
+    let encryption = Encryption::new(&keys(&[1]));
     let (mut there, _) = ends();
     let recorded = record(&mut there, b"state");
     for (dialled, accepted) in
         [([1, 10], [2, 21]), ([1, 11], [2, 20]), ([1, 10], [3, 20]), ([2, 20], [1, 10])]
     {
-        let mut other = seals.stream(b"", opening(1, dialled), half(accepted), StreamEnd::Accepted).unwrap();
+        let mut other =
+            encryption.stream(b"", opening(1, dialled), half(accepted), StreamEnd::Accepted).unwrap();
         assert_eq!(other.open(&mut recorded.clone()), Err(WireError::Seal));
     }
-    assert!(seals.stream(b"", opening(2, [1, 10]), half([2, 20]), StreamEnd::Dialled).is_none());
+    assert!(encryption.stream(b"", opening(2, [1, 10]), half([2, 20]), StreamEnd::Dialled).is_none());
 }
 
 #[test]
-fn a_stream_whose_label_was_changed_on_its_way_does_not_open() {
-    let seals = Encryption::new(&keys(&[1]));
-    let end = |label: &[u8], end| seals.stream(label, opening(1, [1, 10]), half([2, 20]), end).unwrap();
+fn stream_with_modified_label_fails_to_decrypt() {
+    let encryption = Encryption::new(&keys(&[1]));
+    let end = |label: &[u8], end| encryption.stream(label, opening(1, [1, 10]), half([2, 20]), end).unwrap();
     let mut there = end(b"ours", StreamEnd::Dialled);
     let recorded = record(&mut there, b"state");
     for (label, opens) in [(&b"ours"[..], true), (b"", false), (b"other", false), (b"our", false)] {
@@ -267,7 +274,7 @@ fn an_empty_or_short_record_is_an_error_and_no_panic() {
 }
 
 #[test]
-fn stream_opening_is_read_as_it_was_written() {
+fn stream_opening_round_trips() {
     let begun = opening(1, [0x0102030405060708, u64::MAX]);
     assert_eq!(Opening::read(begun.to_bytes()), begun);
     assert_eq!(KeyShare::read(begun.half.to_bytes()), begun.half);

@@ -1,14 +1,16 @@
-//! Encryption on HashiCorp's wire: AES-GCM under the cluster's key itself, with a different nonce
-//! each time. The cluster's label is authenticated as well.
+//! Encryption in the HashiCorp format: AES-GCM with the cluster key itself and a unique nonce per message.
+//! The cluster label is authenticated as associated data.
 //!
 //! ```text
 //! version (1)  nonce (12)  encrypted bytes  tag (16)
 //! ```
 //!
-//! Version 0, which nodes of protocol version 1 write, pads the bytes to whole blocks. Nothing says
-//! who has encrypted a packet, for whom, or when, and the version is not authenticated, so a
-//! recorded packet can be replayed. The last [`RECENT`] nonces are remembered against that, which
-//! is a weak protection; the native wire has a better one.
+//! Encryption version 0, used by protocol version 1, pads the plaintext to whole blocks. The version byte is
+//! not authenticated.
+//!
+//! The format does not identify the sender, the receiver or the time of a packet, so recorded packets can be
+//! replayed. As a weak defence, the node remembers the last [`RECENT`] nonces. The native format has stronger
+//! replay protection.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -18,45 +20,45 @@ use crate::wire::encryption::{Cipher, TAG};
 
 old_names!(wire::hashicorp::encryption);
 
-/// Nonces that are remembered against replays.
+/// Number of recent nonces remembered to detect replays.
 pub const RECENT: usize = 4096;
 
-/// Bytes of a nonce.
+/// Size of a nonce, in bytes.
 const NONCE: usize = 12;
 
-/// Bytes in front of the encrypted ones.
+/// Size of the header before the ciphertext, in bytes.
 const HEAD: usize = 1 + NONCE;
 
-/// Bytes that version 0 pads to a multiple of.
+/// The block size to which version 0 pads, in bytes.
 const BLOCK: usize = 16;
 
-/// Most bytes that encryption adds.
+/// Returns the maximum number of bytes that encryption adds.
 pub const fn overhead(version: EncryptionVersion) -> usize {
     HEAD + TAG + if version as u8 == 0 { BLOCK } else { 0 }
 }
 
-/// The format of encrypted bytes.
+/// The version of memberlist's encryption format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EncryptionVersion {
-    /// With padding.
+    /// Version 0, with padding.
     Padded = 0,
-    /// Without padding.
+    /// Version 1, without padding.
     Bare = 1,
 }
 
 impl EncryptionVersion {
-    /// The format that nodes of a protocol version write.
+    /// Returns the encryption version that a protocol version uses.
     pub fn of(protocol: u8) -> Self {
         if protocol == 1 { Self::Padded } else { Self::Bare }
     }
 
-    /// The length of `len` bytes after encryption.
+    /// Returns the encrypted size of `len` bytes of plaintext.
     pub fn sealed_len(self, len: usize) -> usize {
         let padding = if self == Self::Padded { BLOCK - len % BLOCK } else { 0 };
         HEAD + len + padding + TAG
     }
 
-    /// Most bytes that take no more than `len` after encryption.
+    /// Returns the maximum plaintext size whose encrypted size is at most `len`.
     pub fn room(self, len: usize) -> usize {
         let inside = len.saturating_sub(HEAD + TAG);
         // Padding has at least one byte.
@@ -64,10 +66,10 @@ impl EncryptionVersion {
     }
 }
 
-/// The encryption of a node on HashiCorp's wire.
+/// A node's encryption state for the HashiCorp format.
 pub struct HashiCorpEncryption {
     ciphers: Vec<Cipher>,
-    /// A random number for each start of a node, so that no two nodes use the same nonce.
+    /// A random nonce prefix chosen at startup, so that nodes do not use the same nonces.
     salt: u64,
     sealed: u64,
     recent: BTreeSet<[u8; NONCE]>,
@@ -81,10 +83,11 @@ impl std::fmt::Debug for HashiCorpEncryption {
 }
 
 impl HashiCorpEncryption {
-    /// Bytes in front of the encrypted ones.
+    /// Size of the header before the ciphertext, in bytes.
     pub const HEAD: usize = HEAD;
 
-    /// With these keys, the primary one first. `salt` is a random number, drawn at each start.
+    /// Creates the state from `keys`, which start with the primary key. `salt` must be chosen randomly at
+    /// each start.
     pub fn new(keys: &[Key], salt: u64) -> Self {
         let mut seals =
             Self { ciphers: Vec::new(), salt, sealed: 0, recent: BTreeSet::new(), in_order: VecDeque::new() };
@@ -102,13 +105,12 @@ impl HashiCorpEncryption {
         self.ciphers = keys.iter().filter_map(|key| Cipher::new(key.as_bytes())).collect();
     }
 
-    /// Whether there is a key.
+    /// Returns whether at least one key is installed.
     pub fn has_key(&self) -> bool {
         !self.ciphers.is_empty()
     }
 
-    /// The next nonce: the salt and a counter of 32 bits. The salt goes up by one when the counter
-    /// is used up.
+    /// Returns the next nonce: the salt followed by a 32-bit counter. Counter overflow carries into the salt.
     fn nonce(&mut self) -> [u8; NONCE] {
         let mut nonce = [0; NONCE];
         nonce[..8].copy_from_slice(&self.salt.wrapping_add(self.sealed >> 32).to_be_bytes());
@@ -117,8 +119,7 @@ impl HashiCorpEncryption {
         nonce
     }
 
-    /// Encrypts what `out` holds from `at` on in place, and authenticates `around` with it. Returns
-    /// `None` without a key.
+    /// Encrypts `out[at..]` in place, with `around` as associated data. Returns `None` if there is no key.
     pub fn seal(
         &mut self,
         version: EncryptionVersion,
@@ -142,12 +143,14 @@ impl HashiCorpEncryption {
         Some(())
     }
 
-    /// Decrypts in place.
+    /// Decrypts `sealed` in place and returns the plaintext.
     ///
     /// # Errors
-    /// [`WireError::Truncated`], [`WireError::WireVersion`] for a later format,
-    /// [`WireError::Sealed`] if no key fits, [`WireError::Seal`] for bad padding,
-    /// [`WireError::Replayed`].
+    /// - [`WireError::Truncated`] if the input is too short.
+    /// - [`WireError::WireVersion`] if the encryption version is unknown.
+    /// - [`WireError::Sealed`] if no key decrypts the input.
+    /// - [`WireError::Seal`] if the padding is invalid.
+    /// - [`WireError::Replayed`] if the nonce was seen recently.
     pub fn open<'a>(&mut self, around: &[u8], sealed: &'a mut [u8]) -> Result<&'a mut [u8], WireError> {
         let (head, rest) = sealed.split_first_chunk_mut::<HEAD>().ok_or(WireError::Truncated)?;
         let (body, tag) = rest.split_last_chunk_mut::<TAG>().ok_or(WireError::Truncated)?;
@@ -246,7 +249,7 @@ mod tests {
             changed[at] ^= 1;
             assert!(seals.open(b"", &mut changed).is_err(), "{at}");
         }
-        // Encrypted with the key but badly padded: nothing, too much, no padding.
+        // Correctly encrypted, but the padding is missing, too long or zero.
         for body in [&b""[..], &[17; 16], &[0; 16], &[9; 8]] {
             let mut out = body.to_vec();
             seals.seal(EncryptionVersion::Bare, b"", 0, &mut out).unwrap();

@@ -17,16 +17,16 @@ use crate::wire::WireError;
 use crate::wire::packet::header::{CRC, LABEL};
 use crate::wire::packet::packing::MAX_PARTS;
 
-/// Most levels of compression and compound messages within each other. memberlist sends two.
+/// Maximum nesting depth of compressed and compound messages. Memberlist uses two levels.
 const MAX_DEPTH: usize = 8;
 
-/// Most bytes to which the compressed messages of one packet may expand together.
+/// Maximum total decompressed size of one packet, in bytes.
 pub const MAX_EXPANDED: usize = 256 * 1024;
 
-/// Splits off the label; an empty one is none.
+/// Splits `bytes` into the label and the rest. The label is empty if there is no label header.
 ///
 /// # Errors
-/// [`WireError::Label`] for half a label.
+/// Returns [`WireError::Label`] if the label header is malformed.
 pub fn split_label(bytes: &[u8]) -> Result<(&[u8], &[u8]), WireError> {
     match bytes {
         [LABEL] | [LABEL, 0, ..] => Err(WireError::Label),
@@ -35,7 +35,7 @@ pub fn split_label(bytes: &[u8]) -> Result<(&[u8], &[u8]), WireError> {
     }
 }
 
-/// Appends a label, which has at most 255 bytes.
+/// Appends a label header, unless `label` is empty. The label must be at most 255 bytes long.
 pub fn put_label(label: &[u8], out: &mut Vec<u8>) {
     if !label.is_empty() {
         out.extend_from_slice(&[LABEL, label.len() as u8]);
@@ -43,24 +43,24 @@ pub fn put_label(label: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// Appends the checksum of `bytes`, which follow.
+/// Appends a checksum header for `bytes`, which the caller appends next.
 pub fn put_checksum(bytes: &[u8], out: &mut Vec<u8>) {
     out.push(kind::HAS_CRC);
     out.extend_from_slice(&crc32fast::hash(bytes).to_be_bytes());
 }
 
-/// Checks the checksum, if there is one, and returns the bytes behind it.
+/// Verifies the checksum, if present, and returns the bytes that follow it.
 ///
 /// # Errors
-/// [`WireError::Checksum`].
+/// Returns [`WireError::Checksum`] on a mismatch.
 pub fn checked(bytes: &[u8]) -> Result<&[u8], WireError> {
     let [kind::HAS_CRC, rest @ ..] = bytes else { return Ok(bytes) };
     let Some((checksum, rest)) = rest.split_first_chunk::<CRC>() else { return Err(WireError::Truncated) };
     if u32::from_be_bytes(*checksum) == crc32fast::hash(rest) { Ok(rest) } else { Err(WireError::Checksum) }
 }
 
-/// Appends a single message as it is, and several as a compound. Returns `None` without a message,
-/// or with more than 255.
+/// Appends a single message unchanged, or several messages as a compound message. Returns `None` if there are
+/// no messages or more than 255.
 pub fn put_compound(messages: &[&[u8]], out: &mut Vec<u8>) -> Option<()> {
     match messages {
         [] => return None,
@@ -77,10 +77,10 @@ pub fn put_compound(messages: &[&[u8]], out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Calls `message` with each message of a packet, or of compressed bytes, however they are nested.
+/// Calls `message` for each message in `bytes`, unpacking nested compound and compressed messages.
 ///
 /// # Errors
-/// Why the rest cannot be read; what comes before has been given.
+/// Returns the first decoding error. Messages before the error have already been passed to `message`.
 pub fn each_message(bytes: &[u8], mut message: impl FnMut(&[u8])) -> Result<(), WireError> {
     let mut room = MAX_EXPANDED;
     each(bytes, MAX_DEPTH, &mut room, &mut message)
@@ -113,10 +113,11 @@ fn each(
     Ok(())
 }
 
-/// Decompresses a compressed message, to at most `max` bytes; returns any other as it is.
+/// Decompresses a compressed message to at most `max` bytes. Returns any other message unchanged.
 ///
 /// # Errors
-/// [`WireError::Compressed`], and those of what is malformed.
+/// Returns [`WireError::Compressed`] if the data is invalid or too large, or another [`WireError`] if the
+/// message is malformed.
 pub fn expanded(message: &[u8], max: usize) -> Result<Cow<'_, [u8]>, WireError> {
     match message {
         [kind::COMPRESS, rest @ ..] => expand(push_pull::compressed(&mut &*rest)?, max).map(Cow::Owned),
@@ -124,22 +125,22 @@ pub fn expanded(message: &[u8], max: usize) -> Result<Cow<'_, [u8]>, WireError> 
     }
 }
 
-/// Appends a message compressed, and returns whether that made it shorter.
+/// Appends the compressed message, and returns whether it is shorter than the original.
 pub fn put_compressed(message: &[u8], out: &mut Vec<u8>) -> bool {
     let at = out.len();
     match Encoder::new(BitOrder::Lsb, 8).encode(message) {
-        Ok(squeezed) => push_pull::put_compressed(&squeezed, out),
+        Ok(lzw) => push_pull::put_compressed(&lzw, out),
         Err(_) => return false,
     }
     out.len() - at < message.len()
 }
 
-/// Decompresses to at most `max` bytes.
+/// Decompresses LZW data to at most `max` bytes.
 ///
 /// # Errors
-/// [`WireError::Compressed`].
-fn expand(squeezed: &[u8], max: usize) -> Result<Vec<u8>, WireError> {
-    let (mut decoder, mut rest, mut out) = (Decoder::new(BitOrder::Lsb, 8), squeezed, Vec::new());
+/// Returns [`WireError::Compressed`] if the data is invalid or too large.
+fn expand(lzw: &[u8], max: usize) -> Result<Vec<u8>, WireError> {
+    let (mut decoder, mut rest, mut out) = (Decoder::new(BitOrder::Lsb, 8), lzw, Vec::new());
     let mut chunk = [0; 4096];
     loop {
         let result = decoder.decode_bytes(rest, &mut chunk);
@@ -151,7 +152,7 @@ fn expand(squeezed: &[u8], max: usize) -> Result<Vec<u8>, WireError> {
         match result.status {
             Ok(LzwStatus::Ok) => {}
             Ok(LzwStatus::Done) => return Ok(out),
-            // The end is missing.
+            // The end code is missing, or the data is invalid.
             Ok(LzwStatus::NoProgress) | Err(_) => return Err(WireError::Compressed),
         }
     }
@@ -168,10 +169,10 @@ mod tests {
     }
 
     #[test]
-    fn compounds_and_compressed_messages_come_apart_within_each_other() {
+    fn nested_compound_and_compressed_messages_are_unpacked() {
         let (mut compound, mut outer, mut packed) = (Vec::new(), Vec::new(), Vec::new());
         put_compound(&[b"\x08one", b"\x08", b"\x08three"], &mut compound).unwrap();
-        assert!(!put_compressed(&compound, &mut packed), "it is short");
+        assert!(!put_compressed(&compound, &mut packed), "too short to compress");
         put_compound(&[&packed, b"\x08last"], &mut outer).unwrap();
         let all = [&b"\x08one"[..], b"\x08", b"\x08three", b"\x08last"].map(<[u8]>::to_vec);
         assert_eq!(messages(&outer), (all.to_vec(), Ok(())));
@@ -192,7 +193,7 @@ mod tests {
         let (mut half, mut both) = (Vec::new(), Vec::new());
         assert!(put_compressed(&vec![8; MAX_EXPANDED / 2 + 1], &mut half));
         put_compound(&[&half, &half], &mut both).unwrap();
-        assert_eq!(messages(&both).1, Err(WireError::Compressed), "together they are too much");
+        assert_eq!(messages(&both).1, Err(WireError::Compressed), "the total exceeds the limit");
         let mut deep = vec![kind::USER];
         for _ in 0..=MAX_DEPTH {
             deep = [&[kind::COMPOUND, 1], &(deep.len() as u16).to_be_bytes()[..], &deep].concat();
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn labels_and_checksums_come_off_and_broken_ones_are_errors() {
+    fn labels_and_checksums_are_stripped_and_validated() {
         let mut out = Vec::new();
         put_label(b"town", &mut out);
         put_checksum(b"\x08hi", &mut out);

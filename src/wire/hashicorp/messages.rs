@@ -1,149 +1,150 @@
-//! The messages in packets of HashiCorp's memberlist, field by field. A message that is read and
-//! written again has the same bytes.
+//! The packet messages of HashiCorp's memberlist, with all their fields. Decoding and re-encoding a message
+//! yields the same bytes.
 
 use std::borrow::Cow;
 
 use serde::{Serialize, Serializer};
 
-use super::msgpack::{fields, number, put_bool, put_map, put_raw, put_unsigned, raw, set, text, truth};
+use super::msgpack::{boolean, fields, number, put_bool, put_map, put_raw, put_unsigned, raw, set, text};
 use crate::wire::WireError;
 
-/// The kinds of messages: their first byte.
+/// The message kinds, which are the first byte of each message.
 pub mod kind {
     /// A ping.
     pub const PING: u8 = 0;
-    /// An indirect ping.
+    /// A request for an indirect ping.
     pub const INDIRECT_PING: u8 = 1;
-    /// The answer to either.
+    /// An ack of a direct or indirect ping.
     pub const ACK: u8 = 2;
-    /// An accusation.
+    /// A suspect message.
     pub const SUSPECT: u8 = 3;
-    /// A node's own state.
+    /// An alive message.
     pub const ALIVE: u8 = 4;
-    /// A death, or a leave message.
+    /// A dead or leave message.
     pub const DEAD: u8 = 5;
-    /// A full state, on a stream.
+    /// A push/pull state. Sent only on streams.
     pub const PUSH_PULL: u8 = 6;
-    /// A compound of several messages.
+    /// A compound message, which contains several messages.
     pub const COMPOUND: u8 = 7;
-    /// A message of the application.
+    /// An application message.
     pub const USER: u8 = 8;
     /// A compressed message.
     pub const COMPRESS: u8 = 9;
-    /// An encrypted message, on a stream.
+    /// An encrypted message. Sent only on streams.
     pub const ENCRYPT: u8 = 10;
-    /// A helper's answer that the target is silent so far.
+    /// A nack: the target of an indirect ping has not answered yet.
     pub const NACK: u8 = 11;
-    /// A checksum and a message.
+    /// A checksum followed by a message.
     pub const HAS_CRC: u8 = 12;
-    /// The error that answers a stream.
+    /// An error response on a stream.
     pub const ERROR: u8 = 13;
 }
 
-/// The sender of a ping. Empty fields are left out.
+/// The sender of a ping. Empty fields are omitted from the encoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PingSource<'a> {
-    /// Its address: 4 or 16 bytes.
+    /// The sender's IP address, as 4 or 16 bytes.
     #[serde(serialize_with = "shown", skip_serializing_if = "is_nothing")]
     pub addr: Option<&'a [u8]>,
-    /// Its port.
+    /// The sender's port.
     pub port: u16,
-    /// Its name.
+    /// The sender's name.
     pub node: &'a str,
 }
 
-/// A member as memberlist describes it.
+/// A member in memberlist's representation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct MemberRecord<'a> {
-    /// Its name.
+    /// The member's name.
     pub node: &'a str,
-    /// Its incarnation.
+    /// The member's incarnation.
     pub incarnation: u32,
-    /// Its address: 4 or 16 bytes. memberlist takes the two forms of one address for two.
+    /// The member's IP address, as 4 or 16 bytes. Memberlist treats the two forms of an IPv4 address as
+    /// different addresses.
     #[serde(serialize_with = "shown")]
     pub addr: Option<&'a [u8]>,
-    /// Its port; 0 is the reader's own.
+    /// The member's port. 0 means the receiver's own port.
     pub port: u16,
-    /// Its metadata.
+    /// The member's metadata.
     #[serde(serialize_with = "shown")]
     pub meta: Option<&'a [u8]>,
-    /// Its versions: the lowest, the highest and the current one of the protocol, then those of the
-    /// application.
+    /// The minimum, maximum and current protocol version, followed by the same three values for the
+    /// application's protocol.
     #[serde(serialize_with = "shown")]
     pub vsn: Option<&'a [u8]>,
 }
 
-/// A message.
+/// A memberlist message, borrowed from its encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "message", rename_all = "snake_case")]
 pub enum RawMessage<'a> {
     /// A ping.
     Ping {
-        /// A number that the answer repeats.
+        /// The sequence number, which the ack echoes.
         seq: u32,
-        /// The target.
+        /// The target's name.
         node: &'a str,
         /// The sender.
         source: PingSource<'a>,
     },
     /// A request to ping another member.
     IndirectPing {
-        /// A number that the answer repeats.
+        /// The sequence number, which the ack or nack echoes.
         seq: u32,
-        /// The target.
+        /// The target's name.
         node: &'a str,
-        /// Its address: 4 or 16 bytes.
+        /// The target's IP address, as 4 or 16 bytes.
         #[serde(serialize_with = "shown")]
         target: Option<&'a [u8]>,
-        /// Its port.
+        /// The target's port.
         port: u16,
-        /// Whether the sender wants to hear that there is no answer so far.
+        /// Whether the sender wants a nack if the target does not answer.
         nack: bool,
         /// The sender.
         source: PingSource<'a>,
     },
-    /// The answer to a ping.
+    /// The response to a ping.
     Ack {
-        /// The number of the ping.
+        /// The sequence number of the ping.
         seq: u32,
-        /// Bytes of the application.
+        /// An application-defined payload.
         #[serde(serialize_with = "shown")]
         payload: Option<&'a [u8]>,
     },
-    /// A helper's answer that the target is silent so far.
+    /// A helper's report that the target of an indirect ping has not answered yet.
     Nack {
-        /// The number of the indirect ping.
+        /// The sequence number of the indirect ping.
         seq: u32,
     },
-    /// An accusation.
+    /// A report that a member is suspected to have failed.
     Suspect {
-        /// The accused member.
+        /// The name of the suspected member.
         node: &'a str,
-        /// Its incarnation.
+        /// The suspected member's incarnation.
         incarnation: u32,
-        /// The accuser.
+        /// The name of the node that raised the suspicion.
         from: &'a str,
     },
-    /// A node's own state.
+    /// An announcement that a member is alive.
     Alive(MemberRecord<'a>),
-    /// A death; a leave message if the node is its own sender.
+    /// A report that a member is dead, or that it has left if `from` equals `node`.
     Dead {
-        /// The node.
+        /// The member's name.
         node: &'a str,
-        /// Its incarnation.
+        /// The member's incarnation.
         incarnation: u32,
-        /// The sender.
+        /// The sender's name.
         from: &'a str,
     },
-    /// A message of the application.
+    /// An application message.
     User {
-        /// The content.
+        /// The payload.
         #[serde(serialize_with = "shown_bytes")]
         bytes: &'a [u8],
     },
-    /// The error that answers a stream.
+    /// An error response on a stream.
     Error {
-        /// The reason in English.
+        /// The human-readable error message.
         error: &'a str,
     },
 }
@@ -152,7 +153,8 @@ fn is_nothing(bytes: &Option<&[u8]>) -> bool {
     bytes.is_none()
 }
 
-/// Bytes for people: as text if they are text, otherwise in hexadecimal digits behind `0x`.
+/// Formats bytes for display: as text if they are printable UTF-8, and otherwise as hexadecimal with a `0x`
+/// prefix.
 pub fn readable(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.into(),
@@ -219,8 +221,8 @@ impl<'a> PingSource<'a> {
 }
 
 impl<'a> MemberRecord<'a> {
-    /// Writes the start of a map with `fields` fields, up to the name, whose key is another one in
-    /// a full state.
+    /// Writes the header of a map with `fields` entries, and the entries that precede the name. The caller
+    /// writes the name, because its key differs between alive messages and push/pull states.
     pub(super) fn begin(&self, fields: u32, out: &mut Vec<u8>) {
         put_map(fields, out);
         put_bytes("Addr", self.addr, out);
@@ -242,7 +244,7 @@ impl<'a> MemberRecord<'a> {
 }
 
 impl<'a> RawMessage<'a> {
-    /// Appends the message with its kind.
+    /// Appends the encoded message, including its kind byte.
     pub fn write(&self, out: &mut Vec<u8>) {
         match *self {
             Self::Ping { seq, node, source } => {
@@ -275,9 +277,11 @@ impl<'a> RawMessage<'a> {
                 put_number("SeqNo", seq, out);
             }
             Self::Suspect { node, incarnation, from } => {
-                write_judged(kind::SUSPECT, node, incarnation, from, out)
+                write_suspect_or_dead(kind::SUSPECT, node, incarnation, from, out)
             }
-            Self::Dead { node, incarnation, from } => write_judged(kind::DEAD, node, incarnation, from, out),
+            Self::Dead { node, incarnation, from } => {
+                write_suspect_or_dead(kind::DEAD, node, incarnation, from, out)
+            }
             Self::Alive(record) => {
                 out.push(kind::ALIVE);
                 record.begin(6, out);
@@ -297,18 +301,19 @@ impl<'a> RawMessage<'a> {
         }
     }
 
-    /// Reads the first message of `bytes`. Like memberlist, it ignores what follows.
+    /// Decodes the first message in `bytes`. Trailing bytes are ignored, as in memberlist.
     ///
     /// # Errors
-    /// [`WireError::Kind`] for any other kind, or the reason why it cannot be read.
+    /// Returns [`WireError::Kind`] for an unsupported kind, or another [`WireError`] if the message is
+    /// malformed.
     pub fn read(bytes: &'a [u8]) -> Result<Self, WireError> {
         let (&kind, mut rest) = bytes.split_first().ok_or(WireError::Empty)?;
         let rest = &mut rest;
         match kind {
             kind::PING => Self::read_ping(rest),
             kind::INDIRECT_PING => Self::read_indirect_ping(rest),
-            kind::ACK | kind::NACK => Self::read_answer(kind, rest),
-            kind::SUSPECT | kind::DEAD => Self::read_judged(kind, rest),
+            kind::ACK | kind::NACK => Self::read_ack_or_nack(kind, rest),
+            kind::SUSPECT | kind::DEAD => Self::read_suspect_or_dead(kind, rest),
             kind::ALIVE => {
                 let mut record = MemberRecord::default();
                 fields(rest, |key, rest| record.field(b"Node", key, rest))?;
@@ -344,14 +349,14 @@ impl<'a> RawMessage<'a> {
             b"SeqNo" => set(&mut seq, number(rest)),
             b"Node" => set(&mut node, text(rest)),
             b"Port" => set(&mut port, number(rest)),
-            b"Nack" => set(&mut nack, truth(rest)),
+            b"Nack" => set(&mut nack, boolean(rest)),
             b"Target" => set(&mut target, raw(rest)),
             _ => source.field(key, rest),
         })?;
         Ok(Self::IndirectPing { seq, node, target, port, nack, source })
     }
 
-    fn read_answer(kind: u8, rest: &mut &'a [u8]) -> Result<Self, WireError> {
+    fn read_ack_or_nack(kind: u8, rest: &mut &'a [u8]) -> Result<Self, WireError> {
         let (mut seq, mut payload) = (0, None);
         fields(rest, |key, rest| match key {
             b"SeqNo" => set(&mut seq, number(rest)),
@@ -361,7 +366,7 @@ impl<'a> RawMessage<'a> {
         Ok(if kind == kind::ACK { Self::Ack { seq, payload } } else { Self::Nack { seq } })
     }
 
-    fn read_judged(kind: u8, rest: &mut &'a [u8]) -> Result<Self, WireError> {
+    fn read_suspect_or_dead(kind: u8, rest: &mut &'a [u8]) -> Result<Self, WireError> {
         let (mut node, mut from, mut incarnation) = ("", "", 0);
         fields(rest, |key, rest| match key {
             b"Incarnation" => set(&mut incarnation, number(rest)),
@@ -377,7 +382,7 @@ impl<'a> RawMessage<'a> {
     }
 }
 
-fn write_judged(kind: u8, node: &str, incarnation: u32, from: &str, out: &mut Vec<u8>) {
+fn write_suspect_or_dead(kind: u8, node: &str, incarnation: u32, from: &str, out: &mut Vec<u8>) {
     out.push(kind);
     put_map(3, out);
     put_text("From", from, out);

@@ -1,20 +1,21 @@
-//! MessagePack as Go's memberlist writes it: the keys of maps in alphabetical order, and both texts
-//! and bytes as the old raw type, which has no lengths of one byte. The reader understands newer
-//! types as well. It copies nothing, does not recurse, and trusts no length before the bytes are
-//! there.
+//! MessagePack as written by Go's memberlist.
+//!
+//! Map keys are in alphabetical order. Strings and byte arrays both use the old raw type, which has no 8-bit
+//! length form. The decoder also accepts the newer types. It does not copy, recurse, or trust a length before
+//! the bytes have arrived.
 
 use rmp::decode::{NumValueReadError, RmpRead, read_int};
 use rmp::{Marker, encode};
 
 use crate::wire::{WireError, take};
 
-/// Appends a map's length.
+/// Appends a map header.
 pub(super) fn put_map(len: u32, out: &mut Vec<u8>) {
-    // Appending to memory cannot fail.
+    // Writing to a `Vec` cannot fail.
     let _ = encode::write_map_len(out, len);
 }
 
-/// Appends bytes or a text. `None` is not the same as empty.
+/// Appends a string or byte array. `None` is encoded as nil, which differs from an empty value.
 pub(super) fn put_raw(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     let Some(bytes) = bytes else { return out.push(Marker::Null.to_u8()) };
     match bytes.len() {
@@ -31,12 +32,13 @@ pub(super) fn put_raw(bytes: Option<&[u8]>, out: &mut Vec<u8>) {
     out.extend_from_slice(bytes);
 }
 
-/// Appends a number that is unsigned in Go.
+/// Appends an integer whose Go type is unsigned.
 pub(super) fn put_unsigned(number: u32, out: &mut Vec<u8>) {
     let _ = encode::write_uint(out, number.into());
 }
 
-/// Appends a number that is signed in Go, which has another marker from 128 on.
+/// Appends an integer whose Go type is signed. Values from 128 up use different markers than unsigned
+/// integers.
 pub(super) fn put_signed(number: u32, out: &mut Vec<u8>) {
     match number {
         0..0x80 => out.push(number as u8),
@@ -55,7 +57,6 @@ pub(super) fn put_signed(number: u32, out: &mut Vec<u8>) {
     }
 }
 
-/// Appends a boolean.
 pub(super) fn put_bool(value: bool, out: &mut Vec<u8>) {
     let _ = encode::write_bool(out, value);
 }
@@ -64,12 +65,12 @@ fn marker(rest: &mut &[u8]) -> Result<Marker, WireError> {
     rest.read_u8().map(Marker::from_u8).map_err(|_| WireError::Truncated)
 }
 
-/// Reads a length of `N` bytes, the highest first.
+/// Reads a big-endian length of `N` bytes.
 fn length<const N: usize>(rest: &mut &[u8]) -> Result<usize, WireError> {
     take(rest, N).map(|bytes| bytes.iter().fold(0, |len, byte| len << 8 | usize::from(*byte)))
 }
 
-/// Reads the length of a map; nil is an empty one.
+/// Reads a map header and returns the number of entries. Nil is read as an empty map.
 pub(super) fn map(rest: &mut &[u8]) -> Result<usize, WireError> {
     match marker(rest)? {
         Marker::Null => Ok(0),
@@ -80,7 +81,7 @@ pub(super) fn map(rest: &mut &[u8]) -> Result<usize, WireError> {
     }
 }
 
-/// Reads bytes or a text, of any type that stands for them; nil is `None`.
+/// Reads any string or binary type. Nil is read as `None`.
 pub(super) fn raw<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, WireError> {
     let len = match marker(rest)? {
         Marker::Null => return Ok(None),
@@ -93,12 +94,12 @@ pub(super) fn raw<'a>(rest: &mut &'a [u8]) -> Result<Option<&'a [u8]>, WireError
     take(rest, len).map(Some)
 }
 
-/// Reads a text; nil is an empty one.
+/// Reads a UTF-8 string. Nil is read as an empty string.
 pub(super) fn text<'a>(rest: &mut &'a [u8]) -> Result<&'a str, WireError> {
     std::str::from_utf8(raw(rest)?.unwrap_or_default()).map_err(|_| WireError::Name)
 }
 
-/// Reads a number of any type that holds it; nil is 0.
+/// Reads an integer of any width. Nil is read as 0.
 pub(super) fn number<T: TryFrom<u64>>(rest: &mut &[u8]) -> Result<T, WireError> {
     if rest.first() == Some(&Marker::Null.to_u8()) {
         *rest = &rest[1..];
@@ -113,8 +114,8 @@ pub(super) fn number<T: TryFrom<u64>>(rest: &mut &[u8]) -> Result<T, WireError> 
     T::try_from(number).map_err(|_| WireError::Malformed)
 }
 
-/// Reads a boolean; nil is false.
-pub(super) fn truth(rest: &mut &[u8]) -> Result<bool, WireError> {
+/// Reads a boolean. Nil is read as `false`.
+pub(super) fn boolean(rest: &mut &[u8]) -> Result<bool, WireError> {
     match marker(rest)? {
         Marker::True => Ok(true),
         Marker::False | Marker::Null => Ok(false),
@@ -122,8 +123,9 @@ pub(super) fn truth(rest: &mut &[u8]) -> Result<bool, WireError> {
     }
 }
 
-/// Reads a marker and the length behind it. Returns how many values and how many bytes belong to it.
-fn begun(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
+/// Reads a marker and its length. Returns the number of nested values and the number of payload bytes that
+/// follow.
+fn value_header(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
     Ok(match marker(rest)? {
         Marker::FixPos(_) | Marker::FixNeg(_) | Marker::Null | Marker::True | Marker::False => (0, 0),
         Marker::U8 | Marker::I8 => (0, 1),
@@ -140,7 +142,7 @@ fn begun(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
         Marker::FixMap(len) => (2 * usize::from(len), 0),
         Marker::Map16 => (2 * length::<2>(rest)?, 0),
         Marker::Map32 => (length::<4>(rest)?.saturating_mul(2), 0),
-        // An extension has one more byte, its type.
+        // Extensions have an extra type byte.
         Marker::FixExt1 => (0, 2),
         Marker::FixExt2 => (0, 3),
         Marker::FixExt4 => (0, 5),
@@ -153,28 +155,28 @@ fn begun(rest: &mut &[u8]) -> Result<(usize, usize), WireError> {
     })
 }
 
-/// The position in values that are still arriving. Each byte is looked at once.
+/// An incremental scanner that finds the end of partially received values. Each byte is scanned once.
 #[derive(Debug, Default)]
 pub(super) struct Scanner {
-    /// The position in bytes.
+    /// The current byte offset.
     pub(super) at: usize,
-    /// The number of values that are left.
+    /// The number of values left to scan.
     pub(super) values: u64,
 }
 
 impl Scanner {
-    /// Moves on as far as `bytes` go, which begin as they did before. Returns how many more bytes
-    /// are needed at least.
+    /// Advances through `bytes`, which must extend the input of the previous call. Returns the minimum number
+    /// of bytes still needed, or 0 when done.
     ///
     /// # Errors
-    /// [`WireError::Malformed`].
-    pub(super) fn go(&mut self, bytes: &[u8]) -> Result<usize, WireError> {
-        // Each value takes at least one byte, so this ends with the bytes, whatever lengths are
-        // claimed.
+    /// Returns [`WireError::Malformed`] for an invalid marker.
+    pub(super) fn advance(&mut self, bytes: &[u8]) -> Result<usize, WireError> {
+        // Each value consumes at least one byte, so the loop is bounded by the input regardless of the
+        // declared lengths.
         while self.values > 0 {
             let mut rest = &bytes[self.at..];
-            let (values, len) = match begun(&mut rest) {
-                Ok(begun) => begun,
+            let (values, len) = match value_header(&mut rest) {
+                Ok(value_header) => value_header,
                 Err(WireError::Truncated) => return Ok(1),
                 Err(error) => return Err(error),
             };
@@ -188,24 +190,26 @@ impl Scanner {
     }
 }
 
-/// Skips one value, however deep it is nested.
+/// Skips one value, including all nested values.
 pub(super) fn skip(rest: &mut &[u8]) -> Result<(), WireError> {
-    let mut way = Scanner { at: 0, values: 1 };
-    if way.go(rest)? > 0 {
+    let mut scanner = Scanner { at: 0, values: 1 };
+    if scanner.advance(rest)? > 0 {
         return Err(WireError::Truncated);
     }
-    *rest = &rest[way.at..];
+    *rest = &rest[scanner.at..];
     Ok(())
 }
 
-/// Takes over the value of a field, if it can be read. Returns true: the field is known.
+/// Stores a decoded value in `field`. Returns `true`, which tells [`fields`] that the key is known.
 pub(super) fn set<T>(field: &mut T, value: Result<T, WireError>) -> Result<bool, WireError> {
     *field = value?;
     Ok(true)
 }
 
-/// Reads a map. `field` gets each key, reads the value if it knows the key, and returns whether it
-/// did. If a key comes twice, the last value counts.
+/// Reads a map, calling `field` for each key.
+///
+/// If `field` knows the key, it reads the value and returns `true`. Otherwise the value is skipped. For
+/// duplicate keys, the last value wins.
 pub(super) fn fields<'a>(
     rest: &mut &'a [u8],
     mut field: impl FnMut(&[u8], &mut &'a [u8]) -> Result<bool, WireError>,
@@ -255,7 +259,7 @@ mod tests {
             assert_eq!(raw(&mut &out[..]), Ok(Some(&bytes[..])));
         }
         assert_eq!(written(|out| put_raw(None, out)), "c0");
-        // What newer libraries write.
+        // The formats that newer libraries write.
         for head in [&[0xd9, 2][..], &[0xc4, 2], &[0xc5, 0, 2], &[0xc6, 0, 0, 0, 2]] {
             assert_eq!(text(&mut &[head, b"hi"].concat()[..]), Ok("hi"));
         }
@@ -264,7 +268,7 @@ mod tests {
     #[test]
     fn nil_reads_as_zero_false_and_empty() {
         let nothing = &[0xc0][..];
-        assert_eq!((number::<u16>(&mut &*nothing), truth(&mut &*nothing)), (Ok(0), Ok(false)));
+        assert_eq!((number::<u16>(&mut &*nothing), boolean(&mut &*nothing)), (Ok(0), Ok(false)));
         assert_eq!(
             (text(&mut &*nothing), map(&mut &*nothing), raw(&mut &*nothing)),
             (Ok(""), Ok(0), Ok(None))
@@ -277,7 +281,7 @@ mod tests {
         assert_eq!(number::<u32>(&mut &[0xff][..]), Err(WireError::Malformed), "-1");
         assert_eq!(number::<u32>(&mut &[0xa1, b'1'][..]), Err(WireError::Malformed));
         assert_eq!(
-            (truth(&mut &[1][..]), map(&mut &[0x91, 1][..])),
+            (boolean(&mut &[1][..]), map(&mut &[0x91, 1][..])),
             (Err(WireError::Malformed), Err(WireError::Malformed))
         );
         assert_eq!(raw(&mut &[7][..]), Err(WireError::Malformed));
@@ -298,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_keys_are_passed_and_the_last_of_two_counts() {
+    fn unknown_keys_are_skipped_and_last_duplicate_wins() {
         // {"a": 1, "new": [{"x": 1.5}], "a": 2}
         let bytes = b"\x83\xa1a\x01\xa3new\x91\x81\xa1x\xca\x3f\xc0\x00\x00\xa1a\x02";
         let (mut a, mut rest) = (0_u32, &bytes[..]);

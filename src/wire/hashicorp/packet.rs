@@ -1,4 +1,4 @@
-//! The packet codec of HashiCorp's wire.
+//! The packet codec for the HashiCorp format.
 
 use super::encryption::{EncryptionVersion, HashiCorpEncryption, overhead};
 use super::framing::{
@@ -13,32 +13,32 @@ use crate::wire::packet::packing::{MAX_PARTS, PacketMessages};
 
 old_names!(wire::hashicorp::packet);
 
-/// Bytes in front of an encrypted message on a stream: its kind and its length.
-const SEALED_HEAD: usize = 5;
+/// Size of the kind and length that precede an encrypted stream message, in bytes.
+const ENCRYPTED_HEADER_LEN: usize = 5;
 
-/// Most bytes that memberlist accepts from a stream: of an application message, of an application's
-/// state, and of anything encrypted, including what encryption adds.
+/// Maximum size that memberlist accepts on a stream, in bytes. The limit applies to application messages, to
+/// application states, and to encrypted messages including their encryption overhead.
 pub const MAX_TAKEN: usize = 20 << 20;
 
-/// Bytes in front of a long application message: its kind, and a map with its length.
-const USER_HEAD: usize = 18;
+/// Size of the header of a large application message, in bytes: the kind and a map with the length.
+const USER_HEADER_LEN: usize = 18;
 
-/// Most bytes of the application that memberlist accepts in one message over a stream, from a node
-/// that speaks this version.
+/// Returns the maximum size of an application message that memberlist accepts on a stream, in bytes.
+/// `protocol` is the sender's protocol version, and `sealed` is whether the message is encrypted.
 pub fn max_message(protocol: u8, sealed: bool) -> usize {
-    if sealed { EncryptionVersion::of(protocol).room(MAX_TAKEN) - USER_HEAD } else { MAX_TAKEN }
+    if sealed { EncryptionVersion::of(protocol).room(MAX_TAKEN) - USER_HEADER_LEN } else { MAX_TAKEN }
 }
 
-/// Whether received bytes must be encrypted.
+/// Whether incoming data must be encrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EncryptionRule {
-    /// They must be.
+    /// Only encrypted data is accepted.
     Only,
-    /// They may be plain.
+    /// Both encrypted and plaintext data are accepted.
     Or,
 }
 
-/// The packet codec of a node on HashiCorp's wire.
+/// A node's packet codec for the HashiCorp format.
 #[derive(Debug)]
 pub struct HashiCorpCodec {
     encryption: HashiCorpEncryption,
@@ -49,12 +49,12 @@ pub struct HashiCorpCodec {
 }
 
 impl HashiCorpCodec {
-    /// A codec with the settings of a node. `salt` is a random number, drawn at each start.
+    /// Creates a codec from a node's settings. `salt` must be chosen randomly at each start.
     pub fn new(config: &Config, keys: &[Key], salt: u64) -> Self {
         Self {
             encryption: HashiCorpEncryption::new(keys, salt),
             version: EncryptionVersion::of(config.hashicorp_protocol),
-            // All nodes of a cluster of version 5 understand checksums.
+            // Only with protocol version 5 are all nodes guaranteed to support checksums.
             checksum: config.packet_checksum && config.hashicorp_protocol >= 5,
             compress: config.compress_packets,
             messages: Vec::new(),
@@ -71,16 +71,16 @@ impl HashiCorpCodec {
         self.encryption.set_keys(keys);
     }
 
-    /// Most bytes around the messages of a packet, apart from the label.
+    /// Returns the maximum overhead of a packet in bytes, excluding the label.
     pub fn overhead(&self) -> usize {
-        // A compound has its kind in front of the count.
+        // A compound message has a kind byte before the count.
         1 + CRC + 1 + overhead(self.version)
     }
 
-    /// Writes the packet around `body`, which is a count and messages, into `out`.
+    /// Writes a packet to `out`. `body` is a message count followed by the messages.
     ///
     /// # Errors
-    /// [`WireError::Seal`] if it cannot be encrypted.
+    /// Returns [`WireError::Seal`] if encryption fails.
     pub fn wrap(
         &mut self,
         label: &[u8],
@@ -110,12 +110,14 @@ impl HashiCorpCodec {
         if seal { self.encryption.seal(self.version, label, at, out).ok_or(WireError::Seal) } else { Ok(()) }
     }
 
-    /// Reads the messages of a packet into `body`, as a count and messages, and returns whether
-    /// they were encrypted. If something behind complete messages is broken, `body` has a byte too
-    /// many.
+    /// Decodes a packet into `body` as a message count followed by the messages. Returns whether the packet
+    /// was encrypted.
+    ///
+    /// If complete messages are followed by malformed data, one trailing byte is appended to `body` to signal
+    /// the error.
     ///
     /// # Errors
-    /// The reason why the whole packet is dropped.
+    /// Returns the reason if the whole packet must be dropped.
     pub fn unwrap(
         &mut self,
         packet: &mut [u8],
@@ -137,7 +139,7 @@ impl HashiCorpCodec {
         let (sealed, inside) = match opened {
             Ok(len) => (true, &packet[at + HashiCorpEncryption::HEAD..at + HashiCorpEncryption::HEAD + len]),
             Err(error) if self.encryption.has_key() && taken == EncryptionRule::Only => return Err(error),
-            // A replay is dropped even where plain packets are accepted.
+            // Drop replays even if plaintext packets are accepted.
             Err(WireError::Replayed) => return Err(WireError::Replayed),
             Err(_) => (false, &packet[at..]),
         };
@@ -161,10 +163,10 @@ impl HashiCorpCodec {
         Ok(sealed)
     }
 
-    /// A message as it goes over a stream that was dialled with that label.
+    /// Compresses and encrypts a message as requested, for a stream that was opened with `label`.
     ///
     /// # Errors
-    /// [`WireError::TooLong`], [`WireError::Seal`].
+    /// Returns [`WireError::TooLong`] or [`WireError::Seal`].
     pub fn wrap_message(
         &mut self,
         label: &[u8],
@@ -181,24 +183,24 @@ impl HashiCorpCodec {
         if !seal {
             return Ok(message);
         }
-        let mut out = Vec::with_capacity(SEALED_HEAD + message.len() + overhead(self.version));
-        out.resize(SEALED_HEAD, 0);
+        let mut out = Vec::with_capacity(ENCRYPTED_HEADER_LEN + message.len() + overhead(self.version));
+        out.resize(ENCRYPTED_HEADER_LEN, 0);
         out.extend_from_slice(&message);
         // The length is authenticated, so it must be known first.
         let sealed = self.version.sealed_len(message.len());
         let len = u32::try_from(sealed).map_err(|_| WireError::TooLong)?;
         out[0] = kind::ENCRYPT;
-        out[1..SEALED_HEAD].copy_from_slice(&len.to_be_bytes());
-        let around = [&out[..SEALED_HEAD], label].concat();
-        self.encryption.seal(self.version, &around, SEALED_HEAD, &mut out).ok_or(WireError::Seal)?;
+        out[1..ENCRYPTED_HEADER_LEN].copy_from_slice(&len.to_be_bytes());
+        let around = [&out[..ENCRYPTED_HEADER_LEN], label].concat();
+        self.encryption.seal(self.version, &around, ENCRYPTED_HEADER_LEN, &mut out).ok_or(WireError::Seal)?;
         Ok(out)
     }
 
-    /// The message in the bytes received from a stream, of at most `max` bytes, and whether it was
-    /// encrypted.
+    /// Decrypts and decompresses a stream message to at most `max` bytes. Returns the message and whether it
+    /// was encrypted.
     ///
     /// # Errors
-    /// The reason why it is dropped.
+    /// Returns the reason if the message must be dropped.
     pub fn unwrap_message(
         &mut self,
         label: &[u8],
@@ -212,7 +214,8 @@ impl HashiCorpCodec {
             (false, true) if taken == EncryptionRule::Only => return Err(WireError::Unsealed),
             (false, _) => &bytes[..],
             (true, true) => {
-                let (head, rest) = bytes.split_at_mut_checked(SEALED_HEAD).ok_or(WireError::Truncated)?;
+                let (head, rest) =
+                    bytes.split_at_mut_checked(ENCRYPTED_HEADER_LEN).ok_or(WireError::Truncated)?;
                 self.encryption.open(&[head, label].concat(), rest)?
             }
         };

@@ -1,27 +1,27 @@
-//! The messages of HashiCorp's memberlist that go over streams alone: full states, long messages of
-//! the application, and compressed messages.
+//! The memberlist messages that are specific to streams: push/pull states, large application messages and
+//! compressed messages.
 
 use serde::Serialize;
 
 use super::messages::{MemberRecord, kind, put_bytes, put_key, put_number, put_text};
-use super::msgpack::{fields, number, put_bool, put_map, put_signed, put_unsigned, raw, set, truth};
+use super::msgpack::{boolean, fields, number, put_bool, put_map, put_signed, put_unsigned, raw, set};
 use crate::wire::WireError;
 
-/// The header of a full state.
+/// The header of a push/pull state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct PushPullHeader {
     /// The number of members that follow.
     pub nodes: u32,
-    /// Bytes of the application's state behind the members.
+    /// Size of the application state that follows the members, in bytes.
     pub user_state_len: u32,
     /// Whether the exchange is a join.
     pub join: bool,
-    /// Whether its numbers are written as older versions do, which have no signed ones.
+    /// Whether integers are encoded as unsigned, as in older memberlist versions.
     #[serde(skip)]
     pub old: bool,
 }
 
-/// Whether a number is written as unsigned.
+/// Returns whether the next value has an unsigned integer marker.
 fn is_unsigned(rest: &[u8]) -> bool {
     matches!(rest, [0xcc..=0xcf, ..])
 }
@@ -32,7 +32,7 @@ fn put_count(name: &str, number: u32, old: bool, out: &mut Vec<u8>) {
 }
 
 impl PushPullHeader {
-    /// Appends the header with its kind.
+    /// Appends the encoded header, including its kind byte.
     pub fn write(&self, out: &mut Vec<u8>) {
         out.push(kind::PUSH_PULL);
         put_map(3, out);
@@ -42,16 +42,16 @@ impl PushPullHeader {
         put_count("UserStateLen", self.user_state_len, self.old, out);
     }
 
-    /// Reads the header from behind its kind.
+    /// Decodes the header that follows the kind byte.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the header is malformed.
     pub fn read(rest: &mut &[u8]) -> Result<Self, WireError> {
         let mut head = Self::default();
         fields(rest, |key, rest| {
             head.old |= is_unsigned(rest);
             match key {
-                b"Join" => set(&mut head.join, truth(rest)),
+                b"Join" => set(&mut head.join, boolean(rest)),
                 b"Nodes" => set(&mut head.nodes, number(rest)),
                 b"UserStateLen" => set(&mut head.user_state_len, number(rest)),
                 _ => Ok(false),
@@ -61,18 +61,18 @@ impl PushPullHeader {
     }
 }
 
-/// A member in a full state.
+/// A member in a push/pull state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StateMember<'a> {
-    /// The member.
+    /// The member's name, address and metadata.
     #[serde(flatten)]
     pub record: MemberRecord<'a>,
-    /// Its state at the sender: 0 alive, 1 suspect, 2 dead, 3 left.
+    /// The member's state in the sender's view: 0 alive, 1 suspect, 2 dead, 3 left.
     pub state: u32,
 }
 
 impl<'a> StateMember<'a> {
-    /// Appends the member.
+    /// Appends the encoded member.
     pub fn write(&self, out: &mut Vec<u8>) {
         self.record.begin(7, out);
         put_text("Name", self.record.node, out);
@@ -82,10 +82,10 @@ impl<'a> StateMember<'a> {
         put_bytes("Vsn", self.record.vsn, out);
     }
 
-    /// Reads the next member.
+    /// Decodes the next member.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the entry is malformed.
     pub fn read(rest: &mut &'a [u8]) -> Result<Self, WireError> {
         let mut listed = Self::default();
         fields(rest, |key, rest| match key {
@@ -96,26 +96,26 @@ impl<'a> StateMember<'a> {
     }
 }
 
-/// A message of the application on a stream.
+/// An application message on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UserMessage<'a> {
-    /// The content.
+    /// The payload.
     pub bytes: &'a [u8],
-    /// See [`PushPullHeader::old`].
+    /// Whether the length is encoded as unsigned. See [`PushPullHeader::old`].
     pub old: bool,
 }
 
 impl<'a> UserMessage<'a> {
-    /// Reads the message from behind its kind.
+    /// Decodes the message that follows the kind byte.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the message is malformed.
     pub fn read(mut rest: &'a [u8]) -> Result<Self, WireError> {
         let (len, old) = user_len(&mut rest)?;
         Ok(Self { bytes: rest.get(..len as usize).ok_or(WireError::Truncated)?, old })
     }
 
-    /// Appends the message with its kind.
+    /// Appends the encoded message, including its kind byte.
     pub fn write(&self, out: &mut Vec<u8>) {
         out.push(kind::USER);
         put_map(1, out);
@@ -124,7 +124,8 @@ impl<'a> UserMessage<'a> {
     }
 }
 
-/// Reads the length of an application message on a stream, which comes in front of it.
+/// Reads the length header of an application message. Also returns whether the length was encoded as
+/// unsigned.
 pub(super) fn user_len(rest: &mut &[u8]) -> Result<(u32, bool), WireError> {
     let (mut len, mut old) = (0, false);
     fields(rest, |key, rest| match key {
@@ -137,21 +138,21 @@ pub(super) fn user_len(rest: &mut &[u8]) -> Result<(u32, bool), WireError> {
     Ok((len, old))
 }
 
-/// Appends compressed bytes as a message.
-pub(super) fn put_compressed(squeezed: &[u8], out: &mut Vec<u8>) {
+/// Appends a message that wraps already compressed bytes.
+pub(super) fn put_compressed(lzw: &[u8], out: &mut Vec<u8>) {
     out.push(kind::COMPRESS);
     put_map(2, out);
     put_number("Algo", 0, out);
-    put_bytes("Buf", Some(squeezed), out);
+    put_bytes("Buf", Some(lzw), out);
 }
 
-/// Reads the compressed bytes of a message, from behind its kind.
+/// Returns the compressed bytes of a message. `rest` starts after the kind byte.
 pub(super) fn compressed<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], WireError> {
-    let (mut algorithm, mut squeezed) = (0_u8, None);
+    let (mut algorithm, mut lzw) = (0_u8, None);
     fields(rest, |key, rest| match key {
         b"Algo" => set(&mut algorithm, number(rest)),
-        b"Buf" => set(&mut squeezed, raw(rest)),
+        b"Buf" => set(&mut lzw, raw(rest)),
         _ => Ok(false),
     })?;
-    if algorithm == 0 { Ok(squeezed.unwrap_or_default()) } else { Err(WireError::Compressed) }
+    if algorithm == 0 { Ok(lzw.unwrap_or_default()) } else { Err(WireError::Compressed) }
 }

@@ -1,4 +1,4 @@
-//! The end of a message on a stream. Only an encrypted message says its length in front.
+//! Finds the end of a message on a stream. Only encrypted messages have a length prefix.
 
 use super::messages::kind;
 use super::msgpack::Scanner;
@@ -6,44 +6,44 @@ use super::push_pull;
 use super::push_pull::PushPullHeader;
 use crate::wire::WireError;
 
-/// A search for the end of a message that is still arriving.
+/// An incremental parser that finds the end of a partially received message.
 #[derive(Debug, Default)]
 pub struct Extent {
     stage: Stage,
-    way: Scanner,
+    scanner: Scanner,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 enum Stage {
-    /// At the start.
+    /// Before the kind byte.
     #[default]
-    Begun,
-    /// Within the first value of a message of this kind.
+    Start,
+    /// Inside the first value of a message of this kind.
     Body(u8),
-    /// Within the members of a state; so many bytes follow them.
+    /// Inside the members of a push/pull state, which are followed by this many bytes.
     Members(usize),
-    /// The end is known.
+    /// The total length is known.
     End(usize),
 }
 
 /// How much of a message has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arrived {
-    /// All of it: its length.
+    /// The message is complete and has this length.
     Whole(usize),
-    /// A part: how many bytes are missing at least.
+    /// The message needs at least this many more bytes.
     Missing(usize),
 }
 
 impl Extent {
-    /// Looks at all bytes that have arrived so far.
+    /// Scans `bytes`, which must be everything received so far, and returns whether the message is complete.
     ///
     /// # Errors
-    /// The reason why they cannot be read.
+    /// Returns a [`WireError`] if the message is malformed.
     pub fn look(&mut self, bytes: &[u8]) -> Result<Arrived, WireError> {
         loop {
             self.stage = match self.stage {
-                Stage::Begun => match *bytes {
+                Stage::Start => match *bytes {
                     [] => return Ok(Arrived::Missing(1)),
                     [kind::ENCRYPT, a, b, c, d, ..] => {
                         Stage::End((u32::from_be_bytes([a, b, c, d]) as usize).saturating_add(5))
@@ -58,26 +58,26 @@ impl Extent {
                         | kind::ERROR),
                         ..,
                     ] => {
-                        self.way = Scanner { at: 1, values: 1 };
+                        self.scanner = Scanner { at: 1, values: 1 };
                         Stage::Body(of)
                     }
                     _ => return Err(WireError::Kind),
                 },
-                Stage::Body(of) => match self.way.go(bytes)? {
+                Stage::Body(of) => match self.scanner.advance(bytes)? {
                     0 if of == kind::PUSH_PULL => {
-                        let head = PushPullHeader::read(&mut &bytes[1..self.way.at])?;
-                        self.way.values = head.nodes.into();
+                        let head = PushPullHeader::read(&mut &bytes[1..self.scanner.at])?;
+                        self.scanner.values = head.nodes.into();
                         Stage::Members(head.user_state_len as usize)
                     }
                     0 if of == kind::USER => {
-                        let (len, _) = push_pull::user_len(&mut &bytes[1..self.way.at])?;
-                        Stage::End(self.way.at.saturating_add(len as usize))
+                        let (len, _) = push_pull::user_len(&mut &bytes[1..self.scanner.at])?;
+                        Stage::End(self.scanner.at.saturating_add(len as usize))
                     }
-                    0 => Stage::End(self.way.at),
+                    0 => Stage::End(self.scanner.at),
                     missing => return Ok(Arrived::Missing(missing)),
                 },
-                Stage::Members(user) => match self.way.go(bytes)? {
-                    0 => Stage::End(self.way.at.saturating_add(user)),
+                Stage::Members(user) => match self.scanner.advance(bytes)? {
+                    0 => Stage::End(self.scanner.at.saturating_add(user)),
                     missing => return Ok(Arrived::Missing(missing.saturating_add(user))),
                 },
                 Stage::End(end) if end <= bytes.len() => return Ok(Arrived::Whole(end)),

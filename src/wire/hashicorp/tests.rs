@@ -1,5 +1,4 @@
-//! Bytes that the real memberlist writes, and the messages that they are read as. Whole captures
-//! are in `tests/vectors`.
+//! Tests against bytes written by Go's memberlist. Complete captures are in `tests/vectors`.
 
 use std::time::Instant;
 
@@ -26,7 +25,7 @@ fn news() -> Alive {
     Alive { versions: Versions::from_bytes([1, 5, 2, 0, 0, 0]), ..Alive::of(&member) }
 }
 
-/// One message of each kind that the wire has, and its bytes as Go writes them.
+/// Returns one message of each supported kind, with the bytes that Go writes for it.
 fn golden() -> Vec<(Message, &'static str)> {
     let dead = |from: &str, evidence| Message::Dead(Dead::by(&from.into(), &node("b"), 1, evidence));
     let suspect = Suspect { id: node("b"), incarnation: 1, from: "a".into(), evidence: Evidence::Hearsay };
@@ -98,7 +97,7 @@ fn messages_that_the_wire_lacks_are_not_encoded() {
 
 #[test]
 fn a_member_keeps_the_form_of_its_address_and_its_metadata() {
-    // In four bytes and in sixteen, one address is two addresses on this wire.
+    // In this format, the 4-byte and 16-byte forms of an address are different addresses.
     let mapped = Alive { addr: "[::ffff:127.0.0.1]:7946".parse().unwrap(), ..news() };
     let written = encoded(&Message::Alive(mapped.clone())).unwrap();
     let Ok(Message::Alive(read)) = decode(&written) else { panic!() };
@@ -106,7 +105,7 @@ fn a_member_keeps_the_form_of_its_address_and_its_metadata() {
     assert_eq!(member.addr, "127.0.0.1:7946".parse().unwrap());
     assert!(mapped.matches(&member) && news().matches(&member));
     assert_eq!(encoded(&Message::Alive(Alive::of(&member))).unwrap(), written);
-    // Go has tags in any order, and compares metadata by its bytes.
+    // Go writes tags in arbitrary order, and compares metadata byte by byte.
     let meta = bytes("ff82a4726f6c65a3776562a26463a178");
     let tagged = Alive { meta: meta.clone().into(), ..news() };
     let Ok(Message::Alive(read)) = decode(&encoded(&Message::Alive(tagged)).unwrap()) else { panic!() };
@@ -116,14 +115,14 @@ fn a_member_keeps_the_form_of_its_address_and_its_metadata() {
 }
 
 #[test]
-fn tags_are_written_as_serf_does_it_and_other_metadata_has_none() {
+fn tags_use_serf_encoding() {
     let tags = Tags::from([("k".into(), "v".into())]);
     assert_eq!(tags_as_meta(&tags), bytes("ff81a16ba176"));
     assert_eq!(tags_of_meta(&bytes("ff81a16ba176")), tags);
     for meta in ["", "ff", "6d657461", "ff81a16b", "ff81a16ba17600", "ffdfffffffff"] {
         assert_eq!(tags_of_meta(&bytes(meta)), Tags::new(), "{meta}");
     }
-    // The last change counts, whether it was of the tags or of the metadata.
+    // The latest change wins, whether it set the tags or the metadata.
     let wire = Wire::HashiCorp;
     let said = wire.own_words(Some(tags.clone()), None);
     assert_eq!(said, (Some(tags.clone()), Some(bytes("ff81a16ba176").into())));
@@ -145,7 +144,7 @@ fn state_sender_is_found_by_its_address() {
     for member in &members {
         append_remembered(member, &mut written);
     }
-    // A member with an invalid name does not spoil the others.
+    // A member with an invalid name does not affect the other members.
     append_remembered(&alive("a\nb", 3, 1), &mut written);
     written.extend_from_slice(b"user");
     let read = |at: &str| {
@@ -221,7 +220,7 @@ fn packets_pass_with_each_label_key_and_version() {
 }
 
 #[test]
-fn full_packet_stays_within_its_size_with_all_around_it() {
+fn full_packet_with_overhead_fits_size_limit() {
     for protocol in [1, 5] {
         let config = Config { wire: Wire::HashiCorp, hashicorp_protocol: protocol, ..Config::lan() };
         let mut codec = codec(&config, &"l".repeat(255), &[1], EncryptionMode::Required);
@@ -237,7 +236,7 @@ fn full_packet_stays_within_its_size_with_all_around_it() {
 }
 
 #[test]
-fn messages_on_streams_are_sealed_with_the_label_that_the_stream_says() {
+fn stream_messages_authenticate_the_stream_label() {
     let config = Config { wire: Wire::HashiCorp, ..Config::lan() };
     let text = b"\x08all the same all the same".repeat(20);
     for compress in [false, true] {
@@ -257,7 +256,7 @@ fn messages_on_streams_are_sealed_with_the_label_that_the_stream_says() {
 }
 
 #[test]
-fn the_longest_message_is_as_long_when_sealed_as_memberlist_takes_it() {
+fn largest_encrypted_message_matches_memberlist_limit() {
     for protocol in [1, 2] {
         let config = Config { wire: Wire::HashiCorp, hashicorp_protocol: protocol, ..Config::lan() };
         let mut codec = codec(&config, "town", &[1], EncryptionMode::Required);
@@ -265,7 +264,7 @@ fn the_longest_message_is_as_long_when_sealed_as_memberlist_takes_it() {
         let mut sealed = |len| {
             let mut message = Vec::new();
             push_pull::UserMessage { bytes: &vec![7; len], old: false }.write(&mut message);
-            // The kind and the length do not count.
+            // The kind and length are excluded from the limit.
             codec.wrap_message(b"town", false, message).unwrap().len() - 5
         };
         assert!(

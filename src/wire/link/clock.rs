@@ -1,28 +1,27 @@
-//! Requests with a deadline by the clock of their receiver, and how the sender learns what that
-//! clock shows.
+//! Frames for requests whose deadline is in the receiver's clock, and for reporting that clock to the sender.
 
 use super::{LENGTH, Lane, end, lane, name, named, number};
 use crate::wire::WireError;
 
-/// A frame about the clock of the receiving end, which counts milliseconds from some start on. Only
-/// peers that [understand it](crate::wire::Wire::has_version_3) get one.
+/// A frame that refers to the receiver's clock, which counts milliseconds from an arbitrary origin. Sent only
+/// to peers that support [version 3](crate::wire::Wire::has_version_3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ClockFrame<'a> {
-    /// A request that must not begin later.
+    /// A request that must not start after its deadline.
     Request {
-        /// Its lane.
+        /// The request's lane.
         lane: Lane,
-        /// Its number in the lane.
+        /// The request's sequence number in the lane.
         number: u64,
-        /// Its type.
+        /// The request's message kind.
         kind: &'a str,
-        /// The deadline, by the clock of the receiver.
+        /// The deadline in the receiver's clock.
         until: u64,
         /// The payload.
         payload: &'a [u8],
     },
-    /// What the clock shows.
+    /// The current value of the receiver's clock.
     Now(u64),
 }
 
@@ -30,7 +29,7 @@ impl<'a> ClockFrame<'a> {
     const REQUEST: u8 = 7;
     const NOW: u8 = 21;
 
-    /// Appends the frame without its payload, of which `payload` bytes are to follow.
+    /// Appends the frame without its payload. The caller must append `payload` bytes next.
     pub fn begin(&self, payload: usize, out: &mut Vec<u8>) {
         let at = out.len();
         out.extend_from_slice(&[0; LENGTH]);
@@ -49,8 +48,8 @@ impl<'a> ClockFrame<'a> {
         end(at, payload, out);
     }
 
-    /// Reads a frame, without its length, that takes all of `bytes`. Nothing if it is another
-    /// [`Frame`](super::Frame).
+    /// Decodes a frame that occupies all of `bytes`, excluding the length prefix. Returns `None` for any
+    /// other type of [`Frame`](super::Frame).
     pub fn read(bytes: &'a [u8]) -> Option<Result<Self, WireError>> {
         let (&byte, mut rest) = bytes.split_first()?;
         match byte {
@@ -91,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_about_the_clock_come_out_as_they_went_in_and_are_no_others() {
+    fn clock_frames_round_trip() {
         let longest = "k".repeat(MAX_KIND);
         for frame in [request("k", b"payload"), request(&longest, b""), ClockFrame::Now(u64::MAX)] {
             let bytes = encoded(&frame);
@@ -116,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn all_versions_of_the_frames_about_the_clock_stay_readable() {
+    fn golden_bytes_of_clock_frames() {
         let all = [encoded(&request("k", b"payload")), encoded(&ClockFrame::Now(258))].concat();
         assert_eq!(
             hex::encode(all),

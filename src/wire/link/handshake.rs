@@ -1,29 +1,28 @@
-//! The handshake with which a connection of a [link](crate::link) begins: sender and receiver tell
-//! which messages of each lane they have.
+//! The handshake that starts each connection of a [link](crate::link). The sender and the receiver exchange
+//! their sequence numbers for each lane.
 
 use crate::config::Config;
 use crate::membership::NodeId;
 use crate::wire::message::Receipt;
 use crate::wire::refusal::Refusal;
 
-/// A lane: the priority class of a message. Messages of one lane arrive in order; those of
-/// different lanes overtake each other.
+/// The priority class of a message. Messages in the same lane arrive in order. Messages in different lanes
+/// may be reordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Lane {
-    /// For a few small messages that must not wait behind others.
+    /// For occasional small messages that must not wait behind other traffic.
     Urgent,
-    /// For most messages. One that is too large for it goes by `Bulk`.
+    /// For most messages. Messages that are too large for this lane use `Bulk`.
     Ordered,
-    /// For large messages. They have a connection of their own, so that small ones do not wait
-    /// behind them.
+    /// For large messages. This lane has its own connection, so that it does not delay small messages.
     Bulk,
 }
 
 impl Lane {
-    /// All lanes, the most urgent one first.
+    /// All lanes, in order of priority.
     pub const ALL: [Self; 3] = [Self::Urgent, Self::Ordered, Self::Bulk];
 
-    /// The kind of connection that it uses.
+    /// Returns the kind of connection that carries this lane.
     pub fn carrier(self) -> Carrier {
         match self {
             Self::Urgent | Self::Ordered => Carrier::Main,
@@ -31,12 +30,12 @@ impl Lane {
         }
     }
 
-    /// The lane as a byte.
+    /// Encodes the lane as a byte.
     pub fn byte(self) -> u8 {
         self as u8
     }
 
-    /// The lane with that byte.
+    /// Decodes a lane from its byte.
     pub fn of(byte: u8) -> Option<Self> {
         Self::ALL.get(usize::from(byte)).copied()
     }
@@ -45,17 +44,17 @@ impl Lane {
 /// The kind of a link's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Carrier {
-    /// For urgent and ordered messages, and all answers.
+    /// Carries urgent and ordered messages, and all responses.
     Main,
-    /// For large messages.
+    /// Carries large messages.
     Bulk,
 }
 
 impl Carrier {
-    /// Both.
+    /// Both kinds of connection.
     pub const ALL: [Self; 2] = [Self::Main, Self::Bulk];
 
-    /// Its lanes, the most urgent one first.
+    /// Returns the lanes on this connection, in order of priority.
     pub fn lanes(self) -> &'static [Lane] {
         match self {
             Self::Main => &[Lane::Urgent, Lane::Ordered],
@@ -64,16 +63,16 @@ impl Carrier {
     }
 }
 
-/// The messages of a lane that the sender has sent and still keeps: from `first` up to `next`.
+/// The sent but unacknowledged messages of a lane: `first..next`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentRange {
-    /// The lowest number without a receipt.
+    /// The lowest unacknowledged sequence number.
     pub first: u64,
-    /// The lowest number that has not been sent.
+    /// The next sequence number to be sent.
     pub next: u64,
 }
 
-/// The first message on a connection, from the node that dials.
+/// The first message on a connection, sent by the initiator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hello {
     /// The sender.
@@ -82,79 +81,80 @@ pub struct Hello {
     pub to: NodeId,
     /// The kind of the connection.
     pub carrier: Carrier,
-    /// The number of the link: a sender that has given up a link to this peer may begin another one.
+    /// The link number. A sender that abandons a link to a peer may start a new link with another number.
     pub link: u64,
-    /// The number of the connection, from 1 on: a later one replaces an earlier one.
+    /// The connection number, starting at 1. A later connection replaces an earlier connection.
     pub connection: u64,
-    /// The last connection of this kind that was accepted; 0 if there was none. A receiver that
-    /// does not know it has lost what it received.
+    /// The number of the last accepted connection of this kind, or 0 if there was none. A receiver that does
+    /// not recognize the number has lost its state.
     pub welcomed: u64,
-    /// The lanes of the carrier, in their order.
+    /// The sent range for each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<SentRange>,
-    /// The lowest number of an answer that has not arrived.
+    /// The sequence number of the next expected response.
     pub answers: u64,
-    /// Most bytes of an answer that the sender accepts.
+    /// Maximum size of a response that the sender accepts, in bytes.
     pub longest_answer: u32,
 }
 
 impl Hello {
-    /// The connection that it begins.
+    /// Returns the ID of the connection that this message starts.
     pub fn place(&self) -> ConnectionId {
         ConnectionId { link: self.link, carrier: self.carrier, connection: self.connection }
     }
 }
 
-/// A connection of a link. Each link numbers its own.
+/// The ID of a connection. Connections are numbered per link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionId {
-    /// The number of the link.
+    /// The link number.
     pub link: u64,
     /// The kind of the connection.
     pub carrier: Carrier,
-    /// The number of the connection.
+    /// The connection number.
     pub connection: u64,
 }
 
-/// The messages of a lane that the receiver has received.
+/// The receiver's progress in one lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReceivedRange {
-    /// The next number that is expected; `None` if the receiver does not know what has arrived.
+    /// The next expected sequence number, or `None` if the receiver does not know which messages have
+    /// arrived.
     pub next: Option<u64>,
-    /// Received messages that were not taken, and why.
+    /// The sequence numbers of rejected messages, with the reasons.
     pub refused: Vec<(u64, Receipt)>,
 }
 
-/// The answer to a [`Hello`].
+/// The response that accepts a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// The lanes of the carrier, in their order.
+    /// The received range for each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<ReceivedRange>,
-    /// The longest messages that the receiver accepts.
+    /// The receiver's message size limits.
     pub limits: Limits,
 }
 
-/// The longest messages that a node accepts over a link, in bytes of payload.
+/// The maximum payload sizes that a node accepts over a link, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// On the main connection.
+    /// The limit on the main connection.
     pub ordered: u32,
-    /// On the bulk connection.
+    /// The limit on the bulk connection.
     pub message: u32,
 }
 
-/// Bytes of an encoded message beside those that its sender counts: a payload of 64 KiB has some
-/// more as a field.
-const ENCODING: usize = 1024;
+/// Allowance for encoding overhead, in bytes. For example, a message with a 64 KiB field encodes to slightly
+/// more than 64 KiB.
+const ENCODING_OVERHEAD: usize = 1024;
 
 impl Limits {
-    /// The limits of a node with these settings.
+    /// Returns the limits of a node with these settings.
     pub fn of(config: &Config) -> Self {
         let bytes = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
-        let ordered = config.max_ordered_size.saturating_add(ENCODING).min(config.max_message_size);
+        let ordered = config.max_ordered_size.saturating_add(ENCODING_OVERHEAD).min(config.max_message_size);
         Self { ordered: bytes(ordered), message: bytes(config.max_message_size) }
     }
 
-    /// The limit for a kind of connection.
+    /// Returns the limit for a kind of connection.
     pub fn over(&self, carrier: Carrier) -> usize {
         match carrier {
             Carrier::Main => self.ordered as usize,
@@ -163,5 +163,5 @@ impl Limits {
     }
 }
 
-/// The answer to a [`Hello`].
+/// The response to a [`Hello`]: an acceptance or a refusal.
 pub type Answer = Result<Welcome, Refusal>;

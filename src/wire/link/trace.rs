@@ -1,4 +1,4 @@
-//! The frame that gives the next message on a connection a trace context.
+//! The frame that attaches a trace context to the next message on a connection.
 
 use super::{LENGTH, end};
 use crate::trace_context::TraceContext;

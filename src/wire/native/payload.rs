@@ -1,4 +1,4 @@
-//! The codec for values of the application's own types.
+//! The codec for application-defined types.
 
 use bincode::config;
 use bincode::error::{DecodeError, EncodeError};
@@ -15,7 +15,8 @@ mod bounds;
 /// Encodes a value and appends it to `out`.
 ///
 /// # Errors
-/// The error of its `Serialize`, or that this format could not read it back; `out` is unchanged then.
+/// Returns an error message if `Serialize` fails, or if the encoding could not be decoded again. `out` is
+/// unchanged on error.
 pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
     let before = out.len();
     let encoded = bincode::serde::encode_into_std_write(AllFields(value), out, config::standard());
@@ -25,7 +26,8 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
             EncodeError::OtherString(text) => text,
             EncodeError::Other(text) => text.to_owned(),
             EncodeError::Serde(_) => {
-                "bincode, the wire's format, has to know first how long a list or map is: serde's `flatten` does not say it; wrap the value in `Json`"
+                "bincode requires the length of a list or map in advance, which serde's `flatten` \
+                    does not provide; wrap the value in `Json`"
                     .to_owned()
             }
             error => error.to_string(),
@@ -33,12 +35,14 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
     })
 }
 
-/// Reads a value that takes all of `bytes`. While it is read it may claim 16 times as much memory
-/// as there are bytes, at least 64 KiB, and as many elements; a list reserves nothing for elements
-/// that have not come. Values may be nested 128 deep.
+/// Decodes a value that occupies all of `bytes`.
+///
+/// The memory and element count that decoding may claim are limited to 16 times the input size, rounded up to
+/// 64 KiB, 1 MiB, 16 MiB or 1 GiB. Lists do not preallocate for elements that have not been read. Nesting is
+/// limited to 128 levels.
 ///
 /// # Errors
-/// [`WireError::Malformed`].
+/// Returns [`WireError::Malformed`] if the input is invalid or exceeds these limits.
 pub fn decode_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     let (value, used) = read_payload(bytes).map_err(|_| WireError::Malformed)?;
     if used == bytes.len() { Ok(value) } else { Err(WireError::Malformed) }
@@ -58,37 +62,39 @@ fn read_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeE
     }
 }
 
-/// The reason why a type cannot be read in this format, whatever the bytes.
+/// The reason why a type can never be decoded from this format, regardless of the input.
 #[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unreadable {
-    /// The type asks what comes next, which bincode does not record.
+    /// The type requires a self-describing format, which bincode is not.
     #[error(
-        "the type asks what comes next, as `serde_json::Value` does and serde's `tag`, `untagged` and `flatten`"
+        "the type requires a self-describing format, as with `serde_json::Value` or serde's `tag`, \
+            `untagged` and `flatten`"
     )]
     Undescribed,
-    /// The type reads other fields than it writes.
+    /// The type deserializes different fields than it serializes.
     #[error(
-        "the type does not read what it writes, as with serde's `skip_serializing` or `skip_deserializing`"
+        "the type deserializes different fields than it serializes, as with serde's \
+            `skip_serializing` or `skip_deserializing`"
     )]
     Uneven,
 }
 
 crate::debug_as_display!(Unreadable);
 
-/// Finds out why a value cannot be read from the bytes that it was encoded to. Returns `None` if it
-/// can, or if the format is not the reason.
+/// Returns why `T` cannot be decoded from its own encoding `bytes`. Returns `None` if decoding succeeds, or
+/// if it fails for a reason unrelated to the format.
 pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
     diagnose::<T>(bytes).ok().flatten()
 }
 
-/// Like [`unreadable`], but also reports why the type itself rejected the value.
+/// Like [`unreadable`], but also reports errors from the type's own `Deserialize` implementation.
 ///
 /// # Errors
-/// The message of the type's `Deserialize`, which may quote the value.
+/// Returns the error message from `Deserialize`, which may quote the value.
 pub fn diagnose<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<Unreadable>, String> {
     match read_payload::<T>(bytes) {
-        // A type that reads nothing is only ever sent.
+        // A type that reads no bytes is send-only.
         Ok((_, used)) => Ok((used != 0 && used != bytes.len()).then_some(Unreadable::Uneven)),
         Err(DecodeError::Serde(_)) => Ok(Some(Unreadable::Undescribed)),
         Err(DecodeError::UnexpectedEnd { .. }) => Ok(Some(Unreadable::Uneven)),

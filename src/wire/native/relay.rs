@@ -1,5 +1,5 @@
-//! The codec of relayed broadcasts. Their kinds follow those of [`Message`]; a relay is a few bytes
-//! in front of the broadcast as it is gossiped.
+//! The codec for relayed broadcasts. Their kind numbers follow the kinds of [`Message`]. A relay message is a
+//! short header followed by the broadcast in its gossip encoding.
 
 use super::{DoesNotFit, WireId, append, decode, encoded, first};
 use crate::gossip::ring::Segment;
@@ -8,18 +8,18 @@ use crate::wire::WireError;
 use crate::wire::message::{Message, UserBroadcast};
 use crate::wire::relay::{BroadcastId, BroadcastIds, Relay, RelayMessage};
 
-/// The kinds, as they stand on the wire.
+/// The kind numbers on the wire.
 const RELAY: u8 = 11;
 const I_HAVE: u8 = 12;
 const GRAFT: u8 = 13;
 
-/// Bytes in front of the broadcast in a relay: kind, number, segment.
+/// Size of a relay header (kind, sequence number and segment), in bytes.
 pub const RELAY_OVERHEAD: usize = 1 + 4 + 2 * 8;
 
-/// Encodes a broadcast to be handed on.
+/// Encodes a broadcast for the receiver to forward.
 ///
 /// # Errors
-/// [`DoesNotFit`] when its kind is too long for any packet.
+/// Returns [`DoesNotFit`] if the broadcast cannot be encoded.
 pub fn encode_relay(seq: u32, segment: Segment, broadcast: &UserBroadcast) -> Result<Vec<u8>, DoesNotFit> {
     let broadcast = encoded(&Message::User(broadcast.clone()), usize::MAX)?;
     let mut out = Vec::with_capacity(RELAY_OVERHEAD + broadcast.len());
@@ -31,20 +31,19 @@ pub fn encode_relay(seq: u32, segment: Segment, broadcast: &UserBroadcast) -> Re
     Ok(out)
 }
 
-/// Encodes that `from` has broadcasts, as many of them as fit into `room` bytes, and returns their
-/// number.
+/// Encodes an IHAVE message with as many `ids` as fit in `room` bytes. Returns the message and the number of
+/// IDs included.
 pub fn encode_i_have(from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec<u8>, usize) {
     encode_ids(I_HAVE, from, ids, room)
 }
 
-/// Encodes that `from` lacks broadcasts, as many of them as fit into `room` bytes, and returns
-/// their number.
+/// Encodes a GRAFT message with as many `ids` as fit in `room` bytes. Returns the message and the number of
+/// IDs included.
 pub fn encode_graft(from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec<u8>, usize) {
     encode_ids(GRAFT, from, ids, room)
 }
 
-/// An origin is written once for all of its broadcasts that follow each other: an empty name stands
-/// for the one before.
+/// Encodes a list of IDs. An empty origin name means "same origin as the previous ID".
 fn encode_ids(kind: u8, from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec<u8>, usize) {
     let (mut out, mut count, mut before) = (vec![kind], 0, None);
     append(WireId::from(from), &mut out);
@@ -65,7 +64,8 @@ fn encode_ids(kind: u8, from: &NodeId, ids: &[BroadcastId], room: usize) -> (Vec
     (out, count)
 }
 
-/// Reads a message about relayed broadcasts that takes all of `bytes`. Nothing if it is a [`Message`].
+/// Decodes a relay message that occupies all of `bytes`. Returns `None` for other kinds, such as a
+/// [`Message`].
 pub fn decode_relay(bytes: &[u8]) -> Option<Result<RelayMessage, WireError>> {
     let (&kind, rest) = bytes.split_first()?;
     match kind {
@@ -87,7 +87,7 @@ fn relay(bytes: &[u8]) -> Result<Relay, WireError> {
     }
 }
 
-/// The least bytes of an id: an empty name, and a number.
+/// Minimum size of an encoded ID, in bytes: an empty name and a number.
 const SHORTEST_ID: usize = 1 + 8;
 
 fn ids(bytes: &[u8]) -> Result<BroadcastIds, WireError> {
@@ -125,7 +125,7 @@ mod tests {
         BroadcastId { origin: NodeId::new(format!("n{}", n / 3), n), number: n }
     }
 
-    /// The message written again, in as many bytes or fewer.
+    /// Re-encodes a decoded message.
     fn again(message: &RelayMessage) -> Vec<u8> {
         match message {
             RelayMessage::Relay(relay) => encode_relay(relay.seq, relay.segment, &relay.broadcast).unwrap(),

@@ -1,5 +1,5 @@
-//! The messages that go over streams alone: addresses of application bytes, key rotations, the
-//! handshake of a link, and the header of a full state.
+//! The codec for stream-only messages: payload addresses, key rotation, link handshakes and push/pull
+//! headers.
 
 use bincode::{BorrowDecode, Encode};
 use zeroize::Zeroizing;
@@ -14,10 +14,10 @@ use crate::wire::message::{PayloadAddress, StateHeader};
 use crate::wire::packet::header::MAX_LABEL;
 use crate::wire::refusal::Refusal;
 
-/// The code of a [`Refusal`] and its text.
+/// The code and message of a [`Refusal`].
 type WireRefusal<'a> = (u8, &'a str);
 
-/// Encodes a value into memory that has room for `usual` bytes from the start.
+/// Encodes a value into a buffer with an initial capacity of `usual` bytes.
 fn written(value: impl Encode, usual: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(usual);
     append(value, &mut out);
@@ -30,7 +30,7 @@ enum WirePayloadAddress<'a> {
     Broadcast { origin: WireId<'a>, id: u64, kind: &'a str },
 }
 
-/// Encodes the address in front of application bytes on a stream.
+/// Encodes the address that precedes an application payload on a stream.
 pub fn encode_address(address: &PayloadAddress) -> Vec<u8> {
     let wire = match address {
         PayloadAddress::Direct { from, to } => {
@@ -43,10 +43,11 @@ pub fn encode_address(address: &PayloadAddress) -> Vec<u8> {
     written(wire, 64)
 }
 
-/// Reads the address in front of application bytes on a stream, and returns how many bytes it took.
+/// Decodes the address that precedes an application payload, and returns it with the number of bytes
+/// consumed.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the address is malformed.
 pub fn decode_address(bytes: &[u8]) -> Result<(PayloadAddress, usize), WireError> {
     let (wire, used) = first(bytes)?;
     let address = match wire {
@@ -89,18 +90,18 @@ struct WireStatus<'a> {
     refused: &'a str,
 }
 
-const SEALINGS: [EncryptionMode; 3] =
+const ENCRYPTION_MODES: [EncryptionMode; 3] =
     [EncryptionMode::Off, EncryptionMode::Outgoing, EncryptionMode::Required];
 
 fn sealing(byte: u8) -> Result<EncryptionMode, WireError> {
-    SEALINGS.get(usize::from(byte)).copied().ok_or(WireError::Kind)
+    ENCRYPTION_MODES.get(usize::from(byte)).copied().ok_or(WireError::Kind)
 }
 
 fn label(text: &str) -> Result<String, WireError> {
     if text.len() <= MAX_LABEL { Ok(text.to_owned()) } else { Err(WireError::Label) }
 }
 
-/// Encodes a key-rotation command. The bytes are wiped when dropped, since they may hold a key.
+/// Encodes a key rotation command. The buffer is zeroed when dropped, because it may contain a key.
 pub fn encode_order(ordered: &AddressedCommand) -> Zeroizing<Vec<u8>> {
     let order = match &ordered.order {
         RotationCommand::Tell => WireCommand::Tell,
@@ -112,15 +113,15 @@ pub fn encode_order(ordered: &AddressedCommand) -> Zeroizing<Vec<u8>> {
         RotationCommand::HearOnly(label) => WireCommand::HearOnly(label),
         RotationCommand::Seal(sealing) => WireCommand::Seal(*sealing as u8),
     };
-    // Large enough from the start, because a vector that grows leaves a copy behind.
+    // Allocate the full capacity, because a reallocation would leave a copy of the key in memory.
     let wire = WireAddressedCommand { from: (&ordered.from).into(), to: (&ordered.to).into(), order };
     Zeroizing::new(written(wire, MAX_ORDER))
 }
 
-/// Reads a key-rotation command.
+/// Decodes a key rotation command.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the command is malformed.
 pub fn decode_order(bytes: &[u8]) -> Result<AddressedCommand, WireError> {
     let WireAddressedCommand { from, to, order } = exactly(bytes)?;
     let order = match order {
@@ -151,10 +152,10 @@ pub fn encode_standing(standing: &RotationStatus) -> Vec<u8> {
     written(wire, 256)
 }
 
-/// Reads the status of a key rotation.
+/// Decodes the status of a key rotation.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the status is malformed.
 pub fn decode_standing(bytes: &[u8]) -> Result<RotationStatus, WireError> {
     let wire: WireStatus<'_> = exactly(bytes)?;
     Ok(RotationStatus {
@@ -196,10 +197,10 @@ pub fn encode_hello(hello: &Hello) -> Vec<u8> {
     written(wire, 128)
 }
 
-/// Reads the handshake of a link.
+/// Decodes the handshake of a link.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the handshake is malformed.
 pub fn decode_hello(bytes: &[u8]) -> Result<Hello, WireError> {
     let wire: WireHello<'_> = exactly(bytes)?;
     Ok(Hello {
@@ -222,7 +223,7 @@ struct WireWelcome {
     message: u32,
 }
 
-/// Encodes the answer to the handshake of a link.
+/// Encodes the response to a link handshake.
 pub fn encode_welcome(answer: &Result<Welcome, Refusal>) -> Vec<u8> {
     let wire = answer.as_ref().map_err(Refusal::to_wire).map(|welcome| {
         let lanes = welcome.lanes.iter().map(|heard| {
@@ -236,10 +237,10 @@ pub fn encode_welcome(answer: &Result<Welcome, Refusal>) -> Vec<u8> {
     written(wire, 128)
 }
 
-/// Reads the answer to the handshake of a link.
+/// Decodes the response to a link handshake.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the response is malformed.
 pub fn decode_welcome(bytes: &[u8]) -> Result<Result<Welcome, Refusal>, WireError> {
     Ok(match exactly::<Result<WireWelcome, WireRefusal<'_>>>(bytes)? {
         Ok(WireWelcome { lanes, ordered, message }) => {
@@ -256,27 +257,32 @@ pub fn decode_welcome(bytes: &[u8]) -> Result<Result<Welcome, Refusal>, WireErro
 struct WireStateHeader<'a> {
     from: WireId<'a>,
     versions: [u8; 6],
-    /// 0: no; 1: yes; 2: yes, and the joiner decides last; 3: no, and instead of the application's
-    /// state follows a list of what the sender knows; 4: no, and a summary follows instead; 5: no, and
-    /// ahead of the application's state go the names that the sender wants, and their length in 4 bytes.
+    /// The type of exchange:
+    ///
+    /// - 0: a regular push/pull.
+    /// - 1: a join.
+    /// - 2: a tentative join.
+    /// - 3: a list of known members replaces the application state.
+    /// - 4: a summary replaces the application state.
+    /// - 5: the wanted names, with a 4-byte length prefix, precede the application state.
     join: u8,
     members: u32,
     user_len: u32,
 }
 
-/// The step of an exchange of [differences](crate::sync::differences) that a state belongs to.
+/// The step of a [differential sync](crate::sync::differences) that a state belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::wire) enum Step {
     Summary = 4,
     Wanted = 5,
 }
 
-/// Encodes the header of a full state, or a refusal, and appends it.
+/// Encodes a push/pull header or a refusal, and appends it to `out`.
 pub fn encode_reply(reply: &Result<StateHeader, Refusal>, out: &mut Vec<u8>) {
     encode_reply_in(None, reply, out);
 }
 
-/// Encodes the same, perhaps for a step of an exchange of differences.
+/// Like [`encode_reply`], but with an optional differential sync step.
 pub(in crate::wire) fn encode_reply_in(
     step: Option<Step>,
     reply: &Result<StateHeader, Refusal>,
@@ -298,10 +304,10 @@ pub(in crate::wire) fn encode_reply_in(
     append(wire, out);
 }
 
-/// Reads the header of a full state, or a refusal, and returns how many bytes it took.
+/// Decodes a push/pull header or a refusal, and returns it with the number of bytes consumed.
 ///
 /// # Errors
-/// The reason why they cannot be read.
+/// Returns a [`WireError`] if the input is malformed.
 pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize), WireError> {
     match decode_reply_and_step(bytes)? {
         (reply, None, used) => Ok((reply, used)),
@@ -309,10 +315,10 @@ pub fn decode_reply(bytes: &[u8]) -> Result<(Result<StateHeader, Refusal>, usize
     }
 }
 
-/// The header of a state or a refusal, its step, and its bytes.
+/// A push/pull header or refusal, the sync step, and the number of bytes consumed.
 type ReplyAndStep = (Result<StateHeader, Refusal>, Option<Step>, usize);
 
-/// Reads the same, also in an exchange of differences.
+/// Like [`decode_reply`], but also accepts and returns a differential sync step.
 pub(in crate::wire) fn decode_reply_and_step(bytes: &[u8]) -> Result<ReplyAndStep, WireError> {
     let (wire, used): (Result<WireStateHeader<'_>, WireRefusal<'_>>, _) = first(bytes)?;
     let header = match wire {

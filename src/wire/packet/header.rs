@@ -1,17 +1,18 @@
-//! The first bytes of each packet and stream.
+//! The header of native packets and streams.
 //!
 //! ```text
 //! packet:  B1 [F4 length label] flags  [encryption header, or checksum]  count (length message)*  [tag]
 //! stream:  B1 [F4 length label] flags  [encryption header]  kind  (length bytes)*
 //! ```
 //!
-//! The flags say what else there is: 1 [encryption](crate::wire::encryption), 2 a checksum
-//! (CRC-32), 4 [compression](crate::wire::compression), 8 encryption for one receiver alone. A
-//! count is one byte, a length two in packets and four in streams, the lowest byte first. A
-//! stream's length with its highest bit set is followed by compressed blocks.
+//! The flags are 1 for [encryption](crate::wire::encryption), 2 for a CRC-32 checksum, 4 for
+//! [compression](crate::wire::compression), and 8 if the packet is encrypted for a single receiver.
 //!
-//! Later versions of the wire begin with `B2` to `BF`. A packet of one is dropped, a stream of one is
-//! [answered](crate::wire::stream::OTHER_WIRE).
+//! The count is one byte. Lengths are little-endian, with two bytes in packets and four in streams. If the
+//! highest bit of a stream length is set, compressed blocks follow.
+//!
+//! The first bytes `B2` to `BF` are reserved for later versions of the format. Such packets are dropped, and
+//! such streams get an [error response](crate::wire::stream::OTHER_WIRE).
 
 use std::ops::RangeInclusive;
 
@@ -22,20 +23,20 @@ use crate::wire::WireError;
 
 old_names!(wire::packet::header);
 
-/// The first byte of everything on this wire, which is version 1.
+/// The first byte of every packet and stream in version 1 of the native format.
 pub const WIRE: u8 = 0xB1;
 
-/// The first bytes that later versions will have.
+/// The first bytes reserved for later versions.
 const LATER: RangeInclusive<u8> = 0xB2..=0xBF;
 
 /// The first byte of a TLS connection.
 const TLS: u8 = 0x16;
 
-/// Checks that a first byte is that of this wire.
+/// Checks that `first` is the first byte of the native format.
 ///
 /// # Errors
-/// [`WireError::WireVersion`], [`WireError::ForeignMemberlist`], [`WireError::Tls`] or
-/// [`WireError::Foreign`].
+/// Returns [`WireError::WireVersion`], [`WireError::ForeignMemberlist`], [`WireError::Tls`] or
+/// [`WireError::Foreign`], depending on the protocol detected.
 pub fn check_wire(first: u8) -> Result<(), WireError> {
     match first {
         WIRE => Ok(()),
@@ -46,38 +47,38 @@ pub fn check_wire(first: u8) -> Result<(), WireError> {
     }
 }
 
-/// The byte in front of a label.
+/// The marker byte that precedes a label.
 pub const LABEL: u8 = 244;
 
-/// Longest label, in bytes.
+/// Maximum length of a label, in bytes.
 pub const MAX_LABEL: usize = 255;
 
-/// The highest first byte of HashiCorp's messages, apart from its label (which is 244 too).
+/// The highest message kind in memberlist, apart from its label marker (also 244).
 const LAST_OF_MEMBERLIST: u8 = 13;
 
-/// Bytes of a checksum.
+/// Size of a checksum, in bytes.
 pub(in crate::wire) const CRC: usize = 4;
 
 /// Flag: the body is encrypted.
 pub const SEALED: u8 = 1;
-/// Flag: a checksum of the body, CRC-32.
+/// Flag: a CRC-32 checksum precedes the body.
 pub const CHECKSUM: u8 = 2;
 /// Flag: the body is compressed, before any encryption.
 pub const COMPRESSED: u8 = 4;
-/// Flag of an encrypted packet: it is for one receiver alone.
+/// Flag: the packet is encrypted for a single receiver.
 pub const ADDRESSED: u8 = 8;
 
-/// The header that a cluster's packets and streams share: the first byte, the label, and flags.
+/// The header shared by a cluster's packets and streams: the format byte, the label and the flags.
 #[derive(Clone, Debug)]
 pub struct Envelope {
     head: SmallVec<[u8; 16]>,
 }
 
 impl Envelope {
-    /// The header for the cluster `label`; an empty label is none.
+    /// Creates the header for a cluster `label`. An empty string means no label.
     ///
     /// # Errors
-    /// [`ConfigError`] when the label is longer than [`MAX_LABEL`] bytes.
+    /// Returns a [`ConfigError`] if the label is longer than [`MAX_LABEL`] bytes.
     pub fn new(label: &str) -> Result<Self, ConfigError> {
         let mut head = SmallVec::from_slice(&[WIRE]);
         if !label.is_empty() {
@@ -95,30 +96,31 @@ impl Envelope {
         Ok(Self { head })
     }
 
-    /// Bytes in front of a stream's kind.
+    /// Returns the length of the header, in bytes.
     pub fn len(&self) -> usize {
         self.head.len()
     }
 
-    /// Always false: there is a first byte.
+    /// Returns `false`, because a header is never empty.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// The room for messages in a packet of `size` bytes.
+    /// Returns the space available for messages in a packet of `size` bytes.
     pub fn room(&self, size: usize) -> usize {
         size.saturating_sub(self.head.len() + 1)
     }
 
-    /// The header with no flag set.
+    /// Returns the header with no flags set.
     pub(in crate::wire) fn as_bytes(&self) -> &[u8] {
         &self.head
     }
 
-    /// The body of a packet with this label that is neither encrypted nor compressed.
+    /// Returns the body of an unencrypted, uncompressed packet with this label.
     ///
     /// # Errors
-    /// What is wrong with its header.
+    /// Returns a [`WireError`] if the header or checksum is invalid, or if the packet is encrypted or
+    /// compressed.
     pub fn strip<'a>(&self, bytes: &'a [u8]) -> Result<&'a [u8], WireError> {
         let PacketHeader { label, flags, len } = PacketHeader::of(bytes)?;
         if label != self.label() {
@@ -132,7 +134,7 @@ impl Envelope {
         }
     }
 
-    /// The label.
+    /// Returns the label.
     pub fn label(&self) -> &[u8] {
         self.head.get(3..self.head.len() - 1).unwrap_or_default()
     }
@@ -144,7 +146,7 @@ impl Envelope {
     }
 }
 
-/// Checks a checksum and returns the bytes behind it.
+/// Verifies the checksum and returns the bytes that follow it.
 pub(in crate::wire) fn checked(bytes: &[u8]) -> Result<&[u8], WireError> {
     let (sum, body) = bytes.split_first_chunk::<CRC>().ok_or(WireError::Truncated)?;
     if crc32fast::hash(body).to_le_bytes() == *sum { Ok(body) } else { Err(WireError::Checksum) }
@@ -155,17 +157,18 @@ pub(in crate::wire) fn checked(bytes: &[u8]) -> Result<&[u8], WireError> {
 pub struct PacketHeader<'a> {
     /// The label.
     pub label: &'a [u8],
-    /// The flags, all of them known ones.
+    /// The flags. Unknown flags are rejected during parsing.
     pub flags: u8,
     /// The length of the header in bytes.
     pub len: usize,
 }
 
 impl<'a> PacketHeader<'a> {
-    /// Reads the header of a packet or stream.
+    /// Parses the header of a packet or stream.
     ///
     /// # Errors
-    /// Those of [`check_wire`], [`WireError::Truncated`], [`WireError::Flags`].
+    /// Returns the errors of [`check_wire`], or [`WireError::Truncated`], [`WireError::Label`] or
+    /// [`WireError::Flags`].
     pub fn of(bytes: &'a [u8]) -> Result<Self, WireError> {
         let &first = bytes.first().ok_or(WireError::Truncated)?;
         check_wire(first)?;

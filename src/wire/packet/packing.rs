@@ -1,4 +1,4 @@
-//! Several messages in one packet.
+//! Packing of several messages into one packet.
 //!
 //! ```text
 //! count  (length (2)  message)*
@@ -16,13 +16,13 @@ use crate::wire::{Wire, WireError, native};
 
 old_names!(wire::packet::packing);
 
-/// Bytes around each message of a packet.
+/// Overhead per message in a packet, in bytes.
 pub const PART_OVERHEAD: usize = 2;
 
-/// Most messages in one packet.
+/// Maximum number of messages in a packet.
 pub const MAX_PARTS: usize = 255;
 
-/// The messages of a packet, one after the other. An error ends them.
+/// An iterator over the messages of a packet. Iteration ends after the first error.
 #[derive(Debug)]
 pub struct PacketMessages<'a> {
     left: u8,
@@ -30,10 +30,10 @@ pub struct PacketMessages<'a> {
 }
 
 impl<'a> PacketMessages<'a> {
-    /// Reads the body of a packet.
+    /// Starts iterating over a packet body.
     ///
     /// # Errors
-    /// [`WireError::Truncated`], [`WireError::Empty`].
+    /// Returns [`WireError::Truncated`] or [`WireError::Empty`] if the body has no messages.
     pub fn of(body: &'a [u8]) -> Result<Self, WireError> {
         let (&left, rest) = body.split_first().ok_or(WireError::Truncated)?;
         if left == 0 { Err(WireError::Empty) } else { Ok(Self { left, rest }) }
@@ -41,10 +41,10 @@ impl<'a> PacketMessages<'a> {
 }
 
 impl Envelope {
-    /// The messages of a packet that is neither encrypted nor compressed.
+    /// Returns the messages of an unencrypted, uncompressed packet.
     ///
     /// # Errors
-    /// What is wrong with its header.
+    /// Returns a [`WireError`] if the header is invalid.
     pub fn parts<'a>(&self, packet: &'a [u8]) -> Result<PacketMessages<'a>, WireError> {
         PacketMessages::of(self.strip(packet)?)
     }
@@ -78,19 +78,19 @@ impl<'a> Iterator for PacketMessages<'a> {
     }
 }
 
-/// A packet that is being filled with messages.
+/// A builder that fills a packet with messages.
 #[derive(Debug)]
 pub struct Packer<'a> {
     wire: Wire,
     buf: &'a mut [u8],
     count_at: usize,
     len: usize,
-    /// Bytes at the end that are kept free.
+    /// Number of bytes reserved at the end of the buffer.
     kept: usize,
 }
 
 impl<'a> Packer<'a> {
-    /// Begins a packet of at most `buf.len()` bytes, which must have room for the header.
+    /// Starts a packet of at most `buf.len()` bytes. `buf` must be large enough for the header.
     pub fn new(envelope: &Envelope, buf: &'a mut [u8]) -> Self {
         let count_at = envelope.len();
         buf[..count_at].copy_from_slice(envelope.as_bytes());
@@ -98,35 +98,35 @@ impl<'a> Packer<'a> {
         Self { wire: Wire::Native, buf, count_at, len: count_at + 1, kept: 0 }
     }
 
-    /// Begins the body of a packet, of at most `buf.len()` bytes, at least one.
+    /// Starts a packet body of at most `buf.len()` bytes. `buf` must not be empty.
     pub fn body(buf: &'a mut [u8]) -> Self {
         buf[0] = 0;
         Self { wire: Wire::Native, buf, count_at: 0, len: 1, kept: 0 }
     }
 
-    /// Writes the messages for that wire.
+    /// Sets the wire format in which messages are encoded.
     pub fn speaking(self, wire: Wire) -> Self {
         Self { wire, ..self }
     }
 
-    /// Keeps the last bytes free, in place of those that were kept before.
+    /// Reserves `bytes` at the end of the packet, replacing any earlier reservation.
     pub fn keep_free(&mut self, bytes: usize) {
         self.kept = bytes;
     }
 
-    /// The room that is left for messages, each with [`PART_OVERHEAD`].
+    /// Returns the remaining space in bytes. Each message also needs [`PART_OVERHEAD`] bytes.
     pub fn room(&self) -> usize {
         let is_full = usize::from(self.buf[self.count_at]) == MAX_PARTS;
         if is_full { 0 } else { self.buf.len().saturating_sub(self.len + self.kept) }
     }
 
-    /// Adds a message and returns whether it fitted.
+    /// Adds a message if it fits, and returns whether it was added.
     pub fn push(&mut self, message: &Message) -> bool {
         let wire = self.wire;
         self.write_part(|room| wire.encode(message, room))
     }
 
-    /// Adds an encoded message and returns whether it fitted.
+    /// Adds an encoded message if it fits, and returns whether it was added.
     pub fn push_encoded(&mut self, message: &[u8]) -> bool {
         let at = self.len + PART_OVERHEAD;
         if self.room() < PART_OVERHEAD + message.len() {
@@ -136,9 +136,9 @@ impl<'a> Packer<'a> {
         self.close_part(message.len())
     }
 
-    /// Adds encoded application messages as a [`Direct`](crate::wire::message::Direct), and returns
-    /// whether they fitted. On a wire where each is a message of its own, those that fitted have
-    /// been added.
+    /// Adds encoded application messages as a [`Direct`](crate::wire::message::Direct), and returns whether
+    /// all of them fit. The HashiCorp format adds them one by one, so some may have been added even if the
+    /// result is `false`.
     pub fn push_direct(&mut self, from: &NodeId, to: Option<&NodeId>, parts: &[u8]) -> bool {
         if self.wire == Wire::HashiCorp {
             let Ok(bundle) = Bundle::read(parts) else { return false };
@@ -149,7 +149,7 @@ impl<'a> Packer<'a> {
         self.write_part(|room| native::encode_direct(from, to, parts, room))
     }
 
-    /// Adds what `write` puts at the front of the room that is left.
+    /// Adds the message that `write` encodes into the remaining space.
     fn write_part(&mut self, write: impl FnOnce(&mut [u8]) -> Result<usize, DoesNotFit>) -> bool {
         let (at, room) = (self.len + PART_OVERHEAD, self.room());
         room >= PART_OVERHEAD
@@ -164,23 +164,23 @@ impl<'a> Packer<'a> {
         true
     }
 
-    /// The length so far.
-    #[allow(clippy::len_without_is_empty, reason = "there is a count of messages even in an empty packet")]
+    /// Returns the current length of the packet, in bytes.
+    #[allow(clippy::len_without_is_empty, reason = "even an empty packet has a message count")]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// The number of messages so far.
+    /// Returns the number of messages added.
     pub fn count(&self) -> usize {
         usize::from(self.buf[self.count_at])
     }
 
-    /// A copy of the packet, unless it is empty.
+    /// Returns a copy of the packet, or `None` if it has no messages.
     pub fn finish(self) -> Option<Bytes> {
         self.written().map(Bytes::copy_from_slice)
     }
 
-    /// The packet in its buffer, unless it is empty.
+    /// Returns the packet as a slice of the buffer, or `None` if it has no messages.
     pub fn written(self) -> Option<&'a [u8]> {
         (self.count() > 0).then_some(&self.buf[..self.len])
     }

@@ -29,16 +29,16 @@ fn sealed(sealing: EncryptionMode) -> PacketCodec {
     with(&Config::lan(), "", &[], Some(1), sealing)
 }
 
-fn wrap(guard: &mut PacketCodec, body: &[u8]) -> Vec<u8> {
+fn wrap(codec: &mut PacketCodec, body: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    guard.wrap(1, Some(2), body, &mut out).unwrap();
-    assert!(out.len() <= body.len() + guard.overhead() && out.len() >= guard.least_overhead());
+    codec.wrap(1, Some(2), body, &mut out).unwrap();
+    assert!(out.len() <= body.len() + codec.overhead() && out.len() >= codec.least_overhead());
     out
 }
 
-fn unwrap(guard: &mut PacketCodec, packet: &[u8]) -> Result<Vec<u8>, WireError> {
+fn unwrap(codec: &mut PacketCodec, packet: &[u8]) -> Result<Vec<u8>, WireError> {
     let mut packet = packet.to_vec();
-    Ok(guard.unwrap(2, &mut packet, |_| {})?.body.to_vec())
+    Ok(codec.unwrap(2, &mut packet, |_| {})?.body.to_vec())
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn encryption_modes_of_neighbouring_steps_understand_each_other() {
                 Ok(BODY.to_vec())
             };
             assert_eq!(taken, expected, "{from:?} to {to:?}");
-            // Nodes in neighbouring steps understand each other all the time.
+            // Nodes in adjacent modes can always communicate.
             assert_eq!(sealed(from).seals_out(), from != EncryptionMode::Off);
         }
     }
@@ -101,7 +101,7 @@ fn clusters_with_one_key_and_different_labels_stay_apart() {
     let mut b = with(&Config::lan(), "b", &[], Some(1), EncryptionMode::Required);
     assert_eq!(unwrap(&mut b, &packet), Err(WireError::Label));
     packet[3] = b'b';
-    assert_eq!(unwrap(&mut b, &packet), Err(WireError::Seal), "the label is sealed in");
+    assert_eq!(unwrap(&mut b, &packet), Err(WireError::Seal), "the label is authenticated");
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_damaged_packet_is_dropped_whether_sealed_or_with_a_checksum() {
     let without = Config { packet_checksum: false, ..Config::lan() };
     let packet = wrap(&mut with(&without, "", &[], None, EncryptionMode::Off), BODY);
     assert_eq!(packet.len(), 2 + BODY.len());
-    assert_eq!(unwrap(&mut plain(""), &packet), Ok(BODY.to_vec()), "it need not be there");
+    assert_eq!(unwrap(&mut plain(""), &packet), Ok(BODY.to_vec()), "the checksum is optional");
 }
 
 #[test]
@@ -153,10 +153,10 @@ fn a_packet_is_compressed_where_that_makes_it_shorter() {
 }
 
 #[test]
-fn packet_within_a_packet_is_no_message() {
+fn nested_packet_is_rejected() {
     let config = Config { compress_packets: true, packet_checksum: false, ..Config::lan() };
     let mut a = with(&config, "", &[], None, EncryptionMode::Off);
-    // This is a packet in the place of a message: 40 times the same message, which is valid by itself.
+    // Nest a valid compressed packet where a message is expected.
     let inner = wrap(&mut a, &b"\x28\x02\x00\x03\x07".repeat(100));
     let mut body = vec![1];
     body.extend_from_slice(&(inner.len() as u16).to_le_bytes());
@@ -165,19 +165,21 @@ fn packet_within_a_packet_is_no_message() {
     let taken = unwrap(&mut plain(""), &packet).unwrap();
     let parts: Vec<_> =
         PacketMessages::of(&taken).unwrap().map(|part| crate::wire::native::decode(part.unwrap())).collect();
-    assert_eq!(parts, [Err(WireError::Kind)], "a packet is no message");
+    assert_eq!(parts, [Err(WireError::Kind)], "a nested packet is not a valid message");
 }
 
 #[test]
 fn encrypted_streams_and_packets_never_begin_alike() {
     let (mut a, mut seen) = (sealed(EncryptionMode::Required), BTreeSet::new());
     for _ in 0..100 {
-        let StreamPreamble::Sealed(head, opening) = a.open_stream(1) else { panic!("it is not sealed") };
+        let StreamPreamble::Sealed(head, opening) = a.open_stream(1) else {
+            panic!("expected an encrypted stream")
+        };
         assert!(head.ends_with(&opening.to_bytes()) && seen.insert(opening.half.number));
         assert!(a.admit_stream(PacketHeader::of(&head).unwrap()).unwrap());
     }
     let StreamPreamble::Plain(head) = sealed(EncryptionMode::Off).open_stream(1) else {
-        panic!("it is sealed")
+        panic!("expected a plaintext stream")
     };
     let head = PacketHeader::of(&head).unwrap();
     assert_eq!(a.admit_stream(head), Err(WireError::Unsealed));
@@ -201,11 +203,11 @@ fn bad_labels_are_named() {
 fn packet_stays_within_its_size_when_the_label_changes() {
     let config = Config::lan();
     for first in ["", "shop"] {
-        let mut guard =
+        let mut codec =
             PacketCodec::new(&config, Labels::new(first), None, EncryptionMode::Required).unwrap();
-        let (room, mut out) = (config.udp_buffer_size - guard.overhead(), Vec::new());
-        guard.change(Labels::new("x".repeat(SPARE_LABEL)), &[], EncryptionMode::Required).unwrap();
-        guard.wrap(1, None, &vec![7; room], &mut out).unwrap();
+        let (room, mut out) = (config.udp_buffer_size - codec.overhead(), Vec::new());
+        codec.change(Labels::new("x".repeat(SPARE_LABEL)), &[], EncryptionMode::Required).unwrap();
+        codec.wrap(1, None, &vec![7; room], &mut out).unwrap();
         assert!(out.len() <= config.udp_buffer_size, "{} bytes after {first:?}", out.len());
     }
 }

@@ -1,48 +1,48 @@
-//! The comparison of what one side writes with what the other one reads.
+//! Compatibility checks between a writer's and a reader's schema.
 //!
-//! Only the order of encodings counts, not how types group them: `(a, (b, c))` is encoded like
-//! `(a, b, c)`, and a newtype like its content. Names distinguish fields with the same encoding.
+//! Only the sequence of encoded values matters, not their grouping: `(a, (b, c))` is encoded like
+//! `(a, b, c)`, and a newtype like its content. Names distinguish fields that have the same encoding.
 
 use std::collections::HashMap;
 
 use super::{Label, Scalar, Schema, Shape};
 
-/// A difference between what is written and what is read.
+/// A difference between the writer's and the reader's type.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Difference {
-    /// A field, or a variant, has another place.
+    /// A field or variant is at a different position.
     #[error("`{name}` is written as number {written} and read as number {read}")]
     Moved {
-        /// Its name, with the fields around it.
+        /// The path of the field or variant.
         name: String,
-        /// Its place where it is written.
+        /// The position in the writer's type, starting at 1.
         written: usize,
-        /// Its place where it is read.
+        /// The position in the reader's type, starting at 1.
         read: usize,
     },
-    /// The encodings at a place differ.
+    /// A field has different encodings.
     #[error("`{name}` is written as {written} and read as {read}")]
     Encoding {
-        /// The field that is read there.
+        /// The path of the field in the reader's type.
         name: String,
-        /// The encoding that is written.
+        /// The writer's encoding.
         written: String,
-        /// The encoding that is expected.
+        /// The reader's encoding.
         read: String,
     },
-    /// A field is written and not read.
+    /// Only the writer has this field.
     #[error("`{0}` is written, and not read")]
     Unread(String),
-    /// A field is read and not written.
+    /// Only the reader has this field.
     #[error("`{0}` is read, and not written")]
     Unwritten(String),
-    /// A field, or a variant, has another name. It may still have the same meaning.
+    /// A field or variant has a different name, but may have the same meaning.
     #[error("`{written}` is read as `{read}`")]
     Renamed {
-        /// The name where it is written.
+        /// The writer's name for the field.
         written: String,
-        /// The name where it is read.
+        /// The reader's name for the field.
         read: String,
     },
 }
@@ -52,61 +52,62 @@ crate::debug_as_display!(Difference);
 /// The result of a comparison.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Comparison {
-    /// The first difference by which a value could be read as another one, or by which none can be
-    /// read.
+    /// The first incompatible difference, which would cause values to be misread or make all values
+    /// undecodable.
     pub refused: Option<Difference>,
-    /// Differences that do no harm, or for which each affected value is refused when it comes.
+    /// Differences that are harmless, or that only cause the affected values to be rejected during decoding.
     pub harmless: Vec<Difference>,
 }
 
 impl Comparison {
-    /// Whether both sides have the same fields.
+    /// Returns whether there are no differences.
     pub fn is_same(&self) -> bool {
         self.refused.is_none() && self.harmless.is_empty()
     }
 }
 
-/// The differences between the type that one node sends and the one that another serves.
+/// The differences between a sender's message type and a handler's message type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Mismatch {
-    /// The reason why no message is to be read.
+    /// The incompatibility in the message, if any. Messages must then be rejected.
     pub message: Option<Difference>,
-    /// The reason why no request is to be answered.
+    /// The incompatibility in the result, if any. Requests must then be rejected.
     pub result: Option<Difference>,
-    /// Differences that do no harm, or affect single messages.
+    /// Differences that are harmless or affect only individual messages.
     pub harmless: Vec<Difference>,
 }
 
 impl Schema {
-    /// Compares the type that is sent with the one that is served.
+    /// Compares this schema, as the sender's, with the handler's schema `served`.
     pub fn against(&self, served: &Self) -> Mismatch {
         let Comparison { refused: message, mut harmless } = compare(&self.message, &served.message);
-        // The result travels back.
+        // For the result, the handler is the writer.
         let back = compare(&served.result, &self.result);
         harmless.extend(back.harmless);
         Mismatch { message, result: back.refused, harmless }
     }
 }
 
-/// Compares the shape of what is written with the shape of what is read. Anything unknown fits.
+/// Compares the writer's shape with the reader's shape. Unknown shapes are compatible with anything.
 pub fn compare(written: &Shape, read: &Shape) -> Comparison {
     let mut harmless = Vec::new();
     let refused = level((written, read), &[], Rest::Ends, &mut harmless).err();
     Comparison { refused, harmless }
 }
 
-/// The bytes that may follow a value.
+/// What may follow a value in the encoding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Rest {
-    /// Nothing follows any value, so missing bytes and bytes left over are noticed.
+    /// The value always ends the input, so missing or extra bytes are always detected.
     Ends,
-    /// Nothing follows, but only some values end here: those of one variant, or with an optional field.
+    /// The value ends the input, but occurs only in some messages, such as in one variant or an optional
+    /// field.
     MayEnd,
-    /// Another value follows, which could be read in its place.
+    /// Another value follows, and could be misread as part of this value.
     Follows,
 }
 
-/// A step on the way to a field.
+/// One segment of a field's path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Step<'a> {
     Name(&'a str),
@@ -115,11 +116,11 @@ enum Step<'a> {
 
 type Path<'a> = Vec<Step<'a>>;
 
-/// The values of a shape, one after the other, without the structs and tuples around them.
+/// The values of a shape in order, with structs and tuples flattened.
 #[derive(Default)]
 struct Values<'a> {
     all: Vec<(Path<'a>, &'a Shape)>,
-    /// The place of each named field among those beside it.
+    /// The position of each named field among its siblings.
     places: HashMap<Path<'a>, usize>,
 }
 
@@ -142,14 +143,14 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// The number of values from `at` on that lie within the same field, `depth` steps down.
+    /// Returns the number of values from `at` onwards that share the first `depth` path segments.
     fn within(&self, at: usize, depth: usize) -> usize {
         let (path, _) = &self.all[at];
         self.all[at..].iter().take_while(|(other, _)| other.get(..depth) == path.get(..depth)).count()
     }
 }
 
-/// Compares values that begin at the same byte. `around` are the fields around them.
+/// Compares two shapes that start at the same byte. `around` is the path of the enclosing field.
 fn level(
     (written, read): (&Shape, &Shape),
     around: &[&str],
@@ -173,14 +174,14 @@ fn level(
                 if rest != Rest::MayEnd {
                     return Err(difference);
                 }
-                // Each affected message is refused, and no other one.
+                // Only the affected messages are rejected.
                 harmless.push(difference);
                 return Ok(());
             }
         };
         names((&ours, &a.0), (&theirs, &b.0), around, harmless)?;
         if matches!((a.1, b.1), (Shape::Unknown, _) | (_, Shape::Unknown)) {
-            // An unknown value ends with its field.
+            // Skip the whole field that contains the unknown value.
             let depth = a.0.len().min(b.0.len());
             (w, r) = (w + ours.within(w, depth), r + theirs.within(r, depth));
             continue;
@@ -199,7 +200,7 @@ fn level(
             }
             (Shape::Optional(one), Shape::Optional(other)) => level((one, other), &within, rest, harmless)?,
             (Shape::List(one), Shape::List(other)) => level((one, other), &within, Rest::Follows, harmless)?,
-            // Bytes are encoded like a list of them.
+            // Strings and byte arrays are encoded like a list of `u8`.
             (Shape::List(list), Shape::Scalar(Scalar::Text | Scalar::Bytes))
             | (Shape::Scalar(Scalar::Text | Scalar::Bytes), Shape::List(list))
                 if matches!(**list, Shape::Scalar(Scalar::U8) | Shape::Unknown) =>
@@ -214,7 +215,7 @@ fn level(
     }
 }
 
-/// Compares the names of two fields at the same place.
+/// Compares the names of two fields at the same position.
 fn names(
     (ours, a): (&Values<'_>, &Path<'_>),
     (theirs, b): (&Values<'_>, &Path<'_>),
@@ -240,7 +241,7 @@ fn names(
 /// A variant of an enum, with its fields.
 type Variant = (Label, Shape);
 
-/// Compares the variants of an enum. A variant that one side lacks is refused when it comes.
+/// Compares the variants of an enum. A variant that the reader lacks is rejected during decoding.
 fn variants(
     (written, read): (&[Variant], &[Variant]),
     around: &[&str],
@@ -270,8 +271,8 @@ fn variants(
 }
 
 impl Scalar {
-    /// The scalar that stands for all with the same encoding. Integers of more than a byte take as
-    /// many bytes as their value needs, so a value that does not fit is refused.
+    /// Returns the representative of all scalars with the same encoding. Multi-byte integers are varints, so
+    /// their widths are compatible and an out-of-range value fails to decode.
     fn encoding(self) -> Self {
         match self {
             Self::U16 | Self::U32 | Self::U64 | Self::U128 => Self::U128,
@@ -282,7 +283,7 @@ impl Scalar {
     }
 }
 
-/// The name of a field, after the names of the fields around it.
+/// Returns the dotted path of a field.
 fn name(around: &[&str], path: &[Step<'_>]) -> String {
     if around.is_empty() && path.is_empty() {
         return "it".to_owned();

@@ -1,4 +1,4 @@
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic here is a test that fails")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic fails the test")]
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ mod random;
 
 /// Types that are only traced.
 macro_rules! types {
-    ($($type:item)*) => { $(#[derive(Deserialize)] #[allow(dead_code, reason = "it is never built")] $type)* };
+    ($($type:item)*) => { $(#[derive(Deserialize)] #[allow(dead_code, reason = "never constructed")] $type)* };
 }
 
 fn scalar(scalar: Scalar) -> Shape {
@@ -60,7 +60,7 @@ mod seen {
         }
     }
 
-    /// A type that reads one of two forms, as the first byte says.
+    /// A type whose first byte selects one of two encodings.
     struct Either;
 
     impl<'de> Deserialize<'de> for Either {
@@ -130,7 +130,7 @@ mod seen {
     }
 
     #[test]
-    fn a_type_within_itself_is_unknown_there_and_what_comes_behind_is_seen() {
+    fn recursion_is_unknown_and_later_fields_are_traced() {
         let tree = fields([
             ("value", scalar(Scalar::U8)),
             ("children", list(Shape::Unknown)),
@@ -145,7 +145,7 @@ mod seen {
     }
 
     #[test]
-    fn values_that_a_type_refuses_hide_nothing_behind_them() {
+    fn rejected_samples_do_not_hide_later_fields() {
         let expected = fields([
             ("id", scalar(Scalar::U64)),
             ("even", scalar(Scalar::U64)),
@@ -157,14 +157,14 @@ mod seen {
 
     #[test]
     fn shape_that_cannot_be_seen_is_unknown() {
-        // The names of aliases are among those of the fields.
+        // Serde's list of field names includes aliases.
         let numbers = [Scalar::U8, Scalar::U16, Scalar::U8].map(|number| ("", scalar(number)));
         assert_eq!(Shape::of::<Skips>(), fields(numbers));
-        let Shape::Fields(never) = Shape::of::<Never>() else { panic!("it has fields") };
+        let Shape::Fields(never) = Shape::of::<Never>() else { panic!("expected fields") };
         assert_eq!((&never[0].1, &never[1].1), (&scalar(Scalar::U8), &Shape::Unknown));
         let behind = || ("behind", scalar(Scalar::U8));
         assert_eq!(Shape::of::<Maybe>(), fields([("json", optional(Shape::Unknown)), behind()]));
-        let Shape::Fields(varies) = Shape::of::<Varies>() else { panic!("it has fields") };
+        let Shape::Fields(varies) = Shape::of::<Varies>() else { panic!("expected fields") };
         let it = fields([("", scalar(Scalar::U8)), ("", Shape::Unknown)]);
         assert_eq!((&varies[0].1, &varies[1]), (&it, &("behind".into(), scalar(Scalar::U8))));
     }
@@ -173,7 +173,7 @@ mod seen {
 mod compared {
     use super::*;
 
-    /// The result for a message of one type that is read as another.
+    /// The expected outcome of decoding one type as another.
     #[derive(Debug, PartialEq)]
     enum Verdict {
         Same,
@@ -188,7 +188,7 @@ mod compared {
         (compared.refused.as_ref().map(text), compared.harmless.iter().map(text).collect())
     }
 
-    /// A row for each pair of types: what is written, what is read, and the verdict.
+    /// Checks rows of `writer type => reader type: expected outcome`.
     macro_rules! verdicts {
         ($($written:ty => $read:ty: $verdict:expr;)*) => {
             $(
@@ -239,12 +239,12 @@ mod compared {
     fn types_fit_unless_values_could_be_misread() {
         verdicts! {
             Pay => Pay: Same;
-            // Another type with the same name, and its fields in another place.
+            // Types whose fields are at different positions.
             Pay => Bonus: Refused("`to` is written as number 2 and read as number 1");
             Pay => Swapped: Refused("`from` is written as number 1 and read as number 2");
             Pay => Inserted: Refused("`to` is written as number 2 and read as number 3");
             Inserted => Pay: Refused("`to` is written as number 3 and read as number 2");
-            // Integers take as many bytes as their values need.
+            // Integers are varints.
             Pay => Wide: Warned("`amount` is written as u32 and read as u64");
             Wide => Pay: Warned("`amount` is written as u64 and read as u32");
             Pay => Short: Refused("`amount` is written as u32 and read as u8");
@@ -255,7 +255,7 @@ mod compared {
             // A field at the end.
             Pay => Longer: Refused("`note` is read, and not written");
             Longer => Pay: Refused("`note` is written, and not read");
-            // Structs around fields take no bytes.
+            // Grouping fields in a struct does not change the encoding.
             Pay => Grouped: Warned("`from` is read as `ends`; `to` is read as `ends`");
             // Enums.
             Get => GetMore: Warned("`Some` is read, and not written");
@@ -315,7 +315,7 @@ mod bytes {
     }
 
     #[test]
-    fn a_schema_comes_out_as_it_went_in_and_nothing_else_is_one() {
+    fn schema_round_trips_and_rejects_invalid_input() {
         let bytes = schema().to_bytes();
         assert_eq!(Schema::read(&bytes), Ok(schema()));
         for len in 0..bytes.len() {

@@ -1,35 +1,35 @@
-//! The shape of a type, found without any value of it.
+//! Traces the shape of a type without a value of that type.
 //!
-//! A [`Tracer`] is a deserializer that answers each question of the type with a small value, and
-//! notes the question. One pass sees one variant of each enum, so there are as many passes as it
-//! takes to see all. If the type refuses a value, such as 0 for a number that is never 0, the next
-//! pass tries another one. Parts that no pass has seen are [unknown](Shape::Unknown): the inside of
-//! a recursive type, and everything behind a value that is always refused.
+//! A [`Tracer`] is a deserializer that records each call from the type's `Deserialize` and responds with a
+//! sample value. Each pass covers one variant of each enum, and passes repeat until all variants are covered.
+//! If the type rejects a sample, such as 0 for a non-zero integer, the next pass tries another sample. Parts
+//! that no pass reaches are [unknown](Shape::Unknown): the inside of a recursive type, and everything after a
+//! value that is always rejected.
 //!
-//! No value can be made of an [`OPAQUE`] struct, so a pass stops there. Later passes resume the structs
-//! around it at the next field, by presenting them as maps. A tuple cannot be resumed.
+//! An [`OPAQUE`] struct cannot be constructed, so a pass stops there. Later passes resume the enclosing
+//! structs at the next field by presenting them as maps. Tuples cannot be resumed.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
 
 use serde::de::DeserializeOwned;
 
-use self::question::{Pass, Within};
+use self::deserializer::{Nesting, Pass};
 use super::{Label, Scalar, Shape};
 
-mod question;
+mod deserializer;
 
 /// The serde name of a struct that wraps a value in another encoding. The tracer records the struct's own fields,
 /// and does not expect the struct to accept them.
 pub const OPAQUE: &str = "$memberlist::Opaque";
 
-/// Most questions of one type that are answered.
-const QUESTIONS: u32 = 100_000;
+/// Maximum number of deserializer calls per type.
+const MAX_CALLS: u32 = 100_000;
 
-/// Most passes in a row that the type may refuse.
-const REFUSALS: u32 = 200;
+/// Maximum number of consecutive passes that the type may reject.
+const MAX_REJECTED_PASSES: u32 = 200;
 
-/// Texts for types that read one, such as an address, a date or a name.
+/// Sample strings for types that parse a string, such as an address, a date or a name.
 const TEXTS: [&str; 10] = [
     "",
     "a",
@@ -43,38 +43,38 @@ const TEXTS: [&str; 10] = [
     "http://a/",
 ];
 
-/// Numbers of bytes for types that read a fixed number.
+/// Sample lengths for types that require a fixed number of bytes.
 const LENGTHS: [usize; 9] = [0, 16, 32, 4, 8, 12, 20, 24, 64];
 
 const NUMBERS: [u8; 5] = [0, 1, 2, 10, 100];
 
-/// A place in a type: the question that was asked there, and the next answer.
+/// A position in a type, with the call recorded there and the next sample to return.
 #[derive(Default)]
-struct Place {
-    /// The last pass in which a question was asked there.
-    asked: u32,
-    /// Whether another question was asked there in another pass.
+struct Position {
+    /// The last pass that reached this position.
+    visited: u32,
+    /// Whether different passes made different calls at this position.
     varies: bool,
     /// Whether the last pass that read this field stopped inside it, at an opaque value.
     stopped: bool,
     /// For a struct, the first field that passes still read. Earlier fields are traced, and would stop the pass.
     resume_at: usize,
-    what: What,
+    what: Recorded,
 }
 
 #[derive(Default)]
-enum What {
-    /// Nothing was asked yet.
+enum Recorded {
+    /// No call has been recorded yet.
     #[default]
-    Unasked,
-    /// A value, with the number of its next answer.
+    Unvisited,
+    /// A scalar, with the index of its next sample.
     Scalar(Scalar, usize),
-    /// The parts of a value, with their names, if those belong to them.
-    Fields(&'static [&'static str], Vec<Place>),
-    /// A choice between several answers, with the number of the next one.
-    Choice(Choice, Vec<Way>, usize),
-    /// A value within another one of its type.
-    Recursion(Box<Place>),
+    /// The fields of a value, with the names that serde reported.
+    Fields(&'static [&'static str], Vec<Position>),
+    /// An option, list or enum, with its branches and the index of the next branch to take.
+    Choice(Choice, Vec<Branch>, usize),
+    /// A value nested in a value of the same type.
+    Recursion(Box<Position>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,36 +84,36 @@ enum Choice {
     Variants,
 }
 
-/// One way to answer a choice.
-struct Way {
+/// One branch of a choice.
+struct Branch {
     name: &'static str,
-    /// Whether the type has it.
+    /// Whether the type has this branch.
     exists: bool,
-    state: WayState,
-    then: Place,
+    state: BranchState,
+    then: Position,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WayState {
-    /// It is still to be tried.
+enum BranchState {
+    /// Not tried yet.
     Open,
-    /// It shows nothing new, and is used only if no other one works.
+    /// Reveals nothing new, so it is used only if no other branch works.
     Spare,
     Good,
     Refused,
 }
 
-/// The tracer of one type.
+/// Traces the shape of one type.
 pub struct Tracer {
-    root: Place,
+    root: Position,
     pass: u32,
     refusals: u32,
-    questions: Cell<u32>,
+    calls_left: Cell<u32>,
 }
 
 impl Default for Tracer {
     fn default() -> Self {
-        Self { root: Place::default(), pass: 0, refusals: 0, questions: Cell::new(QUESTIONS) }
+        Self { root: Position::default(), pass: 0, refusals: 0, calls_left: Cell::new(MAX_CALLS) }
     }
 }
 
@@ -124,16 +124,20 @@ impl fmt::Debug for Tracer {
 }
 
 impl Tracer {
-    /// Reads one value of the type, which must be the same type in each call. Returns whether there
-    /// is more to see. The type's `Deserialize` may panic; then there is no more.
+    /// Runs one tracing pass, and returns whether another pass is needed. `T` must be the same in every call.
+    /// If the type's `Deserialize` panics, do not run further passes.
     pub fn pass<T: DeserializeOwned>(&mut self) -> bool {
         self.pass += 1;
         let types = RefCell::new(Vec::new());
-        let pass =
-            Pass { number: self.pass, questions: &self.questions, types: &types, stopped: Cell::new(false) };
-        let within = Within { pass: &pass, depth: 0, is_recursion: false };
-        let read = T::deserialize(within.question(&mut self.root));
-        if self.questions.get() == 0 {
+        let pass = Pass {
+            number: self.pass,
+            calls_left: &self.calls_left,
+            types: &types,
+            stopped: Cell::new(false),
+        };
+        let within = Nesting { pass: &pass, depth: 0, is_recursion: false };
+        let read = T::deserialize(within.deserializer(&mut self.root));
+        if self.calls_left.get() == 0 {
             return false;
         }
         if read.is_ok() || pass.stopped.get() {
@@ -142,18 +146,18 @@ impl Tracer {
             self.root.explore()
         } else {
             self.refusals += 1;
-            self.refusals < REFUSALS && self.root.revise(self.pass)
+            self.refusals < MAX_REJECTED_PASSES && self.root.revise(self.pass)
         }
     }
 
-    /// The shape as far as it was seen.
+    /// Returns the shape traced so far.
     pub fn shape(&self) -> Shape {
         self.root.shape()
     }
 }
 
 impl Shape {
-    /// The shape of a type, whose `Deserialize` does not panic.
+    /// Traces the shape of `T`. A panic in the type's `Deserialize` propagates to the caller.
     pub fn of<T: DeserializeOwned>() -> Self {
         let mut tracer = Tracer::default();
         while tracer.pass::<T>() {}
@@ -161,29 +165,29 @@ impl Shape {
     }
 }
 
-impl Place {
-    /// Notes that the answers of this pass have made a value.
+impl Position {
+    /// Records that the samples of this pass were accepted.
     fn accept(&mut self, pass: u32) {
-        if self.asked != pass {
+        if self.visited != pass {
             return;
         }
         match &mut self.what {
-            What::Unasked | What::Scalar(..) => {}
-            What::Fields(_, parts) => parts.iter_mut().for_each(|part| part.accept(pass)),
-            What::Choice(_, ways, at) => {
-                ways[*at].state = WayState::Good;
-                ways[*at].then.accept(pass);
+            Recorded::Unvisited | Recorded::Scalar(..) => {}
+            Recorded::Fields(_, parts) => parts.iter_mut().for_each(|part| part.accept(pass)),
+            Recorded::Choice(_, branches, at) => {
+                branches[*at].state = BranchState::Good;
+                branches[*at].then.accept(pass);
             }
-            What::Recursion(inner) => inner.accept(pass),
+            Recorded::Recursion(inner) => inner.accept(pass),
         }
     }
 
-    /// Chooses an answer that was not tried yet. Returns false if there is none; then the chosen
-    /// answers are good ones.
+    /// Selects an untried branch. Returns `false` if none is left, in which case accepted branches are
+    /// selected.
     fn explore(&mut self) -> bool {
         match &mut self.what {
-            What::Unasked | What::Scalar(..) | What::Recursion(_) => false,
-            What::Fields(names, parts) => {
+            Recorded::Unvisited | Recorded::Scalar(..) | Recorded::Recursion(_) => false,
+            Recorded::Fields(names, parts) => {
                 for (at, part) in parts.iter_mut().enumerate().skip(self.resume_at) {
                     if part.explore() {
                         return true;
@@ -196,45 +200,46 @@ impl Place {
                 }
                 false
             }
-            What::Choice(_, ways, at) => {
-                if ways[*at].state == WayState::Good && ways[*at].then.explore() {
+            Recorded::Choice(_, branches, at) => {
+                if branches[*at].state == BranchState::Good && branches[*at].then.explore() {
                     return true;
                 }
-                let with = |state| ways.iter().position(|way| way.state == state);
-                let open = with(WayState::Open);
-                *at = open.or_else(|| with(WayState::Good)).unwrap_or(*at);
+                let with = |state| branches.iter().position(|branch| branch.state == state);
+                let open = with(BranchState::Open);
+                *at = open.or_else(|| with(BranchState::Good)).unwrap_or(*at);
                 open.is_some()
             }
         }
     }
 
-    /// Changes the last answer of a refused pass that can be changed. Returns false if there is none.
+    /// After a rejected pass, changes the last sample that has an alternative. Returns `false` if no sample
+    /// has an alternative.
     fn revise(&mut self, pass: u32) -> bool {
-        if self.asked != pass {
+        if self.visited != pass {
             return false;
         }
         match &mut self.what {
-            What::Unasked => false,
-            What::Scalar(scalar, answer) => {
-                *answer = if *answer + 1 < scalar.answers() { *answer + 1 } else { 0 };
-                *answer > 0
+            Recorded::Unvisited => false,
+            Recorded::Scalar(scalar, sample) => {
+                *sample = if *sample + 1 < scalar.sample_count() { *sample + 1 } else { 0 };
+                *sample > 0
             }
-            What::Fields(_, parts) => parts.iter_mut().rev().any(|part| part.revise(pass)),
-            What::Choice(_, ways, at) => {
-                if ways[*at].then.revise(pass) {
+            Recorded::Fields(_, parts) => parts.iter_mut().rev().any(|part| part.revise(pass)),
+            Recorded::Choice(_, branches, at) => {
+                if branches[*at].then.revise(pass) {
                     return true;
                 }
-                if ways[*at].state == WayState::Good {
+                if branches[*at].state == BranchState::Good {
                     return false;
                 }
-                ways[*at].state = WayState::Refused;
-                let with = |state| ways.iter().position(|way| way.state == state);
-                let next = with(WayState::Open).or_else(|| with(WayState::Good));
-                let next = next.or_else(|| with(WayState::Spare));
+                branches[*at].state = BranchState::Refused;
+                let with = |state| branches.iter().position(|branch| branch.state == state);
+                let next = with(BranchState::Open).or_else(|| with(BranchState::Good));
+                let next = next.or_else(|| with(BranchState::Spare));
                 *at = next.unwrap_or(*at);
                 next.is_some()
             }
-            What::Recursion(inner) => inner.revise(pass),
+            Recorded::Recursion(inner) => inner.revise(pass),
         }
     }
 
@@ -243,23 +248,25 @@ impl Place {
             return Shape::Unknown;
         }
         match &self.what {
-            What::Unasked | What::Recursion(_) => Shape::Unknown,
-            What::Scalar(scalar, _) => Shape::Scalar(*scalar),
-            What::Fields(names, parts) => {
-                // If there are other names among them, such as aliases, the names cannot be
-                // assigned to fields.
+            Recorded::Unvisited | Recorded::Recursion(_) => Shape::Unknown,
+            Recorded::Scalar(scalar, _) => Shape::Scalar(*scalar),
+            Recorded::Fields(names, parts) => {
+                // If the list has extra names, such as aliases, the names cannot be matched to fields.
                 let name = |at: usize| names.get(at).filter(|_| names.len() == parts.len());
                 let name = |at| Label::from(name(at).copied().unwrap_or_default());
                 Shape::Fields(parts.iter().enumerate().map(|(at, part)| (name(at), part.shape())).collect())
             }
-            What::Choice(Choice::Variants, ways, _) => {
-                let named = ways.iter().all(|way| way.exists);
-                let there = ways.iter().filter(|way| way.exists);
-                let name = |way: &Way| Label::from(if named { way.name } else { "" });
-                Shape::Variants(there.map(|way| (name(way), way.then.shape())).collect())
+            Recorded::Choice(Choice::Variants, branches, _) => {
+                let named = branches.iter().all(|branch| branch.exists);
+                let there = branches.iter().filter(|branch| branch.exists);
+                let name = |branch: &Branch| Label::from(if named { branch.name } else { "" });
+                Shape::Variants(there.map(|branch| (name(branch), branch.then.shape())).collect())
             }
-            What::Choice(choice, ways, _) => {
-                let inner = ways.iter().find(|way| way.exists).map_or(Shape::Unknown, |way| way.then.shape());
+            Recorded::Choice(choice, branches, _) => {
+                let inner = branches
+                    .iter()
+                    .find(|branch| branch.exists)
+                    .map_or(Shape::Unknown, |branch| branch.then.shape());
                 let of = if *choice == Choice::List { Shape::List } else { Shape::Optional };
                 of(Box::new(inner))
             }
@@ -268,8 +275,8 @@ impl Place {
 }
 
 impl Scalar {
-    /// The number of different answers.
-    fn answers(self) -> usize {
+    /// Returns the number of samples for this scalar.
+    fn sample_count(self) -> usize {
         match self {
             Self::Bool | Self::Char | Self::F32 | Self::F64 => 2,
             Self::Text => TEXTS.len(),

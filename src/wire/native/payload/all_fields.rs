@@ -1,15 +1,15 @@
-//! A serializer that refuses values with left-out fields, which bincode could not read back.
+//! A serializer wrapper that rejects skipped fields, which bincode could not decode.
 //!
-//! bincode writes the fields one after the other without their names, so a reader would take the
-//! next field for the missing one. It ignores the call with which serde's `skip_serializing_if`
-//! leaves a field out. This wrapper makes that call an error and passes everything else on.
+//! Bincode writes fields in order without names, and ignores serde's `skip_field` call. With
+//! `skip_serializing_if`, the decoder would therefore misread the next field as the skipped field. This
+//! wrapper turns `skip_field` into an error and forwards all other calls.
 
 use serde::ser::{
     Error, Serialize, SerializeMap, SerializeSeq, SerializeStruct, SerializeStructVariant, SerializeTuple,
     SerializeTupleStruct, SerializeTupleVariant, Serializer,
 };
 
-/// A value, or a serializer, that has to write all of its fields.
+/// Wraps a value or serializer so that skipping a field is an error.
 pub(super) struct AllFields<T>(pub(super) T);
 
 impl<T: Serialize + ?Sized> Serialize for AllFields<&T> {
@@ -18,7 +18,7 @@ impl<T: Serialize + ?Sized> Serialize for AllFields<&T> {
     }
 }
 
-macro_rules! straight_on {
+macro_rules! forward {
     ($($method:ident($($value:ident: $type:ty),*))*) => {
         $(fn $method(self, $($value: $type),*) -> Result<S::Ok, S::Error> {
             self.0.$method($($value),*)
@@ -26,7 +26,7 @@ macro_rules! straight_on {
     };
 }
 
-macro_rules! of_parts {
+macro_rules! wrap_compound {
     ($($method:ident($($value:ident: $type:ty),*) $parts:ident)*) => {
         $(fn $method(self, $($value: $type),*) -> Result<Self::$parts, S::Error> {
             self.0.$method($($value),*).map(AllFields)
@@ -45,7 +45,7 @@ impl<S: Serializer> Serializer for AllFields<S> {
     type SerializeStruct = AllFields<S::SerializeStruct>;
     type SerializeStructVariant = AllFields<S::SerializeStructVariant>;
 
-    straight_on! {
+    forward! {
         serialize_bool(value: bool)
         serialize_i8(value: i8)
         serialize_i16(value: i16)
@@ -90,7 +90,7 @@ impl<S: Serializer> Serializer for AllFields<S> {
         self.0.serialize_newtype_variant(name, index, variant, &AllFields(value))
     }
 
-    of_parts! {
+    wrap_compound! {
         serialize_seq(len: Option<usize>) SerializeSeq
         serialize_tuple(len: usize) SerializeTuple
         serialize_tuple_struct(name: &'static str, len: usize) SerializeTupleStruct

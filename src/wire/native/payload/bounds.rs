@@ -1,13 +1,11 @@
-//! Bounds on what a peer's bytes can make a type do while it is read: on its depth, and on the
-//! number of its elements.
+//! Limits on nesting depth and element count while decoding untrusted input.
 //!
-//! A recursive type (a tree, a list of boxes) is read by one nested call for each level, and the
-//! peer decides how many levels there are: 64 KiB of them overflow the stack of a thread, which
-//! ends the process. Elements that take no bytes (`Vec<()>`) are the other thing of which a few
-//! bytes can claim any number.
+//! A recursive type is decoded with one nested call per level, and the peer controls the number of levels. 64
+//! KiB of nesting overflows the stack, which aborts the process. With zero-sized elements (`Vec<()>`), a few
+//! bytes can also declare any number of elements.
 //!
-//! This wrapper counts both between the type and the bytes. Values without elements pass straight
-//! through.
+//! This wrapper sits between the type and the deserializer and enforces both limits. Scalars are forwarded
+//! unchanged.
 
 use std::cell::Cell;
 use std::fmt;
@@ -17,32 +15,31 @@ use serde::de::{
     VariantAccess, Visitor,
 };
 
-/// Most levels of nested values, as in `serde_json`.
-pub(super) const DEEPEST: u8 = 128;
+/// Maximum nesting depth, as in `serde_json`.
+pub(super) const MAX_DEPTH: u8 = 128;
 
-/// Most elements for which a list reserves memory before they are read. A longer one grows as they
-/// come: serde would trust a claim of up to 1 MiB, and at each level of nested lists again.
-const RESERVED: usize = 64;
+/// Maximum number of elements that a list preallocates. Serde would otherwise trust a declared length for up
+/// to 1 MiB at each nesting level.
+const MAX_PREALLOCATED: usize = 64;
 
-/// A `T` that is read within these bounds. Its lists and maps have at most `ELEMENTS` elements
-/// together.
+/// A `T` decoded within the limits. Its lists and maps may have at most `ELEMENTS` elements in total.
 pub(super) struct Bounded<T, const ELEMENTS: usize>(pub(super) T);
 
 impl<'de, T: DeserializeOwned, const ELEMENTS: usize> Deserialize<'de> for Bounded<T, ELEMENTS> {
     fn deserialize<D: Deserializer<'de>>(inner: D) -> Result<Self, D::Error> {
         let elements = Cell::new(ELEMENTS);
-        T::deserialize(Within { inner, room: Room { levels: DEEPEST, elements: &elements } }).map(Self)
+        T::deserialize(Limited { inner, budget: Budget { levels: MAX_DEPTH, elements: &elements } }).map(Self)
     }
 }
 
-/// The levels and elements that are left.
+/// The remaining nesting levels and elements.
 #[derive(Clone, Copy)]
-struct Room<'a> {
+struct Budget<'a> {
     levels: u8,
     elements: &'a Cell<usize>,
 }
 
-impl Room<'_> {
+impl Budget<'_> {
     fn deeper<E: Error>(self) -> Result<Self, E> {
         let levels = self.levels.checked_sub(1).ok_or_else(|| E::custom("nested too deep"))?;
         Ok(Self { levels, ..self })
@@ -55,21 +52,21 @@ impl Room<'_> {
     }
 }
 
-/// A deserializer or seed of serde's, within bounds.
-struct Within<'a, T> {
+/// Wraps a deserializer or seed to enforce the limits.
+struct Limited<'a, T> {
     inner: T,
-    room: Room<'a>,
+    budget: Budget<'a>,
 }
 
-/// The elements of a list or a map, which are counted, or the fields of a type with a fixed number
-/// of them; or a visitor of either.
+/// Wraps a visitor, or the access to a sequence or map. Elements of lists and maps are counted, but fields of
+/// fixed-size types are not.
 struct Elements<'a, T> {
     inner: T,
-    room: Room<'a>,
+    budget: Budget<'a>,
     counted: bool,
 }
 
-macro_rules! straight_on {
+macro_rules! forward {
     ($($method:ident)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
             self.inner.$method(visitor)
@@ -80,16 +77,16 @@ macro_rules! straight_on {
 macro_rules! deeper {
     ($($method:ident($($name:ident: $type:ty),*) $counted:literal)*) => {
         $(fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
-            let room = self.room.deeper()?;
-            self.inner.$method($($name,)* Elements { inner: visitor, room, counted: $counted })
+            let budget = self.budget.deeper()?;
+            self.inner.$method($($name,)* Elements { inner: visitor, budget, counted: $counted })
         })*
     };
 }
 
-impl<'de, D: Deserializer<'de>> Deserializer<'de> for Within<'_, D> {
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Limited<'_, D> {
     type Error = D::Error;
 
-    straight_on! {
+    forward! {
         deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
         deserialize_f32 deserialize_f64 deserialize_char deserialize_str
@@ -97,7 +94,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Within<'_, D> {
         deserialize_any deserialize_ignored_any
     }
 
-    // A borrowed text is copied only once, by the type that wants to own it.
+    // Pass a borrowed string, so that only the type that owns the string copies it.
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         self.inner.deserialize_str(visitor)
     }
@@ -142,41 +139,41 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Elements<'_, V> {
     }
 
     fn visit_some<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_some(Within { inner, room: self.room })
+        self.inner.visit_some(Limited { inner, budget: self.budget })
     }
 
     fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<V::Value, D::Error> {
-        self.inner.visit_newtype_struct(Within { inner, room: self.room })
+        self.inner.visit_newtype_struct(Limited { inner, budget: self.budget })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_seq(Elements { inner, room: self.room, counted: self.counted })
+        self.inner.visit_seq(Elements { inner, budget: self.budget, counted: self.counted })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_map(Elements { inner, room: self.room, counted: self.counted })
+        self.inner.visit_map(Elements { inner, budget: self.budget, counted: self.counted })
     }
 
     fn visit_enum<A: EnumAccess<'de>>(self, inner: A) -> Result<V::Value, A::Error> {
-        self.inner.visit_enum(Within { inner, room: self.room })
+        self.inner.visit_enum(Limited { inner, budget: self.budget })
     }
 }
 
-impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Within<'_, S> {
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for Limited<'_, S> {
     type Value = S::Value;
 
     fn deserialize<D: Deserializer<'de>>(self, inner: D) -> Result<S::Value, D::Error> {
-        self.inner.deserialize(Within { inner, room: self.room })
+        self.inner.deserialize(Limited { inner, budget: self.budget })
     }
 }
 
 impl<T> Elements<'_, T> {
     fn count<E: Error>(&self) -> Result<(), E> {
-        if self.counted { self.room.element() } else { Ok(()) }
+        if self.counted { self.budget.element() } else { Ok(()) }
     }
 
     fn reserved(&self, hint: Option<usize>) -> Option<usize> {
-        if self.counted { hint.map(|claimed| claimed.min(RESERVED)) } else { hint }
+        if self.counted { hint.map(|claimed| claimed.min(MAX_PREALLOCATED)) } else { hint }
     }
 }
 
@@ -185,7 +182,7 @@ impl<'de, A: SeqAccess<'de>> SeqAccess<'de> for Elements<'_, A> {
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
         self.count()?;
-        self.inner.next_element_seed(Within { inner: seed, room: self.room })
+        self.inner.next_element_seed(Limited { inner: seed, budget: self.budget })
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -198,11 +195,11 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Elements<'_, A> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
         self.count()?;
-        self.inner.next_key_seed(Within { inner: seed, room: self.room })
+        self.inner.next_key_seed(Limited { inner: seed, budget: self.budget })
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
-        self.inner.next_value_seed(Within { inner: seed, room: self.room })
+        self.inner.next_value_seed(Limited { inner: seed, budget: self.budget })
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -210,17 +207,17 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Elements<'_, A> {
     }
 }
 
-impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for Within<'a, A> {
+impl<'de, 'a, A: EnumAccess<'de>> EnumAccess<'de> for Limited<'a, A> {
     type Error = A::Error;
-    type Variant = Within<'a, A::Variant>;
+    type Variant = Limited<'a, A::Variant>;
 
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self::Variant), A::Error> {
         let (value, inner) = self.inner.variant_seed(seed)?;
-        Ok((value, Within { inner, room: self.room }))
+        Ok((value, Limited { inner, budget: self.budget }))
     }
 }
 
-impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Within<'_, A> {
+impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Limited<'_, A> {
     type Error = A::Error;
 
     fn unit_variant(self) -> Result<(), A::Error> {
@@ -228,11 +225,11 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Within<'_, A> {
     }
 
     fn newtype_variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<S::Value, A::Error> {
-        self.inner.newtype_variant_seed(Within { inner: seed, room: self.room })
+        self.inner.newtype_variant_seed(Limited { inner: seed, budget: self.budget })
     }
 
     fn tuple_variant<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, A::Error> {
-        self.inner.tuple_variant(len, Elements { inner: visitor, room: self.room, counted: false })
+        self.inner.tuple_variant(len, Elements { inner: visitor, budget: self.budget, counted: false })
     }
 
     fn struct_variant<V: Visitor<'de>>(
@@ -240,7 +237,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Within<'_, A> {
         fields: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, A::Error> {
-        self.inner.struct_variant(fields, Elements { inner: visitor, room: self.room, counted: false })
+        self.inner.struct_variant(fields, Elements { inner: visitor, budget: self.budget, counted: false })
     }
 }
 
@@ -288,7 +285,7 @@ mod tests {
     #[test]
     fn recursive_values_are_read_to_a_bounded_depth() {
         // Each level of the chain is a struct and an option.
-        let within = usize::from(DEEPEST) / 2 - 1;
+        let within = usize::from(MAX_DEPTH) / 2 - 1;
         let read = decode_payload::<Chain>(&chain(within)).unwrap();
         assert_eq!(encoded(&read), chain(within));
         for levels in [within + 1, 1000, 1 << 20] {
@@ -302,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn elements_that_take_no_bytes_are_counted_all_the_same() {
+    fn zero_sized_elements_are_counted() {
         assert_eq!(decode_payload(&encoded(&vec![(); 60_000])), Ok(vec![(); 60_000]));
         let claim = encoded(&u64::MAX);
         assert_eq!(decode_payload::<Vec<()>>(&claim), Err(WireError::Malformed));
@@ -310,7 +307,7 @@ mod tests {
         assert_eq!(decode_payload::<BTreeMap<(), ()>>(&claim), Err(WireError::Malformed));
     }
 
-    /// The number of elements that a list was told to expect, and the number that came.
+    /// The size hint that a list received, and the actual number of elements.
     #[derive(Debug, PartialEq)]
     struct Expected(Option<usize>, usize);
 
@@ -338,8 +335,9 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_number_of_elements_reserves_nothing_to_speak_of() {
-        for (elements, expected) in [(3, 3), (RESERVED, RESERVED), (10_000, RESERVED)] {
+    fn declared_length_limits_preallocation() {
+        for (elements, expected) in [(3, 3), (MAX_PREALLOCATED, MAX_PREALLOCATED), (10_000, MAX_PREALLOCATED)]
+        {
             let read = decode_payload(&encoded(&vec![1_u64; elements]));
             assert_eq!(read, Ok(Expected(Some(expected), elements)));
         }

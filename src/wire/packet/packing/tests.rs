@@ -86,7 +86,8 @@ fn each_message_survives_the_wire_alone_and_together() {
     assert_eq!(open("shop", &packet("shop", &each_kind())), Ok(each_kind()));
 }
 
-/// Golden bytes of each message on wire 1. A change of these bytes is another version of the wire.
+/// Golden bytes of each message in wire format 1. Changing these bytes breaks compatibility with released
+/// versions.
 #[test]
 fn golden_bytes_of_wire_1() {
     let run = "0807060504030201";
@@ -134,7 +135,7 @@ fn the_largest_honest_messages_fit_a_default_packet() {
 }
 
 #[test]
-fn a_type_of_a_users_message_has_a_name_of_at_most_64_bytes() {
+fn message_kind_is_limited_to_64_bytes() {
     let named = |len: usize| {
         let message =
             UserBroadcast { origin: id("a"), id: 9, kind: "k".repeat(len).into(), bytes: Bytes::new() };
@@ -160,7 +161,7 @@ fn labels_must_be_the_same_on_both_sides() {
 }
 
 #[test]
-fn a_stream_begins_with_its_label_and_what_follows_is_left_as_it_is() {
+fn stream_label_is_stripped_and_body_is_kept() {
     let longest = "x".repeat(MAX_LABEL);
     for (label, overhead) in [("", 0), ("x", 3), ("shop", 6), (&longest, 257)] {
         let ours = envelope(label);
@@ -169,14 +170,14 @@ fn a_stream_begins_with_its_label_and_what_follows_is_left_as_it_is() {
         let rest = [&[StreamKind::PushPull.byte()][..], b"and what follows"].concat();
         let stream = [&opening[..], b"and what follows"].concat();
         assert_eq!(ours.strip(&stream), Ok(&rest[..]));
-        assert_eq!(ours.strip(&opening[..ours.len()]), Ok(&[][..]), "nothing follows so far");
+        assert_eq!(ours.strip(&opening[..ours.len()]), Ok(&[][..]), "header without a body");
         for cut in 0..ours.len() {
-            assert_eq!(ours.strip(&opening[..cut]), Err(WireError::Truncated), "cut at {cut}: read on");
+            assert_eq!(ours.strip(&opening[..cut]), Err(WireError::Truncated), "truncated at {cut}");
         }
         for theirs in ["", "y", "xx", "shopping"].into_iter().filter(|theirs| *theirs != label) {
             assert_eq!(envelope(theirs).strip(&stream), Err(WireError::Label), "{label} is not {theirs}");
         }
-        // A label without bytes matches neither.
+        // A zero-length label is always rejected.
         assert_eq!(ours.strip(&[WIRE, LABEL, 0, 0, 1]), Err(WireError::Label));
     }
 }
@@ -255,7 +256,7 @@ fn a_packet_never_exceeds_its_size() {
 }
 
 #[test]
-fn a_message_keeps_its_own_bytes_and_not_the_datagram_that_it_came_in() {
+fn message_does_not_retain_its_datagram() {
     let mut datagram = vec![0; 65_000];
     let len = native::encode(&Message::Alive(alive()), &mut datagram).unwrap();
     let (message, range) = (native::decode(&datagram[..len]).unwrap(), datagram.as_ptr_range());

@@ -1,5 +1,5 @@
-//! Random types with random changes: if the comparison accepts a change, values are read as they
-//! were written.
+//! Property test with random types and random changes: if the comparison accepts a change, values decode to
+//! what was encoded.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -51,7 +51,7 @@ impl Serialize for Value {
 }
 
 thread_local! {
-    /// The shape as which the next value is read.
+    /// The shape used to decode the next value.
     static EXPECTED: RefCell<Shape> = const { RefCell::new(Shape::Unknown) };
 }
 
@@ -65,7 +65,7 @@ impl<'de> Deserialize<'de> for Read {
     }
 }
 
-/// The reader of a value of that shape.
+/// A seed that decodes a value of the given shape.
 #[derive(Clone, Copy)]
 struct Expected<'a>(&'a Shape);
 
@@ -90,7 +90,7 @@ impl<'de> DeserializeSeed<'de> for Expected<'_> {
             Shape::List(_) => from.deserialize_seq(self),
             Shape::Fields(fields) => from.deserialize_tuple(fields.len(), self),
             Shape::Variants(_) => from.deserialize_enum("", &[], self),
-            Shape::Unknown => Err(D::Error::custom("none is drawn")),
+            Shape::Unknown => Err(D::Error::custom("unknown shapes are never generated")),
         }
     }
 }
@@ -162,7 +162,7 @@ fn shape(rng: &mut impl Rng, depth: u32) -> Shape {
     }
 }
 
-/// Changes a type in one of the ways in which programmers do.
+/// Applies a random change of the kind that a programmer might make.
 fn change(shape: &mut Shape, rng: &mut impl Rng) {
     match shape {
         Shape::Optional(inner) | Shape::List(inner) if rng.random() => change(inner, rng),
@@ -195,7 +195,7 @@ fn value(shape: &Shape, rng: &mut impl Rng) -> Value {
     match shape {
         Shape::Scalar(Scalar::Bool) => Value::Number(Scalar::Bool, rng.random_range(0..2)),
         Shape::Scalar(Scalar::Text) => Value::Text("x".repeat(rng.random_range(0..3))),
-        // Small numbers can also be read as many other things.
+        // Small numbers are also valid encodings of many other types.
         Shape::Scalar(scalar) => Value::Number(*scalar, rng.random_range(0..4)),
         Shape::Optional(inner) => Value::Optional(rng.random::<bool>().then(|| value(inner, rng).into())),
         Shape::List(inner) => Value::List((0..rng.random_range(0..3)).map(|_| value(inner, rng)).collect()),
@@ -207,11 +207,11 @@ fn value(shape: &Shape, rng: &mut impl Rng) -> Value {
             let (name, shape) = &variants[at];
             Value::Variant(at as u32, name.clone(), Box::new(value(shape, rng)))
         }
-        Shape::Unknown => unreachable!("none is drawn"),
+        Shape::Unknown => unreachable!("unknown shapes are never generated"),
     }
 }
 
-/// Collects the scalars of a value, each under its path.
+/// Collects the scalars of a value, keyed by path.
 fn leaves(value: &Value, path: &str, out: &mut BTreeMap<String, String>) {
     match value {
         Value::Number(_, n) => drop(out.insert(path.to_owned(), n.to_string())),

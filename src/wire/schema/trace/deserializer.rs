@@ -1,4 +1,4 @@
-//! The questions that a type asks its deserializer, and the answers.
+//! The deserializer that records a type's calls and returns sample values.
 
 use std::any::type_name;
 use std::cell::{Cell, RefCell};
@@ -9,39 +9,39 @@ use serde::de::{
     Visitor,
 };
 
-use super::{Choice, LENGTHS, NUMBERS, OPAQUE, Place, TEXTS, Way, WayState, What};
+use super::{Branch, BranchState, Choice, LENGTHS, NUMBERS, OPAQUE, Position, Recorded, TEXTS};
 use crate::wire::schema::Scalar;
 
-/// Most levels of nested values.
-const DEEPEST: usize = 48;
+/// Maximum nesting depth.
+const MAX_DEPTH: usize = 48;
 
-/// The state that all questions of a pass share.
+/// The state shared by all calls in a pass.
 pub(super) struct Pass<'a> {
     pub(super) number: u32,
-    /// The questions that may still be asked.
-    pub(super) questions: &'a Cell<u32>,
-    /// The names of the types that are being read, the outermost first.
+    /// The number of deserializer calls still allowed.
+    pub(super) calls_left: &'a Cell<u32>,
+    /// The names of the types being deserialized, outermost first.
     pub(super) types: &'a RefCell<Vec<&'static str>>,
     /// Whether the pass has ended at an opaque value. Its error is then not a refusal.
     pub(super) stopped: Cell<bool>,
 }
 
-/// A question of the type: the deserializer of the value at one place.
-pub(super) struct Question<'a> {
-    place: &'a mut Place,
+/// The deserializer for the value at one position in the type.
+pub(super) struct TracingDeserializer<'a> {
+    place: &'a mut Position,
     pass: &'a Pass<'a>,
     depth: usize,
-    /// Whether the value is nested in another one of its type, where the shortest answers are enough.
+    /// Whether the value is nested in a value of the same type, in which case minimal samples suffice.
     is_recursion: bool,
 }
 
-/// The type has refused an answer, or no answer can be given.
+/// The type rejected a sample, or no sample is available.
 #[derive(Debug)]
 pub(super) struct Refused;
 
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("no value of the type")
+        f.write_str("no sample value is accepted by the type")
     }
 }
 
@@ -53,45 +53,44 @@ impl Error for Refused {
     }
 }
 
-impl<'a> Question<'a> {
-    /// Notes the question, unless there were too many. `is` tells whether the known state of the
-    /// place belongs to this question; otherwise `new` makes it. Returns that state, and the way to
-    /// the places within.
+impl<'a> TracingDeserializer<'a> {
+    /// Records a call, unless a limit is exceeded. `is` checks whether the recorded state matches this call.
+    /// If not, `new` creates the state. Returns the state and the context for nested positions.
     fn note(
         self,
-        is: impl FnOnce(&What) -> bool,
-        new: impl FnOnce() -> What,
-    ) -> Result<(&'a mut What, Within<'a>), Refused> {
+        is: impl FnOnce(&Recorded) -> bool,
+        new: impl FnOnce() -> Recorded,
+    ) -> Result<(&'a mut Recorded, Nesting<'a>), Refused> {
         let Self { place, pass, depth, is_recursion } = self;
-        place.asked = pass.number;
-        let left = pass.questions.get().checked_sub(1).ok_or(Refused)?;
-        pass.questions.set(left);
-        if depth > DEEPEST {
+        place.visited = pass.number;
+        let left = pass.calls_left.get().checked_sub(1).ok_or(Refused)?;
+        pass.calls_left.set(left);
+        if depth > MAX_DEPTH {
             return Err(Refused);
         }
         if !is(&place.what) {
-            place.varies |= !matches!(place.what, What::Unasked);
+            place.varies |= !matches!(place.what, Recorded::Unvisited);
             place.what = new();
             place.resume_at = 0;
         }
-        Ok((&mut place.what, Within { pass, depth: depth + 1, is_recursion }))
+        Ok((&mut place.what, Nesting { pass, depth: depth + 1, is_recursion }))
     }
 
-    /// The number of the answer to a question for a scalar.
+    /// Records a scalar and returns the index of its sample.
     fn scalar(self, scalar: Scalar) -> Result<usize, Refused> {
-        let is = |what: &What| matches!(what, What::Scalar(known, _) if *known == scalar);
-        match self.note(is, || What::Scalar(scalar, 0))?.0 {
-            What::Scalar(_, answer) => Ok(*answer),
+        let is = |what: &Recorded| matches!(what, Recorded::Scalar(known, _) if *known == scalar);
+        match self.note(is, || Recorded::Scalar(scalar, 0))?.0 {
+            Recorded::Scalar(_, sample) => Ok(*sample),
             _ => Err(Refused),
         }
     }
 
-    /// The parts of a value, at most `most` of them.
+    /// Records a value with at most `most` fields, and returns access to the fields.
     fn parts(self, names: &'static [&'static str], most: usize) -> Result<Parts<'a>, Refused> {
         let (what, within) =
-            self.note(|what| matches!(what, What::Fields(..)), || What::Fields(names, Vec::new()))?;
+            self.note(|what| matches!(what, Recorded::Fields(..)), || Recorded::Fields(names, Vec::new()))?;
         match what {
-            What::Fields(_, parts) => Ok(Parts { parts, at: 0, most, within }),
+            Recorded::Fields(_, parts) => Ok(Parts { parts, at: 0, most, within }),
             _ => Err(Refused),
         }
     }
@@ -116,72 +115,72 @@ impl<'a> Question<'a> {
         Err(Refused)
     }
 
-    /// The number of the chosen answer, with its place.
+    /// Records a choice, and returns the index and state of the selected branch.
     fn choose(
         self,
         choice: Choice,
         names: &[&'static str],
-    ) -> Result<(usize, &'a mut Way, Within<'a>), Refused> {
+    ) -> Result<(usize, &'a mut Branch, Nesting<'a>), Refused> {
         let is_recursion = self.is_recursion;
         let new = || {
-            // For an optional value, a present one shows everything.
+            // For an option, the `Some` branch reveals the whole shape.
             let first = usize::from(is_recursion && choice != Choice::Variants);
             let is_open = |at| at == first || choice == Choice::Variants && !is_recursion;
-            let state = |at| if is_open(at) { WayState::Open } else { WayState::Spare };
-            let way = |(at, name): (usize, &&'static str)| Way {
+            let state = |at| if is_open(at) { BranchState::Open } else { BranchState::Spare };
+            let branch = |(at, name): (usize, &&'static str)| Branch {
                 name,
                 exists: choice != Choice::Variants && at == 0,
                 state: state(at),
-                then: Place::default(),
+                then: Position::default(),
             };
-            What::Choice(choice, names.iter().enumerate().map(way).collect(), first)
+            Recorded::Choice(choice, names.iter().enumerate().map(branch).collect(), first)
         };
-        let is = |what: &What| matches!(what, What::Choice(known, ..) if *known == choice);
+        let is = |what: &Recorded| matches!(what, Recorded::Choice(known, ..) if *known == choice);
         let (what, within) = self.note(is, new)?;
         match what {
-            What::Choice(_, ways, at) => Ok((*at, ways.get_mut(*at).ok_or(Refused)?, within)),
+            Recorded::Choice(_, branches, at) => Ok((*at, branches.get_mut(*at).ok_or(Refused)?, within)),
             _ => Err(Refused),
         }
     }
 
-    /// Reads a value of the type `T`. A value nested in another one of its type is not traced again.
+    /// Deserializes a value of type `T`, without tracing recursive occurrences again.
     fn of_type<T>(self, read: impl FnOnce(Self) -> Result<T, Refused>) -> Result<T, Refused> {
         let (types, name) = (self.pass.types, type_name::<T>());
         let before = types.borrow().len();
         let around = types.borrow().iter().filter(|around| **around == name).count();
         types.borrow_mut().push(name);
-        let question = match around {
+        let deserializer = match around {
             0 => self,
             1 => {
-                let new = || What::Recursion(Box::default());
-                match self.note(|what| matches!(what, What::Recursion(_)), new)? {
-                    (What::Recursion(place), within) => {
-                        Within { is_recursion: true, ..within }.question(place)
+                let new = || Recorded::Recursion(Box::default());
+                match self.note(|what| matches!(what, Recorded::Recursion(_)), new)? {
+                    (Recorded::Recursion(place), within) => {
+                        Nesting { is_recursion: true, ..within }.deserializer(place)
                     }
                     _ => return Err(Refused),
                 }
             }
-            // It would never end.
+            // Stop infinite recursion.
             _ => return Err(Refused),
         };
-        let value = read(question);
+        let value = read(deserializer);
         types.borrow_mut().truncate(before);
         value
     }
 }
 
-/// The way from a place to those within.
+/// The context for nested positions.
 #[derive(Clone, Copy)]
-pub(super) struct Within<'a> {
+pub(super) struct Nesting<'a> {
     pub(super) pass: &'a Pass<'a>,
     pub(super) depth: usize,
     pub(super) is_recursion: bool,
 }
 
-impl<'a> Within<'a> {
-    pub(super) fn question(self, place: &'a mut Place) -> Question<'a> {
+impl<'a> Nesting<'a> {
+    pub(super) fn deserializer(self, place: &'a mut Position) -> TracingDeserializer<'a> {
         let Self { pass, depth, is_recursion } = self;
-        Question { place, pass, depth, is_recursion }
+        TracingDeserializer { place, pass, depth, is_recursion }
     }
 }
 
@@ -194,7 +193,7 @@ macro_rules! scalars {
     };
 }
 
-impl<'de> Deserializer<'de> for Question<'_> {
+impl<'de> Deserializer<'de> for TracingDeserializer<'_> {
     type Error = Refused;
 
     scalars! {
@@ -218,9 +217,9 @@ impl<'de> Deserializer<'de> for Question<'_> {
         deserialize_byte_buf Bytes visit_borrowed_bytes |n| &[0; 64][..LENGTHS[n]];
     }
 
-    // The bytes do not say what comes next, so no message can ask for it.
+    // The format is not self-describing, so messages cannot use `deserialize_any`.
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Refused> {
-        self.note(|what| matches!(what, What::Unasked), || What::Unasked)?;
+        self.note(|what| matches!(what, Recorded::Unvisited), || Recorded::Unvisited)?;
         Err(Refused)
     }
 
@@ -234,7 +233,7 @@ impl<'de> Deserializer<'de> for Question<'_> {
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
         match self.choose(Choice::Optional, &["", ""])? {
-            (0, way, within) => visitor.visit_some(within.question(&mut way.then)),
+            (0, branch, within) => visitor.visit_some(within.deserializer(&mut branch.then)),
             _ => visitor.visit_none(),
         }
     }
@@ -257,17 +256,17 @@ impl<'de> Deserializer<'de> for Question<'_> {
         _: &'static str,
         visitor: V,
     ) -> Result<V::Value, Refused> {
-        self.of_type(|question| visitor.visit_newtype_struct(question))
+        self.of_type(|deserializer| visitor.visit_newtype_struct(deserializer))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        let (at, way, within) = self.choose(Choice::List, &["", ""])?;
-        visitor.visit_seq(Elements { next: (at == 0).then_some(&mut way.then), within })
+        let (at, branch, within) = self.choose(Choice::List, &["", ""])?;
+        visitor.visit_seq(Elements { next: (at == 0).then_some(&mut branch.then), within })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Refused> {
-        let (at, way, within) = self.choose(Choice::List, &["", ""])?;
-        let pair = if at == 0 { Some(within.question(&mut way.then).parts(&[], 2)?) } else { None };
+        let (at, branch, within) = self.choose(Choice::List, &["", ""])?;
+        let pair = if at == 0 { Some(within.deserializer(&mut branch.then).parts(&[], 2)?) } else { None };
         visitor.visit_map(Pairs(pair))
     }
 
@@ -281,7 +280,7 @@ impl<'de> Deserializer<'de> for Question<'_> {
         len: usize,
         visitor: V,
     ) -> Result<V::Value, Refused> {
-        self.of_type(|question| visitor.visit_seq(question.parts(&[], len)?))
+        self.of_type(|deserializer| visitor.visit_seq(deserializer.parts(&[], len)?))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -296,7 +295,7 @@ impl<'de> Deserializer<'de> for Question<'_> {
             pass.stopped.set(true);
             return Err(Refused);
         }
-        self.of_type(|question| question.fields(fields, visitor))
+        self.of_type(|deserializer| deserializer.fields(fields, visitor))
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -305,9 +304,9 @@ impl<'de> Deserializer<'de> for Question<'_> {
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Refused> {
-        self.of_type(|question| {
-            let (at, way, within) = question.choose(Choice::Variants, variants)?;
-            visitor.visit_enum(Variant { at, way, within })
+        self.of_type(|deserializer| {
+            let (at, branch, within) = deserializer.choose(Choice::Variants, variants)?;
+            visitor.visit_enum(Variant { at, branch, within })
         })
     }
 
@@ -316,12 +315,12 @@ impl<'de> Deserializer<'de> for Question<'_> {
     }
 }
 
-/// The parts of a value, one after the other.
+/// Sequential access to the fields of a value.
 struct Parts<'a> {
-    parts: &'a mut Vec<Place>,
+    parts: &'a mut Vec<Position>,
     at: usize,
     most: usize,
-    within: Within<'a>,
+    within: Nesting<'a>,
 }
 
 impl<'de> SeqAccess<'de> for Parts<'_> {
@@ -332,11 +331,11 @@ impl<'de> SeqAccess<'de> for Parts<'_> {
             return Ok(None);
         }
         if self.at >= self.parts.len() {
-            self.parts.resize_with(self.at + 1, Place::default);
+            self.parts.resize_with(self.at + 1, Position::default);
         }
         let place = &mut self.parts[self.at];
         self.at += 1;
-        let value = seed.deserialize(self.within.question(place));
+        let value = seed.deserialize(self.within.deserializer(place));
         place.stopped = value.is_err() && self.within.pass.stopped.get();
         value.map(Some)
     }
@@ -364,16 +363,16 @@ impl<'de> MapAccess<'de> for RemainingFields<'_> {
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Refused> {
         let value = self.parts.next_element_seed(seed);
         // A struct with aliases has fewer fields than names, and ignores an index beyond its fields.
-        let is_ignored = self.parts.parts.pop_if(|last| matches!(last.what, What::Unasked)).is_some();
+        let is_ignored = self.parts.parts.pop_if(|last| matches!(last.what, Recorded::Unvisited)).is_some();
         self.refused = value.is_err() && !is_ignored;
         value?.ok_or(Refused)
     }
 }
 
-/// The elements of a list: one, or none.
+/// Access to a sample list with zero or one element.
 struct Elements<'a> {
-    next: Option<&'a mut Place>,
-    within: Within<'a>,
+    next: Option<&'a mut Position>,
+    within: Nesting<'a>,
 }
 
 impl<'de> SeqAccess<'de> for Elements<'_> {
@@ -381,7 +380,7 @@ impl<'de> SeqAccess<'de> for Elements<'_> {
 
     fn next_element_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, Refused> {
         let within = self.within;
-        self.next.take().map(|place| seed.deserialize(within.question(place))).transpose()
+        self.next.take().map(|place| seed.deserialize(within.deserializer(place))).transpose()
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -389,7 +388,7 @@ impl<'de> SeqAccess<'de> for Elements<'_> {
     }
 }
 
-/// The elements of a map: one, or none.
+/// Access to a sample map with zero or one entry.
 struct Pairs<'a>(Option<Parts<'a>>);
 
 impl<'de> MapAccess<'de> for Pairs<'_> {
@@ -414,13 +413,13 @@ impl<'de> MapAccess<'de> for Pairs<'_> {
 /// A variant of an enum.
 struct Variant<'a> {
     at: usize,
-    way: &'a mut Way,
-    within: Within<'a>,
+    branch: &'a mut Branch,
+    within: Nesting<'a>,
 }
 
 impl<'a> Variant<'a> {
-    fn then(self) -> Question<'a> {
-        self.within.question(&mut self.way.then)
+    fn then(self) -> TracingDeserializer<'a> {
+        self.within.deserializer(&mut self.branch.then)
     }
 }
 
@@ -431,7 +430,7 @@ impl<'de> EnumAccess<'de> for Variant<'_> {
     fn variant_seed<S: DeserializeSeed<'de>>(self, seed: S) -> Result<(S::Value, Self), Refused> {
         let index = (self.at as u32).into_deserializer();
         let variant = seed.deserialize::<serde::de::value::U32Deserializer<Refused>>(index)?;
-        self.way.exists = true;
+        self.branch.exists = true;
         Ok((variant, self))
     }
 }
