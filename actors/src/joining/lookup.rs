@@ -9,7 +9,7 @@ use rand::seq::IndexedRandom;
 use tokio::time::timeout;
 
 use crate::joining::JoiningNode;
-use crate::joining::seed::QUOTED;
+use crate::joining::seed::MAX_QUOTED_CHARS;
 use crate::public_types::JoinError;
 use crate::supervisor::{CatchPanic, lock};
 
@@ -23,7 +23,7 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
     let answer = async { node.resolver.resolve(host, port).await };
     let found = timeout(limit, CatchPanic(Box::pin(answer))).await;
     let failed = |why: &dyn std::fmt::Display| {
-        JoinError::Resolve(format!("{host}: {why}").chars().take(QUOTED + host.len()).collect())
+        JoinError::Resolve(format!("{host}: {why}").chars().take(MAX_QUOTED_CHARS + host.len()).collect())
     };
     let found = found
         .map_err(|_| failed(&format_args!("timed out after {limit:?}")))?

@@ -13,12 +13,12 @@ use crate::supervisor::lock;
 
 /// Maximum number of members tried for a push/pull. A leaving node sends its state to the same number of
 /// members.
-const ATTEMPTS: usize = 3;
+const MAX_PARTNERS: usize = 3;
 
 /// Runs a push/pull with a random member, to fetch the shared state without waiting for the periodic
 /// exchange. Tries another member on failure.
 pub(crate) async fn push_pull_now(node: &NodeShared) {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..MAX_PARTNERS {
         let Some(partner) = partners(node, 1).pop() else { return };
         if push_pull_with(node, &partner).await {
             return;
@@ -29,7 +29,7 @@ pub(crate) async fn push_pull_now(node: &NodeShared) {
 /// Runs a push/pull with a few members, to pass on what only this node may know: its changes to the shared
 /// state, and its departure.
 pub(crate) async fn push_pull_before_leave(node: &NodeShared) {
-    join_all(partners(node, ATTEMPTS).iter().map(|partner| push_pull_with(node, partner))).await;
+    join_all(partners(node, MAX_PARTNERS).iter().map(|partner| push_pull_with(node, partner))).await;
 }
 
 fn partners(node: &NodeShared, count: usize) -> Vec<Arc<Member>> {

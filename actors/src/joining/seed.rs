@@ -9,7 +9,7 @@ use memberlist_protocol::membership::Name;
 use crate::public_types::JoinError;
 
 /// Maximum number of characters of an invalid seed that are quoted in an error.
-pub(crate) const QUOTED: usize = 300;
+pub(crate) const MAX_QUOTED_CHARS: usize = 300;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Seed {
@@ -23,7 +23,7 @@ pub(crate) enum Seed {
 pub(crate) fn parse(seed: &str, port: u16) -> Result<Seed, JoinError> {
     let address::Seed(Address { host, port: own }) =
         seed.parse().map_err(|error: address::AddressError| JoinError::BadSeed {
-            seed: seed.chars().take(QUOTED).collect(),
+            seed: seed.chars().take(MAX_QUOTED_CHARS).collect(),
             reason: error.reason,
         })?;
     let port = own.unwrap_or(port);

@@ -149,29 +149,29 @@ impl From<WireError> for Reason {
 
 impl From<UpdateDropReason> for Reason {
     fn from(ignored: UpdateDropReason) -> Self {
-        Self(WIRE + index_of(&UpdateDropReason::ALL, ignored))
+        Self(WIRE_END + index_of(&UpdateDropReason::ALL, ignored))
     }
 }
 
 impl From<Unheard> for Reason {
     fn from(unheard: Unheard) -> Self {
-        Self(IGNORED + index_of(&Unheard::ALL, unheard))
+        Self(UPDATES_END + index_of(&Unheard::ALL, unheard))
     }
 }
 
 impl From<DropReason> for Reason {
     fn from(reason: DropReason) -> Self {
-        Self(UNHEARD + reason as usize)
+        Self(PROBES_END + reason as usize)
     }
 }
 
-const WIRE: usize = WireError::ALL.len();
+const WIRE_END: usize = WireError::ALL.len();
 
-const IGNORED: usize = WIRE + UpdateDropReason::ALL.len();
+const UPDATES_END: usize = WIRE_END + UpdateDropReason::ALL.len();
 
-const UNHEARD: usize = IGNORED + Unheard::ALL.len();
+const PROBES_END: usize = UPDATES_END + Unheard::ALL.len();
 
-pub(crate) const REASONS: usize = UNHEARD + DropReason::ALL.len();
+pub(crate) const REASONS: usize = PROBES_END + DropReason::ALL.len();
 
 impl Reason {
     /// Returns the `reason` and `queue` labels of all reasons, in counter order.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::panic::{catch, lock};
 
-type Report = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
+type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 
 /// The heartbeat shared by the actors on one thread.
 pub(crate) struct Pulse {
@@ -16,13 +16,13 @@ pub(crate) struct Pulse {
     beats: AtomicU64,
     actor: Mutex<&'static str>,
     limit: Duration,
-    report: Report,
+    report: StallCallback,
 }
 
 impl Pulse {
     /// Creates a heartbeat and registers it with the watchdog. If a handler runs for longer than `limit`,
     /// `report` is called once, on the watchdog's thread.
-    pub(crate) fn watched(limit: Duration, report: Report) -> Arc<Self> {
+    pub(crate) fn watched(limit: Duration, report: StallCallback) -> Arc<Self> {
         let pulse = Arc::new(Self { beats: AtomicU64::new(0), actor: Mutex::new(""), limit, report });
         watch(&pulse);
         pulse

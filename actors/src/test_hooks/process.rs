@@ -41,10 +41,10 @@ mod testing {
 
     /// The simulated process of a node. Clones refer to the same process.
     #[derive(Clone, Default)]
-    pub(crate) struct Process(Arc<Shared>);
+    pub(crate) struct Process(Arc<ProcessState>);
 
     #[derive(Default)]
-    struct Shared {
+    struct ProcessState {
         stopped: AtomicBool,
         /// The tasks that were woken while the process was suspended.
         woken: Mutex<Vec<Waker>>,

@@ -69,11 +69,11 @@ const DIAL_FAULT_DURATION: Duration = Duration::from_secs(5);
 /// TestCluster::run(1, all_replicas_are_replaced);
 /// ```
 #[derive(Clone)]
-pub struct TestCluster(Rc<Shared>);
+pub struct TestCluster(Rc<TestClusterState>);
 
 type Configure = Rc<dyn Fn(ClusterBuilder) -> ClusterBuilder>;
 
-struct Shared {
+struct TestClusterState {
     seed: u64,
     network: MemoryNetwork,
     dns: Dns,
@@ -142,7 +142,7 @@ impl TestCluster {
             latency: Duration::from_micros(200)..Duration::from_millis(2),
             ..Link::default()
         });
-        Self(Rc::new(Shared {
+        Self(Rc::new(TestClusterState {
             seed,
             network,
             dns: Dns::default(),
@@ -225,7 +225,7 @@ impl TestCluster {
     }
 
     async fn start_node(&self, identity: &Identity, fault: Option<StartupFault>) -> (Cluster, WallClock) {
-        let Shared { seed, network, dns, configure, .. } = &*self.0;
+        let TestClusterState { seed, network, dns, configure, .. } = &*self.0;
         if fault == Some(StartupFault::Dial) {
             let blocked = Link { refuse: true, ..Link::default() };
             network.set_outward(identity.addr, Some(blocked.clone()));

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::pace::{Progress, SearchPace};
 use super::seed_watch::SeedWatch;
-use super::source_thread::{Answer, SourceThread};
+use super::source_thread::{SourceResult, SourceThread};
 use super::{Discover, MAX_SEEDS};
 use crate::joining::JoiningNode;
 use crate::joining::attempts::JoinRequester;
@@ -231,7 +231,7 @@ async fn search_once(node: &Arc<JoiningNode>, source: &RunningSource, requester:
 
 /// Queries a source for its seeds. If the source blocks, logs a warning and keeps waiting, so that queries
 /// never overlap.
-async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> Answer {
+async fn seeds_of(node: &JoiningNode, source: &RunningSource) -> SourceResult {
     match &source.seeds {
         SourceSeeds::Fixed(seeds) => Ok(seeds.clone()),
         // `search_once` joins these members by name and address, not as seed strings.

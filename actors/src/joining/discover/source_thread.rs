@@ -15,7 +15,7 @@ use crate::supervisor::{CatchPanic, catch};
 /// Maximum number of threads for a source's blocking calls, such as file reads.
 const MAX_BLOCKING_THREADS: usize = 4;
 
-pub(super) type Answer = Result<Vec<String>, ThreadError>;
+pub(super) type SourceResult = Result<Vec<String>, ThreadError>;
 
 /// A handle to a source's thread. Dropping the handle cancels the query in flight and stops the thread.
 pub(super) struct SourceThread(UserThread<SourceRuntime>);
@@ -29,7 +29,7 @@ impl SourceThread {
     }
 
     /// Queries the source, with `limit` as the timeout.
-    pub(super) async fn ask(&self, limit: Duration) -> Answer {
+    pub(super) async fn ask(&self, limit: Duration) -> SourceResult {
         self.0.run(move |source, sender| source.ask(limit, sender)).await
     }
 }
@@ -40,7 +40,7 @@ struct SourceRuntime {
 }
 
 impl SourceRuntime {
-    fn ask(&mut self, limit: Duration, sender: &mut ResultSender<Vec<String>>) -> Answer {
+    fn ask(&mut self, limit: Duration, sender: &mut ResultSender<Vec<String>>) -> SourceResult {
         let (Some(source), Some(runtime)) = (&mut self.source, &self.runtime) else {
             return Err(ThreadError::Gone);
         };
@@ -65,7 +65,7 @@ impl Drop for SourceRuntime {
     }
 }
 
-async fn answer(source: &mut dyn Discover) -> Answer {
+async fn answer(source: &mut dyn Discover) -> SourceResult {
     let seeds = catch(|| source.seeds()).map_err(ThreadError::Panicked)?;
     let answer = pin!(CatchPanic(Guarded(Some(seeds)))).await;
     Ok(answer.map_err(ThreadError::Panicked)??)

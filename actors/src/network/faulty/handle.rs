@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use memberlist_protocol::membership::{Member, NodeId, canonical};
 
-use super::state::{Budget, CloseScope, Direction, FaultTable, Rules};
+use super::state::{ByteBudget, CloseScope, Direction, FaultTable, Rules};
 use crate::network::link::Link;
 
 /// Looks up a member by name. The bounds keep [`Faults`] unwind-safe, which is part of its public API.
@@ -238,7 +238,7 @@ impl Faults {
     /// Records that the stream accepted from `seen` belongs to `peer`, and waits until the faults let that
     /// peer's bytes through.
     pub(crate) async fn met(&self, seen: SocketAddr, peer: SocketAddr) {
-        self.shared.met(seen, peer).await;
+        self.shared.register_peer(seen, peer).await;
     }
 
     fn way<W: Whom + ?Sized>(&self, who: &W, ways: &'static [Direction]) -> Result<Way, NoSuchPeer> {
@@ -366,7 +366,7 @@ impl Way {
         self.shared.change(|state| {
             let limited = state.streams_with(self.peer).map(|open| {
                 for way in self.ways {
-                    open.budgets[*way as usize] = Some(Budget { left, ends });
+                    open.budgets[*way as usize] = Some(ByteBudget { left, ends });
                 }
             });
             limited.count()

@@ -69,7 +69,7 @@ impl Rules {
 
 /// The number of bytes that a stream may still carry in one direction, and what is closed afterwards.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget {
+pub(super) struct ByteBudget {
     pub(super) left: u64,
     pub(super) ends: CloseScope,
 }
@@ -117,7 +117,7 @@ pub(super) struct OpenStream {
     seen: Option<SocketAddr>,
     pub(super) slot: Arc<Wakers>,
     pub(super) reset: bool,
-    pub(super) budgets: [Option<Budget>; 2],
+    pub(super) budgets: [Option<ByteBudget>; 2],
 }
 
 /// A snapshot of the faults that apply to one direction of a stream.
@@ -125,7 +125,7 @@ pub(super) struct OpenStream {
 pub(super) struct StreamFaults {
     pub(super) rules: Rules,
     pub(super) reset: bool,
-    pub(super) budget: Option<Budget>,
+    pub(super) budget: Option<ByteBudget>,
     /// True if all stream traffic from the peer is blocked.
     pub(super) is_inbound_blocked: bool,
 }
@@ -229,7 +229,7 @@ impl FaultTable {
     }
 
     /// Records the peer of an accepted stream, and waits until the faults let that peer's bytes through.
-    pub(super) async fn met(&self, seen: SocketAddr, peer: SocketAddr) {
+    pub(super) async fn register_peer(&self, seen: SocketAddr, peer: SocketAddr) {
         let peer = canonical(peer);
         self.with(|state| state.identify_peer(canonical(seen), peer));
         if self.active.load(Relaxed) {

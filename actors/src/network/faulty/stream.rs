@@ -16,7 +16,7 @@ use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
-use super::state::{Budget, CloseScope, Direction, FaultTable, StreamFaults, Wakers};
+use super::state::{ByteBudget, CloseScope, Direction, FaultTable, StreamFaults, Wakers};
 use super::wire::{Pacer, SendBuffer, WINDOW};
 use crate::network::Connection;
 
@@ -179,7 +179,7 @@ impl AsyncRead for FaultyStream {
         if faults.reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
-        if let Some(Budget { left: 0, ends }) = faults.budget {
+        if let Some(ByteBudget { left: 0, ends }) = faults.budget {
             if let (CloseScope::Stream, Some(wire)) = (ends, &mut this.wire) {
                 wire.end();
             }

@@ -11,7 +11,7 @@ use bytes::{Buf, Bytes};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::state::{Budget, CloseScope, Direction, FaultTable, Rules, StreamFaults};
+use super::state::{ByteBudget, CloseScope, Direction, FaultTable, Rules, StreamFaults};
 use crate::network::Connection;
 
 /// Maximum number of delayed or held-back bytes per stream direction.
@@ -156,7 +156,7 @@ impl SendBuffer {
                 self.end();
                 return true;
             }
-            if let Some(Budget { left: 0, ends }) = faults.budget {
+            if let Some(ByteBudget { left: 0, ends }) = faults.budget {
                 self.close_exhausted(ends, cx);
                 return progress;
             }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::stream::{Answer, Dial, FIRST_EPHEMERAL_PORT, Side};
+use super::stream::{Dial, DialReply, FIRST_EPHEMERAL_PORT, Side};
 use super::tap::Tap;
 use super::{Stats, Work};
 use crate::network::link::{Fate, Link, LinkHistory};
@@ -83,7 +83,7 @@ pub(super) struct MemoryState {
 
     // The tasks to wake and the dials to complete after the lock is released.
     pub(super) woken: Vec<Waker>,
-    pub(super) answers: Vec<(Answer, io::Result<u64>)>,
+    pub(super) answers: Vec<(DialReply, io::Result<u64>)>,
     pub(super) earlier: bool,
 }
 
@@ -151,11 +151,11 @@ impl MemoryState {
     }
 
     fn is_cut(&self, pair: Pair) -> bool {
-        self.is_cut_unless(pair, self.link(pair).cut)
+        self.is_cut_given(pair, self.link(pair).cut)
     }
 
     /// Returns true if the pair is cut. `link` is the value of `Link::cut` for the pair.
-    fn is_cut_unless(&self, pair: Pair, link: bool) -> bool {
+    fn is_cut_given(&self, pair: Pair, link: bool) -> bool {
         self.unplugged.contains(&pair.0)
             || self.unplugged.contains(&pair.1)
             || self.cuts.get(&pair).copied().unwrap_or(link)
@@ -169,10 +169,10 @@ impl MemoryState {
 
     pub(super) fn schedule(&mut self, pair: Pair, extra: Duration, delivery: Delivery) {
         let delay = self.latency(pair) + extra;
-        self.send_on(delay, delivery);
+        self.schedule_after(delay, delivery);
     }
 
-    fn send_on(&mut self, delay: Duration, delivery: Delivery) {
+    fn schedule_after(&mut self, delay: Duration, delivery: Delivery) {
         let due = Instant::now() + delay;
         self.schedule.insert((due, self.sequence), (delivery, false));
         self.sequence += 1;
@@ -357,7 +357,7 @@ impl MemoryState {
         }
 
         let link = self.link(pair).clone();
-        if self.is_cut_unless(pair, link.cut) {
+        if self.is_cut_given(pair, link.cut) {
             self.stats.cut += 1;
             self.record("lost", pair, datagram);
             return Ok(());
@@ -378,7 +378,7 @@ impl MemoryState {
         self.stats.spoilt += u64::from(arrivals.is_spoilt);
         self.stats.replayed += u64::from(arrivals.is_replayed);
         for (delay, payload) in arrivals.datagrams {
-            self.send_on(delay, Delivery::Datagram { payload, from, to });
+            self.schedule_after(delay, Delivery::Datagram { payload, from, to });
         }
         Ok(())
     }

@@ -25,7 +25,7 @@ const BACKLOG: usize = 4096;
 pub(super) const FIRST_EPHEMERAL_PORT: u16 = 40_000;
 
 /// The channel on which a dial receives its stream or error.
-pub(super) type Answer = oneshot::Sender<io::Result<MemoryStream>>;
+pub(super) type DialReply = oneshot::Sender<io::Result<MemoryStream>>;
 
 /// One end of a stream. Side 0 is the dialler, and side 1 is the acceptor. Dropping an end closes both
 /// directions.
@@ -121,7 +121,7 @@ pub(super) struct Dial {
     owner: u64,
     pub(super) from: SocketAddr,
     pub(super) to: SocketAddr,
-    pub(super) answer: Answer,
+    pub(super) answer: DialReply,
     /// The number of retries of the SYN or the SYN-ACK.
     pub(super) tries: u32,
 }
@@ -146,7 +146,7 @@ impl Side {
 }
 
 impl MemoryState {
-    pub(super) fn dial(&mut self, owner: u64, from: SocketAddr, to: SocketAddr, answer: Answer) {
+    pub(super) fn dial(&mut self, owner: u64, from: SocketAddr, to: SocketAddr, answer: DialReply) {
         self.stats.dials += 1;
         self.record("dial", (from, to), &[]);
         if let Some(error) = self.failing.get(&from) {

@@ -35,9 +35,9 @@ pub(super) fn erase<T: 'static>(app: impl AsyncFn(Cluster) -> T + 'static) -> Ap
 
 /// One process of a [`TestCluster`](super::TestCluster). Clones refer to the same process.
 #[derive(Clone)]
-pub struct Replica(Rc<Process>);
+pub struct Replica(Rc<ReplicaProcess>);
 
-struct Process {
+struct ReplicaProcess {
     identity: Identity,
     node: Cluster,
     clock: WallClock,
@@ -66,7 +66,7 @@ impl Replica {
     ) -> Self {
         let (tasks, output, is_ending, has_ended) =
             (TaskSet::start(), OnceCell::new(), Cell::new(false), Cell::new(false));
-        Self(Rc::new(Process {
+        Self(Rc::new(ReplicaProcess {
             identity,
             node,
             clock,
@@ -81,7 +81,8 @@ impl Replica {
 
     /// Runs the application's startup, and waits until the node is ready.
     pub(super) async fn wait_until_ready(&self) {
-        let Process { identity: Identity { name, .. }, node, application, tasks, output, .. } = &*self.0;
+        let ReplicaProcess { identity: Identity { name, .. }, node, application, tasks, output, .. } =
+            &*self.0;
         match timeout(STARTUP_TIMEOUT, tasks.run(application(node.clone()))).await {
             Ok(Some(result)) => drop(output.set(result)),
             // The test has killed the replica during its startup.

@@ -36,7 +36,7 @@ struct Server {
 
 pub(super) struct Servers(Vec<Server>);
 
-type Answer<'a> = Pin<Box<dyn Future<Output = io::Result<Vec<RData>>> + Send + 'a>>;
+type QueryFuture<'a> = Pin<Box<dyn Future<Output = io::Result<Vec<RData>>> + Send + 'a>>;
 
 impl Servers {
     pub(super) fn new(config: &ResolverConfig, options: &ResolverOpts) -> io::Result<Self> {
@@ -60,7 +60,7 @@ impl Servers {
 }
 
 /// Queries the first server, and falls back to the remaining servers if it fails or is slow to respond.
-fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> Answer<'a> {
+fn ask<'a>(servers: &'a [&'a Server], name: &'a Name, kind: RecordType) -> QueryFuture<'a> {
     Box::pin(async move {
         let Some((first, others)) = servers.split_first() else {
             return Err(io::Error::other(NO_SERVER));
