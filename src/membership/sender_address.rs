@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn sender_addresses_are_bounded() {
         let mut addresses = SenderAddresses::default();
-        for port in 0..u16::MAX_ENTRIES {
+        for port in 0..u16::MAX {
             addresses.answered(([10, 0, 0, 1], port).into(), [10, 0, 0, 2].into());
         }
         assert_eq!(addresses.others.len(), MAX_ENTRIES);
