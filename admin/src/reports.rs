@@ -77,6 +77,7 @@ pub(crate) struct Report {
     pub(crate) time: u64,
     /// Whether the node persists its keys across restarts.
     pub(crate) keeps_keys: bool,
+    /// Whether the node persists its label across restarts.
     pub(crate) keeps_label: bool,
     pub(crate) findings: Vec<Finding>,
     pub(crate) reach: Reach,

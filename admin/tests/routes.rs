@@ -232,7 +232,10 @@ fn routes_show_that_a_member_is_unreachable() {
         assert_eq!(why["accusations"][0]["evidence"]["kind"], "silent", "{why}");
         let findings = get("/v1/doctor").await["findings"].take();
         let text = findings[0]["text"].as_str().unwrap();
-        assert!(findings[0]["about"] == "unreachable" && text.contains("its host is silent"), "{findings}");
+        assert!(
+            findings[0]["about"] == "unreachable" && text.contains("its host is unresponsive"),
+            "{findings}"
+        );
         futures_util::future::join_all(nodes.iter().map(Cluster::shutdown)).await;
     });
 }

@@ -27,3 +27,6 @@ s/"take a restart: plaintext"/"require a restart: plaintext"/
 s/"the tags that commands have set are lost"/"cannot restore the tags set by commands"/
 s/"ordered by an operator: /"operator command: /
 s/"not done: 0 of 5 nodes follow; not n2, n4\\n"/"failed: 0 of 5 nodes acknowledged; missing: n2, n4\\n"/
+
+# Messages of other crates.
+s/"its host is silent"/"its host is unresponsive"/

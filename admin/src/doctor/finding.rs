@@ -65,7 +65,7 @@ pub(crate) enum Kind {
     Panics,
     /// The reporting node refuses a peer.
     Refused,
-    /// The reporting node has a warning about its TLS certificate.
+    /// The reporting node's TLS certificate has expired, expires soon, or is not valid yet.
     Certificate,
     JobOverdue,
     /// A job's record is dated in the future.

@@ -26,6 +26,7 @@ pub(crate) struct Counters {
     pub(crate) panics: u64,
     /// Number of failed reads and writes of the rejoin file.
     pub(crate) file_failures: u64,
+    /// Number of successful writes of the rejoin file.
     pub(crate) file_saves: u64,
 }
 
@@ -50,7 +51,9 @@ pub(crate) struct Recent {
     failed_at: Option<u64>,
     /// The time of the last tick.
     ticked: Option<Instant>,
+    /// The time of the last tick that triggered a check.
     checked: Option<Instant>,
+    /// The duration and end time of the last pause of the process.
     last_pause: Option<(Duration, Instant)>,
     /// When a peer last answered a ping.
     answered: Option<Instant>,
