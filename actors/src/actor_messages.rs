@@ -26,7 +26,7 @@ mod replicator;
 mod transport;
 
 pub(crate) use self::broadcast_queue::{BroadcastRequest, RelayHeader, ToQueue};
-pub(crate) use self::delegates::{AdmissionOrigin, Sharing, ToDelegates};
+pub(crate) use self::delegates::{AdmissionOrigin, SharedStateRegistration, ToDelegates};
 pub(crate) use self::failure_detector::{AfterPing, ToDetector};
 pub(crate) use self::node_state::{FailedProbe, OwnUpdate, ToState};
 pub(crate) use self::replicator::ToReplicator;
@@ -52,14 +52,14 @@ pub(crate) struct Mailboxes {
 
 impl Mailboxes {
     pub(crate) fn new(config: &Config) -> Self {
-        let (control, news) = (config.control_queue_depth, config.handoff_queue_depth);
+        let (control, updates) = (config.control_queue_depth, config.handoff_queue_depth);
         Self {
-            state: Inbox::new(control, news),
-            detector: Inbox::new(control, news),
-            queue: Inbox::new(control, news),
-            transport: Inbox::new(control, news),
-            delegates: Inbox::new(control, news),
-            replicator: Inbox::new(control, news),
+            state: Inbox::new(control, updates),
+            detector: Inbox::new(control, updates),
+            queue: Inbox::new(control, updates),
+            transport: Inbox::new(control, updates),
+            delegates: Inbox::new(control, updates),
+            replicator: Inbox::new(control, updates),
         }
     }
 

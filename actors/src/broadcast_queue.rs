@@ -158,7 +158,7 @@ impl BroadcastQueue {
     /// Queues an update about an instance of a member.
     fn membership_update(&self, about: &NodeId, update: MembershipUpdate) {
         let node = &self.node;
-        match node.gossip.borrow_mut().news(about, update, now()) {
+        match node.gossip.borrow_mut().push_update(about, update, now()) {
             Ok(pruned) => self.count_pruned(pruned),
             Err(_) => node.no_room(),
         }
@@ -211,7 +211,7 @@ impl BroadcastQueue {
         }
         let mut body = vec![0; 1 + PART_OVERHEAD + bytes.len()];
         Packer::body(&mut body).push_encoded(bytes);
-        for member in node.some_others(node.retransmit_limit() as usize, &mut node.rng.borrow_mut()) {
+        for member in node.random_peers(node.retransmit_limit() as usize, &mut node.rng.borrow_mut()) {
             node.send(member.addr, member.id.run(), &body, None);
         }
         Ok(())
@@ -234,7 +234,7 @@ impl BroadcastQueue {
     /// round. Returns the number of recipients.
     fn send_leave(&self, bytes: &[u8]) -> usize {
         let (node, limit) = (&self.node, self.node.retransmit_limit());
-        let members = node.some_others((limit as usize).max(LEAVE_RECIPIENTS), &mut node.rng.borrow_mut());
+        let members = node.random_peers((limit as usize).max(LEAVE_RECIPIENTS), &mut node.rng.borrow_mut());
         let mut gossip = node.gossip.borrow_mut();
         let ended = |ticket, end| QueuedBroadcast::sent(&node.counters, ticket, end);
         let mut send = |member: &Arc<Member>| {

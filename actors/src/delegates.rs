@@ -16,14 +16,14 @@ use memberlist_protocol::membership::table::Change;
 use memberlist_protocol::membership::{NodeId, View};
 use memberlist_protocol::wire::message::{Receipt, UserBroadcast};
 
-use crate::actor_messages::{Sharing, ToDelegates, ToQueue};
+use crate::actor_messages::{SharedStateRegistration, ToDelegates, ToQueue};
 use crate::handlers::{Handlers, UnlinkedMessage};
 use crate::metrics::DropReason;
 use crate::metrics::actor_names::DELEGATES;
 use crate::node_context::{NodeLocal, deref_to};
 use crate::public_types::{Admit, MemberEvent, Replay, Sender};
 use crate::runtime::subscribers::unsubscribe;
-use crate::runtime::{LogLine, Pump, Reply, SubscriberQueue, Subscribing, Timer, Wakeup, Wakeups, log};
+use crate::runtime::{LogLine, NewSubscription, Pump, Reply, SubscriberQueue, Timer, Wakeup, Wakeups, log};
 use crate::supervisor::Child;
 use crate::user_messages::broadcasts::SeenBroadcasts;
 use crate::user_messages::broadcasts::is_gossiped;
@@ -43,7 +43,7 @@ pub(crate) struct DelegatesState {
     gate: Option<Recipient<Admit>>,
     /// A reference count. Each pending admission request holds a clone.
     pending_admissions: Rc<()>,
-    shares: Vec<Sharing>,
+    shares: Vec<SharedStateRegistration>,
     /// Whether a state was registered after the join, so that this node still lacks its peers' copies.
     needs_catch_up: bool,
     /// The view after the last published event.
@@ -123,9 +123,12 @@ impl Delegates {
                 match relay_header {
                     // Pass on duplicates too, because the sender expects an acknowledgement.
                     Some(relay_header) => {
-                        self.node.news(ToQueue::Relay { relayed: Box::new((message, relay_header)), is_new });
+                        self.node.push_update(ToQueue::Relay {
+                            relayed: Box::new((message, relay_header)),
+                            is_new,
+                        });
                     }
-                    None if is_new => self.node.news(ToQueue::Forward(Box::new(message))),
+                    None if is_new => self.node.push_update(ToQueue::Forward(Box::new(message))),
                     None => {}
                 }
             }
@@ -186,7 +189,7 @@ impl Delegates {
     }
 
     /// Adds a subscriber, and replays the current members in the requested form.
-    fn subscribe(&self, mut subscribing: Subscribing<MemberEvent>) {
+    fn subscribe(&self, mut subscribing: NewSubscription<MemberEvent>) {
         let Some(queue) = subscribing.queue.take() else { return };
         let mut state = self.state.borrow_mut();
         match subscribing.replay {
@@ -240,7 +243,7 @@ impl Delegates {
         // The origin sends a large broadcast to every member itself. A small broadcast arrives over a stream
         // only if datagrams do not get through, so other members may depend on this node to spread it.
         if is_gossiped(&self.node, &message) {
-            self.node.news(ToQueue::Adopt(Box::new(message)));
+            self.node.push_update(ToQueue::Adopt(Box::new(message)));
         }
     }
 }

@@ -143,7 +143,7 @@ impl FailureDetector {
             Action::Measured { id, rtt, payload, differs } => {
                 node.counters.probe_rtt.observe(rtt);
                 if differs {
-                    node.news(ToState::DigestDiffers(id.shared_name().clone()));
+                    node.push_update(ToState::DigestDiffers(id.shared_name().clone()));
                 }
                 tracing::trace!(member = %logs::node(&id), ?rtt, "answered");
                 self.publish_rtt(&id, rtt, payload);
@@ -155,7 +155,7 @@ impl FailureDetector {
             Action::Unanswered { seq, why: PingFailure::NotSent } => {
                 self.end_ping(seq, Err(AskError::NotSent(NotSent::Never(Cause::Network))));
             }
-            Action::Found { alive } => node.news(ToState::Alive { alive, answered: true }),
+            Action::Found { alive } => node.push_update(ToState::Alive { alive, answered: true }),
             Action::UdpLost { id } => self.report_udp_loss(&id),
         }
     }

@@ -263,7 +263,7 @@ impl NodeState {
             MembershipAction::Broadcast { about, message } => match self.encode_for_gossip(&about, message) {
                 // An update about this node itself must not be lost.
                 Some(update) if about == *local => node.command(update),
-                Some(update) => node.news(update),
+                Some(update) => node.push_update(update),
                 None => node.no_room(),
             },
             MembershipAction::Send { to, run, message } => {
@@ -280,12 +280,12 @@ impl NodeState {
                 up(&node.counters.probations);
                 let member = logs::name(&name);
                 log!(node, LogLine::Change, info, %member, "flapping member is responding again; putting it on probation");
-                node.news(ToDetector::Newcomer { name, members });
+                node.push_update(ToDetector::Newcomer { name, members });
             }
-            MembershipAction::ProbeHolder(id) => node.news(ToDetector::ProbeHolder(Box::new(id))),
+            MembershipAction::ProbeHolder(id) => node.push_update(ToDetector::ProbeHolder(Box::new(id))),
             MembershipAction::CountDegradedSuspicion => up(&node.counters.degraded_timeouts),
             MembershipAction::ProbeClaimant(alive) => {
-                node.news(ToDetector::ProbeClaimant(Arc::new(alive.into_member(now))));
+                node.push_update(ToDetector::ProbeClaimant(Arc::new(alive.into_member(now))));
             }
         }
     }

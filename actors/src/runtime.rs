@@ -25,7 +25,7 @@ pub(crate) use self::inbox::{Inbox, InboxRefusal, Reply, Timer, Wakeup, Wakeups}
 pub(crate) use self::latest::{Follower, Latest};
 pub(crate) use self::logs::{LogLine, Subject, log};
 pub(crate) use self::restarts::Restarts;
-pub(crate) use self::subscribers::{Pump, SubscriberQueue, Subscribing};
+pub(crate) use self::subscribers::{NewSubscription, Pump, SubscriberQueue};
 pub(crate) use self::tasks::join_all;
 pub(crate) use self::user_thread::ThreadError;
 
@@ -133,7 +133,7 @@ impl Core {
     }
 
     /// Returns up to `count` random peers that are alive or suspect.
-    pub(crate) fn some_others(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
+    pub(crate) fn random_peers(&self, count: usize, rng: &mut Xoshiro256PlusPlus) -> Vec<Arc<Member>> {
         let view = self.view();
         view.roster().sample(count, rng, |m| m.state.is_present() && m.id != view.local().id)
     }

@@ -99,7 +99,7 @@ pub(crate) struct TransportNode {
     /// This node's previous instances.
     pub(crate) former_instances: RefCell<FormerInstances>,
     /// The memory budget for push/pull replies, in KiB.
-    pub(crate) room_for_states: Semaphore,
+    pub(crate) state_reply_memory: Semaphore,
 }
 
 deref_to!(TransportNode.node: Rc<NodeLocal>);
@@ -136,7 +136,7 @@ impl Transport {
                 self.node.spawn("push/pull", async move {
                     if let Err(error) = push_pull::push_pull(&node, permit, addr, why).await {
                         let error = logs::text(error);
-                        log!(node, LogLine::NoExchange.of(Subject::At(addr)), debug, %addr, %error, "push/pull failed");
+                        log!(node, LogLine::PushPullFailed.of(Subject::At(addr)), debug, %addr, %error, "push/pull failed");
                     }
                 });
             }

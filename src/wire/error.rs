@@ -9,51 +9,51 @@ reasons! {
     #[derive(thiserror::Error)]
     WireError {
         /// The first byte does not belong to a known protocol.
-        Foreign "foreign": "the first byte is not that of this wire",
+        Foreign "foreign": "unknown protocol",
         /// The first byte belongs to HashiCorp's memberlist protocol.
-        ForeignMemberlist "foreign_memberlist": "the first byte is one of HashiCorp memberlist's",
+        ForeignMemberlist "foreign_memberlist": "unexpected HashiCorp memberlist traffic",
         /// The first byte belongs to TLS, which this node does not use.
-        Tls "tls": "the first byte is that of TLS",
+        Tls "tls": "unexpected TLS traffic",
         /// The first byte belongs to another version of this wire format.
-        WireVersion "wire_version": "another version of this wire",
+        WireVersion "wire_version": "unsupported wire format version",
         /// The label is missing, malformed, or belongs to another cluster.
-        Label "label": "the label is not this cluster's",
+        Label "label": "cluster label mismatch",
         /// The header has a flag that this version does not support.
         Flags "flags": "unknown flags",
         /// The data is encrypted with a key that this node does not have.
-        Sealed "sealed": "sealed with a key that this node does not have",
+        Sealed "sealed": "encrypted with an unknown key",
         /// The data is not encrypted, but this node requires encryption.
-        Unsealed "unsealed": "not sealed",
+        Unsealed "unsealed": "not encrypted",
         /// Decryption failed, because the data is forged, corrupt, or intended for another node.
-        Seal "seal": "the seal does not open",
+        Seal "seal": "decryption failed",
         /// An encrypted packet was already received, or is older than the replay window.
-        Replayed "replayed": "received before, or too old to tell",
+        Replayed "replayed": "replayed, or older than the replay window",
         /// The packet was sent by this node.
-        Reflected "reflected": "sent by this node itself",
+        Reflected "reflected": "sent by this node",
         /// A message that requires a specific receiver arrived in a packet encrypted for any receiver.
-        Unaddressed "unaddressed": "a message of members under a seal for strangers",
+        Unaddressed "unaddressed": "member-only message in a packet not addressed to this node",
         /// The checksum does not match, so the packet is corrupt.
-        Checksum "checksum": "the checksum is wrong",
+        Checksum "checksum": "checksum mismatch",
         /// The compressed data is invalid or expands beyond the limit.
-        Compressed "compressed": "bad compression, or more of it than is accepted",
+        Compressed "compressed": "compressed data is invalid or expands beyond the limit",
         /// The input ends unexpectedly.
-        Truncated "truncated": "the bytes end too early",
+        Truncated "truncated": "unexpected end of input",
         /// The input has trailing bytes.
-        Trailing "trailing": "bytes are left behind the end",
+        Trailing "trailing": "trailing bytes",
         /// The packet contains no messages.
-        Empty "empty": "there is no message in it",
+        Empty "empty": "empty packet or message",
         /// The message or stream kind is unknown to this version.
         Kind "kind": "unknown kind",
         /// The bytes are not a valid message of the declared kind.
         Malformed "malformed": "malformed",
         /// A declared length or nesting depth exceeds what any valid message needs.
-        Claim "claim": "claims more memory than any honest message takes",
+        Claim "claim": "declared size exceeds the decoding limit",
         /// A name is empty, too long or unprintable.
-        Name "name": "bad name",
+        Name "name": "invalid name",
         /// Metadata, tags or an ack payload are invalid or too large.
-        Meta "meta": "bad metadata or tags",
+        Meta "meta": "invalid metadata or tags",
         /// A stream declares a length above the limit.
-        TooLong "too_long": "longer than is accepted",
+        TooLong "too_long": "length exceeds the limit",
     }
 }
 

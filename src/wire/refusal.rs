@@ -14,7 +14,7 @@ pub enum Refusal {
     #[error("the nodes have incompatible protocol versions; compare their releases and delegate_version")]
     Version,
     /// The nodes have different encryption keys.
-    #[error("the two nodes have different keys, or only one of them has any")]
+    #[error("the two nodes have different keys, or only one of them has a key")]
     Key,
     /// A member with the same name is alive at another address.
     #[error("another member of that name is alive at another address")]

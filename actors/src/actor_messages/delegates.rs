@@ -12,7 +12,7 @@ use crate::handlers::HandlerRegistration;
 use crate::public_types::message_type::MessageType;
 use crate::public_types::{Admit, Export, MemberEvent, Merge};
 use crate::runtime::inbox::{Item, Named, messages};
-use crate::runtime::{Inbox, Pump, Reply, SubscriberQueue, Subscribing};
+use crate::runtime::{Inbox, NewSubscription, Pump, Reply, SubscriberQueue};
 
 use super::{Addressed, Mailboxes, RelayHeader};
 
@@ -25,7 +25,7 @@ pub(crate) enum AdmissionOrigin {
 }
 
 /// The registration of a state that the application shares.
-pub(crate) struct Sharing {
+pub(crate) struct SharedStateRegistration {
     pub(crate) number: u64,
     pub(crate) key: &'static str,
     /// The type of the state, unless the application encodes the state itself.
@@ -37,7 +37,7 @@ pub(crate) struct Sharing {
     pub(crate) left_out: bool,
 }
 
-impl Drop for Sharing {
+impl Drop for SharedStateRegistration {
     /// Ends the task that waits for states to merge.
     fn drop(&mut self) {
         self.merges.close();
@@ -61,9 +61,9 @@ messages! {
     /// From a stream: merge the states that a peer's application shares.
     "merge_shared" MergeShared { from: NodeId, joining: bool, shared: Bytes },
     /// From the handle: register an actor that shares a state.
-    "share" Share(Sharing),
+    "share" Share(SharedStateRegistration),
     /// From the handle: a new subscriber to membership events.
-    "subscribe" Subscribe(Subscribing<MemberEvent>),
+    "subscribe" Subscribe(NewSubscription<MemberEvent>),
     /// From the handle: register a handler for user messages.
     "serve" Serve(HandlerRegistration),
     /// From the handle: run a task that forwards node or link events to a subscriber.

@@ -587,7 +587,7 @@ impl Cluster {
     /// Returns [`Stopped`] if the node has stopped.
     #[doc(hidden)]
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> Result<(), Stopped> {
-        self.node().mailboxes.delegates.insist(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
+        self.node().mailboxes.delegates.push_unbounded(ToDelegates::Work(Box::pin(task))).map_err(|_| Stopped)
     }
 
     /// Returns a handle to every other member that is alive or suspect.

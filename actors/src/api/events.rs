@@ -9,7 +9,7 @@ use crate::api::pump::Events;
 use crate::api::registration::Registration;
 use crate::api::subscription::Subscription;
 use crate::public_types::{BeforeLeave, LinkEvent, MemberEvent, NodeEvent, Pinged, Replay, Stopped};
-use crate::runtime::Subscribing;
+use crate::runtime::NewSubscription;
 use crate::supervisor::lock;
 
 impl Cluster {
@@ -84,9 +84,9 @@ impl Cluster {
     pub fn events(&self, replay: Replay) -> impl Stream<Item = MemberEvent> + Send + use<> {
         let node = self.node();
         let (events, queue) = Events::new(node);
-        let subscribing = Subscribing { number: node.number(), queue: Some(queue), replay, pump: None };
+        let subscribing = NewSubscription { number: node.number(), queue: Some(queue), replay, pump: None };
         // If the node has stopped, the stream ends immediately.
-        let _ = node.mailboxes.delegates.insist(ToDelegates::Subscribe(subscribing));
+        let _ = node.mailboxes.delegates.push_unbounded(ToDelegates::Subscribe(subscribing));
         events
     }
 }

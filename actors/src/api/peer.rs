@@ -20,7 +20,7 @@ use crate::actor_messages::{OutboundUpload, ToTransport};
 use crate::api::handle::HandleNode;
 use crate::public_types::message_type::{FindType, MessageType};
 use crate::public_types::peer_message::PeerMessage;
-use crate::public_types::upload::{BodyPiece, MAX_CHUNK_BYTES, WAITING};
+use crate::public_types::upload::{BodyPiece, MAX_BUFFERED_CHUNKS, MAX_CHUNK_BYTES};
 use crate::public_types::{AskError, NotSent, SendError, peer_message, readable};
 use crate::runtime::{Core, after};
 use crate::send_queues::datagrams::Target;
@@ -353,7 +353,7 @@ impl Peer {
             return Err(AskError::Send(SendError::TooLarge { len, max }));
         }
         self.member().ok_or_else(|| AskError::Send(gone(&self.node)))?;
-        let (sender, pieces) = mpsc::channel(WAITING);
+        let (sender, pieces) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         let (reply, answer) = oneshot::channel();
         let handler = HandlerName { kind: M::KIND, number };
         let upload =

@@ -71,7 +71,7 @@ impl Peer {
         let restarts = Restarts::new(&self.node.core, "recipient");
         let forwarder = async move { restarts.spawn_actor(forwarder, receiver) };
         let work = ToDelegates::Work(Box::pin(forwarder));
-        self.node.mailboxes.delegates.insist(work).map_err(|_| Stopped)?;
+        self.node.mailboxes.delegates.push_unbounded(work).map_err(|_| Stopped)?;
         Ok(addr.map_or_else(|| actix::Addr::new(sender).recipient(), Recipient::from))
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use actix::{Addr, Message, Recipient};
 use memberlist_protocol::wire::shared_state::MAX_KEY;
 
-use crate::actor_messages::{Sharing, ToDelegates};
+use crate::actor_messages::{SharedStateRegistration, ToDelegates};
 use crate::api::pump;
 use crate::api::pump::Events;
 use crate::handlers::HandlerRegistration;
@@ -19,7 +19,7 @@ use crate::public_types::{
 };
 use crate::runtime::subscribers::Overflow;
 use crate::runtime::trace_hook::SpanLabel;
-use crate::runtime::{Pump, SubscriberQueue, Subscribing};
+use crate::runtime::{NewSubscription, Pump, SubscriberQueue};
 
 /// Maximum number of received states queued for merging.
 const MAX_PENDING_MERGES: usize = 1024;
@@ -93,7 +93,7 @@ impl Registration {
         Self::new("member events", to.clone(), move |node, number| {
             let (events, queue) = Events::new(node);
             let pump: Pump = Box::pin(pump::pump_events(events, to));
-            ToDelegates::Subscribe(Subscribing { number, queue: Some(queue), replay, pump: Some(pump) })
+            ToDelegates::Subscribe(NewSubscription { number, queue: Some(queue), replay, pump: Some(pump) })
         })
     }
 
@@ -176,7 +176,7 @@ impl Registration {
         Self::new(S::KEY, export.clone(), move |node, number| {
             let merges = SubscriberQueue::new(MAX_PENDING_MERGES, MAX_BYTES, Overflow::Refuse);
             let pump: Pump = Box::pin(pump::pump(merges.clone(), merge, node.core.clone()));
-            ToDelegates::Share(Sharing {
+            ToDelegates::Share(SharedStateRegistration {
                 number,
                 key: S::KEY,
                 of,

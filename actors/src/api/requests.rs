@@ -86,7 +86,7 @@ impl HandleNode {
                 done = work => drop(reply.send(done)),
             }
         });
-        self.mailboxes.delegates.insist(ToDelegates::Work(work)).map_err(|_| Stopped)?;
+        self.mailboxes.delegates.push_unbounded(ToDelegates::Work(work)).map_err(|_| Stopped)?;
         let done = answer.await.ok();
         if done.is_none() && self.is_stopped() { Err(Stopped) } else { Ok(done) }
     }
@@ -253,7 +253,7 @@ impl HandleNode {
     pub(crate) fn register(self: &Arc<Self>, registration: Registration) -> Result<Subscription, Stopped> {
         let number = self.number();
         let message = registration.into_message(self, number);
-        self.mailboxes.delegates.insist(message).map_err(|_| Stopped)?;
+        self.mailboxes.delegates.push_unbounded(message).map_err(|_| Stopped)?;
         Ok(Subscription::new(number, &self.mailboxes.delegates))
     }
 }

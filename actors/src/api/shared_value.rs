@@ -289,7 +289,7 @@ fn run<T: SharedValue>(
         let run = async move { restarts.spawn_actor(actor, receiver) };
         node.mailboxes
             .delegates
-            .insist(ToDelegates::Work(Box::pin(run)))
+            .push_unbounded(ToDelegates::Work(Box::pin(run)))
             .map_err(|_| SendError::Stopped.into())
     }
 }

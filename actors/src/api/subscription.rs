@@ -37,7 +37,7 @@ impl Subscription {
 impl Drop for Subscription {
     fn drop(&mut self) {
         if let Some(delegates) = self.node.take().and_then(|node| node.upgrade()) {
-            let _ = delegates.insist(ToDelegates::Unsubscribe { number: self.number });
+            let _ = delegates.push_unbounded(ToDelegates::Unsubscribe { number: self.number });
         }
     }
 }

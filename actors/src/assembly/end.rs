@@ -31,7 +31,7 @@ pub(crate) fn announce_leave(node: &Rc<NodeLocal>, state: &Rc<RefCell<node_state
     }
     let (Some(packet), Ok(mut rng)) = (packer.finish(), node.rng.try_borrow_mut()) else { return };
     let mut out = Vec::new();
-    for member in node.some_others(node.retransmit_limit() as usize, &mut rng) {
+    for member in node.random_peers(node.retransmit_limit() as usize, &mut rng) {
         let run = Some(member.id.run());
         if node.codec().wrap(node.run(), run, &packet, &mut out).is_ok() {
             let _ = node.endpoint.try_send(&out, member.addr);

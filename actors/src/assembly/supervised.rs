@@ -30,7 +30,7 @@ use crate::replicator::{Replicator, ReplicatorNode};
 use crate::runtime::{LogLine, log, logs};
 use crate::supervisor;
 use crate::supervisor::Supervisor;
-use crate::supervisor::watchdog::Pulse;
+use crate::supervisor::watchdog::Heartbeat;
 use crate::transport::former_instances::FormerInstances;
 use crate::transport::{Transport, TransportNode, TransportState};
 use crate::user_messages::broadcasts::SeenBroadcasts;
@@ -110,7 +110,7 @@ pub(super) fn start_actors(
         seen_broadcasts,
         relays,
         former_instances: RefCell::new(former_instances),
-        room_for_states: Semaphore::new(node.config.max_state_size.div_ceil(1024)),
+        state_reply_memory: Semaphore::new(node.config.max_state_size.div_ceil(1024)),
     });
     supervisor.supervise(TRANSPORT, 16, move || Transport::new(n.clone(), transport.clone()));
 
@@ -132,7 +132,7 @@ pub(super) fn start_actors(
 
 /// Starts the supervisor. Its events are logged, counted, and published as node events.
 fn supervise(node: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>, watchdog: bool) -> Supervisor {
-    let pulse = watchdog.then(|| {
+    let heartbeat = watchdog.then(|| {
         let core = Arc::downgrade(&node.core);
         let report = move |actor, since| {
             if let Some(core) = core.upgrade() {
@@ -141,7 +141,7 @@ fn supervise(node: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>, watchdo
                 core.node_events.publish(&NodeEvent::Stalled { actor, since });
             }
         };
-        Pulse::watched(node.config.stall_after, Box::new(report))
+        Heartbeat::watched(node.config.stall_after, Box::new(report))
     });
     let (weak, state) = (Rc::downgrade(node), Rc::downgrade(state));
     let observer = move |event| {
@@ -176,5 +176,5 @@ fn supervise(node: &Rc<NodeLocal>, state: &Rc<RefCell<MembershipState>>, watchdo
             }
         }
     };
-    Supervisor::with_pulse(node.config.restarts.clone(), observer, pulse)
+    Supervisor::with_pulse(node.config.restarts.clone(), observer, heartbeat)
 }

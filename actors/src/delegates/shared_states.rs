@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::Delegates;
 use super::questions;
-use crate::actor_messages::Sharing;
+use crate::actor_messages::SharedStateRegistration;
 use crate::joining::push_pull_now::push_pull_now;
 use crate::metrics::DropReason;
 use crate::node_context::NodeShared;
@@ -106,7 +106,7 @@ impl Delegates {
     }
 
     /// Returns whether a state with this schema can be merged. A mismatch is counted and logged.
-    fn accepts_type(&self, share: &Sharing, from: &NodeId, schema: &[u8]) -> bool {
+    fn accepts_type(&self, share: &SharedStateRegistration, from: &NodeId, schema: &[u8]) -> bool {
         let Some(Err(why)) = share.of.as_ref().map(|of| of.check_written_as(schema)) else { return true };
         self.node.counters.drop(DropReason::Undecodable);
         log!(
@@ -122,7 +122,7 @@ impl Delegates {
     }
 
     /// Queues a state for the actor that merges it.
-    fn queue_merge(&self, share: &Sharing, from: &NodeId, joining: bool, state: Bytes) {
+    fn queue_merge(&self, share: &SharedStateRegistration, from: &NodeId, joining: bool, state: Bytes) {
         let len = state.len();
         if !share.merges.push(Merge { from: from.clone(), joining, state }, len) {
             self.node.counters.drop(DropReason::HandlerBusy);
@@ -130,7 +130,7 @@ impl Delegates {
     }
 
     /// Adds an actor that shares a state, replacing any earlier actor with the same key.
-    pub(super) fn share(&self, mut sharing: Sharing) {
+    pub(super) fn share(&self, mut sharing: SharedStateRegistration) {
         let mut state = self.state.borrow_mut();
         state.shares.retain(|share| !share.merges.is_closed());
         if state.shares.iter().any(|share| share.key == sharing.key) {
@@ -157,9 +157,10 @@ impl Delegates {
 
 /// Appends the schemas of the typed states. The schemas do not count towards `max_shared_state`, so they
 /// never displace a state.
-fn with_schemas(node: &NodeShared, states: Bytes, shares: &[Sharing]) -> Bytes {
-    let schema =
-        |share: &Sharing| Some((share.key, Bytes::copy_from_slice(share.of.as_ref()?.description())));
+fn with_schemas(node: &NodeShared, states: Bytes, shares: &[SharedStateRegistration]) -> Bytes {
+    let schema = |share: &SharedStateRegistration| {
+        Some((share.key, Bytes::copy_from_slice(share.of.as_ref()?.description())))
+    };
     let schemas: Vec<_> = shares.iter().filter_map(schema).collect();
     // A node without version 4 would count the unknown key as a dropped state in every push/pull.
     if schemas.is_empty() || !node.all_have_version_4() {

@@ -108,7 +108,7 @@ pub(crate) fn choose(
                 ConfigError::new(
                     "advertise",
                     value,
-                    "an address that peers can reach, set with .advertise(..)",
+                    "an address that peers can reach, set with .advertise_addr(..)",
                 )
             })?;
             ("advertise", SocketAddr::new(choice.insert(chosen).ip, 0))
@@ -201,7 +201,7 @@ mod tests {
     fn host_without_a_suitable_address_is_an_error_with_advice() {
         let error = chosen("0.0.0.0:7946", None, host(&[], &[("127.0.0.1", true)])).unwrap_err();
         assert_eq!(error.field, "advertise");
-        assert!(error.to_string().contains(".advertise(..)"), "{error}");
+        assert!(error.to_string().contains(".advertise_addr(..)"), "{error}");
     }
 
     #[test]

@@ -45,7 +45,7 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
 /// A host name is resolved again, because the host may have moved and another cluster may use its old
 /// address. Returns `None` if `addr` is not a seed, or if the name resolves to no allowed address outside the
 /// cluster.
-pub(crate) async fn look_again(
+pub(crate) async fn resolve_seed_again(
     node: &JoiningNode,
     addr: SocketAddr,
 ) -> Result<Option<(SocketAddr, Option<Name>)>, JoinError> {

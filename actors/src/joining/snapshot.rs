@@ -302,7 +302,7 @@ impl SnapshotWriter {
                 node.counters.rejoin_failing.store(1, Relaxed);
                 log!(
                     node,
-                    LogLine::KeptLate,
+                    LogLine::SnapshotSlow,
                     warn,
                     file = %file(),
                     "rejoin file write is stalled (unresponsive disk?); a restart would not see \

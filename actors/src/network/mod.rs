@@ -139,7 +139,7 @@ pub(crate) fn copy(datagram: &[u8], buf: &mut [u8]) -> usize {
 ///
 /// Examples are a host that refused an earlier datagram because nothing listens on the port (Windows), and a
 /// stream that was closed before it was accepted.
-pub(crate) fn is_of_one_peer(error: &io::Error) -> bool {
+pub(crate) fn is_peer_specific_error(error: &io::Error) -> bool {
     /// `WSAENETRESET`: a datagram's TTL expired. This error has no `ErrorKind`.
     const WSAENETRESET: i32 = 10052;
     matches!(

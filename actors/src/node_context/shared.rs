@@ -112,8 +112,8 @@ impl NodeShared {
 
     /// Queues an update for its actor. If the inbox is full, the oldest updates are dropped, counted and
     /// logged.
-    pub(crate) fn news<T: Addressed>(&self, item: T) {
-        if T::inbox(&self.mailboxes).news(item) {
+    pub(crate) fn push_update<T: Addressed>(&self, item: T) {
+        if T::inbox(&self.mailboxes).push_update(item) {
             self.counters.drop(DropReason::InboxNews);
             let item = kind_of::<T>();
             log!(
@@ -134,7 +134,7 @@ impl NodeShared {
         let (link, is_new) = self.links.to(self, peer)?;
         if is_new {
             let start = ToTransport::Link { peer: peer.clone() };
-            self.mailboxes.transport.insist(start).map_err(|_| SendError::Stopped)?;
+            self.mailboxes.transport.push_unbounded(start).map_err(|_| SendError::Stopped)?;
         }
         Ok(link)
     }

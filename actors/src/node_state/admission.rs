@@ -16,7 +16,7 @@ use super::NodeState;
 impl NodeState {
     /// Counts an update by the member's current state, for tests.
     pub(super) fn count_update(&self, kind: &'static str, id: &NodeId) {
-        self.node.hooks.count_news(kind, || {
+        self.node.hooks.count_update(kind, || {
             let state = self.state.borrow();
             match state.members.roster().get(id.name()) {
                 None => "unknown",

@@ -66,7 +66,7 @@ async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Optio
     let sought = match attempt.whom {
         ReconnectTarget::Member(name) => Ok((addr, Some(name), PushPull::Heal)),
         ReconnectTarget::Seed => {
-            lookup::look_again(&node.joining, addr).await.transpose()?.map(|(addr, whom)| {
+            lookup::resolve_seed_again(&node.joining, addr).await.transpose()?.map(|(addr, whom)| {
                 let why = if whom.is_some() { PushPull::Rejoin } else { PushPull::Join };
                 (addr, whom, why)
             })
@@ -89,7 +89,7 @@ async fn try_reconnect(node: &Rc<StateNode>, attempt: ReconnectAttempt) -> Optio
         }
         Err(error) => {
             let error = logs::text(error);
-            log!(node, LogLine::NoExchange, debug, %addr, %error, "push/pull failed");
+            log!(node, LogLine::PushPullFailed, debug, %addr, %error, "push/pull failed");
             None
         }
     }

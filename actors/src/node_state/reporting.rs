@@ -129,7 +129,7 @@ impl NodeState {
             Change::Joined(member) => {
                 self.log_joined(member);
                 let name = member.id.shared_name().clone();
-                node.news(ToDetector::Newcomer { name, members });
+                node.push_update(ToDetector::Newcomer { name, members });
             }
             Change::Updated { member, before } => {
                 log_change!(&member.id, changed = %logs::difference(before, member), "updated");

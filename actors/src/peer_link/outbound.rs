@@ -60,7 +60,7 @@ impl Drop for ConnectionEndGuard {
         if self.up.is_some() {
             up(&self.node.counters.links_down);
         }
-        let _ = self.link.inbox.insist(ToLink::Ended { carrier: self.carrier, up: self.up });
+        let _ = self.link.inbox.push_unbounded(ToLink::Ended { carrier: self.carrier, up: self.up });
     }
 }
 

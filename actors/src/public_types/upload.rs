@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use crate::public_types::peer_message::PeerMessage;
 
 /// Maximum number of chunks buffered between the stream and the application.
-pub(crate) const WAITING: usize = 4;
+pub(crate) const MAX_BUFFERED_CHUNKS: usize = 4;
 
 /// Maximum size of a chunk, in bytes. Larger chunks are split, because a small message may have to wait for
 /// one chunk at each end.

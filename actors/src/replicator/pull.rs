@@ -234,7 +234,7 @@ impl Replication {
             PullError::Ask(_) | PullError::Interrupted
                 if failed_before.is_none_or(|since| now() < since + FAILURE_WARNING_DELAY) =>
             {
-                log!(self.node, LogLine::NoExchange, debug, name, %peer, %error, "pull of a shared value failed");
+                log!(self.node, LogLine::PushPullFailed, debug, name, %peer, %error, "pull of a shared value failed");
             }
             PullError::Ask(_) | PullError::Interrupted | PullError::Endless => {
                 let line = LogLine::MapNotPulled.of(subject);

@@ -234,7 +234,8 @@ impl Replica {
     pub(super) fn schedule(&self) {
         if !self.is_scheduled.swap(true, SeqCst) {
             // This fails only if the node has stopped.
-            let _ = self.node().mailboxes.replicator.insist(ToReplicator::Advance { map: self.number });
+            let _ =
+                self.node().mailboxes.replicator.push_unbounded(ToReplicator::Advance { map: self.number });
         }
     }
 

@@ -174,7 +174,7 @@ impl Replica {
 async fn request<T>(node: &NodeShared, message: impl Fn(Reply<T>) -> ToReplicator) -> Option<T> {
     for _ in 0..MAX_ATTEMPTS {
         let (reply, response) = oneshot::channel();
-        node.mailboxes.replicator.insist(message(reply)).ok()?;
+        node.mailboxes.replicator.push_unbounded(message(reply)).ok()?;
         match response.await {
             Ok(response) => return Some(response),
             Err(_) if node.stopped.load(Relaxed) => break,

@@ -7,7 +7,7 @@
 //!
 //! - Control messages are handled first. They are acks, commands, and updates about this node. When the queue
 //!   is full, a new command is refused.
-//! - Updates (`news`) are all other messages. When the queue is full, the oldest update is dropped.
+//! - Updates are all other messages. When the queue is full, the oldest update is dropped.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -76,7 +76,7 @@ pub(crate) enum InboxRefusal {
 
 struct Queues<T> {
     control: VecDeque<T>,
-    news: VecDeque<T>,
+    updates: VecDeque<T>,
     update_bytes: usize,
     /// The pending suspect or dead message about this node. Only the message with the highest incarnation is
     /// kept.
@@ -114,7 +114,7 @@ impl<T: Item> Inbox<T> {
     pub(crate) fn new(max_control: usize, max_updates: usize) -> Arc<Self> {
         let queues = Queues {
             control: VecDeque::new(),
-            news: VecDeque::new(),
+            updates: VecDeque::new(),
             update_bytes: 0,
             accusation: None,
             nudged: false,
@@ -131,7 +131,7 @@ impl<T: Item> Inbox<T> {
 
     /// Queues a control message, ignoring the limit. Use this only for items that originate in this process,
     /// so that peers cannot flood the inbox.
-    pub(crate) fn insist(&self, item: T) -> Result<(), InboxRefusal> {
+    pub(crate) fn push_unbounded(&self, item: T) -> Result<(), InboxRefusal> {
         self.control(item, usize::MAX)
     }
 
@@ -151,18 +151,18 @@ impl<T: Item> Inbox<T> {
     }
 
     /// Queues an update. Returns true if older updates were dropped to make space.
-    pub(crate) fn news(&self, item: T) -> bool {
+    pub(crate) fn push_update(&self, item: T) -> bool {
         let mut queues = lock(&self.queues);
         if queues.closed {
             return false;
         }
         queues.update_bytes += item.weight();
-        queues.news.push_back(item);
+        queues.updates.push_back(item);
         let mut old = Vec::new();
-        while queues.news.len() > self.max_updates
-            || (queues.update_bytes > MAX_UPDATE_BYTES && queues.news.len() > 1)
+        while queues.updates.len() > self.max_updates
+            || (queues.update_bytes > MAX_UPDATE_BYTES && queues.updates.len() > 1)
         {
-            let Some(oldest) = queues.news.pop_front() else { break };
+            let Some(oldest) = queues.updates.pop_front() else { break };
             queues.update_bytes -= oldest.weight();
             old.push(oldest);
         }
@@ -212,7 +212,7 @@ impl<T: Item> Inbox<T> {
         queues.nudged = false;
         let accusation = queues.accusation.take().map(|(_, item)| item);
         let item = accusation.or_else(|| next(&mut queues.control)).or_else(|| {
-            let item = next(&mut queues.news)?;
+            let item = next(&mut queues.updates)?;
             queues.update_bytes -= item.weight();
             Some(item)
         });
@@ -241,8 +241,11 @@ impl<T: Item> Inbox<T> {
     pub(crate) fn close(&self) {
         let mut queues = lock(&self.queues);
         queues.closed = true;
-        let rest =
-            (std::mem::take(&mut queues.control), std::mem::take(&mut queues.news), queues.accusation.take());
+        let rest = (
+            std::mem::take(&mut queues.control),
+            std::mem::take(&mut queues.updates),
+            queues.accusation.take(),
+        );
         drop(queues);
         drop(rest);
     }
@@ -263,12 +266,13 @@ impl<T: Item> Inbox<T> {
     /// Returns the number of queued items.
     pub(crate) fn len(&self) -> usize {
         let queues = lock(&self.queues);
-        queues.control.len() + queues.news.len() + usize::from(queues.accusation.is_some())
+        queues.control.len() + queues.updates.len() + usize::from(queues.accusation.is_some())
     }
 
     fn is_ready(&self, waker: &Waker) -> bool {
         let mut queues = lock(&self.queues);
-        let has_items = !queues.control.is_empty() || !queues.news.is_empty() || queues.accusation.is_some();
+        let has_items =
+            !queues.control.is_empty() || !queues.updates.is_empty() || queues.accusation.is_some();
         if has_items || queues.nudged {
             return true;
         }
@@ -436,7 +440,7 @@ mod tests {
     #[test]
     fn inbox_yields_accusation_then_control_then_updates() {
         let inbox = Inbox::new(8, 8);
-        inbox.news(item(1));
+        inbox.push_update(item(1));
         inbox.command(item(2)).unwrap();
         inbox.accusation(7, item(3));
         assert_eq!(all(&inbox), [3, 2, 1]);
@@ -454,7 +458,7 @@ mod tests {
     #[test]
     fn full_inbox_drops_the_oldest_updates() {
         let inbox = Inbox::new(8, 3);
-        let dropped: Vec<bool> = (0..5).map(|n| inbox.news(item(n))).collect();
+        let dropped: Vec<bool> = (0..5).map(|n| inbox.push_update(item(n))).collect();
         assert_eq!(dropped, [false, false, false, true, true]);
         assert_eq!(all(&inbox), [2, 3, 4]);
         assert_eq!(inbox.traffic.dropped.load(Ordering::Relaxed), 2);
@@ -464,7 +468,7 @@ mod tests {
     fn queued_updates_are_bounded_in_bytes() {
         let inbox = Inbox::new(8, 1000);
         for _ in 0..20 {
-            inbox.news(vec![0; 1 << 20]);
+            inbox.push_update(vec![0; 1 << 20]);
         }
         assert_eq!(inbox.len(), MAX_UPDATE_BYTES >> 20);
     }
@@ -473,16 +477,16 @@ mod tests {
     fn inbox_frees_the_memory_of_a_burst_once_it_is_handled() {
         let inbox = Inbox::new(100, 100);
         for n in 0..100 {
-            inbox.news(item(n));
+            inbox.push_update(item(n));
             inbox.command(item(n)).unwrap();
         }
         let room = |inbox: &Inbox<Vec<u8>>| {
             let queues = lock(&inbox.queues);
-            (queues.control.capacity(), queues.news.capacity())
+            (queues.control.capacity(), queues.updates.capacity())
         };
         assert_eq!(all(&inbox).len(), 200);
         assert!(room(&inbox).0 <= IDLE_CAPACITY && room(&inbox).1 <= IDLE_CAPACITY, "{:?}", room(&inbox));
-        inbox.news(item(1));
+        inbox.push_update(item(1));
         assert_eq!(all(&inbox), [1]);
         assert!(room(&inbox).1 > 0, "a small capacity should be kept");
     }

@@ -134,14 +134,14 @@ pub(crate) type Pump = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A new subscription. `pump` is the task that drains the queue, unless the subscriber polls the queue
 /// directly.
-pub(crate) struct Subscribing<T> {
+pub(crate) struct NewSubscription<T> {
     pub(crate) number: u64,
     pub(crate) queue: Option<Arc<SubscriberQueue<T>>>,
     pub(crate) replay: Replay,
     pub(crate) pump: Option<Pump>,
 }
 
-impl<T> Drop for Subscribing<T> {
+impl<T> Drop for NewSubscription<T> {
     /// Closes a queue that was never registered, so that its subscriber does not wait forever.
     fn drop(&mut self) {
         if let Some(queue) = &self.queue {

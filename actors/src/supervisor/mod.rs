@@ -78,7 +78,7 @@ pub(crate) use panic::{catch, lock};
 
 use orders::{Order, OrderSender};
 use shell::{Report, Shell};
-use watchdog::Pulse;
+use watchdog::Heartbeat;
 
 /// An actor that can be supervised.
 pub trait Child: actix::Supervised + Actor<Context = Context<Self>> {
@@ -147,7 +147,7 @@ pub struct Supervisor {
     commands: mpsc::UnboundedSender<Box<Command>>,
     reports: mpsc::UnboundedSender<Box<Report>>,
     ended: watch::Receiver<Option<Ended>>,
-    pulse: Option<Arc<Pulse>>,
+    heartbeat: Option<Arc<Heartbeat>>,
     process: Process,
     children: Arc<AtomicUsize>,
 }
@@ -175,7 +175,7 @@ impl Supervisor {
     pub(crate) fn with_pulse(
         policy: RestartPolicy,
         observer: impl FnMut(Event) + 'static,
-        pulse: Option<Arc<Pulse>>,
+        heartbeat: Option<Arc<Heartbeat>>,
     ) -> Self {
         panic::install_location_hook();
         let (commands, command_queue) = mpsc::unbounded_channel();
@@ -195,7 +195,7 @@ impl Supervisor {
             drop(task);
             report.outcome = outcome;
         });
-        Self { commands, reports, ended, pulse, process, children: Arc::default() }
+        Self { commands, reports, ended, heartbeat, process, children: Arc::default() }
     }
 
     /// Starts a child on the current arbiter, with a mailbox of `capacity` messages (0 means unbounded).
@@ -214,8 +214,15 @@ impl Supervisor {
         let (order_sender, orders) = OrderSender::new();
         let addr = Addr::new(sender);
         let reports = self.reports.clone();
-        let shell =
-            Shell::new((number, name), receiver, addr.clone(), factory, orders, reports, self.pulse.clone());
+        let shell = Shell::new(
+            (number, name),
+            receiver,
+            addr.clone(),
+            factory,
+            orders,
+            reports,
+            self.heartbeat.clone(),
+        );
         let slot = ChildSlot {
             number,
             name,

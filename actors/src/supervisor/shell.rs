@@ -15,7 +15,7 @@ use actix::{ActorContext, ActorFutureExt, Addr, AsyncContext, Context, fut};
 use tokio::sync::mpsc;
 
 use super::orders::Order;
-use super::watchdog::Pulse;
+use super::watchdog::Heartbeat;
 use super::{CatchPanic, Child, orders, panic};
 
 /// A report to the supervisor.
@@ -36,7 +36,7 @@ pub(super) struct Shell<A: Child, F> {
     /// Keeps an address alive, because actix refuses to restart a context that has no addresses.
     _addr: Addr<A>,
     orders: orders::OrderReceiver,
-    pulse: Option<Arc<Pulse>>,
+    heartbeat: Option<Arc<Heartbeat>>,
     reports: ShellReports,
 }
 
@@ -77,13 +77,13 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         mut factory: F,
         orders: orders::OrderReceiver,
         reports: mpsc::UnboundedSender<Box<Report>>,
-        pulse: Option<Arc<Pulse>>,
+        heartbeat: Option<Arc<Heartbeat>>,
     ) -> Self {
         let first = factory();
         let mut context = Context::with_receiver(receiver).into_future(first);
         context.ctx().wait(fut::ready(()).map(|(), act: &mut A, ctx| act.boot(ctx)));
         let reports = ShellReports { number, name, sender: reports, done: false };
-        Self { context, factory: Rc::new(RefCell::new(factory)), _addr: addr, orders, pulse, reports }
+        Self { context, factory: Rc::new(RefCell::new(factory)), _addr: addr, orders, heartbeat, reports }
     }
 
     #[expect(clippy::manual_async_fn, reason = "an async fn would store the shell twice in its future")]
@@ -122,12 +122,12 @@ impl<A: Child, F: FnMut() -> A + 'static> Shell<A, F> {
         if down {
             return Poll::Pending;
         }
-        if let Some(pulse) = &self.pulse {
-            pulse.enter(self.reports.name);
+        if let Some(heartbeat) = &self.heartbeat {
+            heartbeat.enter(self.reports.name);
         }
         let polled = Pin::new(&mut CatchPanic(&mut self.context)).poll(cx);
-        if let Some(pulse) = &self.pulse {
-            pulse.leave();
+        if let Some(heartbeat) = &self.heartbeat {
+            heartbeat.leave();
         }
         polled.map(|ended| ended.map_or_else(ShellInput::Panic, |()| ShellInput::End))
     }

@@ -11,7 +11,7 @@ use super::panic::{catch, lock};
 type StallCallback = Box<dyn Fn(&'static str, Duration) + Send + Sync>;
 
 /// The heartbeat shared by the actors on one thread.
-pub(crate) struct Pulse {
+pub(crate) struct Heartbeat {
     /// Odd while a handler runs.
     beats: AtomicU64,
     actor: Mutex<&'static str>,
@@ -19,13 +19,13 @@ pub(crate) struct Pulse {
     report: StallCallback,
 }
 
-impl Pulse {
+impl Heartbeat {
     /// Creates a heartbeat and registers it with the watchdog. If a handler runs for longer than `limit`,
     /// `report` is called once, on the watchdog's thread.
     pub(crate) fn watched(limit: Duration, report: StallCallback) -> Arc<Self> {
-        let pulse = Arc::new(Self { beats: AtomicU64::new(0), actor: Mutex::new(""), limit, report });
-        watch(&pulse);
-        pulse
+        let heartbeat = Arc::new(Self { beats: AtomicU64::new(0), actor: Mutex::new(""), limit, report });
+        watch(&heartbeat);
+        heartbeat
     }
 
     pub(super) fn enter(&self, actor: &'static str) {
@@ -47,7 +47,7 @@ impl Pulse {
 /// A heartbeat and its last observed state.
 struct Watched {
     /// The entry is removed when the watchdog holds the last reference.
-    pulse: Arc<Pulse>,
+    heartbeat: Arc<Heartbeat>,
     beats: u64,
     since: Instant,
     reported: bool,
@@ -58,9 +58,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 static WATCHED: Mutex<Vec<Watched>> = Mutex::new(Vec::new());
 
-fn watch(pulse: &Arc<Pulse>) {
+fn watch(heartbeat: &Arc<Heartbeat>) {
     static START: std::sync::Once = std::sync::Once::new();
-    let watched = Watched { pulse: pulse.clone(), beats: 0, since: Instant::now(), reported: false };
+    let watched = Watched { heartbeat: heartbeat.clone(), beats: 0, since: Instant::now(), reported: false };
     lock(&WATCHED).push(watched);
     START.call_once(|| {
         let started = thread::Builder::new().name("memberlist-watchdog".into()).spawn(|| {
@@ -78,26 +78,26 @@ fn watch(pulse: &Arc<Pulse>) {
 fn check(now: Instant) {
     let mut stalled = Vec::new();
     lock(&WATCHED).retain_mut(|watched| {
-        let pulse = &watched.pulse;
+        let heartbeat = &watched.heartbeat;
         // Only read the count, because a write would steal the cache line from the actors' thread.
-        if Arc::strong_count(pulse) == 1 {
+        if Arc::strong_count(heartbeat) == 1 {
             return false;
         }
-        let beats = pulse.beats.load(Ordering::Acquire);
+        let beats = heartbeat.beats.load(Ordering::Acquire);
         if beats != watched.beats || beats % 2 == 0 {
             (watched.beats, watched.since, watched.reported) = (beats, now, false);
-        } else if !watched.reported && now - watched.since >= pulse.limit {
+        } else if !watched.reported && now - watched.since >= heartbeat.limit {
             watched.reported = true;
-            stalled.push((pulse.clone(), now - watched.since));
+            stalled.push((heartbeat.clone(), now - watched.since));
         }
         true
     });
     // Report outside the lock, because reporting may be slow.
-    for (pulse, since) in stalled {
-        let actor = *lock(&pulse.actor);
+    for (heartbeat, since) in stalled {
+        let actor = *lock(&heartbeat.actor);
         // Reporting runs the application's log subscriber. A panic there must not kill the watchdog, which
         // all nodes share.
-        if let Err(panic) = catch(|| (pulse.report)(actor, since)) {
+        if let Err(panic) = catch(|| (heartbeat.report)(actor, since)) {
             let _ = catch(
                 || tracing::error!(actor, %panic, "watchdog panicked while reporting a stalled handler"),
             );
@@ -115,17 +115,17 @@ mod tests {
     fn watchdog_reports_a_stalled_handler_once() {
         let (sender, reports) = mpsc::channel();
         let report = move |actor, since| sender.send((actor, since)).unwrap();
-        let pulse = Pulse::watched(Duration::from_millis(150), Box::new(report));
+        let heartbeat = Heartbeat::watched(Duration::from_millis(150), Box::new(report));
         for _ in 0..3 {
-            pulse.enter("quick");
-            pulse.leave();
+            heartbeat.enter("quick");
+            heartbeat.leave();
         }
-        pulse.enter("slow");
+        heartbeat.enter("slow");
         let (actor, since) = reports.recv_timeout(Duration::from_secs(10)).unwrap();
         assert_eq!(actor, "slow");
         assert!(since >= Duration::from_millis(150));
         assert!(reports.recv_timeout(Duration::from_millis(500)).is_err(), "a stall is reported only once");
-        pulse.leave();
+        heartbeat.leave();
     }
 
     #[test]
@@ -135,11 +135,11 @@ mod tests {
             sender.send(actor).unwrap();
             panic!("the log subscriber fails");
         };
-        let pulse = Pulse::watched(Duration::ZERO, Box::new(report));
+        let heartbeat = Heartbeat::watched(Duration::ZERO, Box::new(report));
         for actor in ["first", "second"] {
-            pulse.enter(actor);
+            heartbeat.enter(actor);
             assert_eq!(reports.recv_timeout(Duration::from_secs(60)), Ok(actor));
-            pulse.leave();
+            heartbeat.leave();
         }
     }
 }

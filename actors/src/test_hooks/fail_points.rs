@@ -9,7 +9,7 @@ pub(crate) struct Hooks(());
 impl Hooks {
     pub(crate) fn fail_point(&self, _: &'static str, _: &'static str) {}
     pub(crate) fn record(&self, _: &'static str, _: &dyn std::fmt::Display, _: &[u8]) {}
-    pub(crate) fn count_news(&self, _: &'static str, _: impl FnOnce() -> &'static str) {}
+    pub(crate) fn count_update(&self, _: &'static str, _: impl FnOnce() -> &'static str) {}
 }
 
 #[cfg(feature = "testing")]
@@ -122,7 +122,7 @@ pub(crate) mod testing {
         }
 
         /// Counts a membership update by its kind and the member's state.
-        pub(crate) fn count_news(&self, kind: &'static str, state: impl FnOnce() -> &'static str) {
+        pub(crate) fn count_update(&self, kind: &'static str, state: impl FnOnce() -> &'static str) {
             if let Some(strikes) = &self.strikes {
                 strikes.lock().met.count((state(), kind));
             }

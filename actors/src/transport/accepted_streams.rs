@@ -116,7 +116,7 @@ async fn serve_kind(
             let bytes = wire.encoded(&ack, MAX_PING).map_err(|_| WireError::TooLong)?;
             stream.write(&[&bytes]).await?;
             // A peer pings over a stream only if its datagrams were not answered.
-            node.news(ToDetector::StreamOnly(Box::new(ping.from)));
+            node.push_update(ToDetector::StreamOnly(Box::new(ping.from)));
             Ok(())
         }
         StreamKind::User => {

@@ -10,7 +10,7 @@ use memberlist_protocol::membership::canonical;
 use super::{Transport, TransportState, accepted_streams};
 use crate::metrics::actor_names::TRANSPORT;
 use crate::metrics::{DropReason, up};
-use crate::network::{Connection, is_of_one_peer};
+use crate::network::{Connection, is_peer_specific_error};
 use crate::runtime::{LogLine, Subject, log};
 use crate::security::mismatch::OTHER_NETWORK;
 use crate::streams::limits::StreamUse;
@@ -38,7 +38,9 @@ impl TransportState {
                         break;
                     }
                 }
-                Poll::Ready(Err(error)) if is_of_one_peer(&error) && ended + 1 < MAX_REJECTED_PER_TURN => {
+                Poll::Ready(Err(error))
+                    if is_peer_specific_error(&error) && ended + 1 < MAX_REJECTED_PER_TURN =>
+                {
                     ended += 1;
                 }
                 Poll::Ready(Err(error)) => {

@@ -334,7 +334,7 @@ async fn read(
             unchecked.check_unknown(READ_PER_TURN, own.name(), |member| {
                 let is_known = !joining && member.state == MemberState::Alive && view.is_echo(&member.alive);
                 if is_known {
-                    node.hooks.count_news("told-alive", || "alive");
+                    node.hooks.count_update("told-alive", || "alive");
                     known += 1;
                 }
                 is_known

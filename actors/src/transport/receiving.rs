@@ -21,7 +21,7 @@ use super::Transport;
 use crate::actor_messages::{ToDelegates, ToDetector, ToQueue, ToState};
 use crate::metrics::actor_names::TRANSPORT;
 use crate::metrics::{DropReason, up};
-use crate::network::is_of_one_peer;
+use crate::network::is_peer_specific_error;
 use crate::runtime::{LogLine, Subject, log, now};
 use crate::security::mismatch::{OTHER_NETWORK, PacketClaims, compared, explained};
 use crate::transport::former_instances::Addressee;
@@ -57,7 +57,7 @@ impl Transport {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
                 // This error concerns a single peer, so continue without a backoff unless the whole batch
                 // fails this way.
-                Err(error) if is_of_one_peer(&error) && peer_errors + 1 < RECEIVED_PER_TURN => {
+                Err(error) if is_peer_specific_error(&error) && peer_errors + 1 < RECEIVED_PER_TURN => {
                     peer_errors += 1
                 }
                 Err(error) => {
@@ -229,7 +229,7 @@ impl Transport {
             }
             Message::IndirectPing(request) => {
                 self.check_indirect_ping(&request, from, allowance)?;
-                node.news(ToDetector::IndirectPing(Box::new((request, from))));
+                node.push_update(ToDetector::IndirectPing(Box::new((request, from))));
             }
             // Queue only expected acks, so that a flood of unexpected acks cannot fill the inbox.
             Message::Ack(ack) if node.detector.borrow().expects(ack.seq) => {
@@ -253,10 +253,10 @@ impl Transport {
             // While many nodes join, nearly all updates are duplicates, which would displace new updates in
             // the inbox.
             Message::Alive(m) if node.view.borrow().is_echo(&m) => {
-                node.hooks.count_news("alive", || "alive");
+                node.hooks.count_update("alive", || "alive");
                 node.counters.drop(UpdateDropReason::Stale);
             }
-            Message::Alive(m) => node.news(ToState::Alive { alive: Box::new(m), answered: false }),
+            Message::Alive(m) => node.push_update(ToState::Alive { alive: Box::new(m), answered: false }),
             // This is the result of an indirect ping, and applies only to this node's own probe.
             Message::Suspect(m) if m.evidence == Evidence::Silent { helpers: 0 } => {
                 if !node.detector.borrow().expects_report(&m, from) {
@@ -267,12 +267,12 @@ impl Transport {
             Message::Suspect(m) if self.is_about_self(&m.id) => {
                 self.queue_accusation(m.incarnation, ToState::Suspect(Box::new(m)));
             }
-            Message::Suspect(m) => node.news(ToState::Suspect(Box::new(m))),
+            Message::Suspect(m) => node.push_update(ToState::Suspect(Box::new(m))),
             Message::Dead(m) if self.is_about_self(&m.id) => {
                 self.queue_accusation(m.incarnation, ToState::Dead(Box::new(m)))
             }
-            Message::Dead(m) => node.news(ToState::Dead(Box::new(m))),
-            Message::User(message) => node.news(ToDelegates::User { message, relay_header: None }),
+            Message::Dead(m) => node.push_update(ToState::Dead(Box::new(m))),
+            Message::User(message) => node.push_update(ToDelegates::User { message, relay_header: None }),
             Message::Direct(message) => self.queue_user_message(message, from, by),
             Message::Wait(message) => return self.hold(&message, from),
         }
@@ -339,7 +339,7 @@ impl Transport {
         let own = self.node.view.borrow().local().incarnation;
         match incarnation.checked_sub(own) {
             // The message is outdated, because its sender has missed a refutation.
-            None => self.node.news(accusation),
+            None => self.node.push_update(accusation),
             Some(step) if step > self.node.config.accusation_step() => {
                 self.node.counters.drop(UpdateDropReason::IncarnationStep);
             }

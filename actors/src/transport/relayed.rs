@@ -24,18 +24,18 @@ impl Transport {
             RelayMessage::Relay(Relay { seq, segment, broadcast: message }) => {
                 node.counters.received_relay();
                 let relay_header = Some(RelayHeader { seq, segment, sender: (from, by) });
-                node.news(ToDelegates::User { message, relay_header });
+                node.push_update(ToDelegates::User { message, relay_header });
             }
             RelayMessage::IHave(BroadcastIds { from: announcer, mut ids }) => {
                 self.verified_sender(&announcer, from, by)?;
                 ids.retain(|id| !node.seen_broadcasts.has(node, id));
                 if !ids.is_empty() {
-                    node.news(ToQueue::Missing(Box::new((announcer, ids))));
+                    node.push_update(ToQueue::Missing(Box::new((announcer, ids))));
                 }
             }
             RelayMessage::Graft(BroadcastIds { from: asker, ids }) => {
                 let asker = self.verified_sender(&asker, from, by)?;
-                node.news(ToQueue::Graft(Box::new((asker, ids))));
+                node.push_update(ToQueue::Graft(Box::new((asker, ids))));
             }
         }
         Ok(())

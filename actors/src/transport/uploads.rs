@@ -28,7 +28,7 @@ use tokio::time::sleep;
 
 use crate::actor_messages::OutboundUpload;
 use crate::public_types::message_type::MessageType;
-use crate::public_types::upload::{Body, BodyPiece, WAITING};
+use crate::public_types::upload::{Body, BodyPiece, MAX_BUFFERED_CHUNKS};
 use crate::public_types::{AskError, Cause, NotSent};
 use crate::send_queues::answers;
 use crate::send_queues::answers::HandlerResult;
@@ -161,7 +161,7 @@ pub(crate) async fn serve(
     stream: &mut FramedStream<'_>,
     from: SocketAddr,
 ) -> Result<(), StreamError> {
-    let (pieces, body) = mpsc::channel(WAITING);
+    let (pieces, body) = mpsc::channel(MAX_BUFFERED_CHUNKS);
     let begun = begin(node, stream, from, Body { pieces: body, over: false }).await?;
     let receipt = begun.as_ref().err().copied().unwrap_or(Receipt::Taken);
     stream.write(&[&[codec::encode_receipt(receipt)]]).await?;

@@ -45,7 +45,7 @@ impl Senders {
             let (reply, answer) = oneshot::channel();
             let (target, then) = ((member.id.clone(), member.addr), AfterPing::Report(reply));
             let ask = ToDetector::Ping { target: Box::new(target), then: Box::new(then) };
-            node.news(ask);
+            node.push_update(ask);
             if let Ok(Ok(_)) = answer.await {
                 break;
             }

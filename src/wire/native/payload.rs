@@ -26,7 +26,7 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
             EncodeError::OtherString(text) => text,
             EncodeError::Other(text) => text.to_owned(),
             EncodeError::Serde(_) => {
-                "bincode, the wire's format, has to know first how long a list or map is: serde's `flatten` does not say it; wrap the value in `Json`"
+                "bincode requires the length of a list or map in advance, which serde's `flatten` does not provide; wrap the value in `Json`"
                     .to_owned()
             }
             error => error.to_string(),
@@ -67,12 +67,12 @@ fn read_payload<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeE
 pub enum Unreadable {
     /// The type requires a self-describing format, which bincode is not.
     #[error(
-        "the type asks what comes next, as `serde_json::Value` does and serde's `tag`, `untagged` and `flatten`"
+        "the type requires a self-describing format, as with `serde_json::Value` or serde's `tag`, `untagged` and `flatten`"
     )]
     Undescribed,
     /// The type deserializes different fields than it serializes.
     #[error(
-        "the type does not read what it writes, as with serde's `skip_serializing` or `skip_deserializing`"
+        "the type deserializes different fields than it serializes, as with serde's `skip_serializing` or `skip_deserializing`"
     )]
     Uneven,
 }

@@ -308,7 +308,7 @@ fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Join
             source.warned.set(true);
             let addr = view.local().addr;
             log!(
-                node, LogLine::OnlyOneself, warn, source = %source.name, %addr,
+                node, LogLine::OnlySelf, warn, source = %source.name, %addr,
                 "all seeds point to this node; it is the first node of its cluster, or the seeds are \
                     wrong"
             );

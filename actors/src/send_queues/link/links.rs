@@ -89,7 +89,7 @@ impl Links {
         let runs = NodeId::new(name, 0)..=NodeId::new(name, u64::MAX);
         for (id, link) in self.lock().links.range(runs) {
             if Some(id) == member {
-                let _ = link.inbox.insist(ToLink::Alive);
+                let _ = link.inbox.push_unbounded(ToLink::Alive);
             } else {
                 link.leave(gone);
             }

@@ -204,7 +204,7 @@ impl Link {
         drop(state);
         waker.into_iter().for_each(Waker::wake);
         if ask {
-            let _ = self.inbox.insist(ToLink::Wanted(lane.carrier()));
+            let _ = self.inbox.push_unbounded(ToLink::Wanted(lane.carrier()));
         }
         Ok(lane)
     }
@@ -263,7 +263,7 @@ impl Link {
     /// survives a restart of PeerLink.
     pub(crate) fn leave(&self, cause: Cause) {
         self.lock().gone.get_or_insert(cause);
-        let _ = self.inbox.insist(ToLink::Gone);
+        let _ = self.inbox.push_unbounded(ToLink::Gone);
     }
 
     /// Returns the reason why PeerLink must end the link, if any.
@@ -329,7 +329,7 @@ impl Link {
         let ask = asked && connections[Carrier::Main as usize].ask();
         drop(state);
         if ask {
-            let _ = self.inbox.insist(ToLink::Wanted(Carrier::Main));
+            let _ = self.inbox.push_unbounded(ToLink::Wanted(Carrier::Main));
         }
     }
 

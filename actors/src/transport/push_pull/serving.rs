@@ -123,7 +123,7 @@ async fn answer(
         _ => (export(node, peer.header.join).await, own.members.len()),
     };
     if room.is_none() && len > SHORT_ANSWER {
-        room = Some(node.room_for_states.try_acquire_many(kib(node, len)).map_err(|_| no_room(node))?);
+        room = Some(node.state_reply_memory.try_acquire_many(kib(node, len)).map_err(|_| no_room(node))?);
     }
     stream.write(&[&State::head_on(node.config.wire, &own.header, rest.len()), &own.members, &rest]).await?;
     drop(room);
@@ -140,7 +140,8 @@ fn state_size(node: &TransportNode) -> usize {
 /// seed for thousands of nodes would hold hundreds of different states.
 async fn reserve_memory(node: &TransportNode, len: usize) -> Result<SemaphorePermit<'_>, StreamError> {
     // Time out before the peer does.
-    let room = timeout(node.config.tcp_timeout / 2, node.room_for_states.acquire_many(kib(node, len))).await;
+    let room =
+        timeout(node.config.tcp_timeout / 2, node.state_reply_memory.acquire_many(kib(node, len))).await;
     room.ok().and_then(Result::ok).ok_or_else(|| no_room(node))
 }
 

@@ -168,7 +168,7 @@ async fn serve_commands(
 fn start_failure(error: StartError) -> Failure {
     let mut why = error.to_string();
     for (call, flag) in [
-        (".advertise(..)", "--advertise"),
+        (".advertise_addr(..)", "--advertise"),
         (".plaintext()", "--plaintext"),
         (".keyring_file(..)", "--keyring-file"),
         (".key(..)", "--key-file"),

@@ -61,9 +61,9 @@ impl Link {
                 !ended.is_empty() || state.out.sent(carrier).iter().all(|sent| sent.first == sent.next);
             Ok::<_, InvalidAck>(bulk)
         })?;
-        let _ = self.inbox.insist(ToLink::Up(carrier));
+        let _ = self.inbox.push_unbounded(ToLink::Up(carrier));
         if bulk {
-            let _ = self.inbox.insist(ToLink::Wanted(Carrier::Bulk));
+            let _ = self.inbox.push_unbounded(ToLink::Wanted(Carrier::Bulk));
         }
         if carrier == Carrier::Main {
             core.link_event(&LinkEvent::Up { peer: self.peer.clone(), remote });

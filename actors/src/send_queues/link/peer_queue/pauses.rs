@@ -65,7 +65,7 @@ impl Link {
         let ask = state.connections[Carrier::Main as usize].ask();
         drop(state);
         if ask {
-            let _ = self.inbox.insist(ToLink::Wanted(Carrier::Main));
+            let _ = self.inbox.push_unbounded(ToLink::Wanted(Carrier::Main));
         }
     }
 
