@@ -158,7 +158,7 @@ impl BroadcastQueue {
     /// Queues an update about an instance of a member.
     fn membership_update(&self, about: &NodeId, update: MembershipUpdate) {
         let node = &self.node;
-        match node.gossip.borrow_mut().push_update(about, update, now()) {
+        match node.gossip.borrow_mut().news(about, update, now()) {
             Ok(pruned) => self.count_pruned(pruned),
             Err(_) => node.no_room(),
         }
