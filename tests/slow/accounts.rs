@@ -247,9 +247,9 @@ fn register_says_what_is_wrong_with_a_connection_string_without_quoting_it() {
         ("\n", "names no host"),
         ("password=herring", "names no host"),
         ("postgres://u:herring@127.0.0.1:x/db", "option `port`"),
-        ("host=127.0.0.1 password=red herring=1", "does not know"),
+        ("host=127.0.0.1 password=red herring=1", "does not support"),
         ("host=127.0.0.1 password='herring", "write it as"),
-        ("mysql://u:herring@127.0.0.1/db?a=b", "does not know"),
+        ("mysql://u:herring@127.0.0.1/db?a=b", "does not support"),
     ] {
         let error = PostgresRegister::new(text).unwrap_err();
         assert!(error.to_string().contains(why) && !format!("{error:?}").contains("herring"), "{error}");

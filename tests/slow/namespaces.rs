@@ -152,7 +152,7 @@ fn a_host_with_a_mistyped_address_says_so_itself() {
     let mistyped = |host| if host == 3 { "--advertise 10.77.0.13:7946" } else { "" };
     let Some(mut cluster) = allowed().then(|| Cluster::start("mistyped", 3, mistyped)) else { return };
     cluster.wait("host 3 has logged why nobody reaches it", PATIENCE, |cluster| {
-        cluster.logged(3, &["look for it at 10.77.0.13:7946, which is not an address of this host"])
+        cluster.logged(3, &["peers try to reach it at 10.77.0.13:7946, which is not an address of this host"])
     });
 }
 

@@ -273,7 +273,7 @@ fn doctor_names_a_lossy_host_and_not_those_that_notice_it() {
     }
     let site = Site::build("lossy", 7);
     site.network.run("lossy 5 25");
-    site.until_told(&[1, 5], "loss n5 loses # % of pings, as # of # members notice");
+    site.until_told(&[1, 5], "loss n5 loses # % of pings, as reported by # of # peers");
     site.network.run("lossy 5 0");
     site.until_well();
 }
@@ -287,7 +287,7 @@ fn doctor_reports_a_frozen_host_once_and_soon_no_more() {
     site.signal(3, "-STOP");
     sleep(Duration::from_secs(10));
     site.signal(3, "-CONT");
-    site.until_told(&[1, 3], "paused n3 stood still for # s, # s ago");
+    site.until_told(&[1, 3], "paused n3 process was paused for # s, # s ago");
     site.until_well();
 }
 
@@ -298,8 +298,14 @@ fn doctor_reports_a_cut_site_once_on_each_side() {
     }
     let mut site = Site::build_watched("cut", 7);
     site.network.run("cut 1-3 4-7");
-    site.until_told(&[2], "cut n2 # members here, # gone at once # s ago: n4, n5, n6, n7");
-    site.until_told(&[6], "cut n6 # members here, # gone at once # s ago: n1, n2, n3");
+    site.until_told(
+        &[2],
+        "cut n2 possible partition: # members remain, # were lost together # s ago: n4, n5, n6, n7",
+    );
+    site.until_told(
+        &[6],
+        "cut n6 possible partition: # members remain, # were lost together # s ago: n1, n2, n3",
+    );
     site.until_alerts(&["MemberlistViewsDiffer"]);
     site.network.run("mend");
     site.until_well();
@@ -313,7 +319,7 @@ fn doctor_of_an_isolated_host_says_so_and_the_others_report_it_dead() {
     }
     let mut site = Site::build_watched("alone", 7);
     site.network.run("unplug 7");
-    site.until_told(&[7], "alone n7 nobody has answered this node for # s");
+    site.until_told(&[7], "alone n7 no peer has responded to this node for # s");
     site.until_told(&[1], "dead n1 n7 at 10.77.0.7:7946, dead for");
     site.until_alerts(&["MemberlistMemberDead n7"]);
     site.network.run("plug 7");
@@ -330,7 +336,7 @@ fn doctor_reports_that_a_flapping_host_is_back_on_probation() {
     let mut follower = site.program(1, "events").stdout(Stdio::piped()).spawn().unwrap();
     let mut events = BufReader::new(follower.stdout.take().unwrap()).lines().map_while(Result::ok);
     site.followers.push(follower);
-    let back = "probation n1 n4 is back, and counts as alive again in # s";
+    let back = "probation n1 n4 is back but flapping, and will count as alive in # s";
     for _ in 0..5 {
         site.network.run("unplug 4");
         site.until(1, |found| found.iter().any(|found| found.starts_with("dead n1 n4")));
@@ -339,8 +345,10 @@ fn doctor_reports_that_a_flapping_host_is_back_on_probation() {
         if site.found(1).iter().any(|found| without_numbers(found).starts_with(back)) {
             site.until_told(&[1], back);
             let (members, _) = site.ask(1, "members");
-            assert!(members.contains("back, and counts as alive again in"), "{members}");
-            assert!(events.any(|event| event.contains("n4 is back, and counts as alive again in")));
+            assert!(members.contains("back but flapping, and will count as alive in"), "{members}");
+            assert!(
+                events.any(|event| event.contains("n4 is back but flapping, and will count as alive in"))
+            );
             return site.until_well();
         }
     }

@@ -67,8 +67,11 @@ enum Holder {
     CurrentWithTtl,
 }
 
-/// Both versions log this warning if no peer has confirmed a hand-over.
-const NOT_HANDED_OVER: &str = "no member has confirmed that it has this shared value";
+/// The warning that release 0.1.2 logs if no peer confirms a handoff.
+const RELEASED_HANDOFF_WARNING: &str = "no member has confirmed that it has this shared value";
+
+/// The warning that the current code logs if no peer confirms a handoff.
+const CURRENT_HANDOFF_WARNING: &str = "no member confirmed the handoff of a shared value";
 
 fn sessions(replicas: &mut Replicas, number: usize, action: Value) -> Value {
     replicas.call(number, json!({ "command": "sessions", "action": action }))
@@ -127,7 +130,8 @@ fn replicate(first: Holder, second: Holder) {
 
     keys.write(&mut replicas, 0, 4_000);
     let warnings = replicas.leave(0);
-    assert!(!warnings.contains(NOT_HANDED_OVER), "{warnings}");
+    assert!(!warnings.contains(RELEASED_HANDOFF_WARNING), "{warnings}");
+    assert!(!warnings.contains(CURRENT_HANDOFF_WARNING), "{warnings}");
     assert!(keys.is_on(&mut replicas, 1), "the last writes of {first:?} are missing after its leave");
     replicas.assert_all_messages_were_decoded();
 }
@@ -154,7 +158,7 @@ fn current_node_does_not_confirm_the_hand_over_of_a_map_that_it_has_not_opened()
     start_holder(&mut replicas, 1, Holder::Released);
     Keys::default().write(&mut replicas, 1, 4);
     let warnings = replicas.leave(1);
-    assert!(warnings.contains(NOT_HANDED_OVER), "{warnings}");
+    assert!(warnings.contains(RELEASED_HANDOFF_WARNING), "{warnings}");
 }
 
 #[test]

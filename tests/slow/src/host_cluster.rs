@@ -289,7 +289,7 @@ impl Cluster {
 
     /// Whether one of the hosts `who` has logged that one of `whom` answers over streams only.
     pub fn lost_udp(&self, who: &[usize], whom: &[usize]) -> bool {
-        let of = |who: &usize, whom| self.logged(*who, &["check that UDP gets through", &name(whom)]);
+        let of = |who: &usize, whom| self.logged(*who, &["check that UDP is not blocked", &name(whom)]);
         who.iter().any(|who| whom.iter().any(|whom| of(who, *whom)))
     }
 
