@@ -193,12 +193,16 @@ fn leave_hands_over_what_no_broadcast_has_brought_or_says_that_nobody_took_it() 
         world.network.heal();
         assert!(maps[1].is_empty());
         world.nodes[0].leave(secs(60)).await.unwrap();
-        assert_eq!((maps[1].len(), log.with("no member has confirmed").len()), (1, 0));
+        assert_eq!((maps[1].len(), log.with("no member confirmed the handoff").len()), (1, 0));
 
         let other = world.builder(3).seeds(seed(1)).start().await.unwrap();
         other.ready(Until::Members(2), secs(10)).await.unwrap();
         world.nodes[1].leave(secs(5)).await.unwrap();
-        assert_eq!(log.with("no member has confirmed").len(), 1, "the last node has not opened the map");
+        assert_eq!(
+            log.with("no member confirmed the handoff").len(),
+            1,
+            "the last node has not opened the map"
+        );
     });
 }
 
@@ -340,7 +344,7 @@ fn wrong_names_types_and_sizes_are_refused_with_the_reason() {
 
         let json = node.shared_cell::<serde_json::Value>("json").await.unwrap();
         let error = json.set(serde_json::json!({ "a": 1 })).unwrap_err().to_string();
-        assert!(error.contains("cannot read it back"), "{error}");
+        assert!(error.contains("cannot decode this type"), "{error}");
 
         for n in 2..256 {
             node.shared_counter(&n.to_string()).await.unwrap();

@@ -65,7 +65,7 @@ fn lease_that_is_lost_by_a_pause_is_not_blamed_on_the_register() {
         ask_all(&cluster.app(0), 10, &Task::Count).await;
         cluster.pause(0, secs(20)).await;
         sleep(secs(2)).await;
-        assert!(log.with("lost its lease")[0].text.contains("thread was blocked, or the process was paused"));
+        assert!(log.with("lease lost")[0].text.contains("thread was blocked, or the process was paused"));
         assert_eq!(losses(&cluster.node(0)), [("lost_lease", 10)]);
     });
 }
@@ -88,7 +88,7 @@ fn keys_of_a_hung_thread_move_and_its_old_states_never_return() {
             let counts: Vec<_> = counts.into_iter().map(Result::unwrap).collect();
             let restarted = counts.iter().filter(|count| **count == 1).count() as u64;
             assert_eq!(counted_while_hung, [("host_stopped", restarted)]);
-            assert_eq!(log.with("they move without their states").len(), 1);
+            assert_eq!(log.with("moving them without their states").len(), 1);
 
             sleep(secs(15)).await;
             let stats = hung.stats().unwrap();
@@ -156,12 +156,12 @@ fn host_is_restarted_after_each_panic() {
             let workers = cluster.app::<Keyed>(0);
             for restarts in 1..=2 {
                 assert_eq!(ask_all(&workers, 10, &Task::Count).await, vec![Ok(1); 10]);
-                log.panic_at("its next message starts another one", 1);
+                log.panic_at("its next message starts a new actor", 1);
                 workers.at("a").ask(&Task::PanicLater, secs(1)).await.unwrap_err();
                 sleep(secs(61)).await;
                 assert_eq!((log.pending_panics(), workers.stats().unwrap().restarts), (0, restarts));
             }
-            assert_eq!(log.with("failed, and is restarted").len(), 2);
+            assert_eq!(log.with("host of keyed actors failed; restarting").len(), 2);
             assert_eq!(losses(&cluster.node(0)), [("host_stopped", 20), ("panic", 2)]);
             workers.stop_hosting().await;
         });

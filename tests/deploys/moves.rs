@@ -174,7 +174,7 @@ fn hosts_that_cannot_reach_each_other_are_both_named() {
             let words = if register.is_some() {
                 "states of keyed actors were lost"
             } else {
-                "wait for their previous host"
+                "waiting for their previous host"
             };
             assert!(log.with(words).iter().any(names_both), "{:?}", log.with("keyed actors"));
         });

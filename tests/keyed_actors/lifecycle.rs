@@ -170,14 +170,11 @@ fn start_that_fails_panics_or_hangs_is_told_to_its_askers_and_logged_once() {
         let failed = |why: &str| never(NotHandled::Start(why.into()));
         for _ in 0..3 {
             let results = join_all((0..100).map(|_| ask("panics", secs(5)))).await;
-            assert!(
-                results.iter().all(|result| *result == failed("it panicked: a broken row")),
-                "{results:?}"
-            );
+            assert!(results.iter().all(|result| *result == failed("panicked: a broken row")), "{results:?}");
         }
         assert_eq!(ask("fails", secs(5)).await, failed("no such row"));
         assert_eq!(ask("hangs", secs(5)).await, never(NotHandled::Starting));
-        assert_eq!(ask("hangs", secs(60)).await, failed("its start took more than 30s"));
+        assert_eq!(ask("hangs", secs(60)).await, failed("the start timed out after 30s"));
         assert_eq!(ask("a", secs(1)).await, Ok(1));
         sleep(secs(1)).await;
         assert_eq!(pair.host.stats().unwrap().failed_starts, 5);
@@ -369,7 +366,9 @@ fn register_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
         row.0.take();
         sleep(secs(2)).await;
         let error = page.ask(&Order::Count, secs(30)).await.unwrap_err();
-        assert!(error.to_string().contains("the register has lost writes: it has number 0"), "{error}");
+        let text = error.to_string();
+        assert!(text.contains("the register has lost writes: its number went back from "), "{text}");
+        assert!(text.contains(" to 0"), "{text}");
         row.0.replace((1_000_000_000, Vec::new()));
         assert_eq!(page.ask(&Order::Count, secs(5)).await, Ok(1));
     });
@@ -385,7 +384,7 @@ fn value_of_another_program_in_the_register_is_named_and_left_as_it_is() {
             numbered.keyed("page", async |key, _| start(key, Stopped::default()).await).handles::<Order>();
         let error = pages.start().unwrap().at("a").ask(&Order::Count, secs(30)).await.unwrap_err();
         assert!(
-            error.to_string().contains(r#""keyed/page" cannot be used: it has the format 123"#),
+            error.to_string().contains(r#""keyed/page" cannot be used: unsupported format 123"#),
             "{error}"
         );
         assert_eq!(register.read("keyed/page").await.unwrap(), (1, b"{}".to_vec()));

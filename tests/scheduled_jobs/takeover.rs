@@ -173,7 +173,7 @@ fn replica_that_could_ask_nobody_runs_or_counts_the_missed_occurrences_later() {
                 set_links(Some(Link { refuse: true, ..Link::default() }));
                 let heal = async {
                     sleep(MINUTE).await;
-                    assert_eq!(log.with("a record that may be incomplete").len(), 1);
+                    assert_eq!(log.with("whose record may be incomplete").len(), 1);
                     set_links(None);
                 };
                 tokio::join!(cluster.start(1, app.release()), heal);

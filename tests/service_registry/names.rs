@@ -236,8 +236,11 @@ fn registration_that_is_refused_says_why() {
         let register = |name: &str| {
             nodes[0].register::<Quote>(name, Desk(1).start()).map(drop).map_err(|e| e.to_string())
         };
-        assert_eq!(register("").unwrap_err(), r#""" cannot be used: it is empty"#);
-        assert_eq!(register("a*").unwrap_err(), r#""a*" cannot be used: a * has a meaning in patterns only"#);
+        assert_eq!(register("").unwrap_err(), r#"invalid name, pattern or label "": it is empty"#);
+        assert_eq!(
+            register("a*").unwrap_err(),
+            r#"invalid name, pattern or label "a*": the wildcard * is allowed only at the end of a pattern"#
+        );
         assert!(register(&"a".repeat(256)).unwrap_err().ends_with("it is longer than 255 bytes"));
         let stopped = Desk(1).start();
         stopped.send(Stop).await.unwrap();
@@ -248,7 +251,7 @@ fn registration_that_is_refused_says_why() {
         let kept: Vec<_> =
             (0..2).map(|i| services.register::<Quote>(&i.to_string(), Desk(1).start()).unwrap()).collect();
         let error = services.register::<Quote>("one too many", Desk(1).start()).unwrap_err();
-        assert_eq!(error.to_string(), "the registry is full: its 2 entries take 528 of 600 bytes");
+        assert_eq!(error.to_string(), "the registry is full: its 2 entries use 528 of 600 bytes");
         drop(kept);
         assert!(services.register::<Quote>("again", Desk(1).start()).is_ok());
     });
@@ -341,7 +344,7 @@ fn registry_refuses_two_types_with_one_kind_on_one_node() {
         let error = nodes[0].register::<Offer>("desk/offers", Desk(2).start()).unwrap_err();
         assert!(matches!(error, RegisterError::SameKind { kind: "quote/1", .. }), "{error:?}");
         let text = error.to_string();
-        assert!(text.contains("::Quote and ") && text.contains("::Offer are both called"), "{text}");
+        assert!(text.contains("::Quote and ") && text.contains("::Offer both have the KIND"), "{text}");
         nodes[0].register::<Quote>("desk/usd", Desk(3).start()).unwrap().detach();
     });
 }

@@ -12,7 +12,7 @@ use super::Restarted;
 fn search_for_seeds_continues_after_a_panic() {
     Log::of(async |log| {
         let world = World::new(1, Config::lan());
-        log.panic_at("no seed of a source could be joined", 1);
+        log.panic_at("failed to join any seed of the source", 1);
         let (subscriber, events) = channel();
         let node = world.builder(1).seeds(seed(0)).subscribe_node(subscriber).start().await.unwrap();
         sleep(secs(60)).await;
@@ -35,7 +35,7 @@ fn address_is_watched_after_a_panic() {
         let node =
             world.builder(1).bind(anywhere()).network(machine.clone()).seeds(seed(0)).start().await.unwrap();
         let mut restarted = Restarted::subscribe(&node);
-        log.panic_at("another address of this host", 1);
+        log.panic_at("advertised address changed", 1);
         for place in [1, 2] {
             machine.moves(place, host(&[eth(place + 1)]));
             sleep(secs(60)).await;

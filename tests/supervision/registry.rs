@@ -32,7 +32,7 @@ fn registry_broadcasts_changes_after_any_number_of_panics() {
             let _registration = here.register("desk", desk).unwrap();
             sleep(secs(5)).await;
             assert_eq!(there.list("desk").unwrap().len(), 1);
-            assert_eq!(log.with("the registry of actors panicked").len(), panics);
+            assert_eq!(log.with("service registry panicked").len(), panics);
         });
     }
 }

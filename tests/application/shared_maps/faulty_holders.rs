@@ -168,7 +168,7 @@ fn endless_pages_are_abandoned_and_do_not_block_other_holders() {
                     && log
                         .with("pull of a shared value failed")
                         .iter()
-                        .any(|line| line.fields.contains("without end"))
+                        .any(|line| line.fields.contains("made no progress"))
             );
             world.network.heal();
             soon(&world, secs(30), || maps[0].len() == 200).await;
