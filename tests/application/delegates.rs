@@ -1,5 +1,5 @@
-//! The questions that a node asks the program: whether to admit a newcomer, and what state to share.
-//! A late, wrong or missing answer harms only the newcomer or the state that it is about.
+//! Admission and state-sharing callbacks. A late, wrong or missing reply affects only the joining node or the
+//! shared state that the callback concerns.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 const SOON: Duration = secs(10);
 
-/// How an actor of the program answers.
+/// How an application actor responds to a callback.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Manner {
     Well,
@@ -29,12 +29,12 @@ pub(super) enum Manner {
 }
 
 impl Manner {
-    /// The ways in which no answer comes in time.
+    /// The behaviours that produce no timely reply.
     const BAD: [Self; 4] = [Self::Late, Self::Never, Self::Panicking, Self::Dead];
 
-    /// Gives the answer `good`, or does not.
+    /// Replies with `good`, immediately, late or never, depending on the behaviour.
     fn answer<T: 'static>(self, good: T) -> ResponseFuture<T> {
-        assert_ne!(self, Self::Panicking, "a user's actor panics");
+        assert_ne!(self, Self::Panicking, "injected panic in an application actor");
         Box::pin(async move {
             match self {
                 Self::Late => sleep(secs(3)).await,
@@ -45,20 +45,20 @@ impl Manner {
         })
     }
 
-    /// Stops an actor of the manner `Dead`, as it starts.
+    /// Stops the actor at startup if the behaviour is `Dead`.
     fn start<A: Actor<Context = Context<A>>>(self, ctx: &mut Context<A>) {
         if self == Self::Dead {
             ctx.stop();
         }
     }
 
-    /// Whether the node counts a question to such an actor as late, and not as failed.
+    /// Returns whether the node counts a callback to such an actor as late rather than failed.
     fn is_late(self) -> bool {
         matches!(self, Self::Late | Self::Never)
     }
 }
 
-/// A shared state: a set of words that grows.
+/// A shared state: a grow-only set of words.
 pub(super) struct Words<const KEY: u8> {
     seen: Shared,
     manner: Manner,
@@ -99,21 +99,21 @@ impl SharedState for Blue {
     const KEY: &'static str = "blue/1";
 }
 
-/// The words that an actor has, and the states that it was given.
+/// An actor's words, and the states that it has merged.
 #[derive(Clone, Default)]
 pub(super) struct Shared {
     pub(super) words: Rc<RefCell<BTreeSet<String>>>,
     merges: Rc<RefCell<Vec<Merge>>>,
 }
 
-/// Shares a set with one word, or with none if that is empty.
+/// Shares a set that contains `word`, or an empty set if `word` is empty.
 pub(super) fn share<const KEY: u8>(node: &Cluster, word: &str, manner: Manner) -> Shared
 where
     Words<KEY>: SharedState,
 {
     let seen = Shared::default();
     seen.words.borrow_mut().extend(Some(word.to_owned()).filter(|word| !word.is_empty()));
-    node.share(Words { seen: seen.clone(), manner }.start()).expect("it runs").detach();
+    node.share(Words { seen: seen.clone(), manner }.start()).expect("the node has stopped").detach();
     seen
 }
 
@@ -130,16 +130,25 @@ fn shared_states_of_several_keys_spread_and_a_joiner_has_them_at_once() {
         let blue = [1, 2].map(|i| share::<2>(&world.nodes[i], &format!("b{i}"), Manner::Well));
         world.join([1, 2]).await;
         let all = |of: &[Shared], n: usize| of.iter().all(|shared| shared.words.borrow().len() == n);
-        world.wait_until(SOON * 6, |_| all(&red[..3], 3) && all(&blue, 2)).await.expect("everybody has all");
-        assert!(world.nodes[0].metrics().dropped["unshared"] > 0, "nobody shares blue there");
+        world
+            .wait_until(SOON * 6, |_| all(&red[..3], 3) && all(&blue, 2))
+            .await
+            .expect("the states should converge");
+        assert!(
+            world.nodes[0].metrics().dropped["unshared"] > 0,
+            "node 0 should drop the blue state, which it does not share"
+        );
 
         world.join([3]).await;
-        world.wait_until(SOON, |_| red[3].words.borrow().len() == 4).await.expect("with the join");
+        world
+            .wait_until(SOON, |_| red[3].words.borrow().len() == 4)
+            .await
+            .expect("the join should transfer the state");
         let first = red[3].merges.borrow()[0].clone();
         assert_eq!((first.joining, first.from), (true, world.id(0)));
         let seed_heard =
             |_: &World| red[0].merges.borrow().iter().any(|m| m.joining && m.from.name() == "n003");
-        world.wait_until(SOON, seed_heard).await.expect("the seed gets the joiner's");
+        world.wait_until(SOON, seed_heard).await.expect("the seed should receive the joining node's state");
         assert!(red.iter().flat_map(|shared| shared.merges.borrow().clone()).any(|m| !m.joining));
     });
 }
@@ -152,8 +161,11 @@ fn shared_state_that_is_empty_is_not_sent() {
         let full = share::<1>(&world.nodes[0], "word", Manner::Well);
         let empty = share::<1>(&world.nodes[1], "", Manner::Well);
         world.join([1]).await;
-        world.wait_until(SOON, |_| empty.words.borrow().len() == 1).await.expect("one way");
-        assert_eq!(full.merges.borrow().len(), 0, "there was nothing to tell");
+        world
+            .wait_until(SOON, |_| empty.words.borrow().len() == 1)
+            .await
+            .expect("the non-empty state should arrive");
+        assert_eq!(full.merges.borrow().len(), 0, "an empty state should not be sent");
     });
 }
 
@@ -167,7 +179,10 @@ fn shared_state_that_is_too_large_is_left_out_and_the_others_go() {
         let red = share::<1>(&world.nodes[1], "", Manner::Well);
         let blue = share::<2>(&world.nodes[1], "", Manner::Well);
         world.join([1]).await;
-        world.wait_until(SOON, |_| blue.words.borrow().len() == 1).await.expect("the small one goes");
+        world
+            .wait_until(SOON, |_| blue.words.borrow().len() == 1)
+            .await
+            .expect("the small state should arrive");
         assert!(red.words.borrow().is_empty());
         assert!(world.nodes[0].metrics().dropped["unshared"] >= 1);
     });
@@ -186,13 +201,16 @@ fn export_without_an_answer_delays_its_own_push_pull_alone() {
             let start = Instant::now();
             world.join([1]).await;
             assert!(start.elapsed() < ms(1500), "{manner:?}: {:?}", start.elapsed());
-            world.wait_until(SOON, |_| !blue.words.borrow().is_empty()).await.expect("the other key goes");
+            world
+                .wait_until(SOON, |_| !blue.words.borrow().is_empty())
+                .await
+                .expect("the other key's state should arrive");
             assert!(red.words.borrow().is_empty(), "{manner:?}");
             let dropped = world.nodes[0].metrics().dropped;
             let counted = if manner.is_late() { "question_late" } else { "question_failed" };
             assert!(dropped[counted] > 0, "{manner:?}: {dropped:?}");
             assert_eq!(log.with("Export of \"red/1\"").len(), 1, "{manner:?}: {:?}", log.lines());
-            // The node works on: another one joins through it, and nobody is suspected.
+            // The node keeps working: another node joins through it, and no member is suspected.
             world.join([2]).await;
             sleep(SOON).await;
             for node in &world.nodes {
@@ -202,7 +220,7 @@ fn export_without_an_answer_delays_its_own_push_pull_alone() {
     }
 }
 
-/// An actor that is asked whether to admit newcomers, and keeps the questions.
+/// An admission actor that records its callbacks.
 struct Gate {
     asked: Rc<RefCell<Vec<String>>>,
     members: Manner,
@@ -228,13 +246,13 @@ impl Handler<Admit> for Gate {
                 self.asked.borrow_mut().push(format!("merge {from} of {}", members[0].name()));
                 self.merges
             }
-            _ => unreachable!("there are two questions"),
+            _ => unreachable!("unexpected `Admit` variant"),
         };
         manner.answer(if manner == Manner::Refusing { Err("no guests\u{7}".to_owned()) } else { Ok(()) })
     }
 }
 
-/// Starts `n` nodes, of which node `at` asks a [`Gate`] about newcomers.
+/// Starts `n` nodes. Node `at` uses a [`Gate`] for admission.
 async fn guarded(
     world: &mut World,
     n: usize,
@@ -247,7 +265,7 @@ async fn guarded(
         let gate = Gate { asked: asked.clone(), members, merges }.start();
         let builder = world.builder(i);
         let builder = if i == at { builder.admit(gate.recipient()) } else { builder };
-        world.nodes.push(builder.start().await.expect("it starts"));
+        world.nodes.push(builder.start().await.expect("the node failed to start"));
     }
     asked
 }
@@ -270,10 +288,16 @@ fn admission_is_asked_once_for_a_newcomer_and_again_when_it_returns() {
         assert_eq!(asked.borrow().iter().filter(|a| a.starts_with("merge")).count(), 3);
 
         world.kill(3).await;
-        world.wait_until(SOON * 6, |w| w.state(0, 3) == Some(MemberState::Dead)).await.expect("it is dead");
-        world.nodes[3] = world.builder(3).seed(99).start().await.expect("it starts again");
-        world.nodes[3].join(&["10.0.0.2:7946"]).await.expect("it joins");
-        world.wait_until(SOON, |w| w.state(0, 3) == Some(MemberState::Alive)).await.expect("it is back");
+        world
+            .wait_until(SOON * 6, |w| w.state(0, 3) == Some(MemberState::Dead))
+            .await
+            .expect("node 3 should be declared dead");
+        world.nodes[3] = world.builder(3).seed(99).start().await.expect("restart failed");
+        world.nodes[3].join(&["10.0.0.2:7946"]).await.expect("join failed");
+        world
+            .wait_until(SOON, |w| w.state(0, 3) == Some(MemberState::Alive))
+            .await
+            .expect("node 3 should be alive again");
         assert_eq!(members(), ["n001", "n002", "n003", "n003"]);
     });
 }
@@ -287,14 +311,13 @@ fn node_that_admits_nobody_is_alone_and_unknown_to_the_others() {
         for node in &world.nodes[..3] {
             assert_eq!(node.ready(Until::Members(3), SOON).await, Ok(true));
         }
-        // The gate admits nobody, not even the seed.
+        // The gate rejects every node, including the seed.
         assert_eq!(world.nodes[3].join(&["10.0.0.1:7946"]).await.map(|_| ()), Err(vetoed()));
         sleep(SOON).await;
         assert_eq!(world.nodes[3].view().all().count(), 1);
-        assert!(world.nodes[0].view().get("n003").is_none(), "the seed has not taken it in either");
+        assert!(world.nodes[0].view().get("n003").is_none(), "the seed should not add the node either");
         assert!(asked.borrow().contains(&"n000".to_owned()));
-        // A node that joins through the gate is refused, with the reason, and neither side takes the
-        // other in.
+        // A node that joins through the gate is refused with the reason, and neither side adds the other.
         assert_eq!(world.nodes[1].join(&["10.0.0.4:7946"]).await.map(|_| ()), Err(vetoed()));
         assert!(world.nodes[1].view().get("n003").is_none());
         assert_eq!(world.nodes[3].view().all().count(), 1);
@@ -311,7 +334,7 @@ fn veto_of_either_side_cancels_a_join_on_both_sides() {
             assert_eq!(joined.map(drop), Err(vetoed()), "gate at {at}");
             sleep(SOON).await;
             for node in &world.nodes {
-                assert_eq!(node.view().all().count(), 1, "gate at {at}: nobody is a member");
+                assert_eq!(node.view().all().count(), 1, "gate at {at}: each node should remain alone");
             }
             assert!(asked.borrow()[0].starts_with(other), "{:?}", asked.borrow());
         });
@@ -322,7 +345,7 @@ fn veto_of_either_side_cancels_a_join_on_both_sides() {
 fn admission_without_an_answer_keeps_newcomers_out_and_harms_no_other() {
     for manner in Manner::BAD {
         Log::of(|log| async move {
-            // Before the gate is asked about anybody, the other four have found each other.
+            // The other nodes form a cluster that does not involve the gate.
             let mut world = World::new(9, often());
             guarded(&mut world, 5, 4, manner, manner).await;
             world.join([1, 2]).await;
@@ -350,8 +373,8 @@ fn admission_without_an_answer_keeps_newcomers_out_and_harms_no_other() {
 #[test]
 fn admission_of_one_newcomer_delays_nothing_else() {
     paused(async {
-        // The gate takes three seconds for each newcomer, which it may. Without push/pull, changes
-        // come by gossip alone.
+        // The gate takes 3 s per joining node, which is within the timeout. Push/pull is disabled, so updates
+        // arrive only by gossip.
         let config = Config {
             question_timeout: secs(5),
             push_pull_interval: Duration::ZERO,
@@ -364,16 +387,22 @@ fn admission_of_one_newcomer_delays_nothing_else() {
         assert_eq!(world.nodes[0].ready(Until::Members(3), SOON).await, Ok(true));
         let before = asked.borrow().len();
         for i in 10..30 {
-            let node = world.builder(i).start().await.expect("it starts");
-            node.join(&["10.0.0.2:7946"]).await.expect("it joins");
+            let node = world.builder(i).start().await.expect("the node failed to start");
+            node.join(&["10.0.0.2:7946"]).await.expect("join failed");
             world.nodes.push(node);
         }
-        world.wait_until(SOON, |_| asked.borrow().len() > before).await.expect("it is asked");
-        world.nodes[1].set_meta("news".into()).await.expect("it is told");
+        world.wait_until(SOON, |_| asked.borrow().len() > before).await.expect("the gate should be called");
+        world.nodes[1].set_meta("news".into()).await.expect("set_meta failed");
         let told = |w: &World| w.nodes[0].view().get("n001").is_some_and(|m| m.meta == "news");
-        world.wait_until(secs(2), told).await.expect("news of members goes on");
-        assert_eq!(world.nodes[0].view().alive_count(), 3, "no question has been answered so far");
-        world.wait_until(SOON, |w| w.nodes[0].view().alive_count() == 23).await.expect("all are let in");
+        world
+            .wait_until(secs(2), told)
+            .await
+            .expect("updates about existing members should still be applied");
+        assert_eq!(world.nodes[0].view().alive_count(), 3, "no admission callback should have finished yet");
+        world
+            .wait_until(SOON, |w| w.nodes[0].view().alive_count() == 23)
+            .await
+            .expect("all nodes should be admitted");
         let newly: BTreeSet<_> = asked.borrow()[before..].iter().cloned().collect();
         assert_eq!(newly.iter().filter(|a| !a.starts_with("merge")).count(), 20);
         for node in &world.nodes[..3] {
@@ -382,7 +411,7 @@ fn admission_of_one_newcomer_delays_nothing_else() {
     });
 }
 
-/// Admits everybody but the member of one name.
+/// Admits every member except the named one.
 struct Doorman(&'static str);
 
 impl Actor for Doorman {
@@ -405,18 +434,18 @@ fn member_refused_by_the_program_is_kept_out_of_gossip_and_push_pull() {
         let mut world = World::new(11, often());
         world.start(3).await;
         let gate = Doorman("n002").start().recipient();
-        world.nodes.push(world.builder(3).admit(gate).start().await.expect("it starts"));
+        world.nodes.push(world.builder(3).admit(gate).start().await.expect("the node failed to start"));
         world.join([1, 3]).await;
-        // The others learn of it by gossip, and after that by push/pull.
+        // The other nodes learn of node 2 by gossip, and later by push/pull.
         world.join([2]).await;
         let known =
             |w: &World| w.all_hold([0, 1], 3, MemberState::Alive) && w.nodes[1].view().alive_count() == 4;
-        world.wait_until(SOON, known).await.expect("the others have everybody");
+        world.wait_until(SOON, known).await.expect("the other nodes should see all members");
         sleep(secs(30)).await;
         assert_eq!((world.state(3, 2), world.nodes[3].view().alive_count()), (None, 3));
         assert!(world.nodes[3].metrics().dropped["vetoed"] > 0);
         for i in [0, 1] {
-            assert_eq!(world.nodes[i].view().alive_count(), 4, "it is a member to those who let it in");
+            assert_eq!(world.nodes[i].view().alive_count(), 4, "nodes that admitted node 2 should keep it");
         }
     });
 }

@@ -1,5 +1,5 @@
-//! Nodes with large tables: push/pull by differences, catching up while gossip is behind, and the memory of a seed.
-//! Two nodes are real, and the other members are records.
+//! Nodes with large member tables: delta push/pull, catching up on a gossip backlog, and the memory use of a
+//! seed. Two nodes are real. The other members exist only as records.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use tokio::time::sleep;
 
 use super::delegates::{Manner, share};
 
-/// The records of a member of wire version 2, with which no differences are exchanged, in those states.
+/// Returns one record per state for a member with wire version 2, which does not support delta push/pull.
 fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered> {
     let at = SocketAddr::from(([10, 5, (i / 250) as u8, (i % 250) as u8], 9));
     let mut alive =
@@ -30,8 +30,8 @@ fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered>
     states.iter().map(move |state| Remembered { alive: alive.clone(), state: *state })
 }
 
-/// Sends a node the full state of the first of these members, and does not read the answer. Returns what keeps the
-/// stream open.
+/// Sends a node a full state on behalf of the first of `members`, without reading the reply. Returns a guard
+/// that keeps the stream open.
 async fn tell(world: &World, to: usize, members: impl Iterator<Item = Remembered>) -> Box<dyn Any> {
     let members: Vec<_> = members.collect();
     let (from, versions) = (members[0].alive.id.clone(), members[0].alive.versions);
@@ -39,7 +39,7 @@ async fn tell(world: &World, to: usize, members: impl Iterator<Item = Remembered
     send(world, to, &State::encode(header, members.into_iter(), &[])).await
 }
 
-/// Sends a node a state, and does not read the answer. Returns what keeps the stream open.
+/// Sends a node an encoded state, without reading the reply. Returns a guard that keeps the stream open.
 async fn send(world: &World, to: usize, state: &[u8]) -> Box<dyn Any> {
     let endpoint = world.network.bind("10.9.9.9:0".parse().unwrap()).await.unwrap();
     let mut stream = endpoint.dial(addr(to)).await.unwrap();
@@ -62,7 +62,7 @@ fn regular_push_pull_brings_what_differs_and_the_shared_states_in_few_bytes() {
         world.nodes[1].join(&[&seed(0)]).await.unwrap();
         sleep(secs(20)).await;
         for node in 0..2 {
-            // Each remembers others that have left.
+            // Each node remembers a different set of members that have left.
             let former =
                 (0..600).flat_map(|i| records(1000 * node + i, &[MemberState::Alive, MemberState::Left]));
             let _open = tell(&world, node, former).await;
@@ -74,7 +74,7 @@ fn regular_push_pull_brings_what_differs_and_the_shared_states_in_few_bytes() {
         for (node, meta) in world.nodes.iter().zip(["first", "second"]) {
             node.set_meta(Bytes::from_static(meta.as_bytes())).await.unwrap();
         }
-        // Only one of them is told of a member, and of its leave.
+        // Only node 1 is notified that a member joins and leaves.
         let _open = tell(&world, 1, records(5000, &[MemberState::Alive])).await;
         let knows =
             |state| move |world: &World| world.nodes[0].view().get("m5000").map(|m| m.state) == Some(state);
@@ -86,7 +86,7 @@ fn regular_push_pull_brings_what_differs_and_the_shared_states_in_few_bytes() {
         assert_eq!([meta(1, 0), meta(0, 1)], [&b"first"[..], b"second"]);
         assert!(words.iter().all(|shared| shared.words.borrow().len() == 2));
         let bytes = stream_bytes(&world.nodes[0]) - before;
-        assert!(bytes < 20_000, "{bytes}, where one full state has 80,000");
+        assert!(bytes < 20_000, "transferred {bytes} bytes; a full state has 80,000");
     });
 }
 
@@ -97,7 +97,7 @@ fn node_whose_gossip_is_behind_exchanges_differences_until_it_is_not() {
         let world = World::cluster(2, config, 2).await;
         sleep(secs(60)).await;
         let _open = tell(&world, 0, (0..2000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
-        // Of the first node's gossip, one packet in 2,000 goes to the second.
+        // Only one in 2,000 of node 0's gossip packets goes to node 1.
         let knows_all = |world: &World| world.nodes[1].view().alive_count() == 2002;
         world.wait_until(secs(10), knows_all).await.unwrap();
 
@@ -119,7 +119,7 @@ fn answers_that_nobody_reads_take_no_more_memory_than_the_largest_state() {
             let _open = tell(&world, 0, (0..count).flat_map(|i| records(i, &[MemberState::Alive]))).await;
             sleep(secs(1)).await;
         }
-        // There is room for two answers.
+        // The memory limit allows two replies.
         assert_eq!(1_500_000 / world.nodes[0].metrics().state_size, 2);
         let mut open = Vec::new();
         for i in 0..5 {
@@ -129,7 +129,7 @@ fn answers_that_nobody_reads_take_no_more_memory_than_the_largest_state() {
         sleep(secs(6)).await;
         let metrics = world.nodes[0].metrics();
         assert_eq!((metrics.streams_open, metrics.dropped["too_many_states"]), (2, 3));
-        // A joiner waits for their room.
+        // A joining node waits until that memory is released.
         world.nodes[1].join(&[&seed(0)]).await.unwrap();
         assert_eq!(world.nodes[1].view().alive_count(), 5002);
     });
@@ -143,7 +143,7 @@ fn long_differences_without_room_are_refused_at_once() {
         world.start(2).await;
         let _open = tell(&world, 0, (0..5000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
         sleep(secs(1)).await;
-        // The second node wants all records of the first, and there is room for two such answers.
+        // Node 1 requests all records of node 0. The memory limit allows two such replies.
         let (large, small) = (world.nodes[0].view(), world.nodes[1].view());
         let comparison =
             differences::compare(large.members(), &differences::summary(small.members())).unwrap();

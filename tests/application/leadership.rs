@@ -1,5 +1,5 @@
-//! Leader election by age: the oldest member leads, and one that is paused stops leading before
-//! another one begins.
+//! Leader election by age. The oldest member leads, and a paused leader steps down before another member
+//! takes over.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ fn oldest(node: &Cluster) -> Option<String> {
     node.view().oldest().map(|member| member.name().to_owned())
 }
 
-/// The nodes that take themselves for the leader, and see more than half of all nodes.
+/// Returns the nodes that consider themselves the leader and see a majority of all nodes.
 fn leaders(world: &World) -> Vec<usize> {
     let leads = |node: &Cluster| node.is_oldest() && 2 * node.view().alive_count() > world.nodes.len();
     (0..world.nodes.len()).filter(|i| leads(&world.nodes[*i])).collect()
@@ -25,24 +25,29 @@ fn oldest_member_was_started_first_and_a_returning_one_is_the_youngest() {
     paused(async {
         let mut world = World::new(6, Config::lan());
         let (events, event) = heard::<NodeEvent>();
-        // The order of their names is the opposite of that of their ages.
+        // The names sort in the reverse of the start order.
         for (i, name) in ["zoe", "max", "abe"].into_iter().enumerate() {
             let mut builder = world.renamed(i, name).seeds(seed(0));
             if i == 2 {
                 builder = builder.subscribe_node(event.clone().recipient());
             }
-            world.nodes.push(builder.start().await.expect("it starts"));
+            world.nodes.push(builder.start().await.expect("the node failed to start"));
             sleep(secs(3)).await;
         }
         assert!(world.nodes.iter().all(|node| oldest(node).as_deref() == Some("zoe")));
         assert_eq!(leaders(&world), [0]);
         let view = world.nodes[2].view();
-        let started = |name: &str| view.get(name).and_then(|member| member.started()).expect("it says so");
+        let started = |name: &str| {
+            view.get(name).and_then(|member| member.started()).expect("the start time should be known")
+        };
         assert_eq!(started("max").duration_since(started("zoe")).expect("later"), secs(3));
 
-        world.nodes[0].leave(SOON).await.expect("it runs");
-        world.wait_until(SOON, |world| leaders(world) == [1]).await.expect("the next one");
-        world.nodes[0].join(&[&seed(1)]).await.expect("it comes back");
+        world.nodes[0].leave(SOON).await.expect("leave failed");
+        world
+            .wait_until(SOON, |world| leaders(world) == [1])
+            .await
+            .expect("the next oldest member should lead");
+        world.nodes[0].join(&[&seed(1)]).await.expect("rejoin failed");
         sleep(SOON).await;
         assert!(world.nodes.iter().all(|node| oldest(node).as_deref() == Some("max")));
         assert_eq!(leaders(&world), [1]);
@@ -64,12 +69,12 @@ fn leader_that_is_paused_stops_leading_before_another_one_leads() {
         for members in [3, 12] {
             let mut world = World::cluster(7, Config::lan(), members).await;
             sleep(secs(30)).await;
-            let [first] = leaders(&world)[..] else { panic!("one leads") };
+            let [first] = leaders(&world)[..] else { panic!("expected exactly one leader") };
             world.network.pause(addr(first));
             let mut seen = Vec::new();
             for _ in 0..3000 {
                 let now = leaders(&world);
-                assert!(now.len() <= 1, "two lead at once: {now:?}");
+                assert!(now.len() <= 1, "concurrent leaders: {now:?}");
                 if seen.last() != Some(&now) {
                     seen.push(now);
                 }
@@ -77,11 +82,14 @@ fn leader_that_is_paused_stops_leading_before_another_one_leads() {
             }
             let fits = matches!(&seen[..], [a, b, c] if *a == [first] && b.is_empty() && c.len() == 1);
             assert!(fits, "{seen:?}");
-            // After the pause it learns that it was declared dead. It is the oldest once it is a
-            // member to all again.
+            // After the pause, the node learns that it was declared dead. It leads again once all peers see
+            // it as a member.
             world.network.resume(addr(first));
             assert_ne!(leaders(&world), [first]);
-            world.wait_until(secs(120), |world| leaders(world) == [first]).await.expect("it leads again");
+            world
+                .wait_until(secs(120), |world| leaders(world) == [first])
+                .await
+                .expect("the oldest member should lead again");
             world.nodes.clear();
         }
     });

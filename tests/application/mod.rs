@@ -1,4 +1,4 @@
-//! What a program builds on a node: delegates, leaders, shared values.
+//! Features that an application builds on a node: delegates, leader election and shared values.
 
 mod delegates;
 #[cfg(feature = "full")]

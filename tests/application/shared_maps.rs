@@ -1,4 +1,4 @@
-//! Shared maps, sets, cells and counters: what a program sees of them, what travels, and their limits.
+//! Shared maps, sets, cells and counters: their API, replication traffic and limits.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +24,7 @@ mod holders;
 #[cfg(feature = "full")]
 mod persistence;
 
-/// Less than the time between two push/pulls.
+/// A timeout that is shorter than the push/pull interval.
 const AT_ONCE: Duration = secs(1);
 
 type Texts = SharedMap<String, String>;
@@ -41,12 +41,12 @@ async fn soon(world: &World, within: Duration, mut done: impl FnMut() -> bool) {
     assert!(world.wait_until(within, |_| done()).await.is_some(), "{}", world.disagreements(0));
 }
 
-/// Starts one more node, and opens the map on it at once.
+/// Starts another node, and immediately opens the map on it.
 async fn newcomer<K: Shareable, V: Shareable>(world: &mut World) -> SharedMap<K, V> {
     join(world).await.shared_map("map").await.unwrap()
 }
 
-/// Starts one more node, without waiting for its join.
+/// Starts another node, without waiting for it to join.
 async fn join(world: &mut World) -> Cluster {
     world.add(world.builder(world.nodes.len()).seeds(seed(0))).await;
     world.nodes.last().unwrap().clone()
@@ -154,7 +154,7 @@ fn each_write_before_a_leave_arrives_and_later_ones_are_refused() {
         let mut written = 0;
         let writes = async {
             loop {
-                // Bursts that are too long for a datagram.
+                // Each burst is too large for a datagram.
                 for _ in 0..20 {
                     match maps[0].insert(written, "x".repeat(100)) {
                         Ok(()) => written += 1,
@@ -185,7 +185,8 @@ fn leave_hands_over_what_no_broadcast_has_brought_or_says_that_nobody_took_it() 
         let world = World::cluster(14, config, 3).await;
         let maps = open::<u8, String>(&world).await;
         sleep(AT_ONCE).await;
-        // Its link gives up a long broadcast, while both stay members through the third node.
+        // The link between nodes 0 and 1 abandons a large broadcast. Both remain members through the third
+        // node.
         world.network.partition(&[addr(0)], &[addr(1)]);
         maps[0].insert(1, "x".repeat(1000)).unwrap();
         sleep(secs(60)).await;
@@ -228,7 +229,7 @@ fn removed_entry_stays_away_from_a_node_that_was_gone_for_less_than_dead_retenti
         world.network.unplug(addr(2));
         maps[0].remove(&1).unwrap();
         maps[2].insert(2, 2).unwrap();
-        // Only a node that has never seen the entry is left to know of its removal.
+        // After the leaves, the only node with the tombstone is a node that never saw the entry.
         let late = newcomer::<u8, u8>(&mut world).await;
         for i in [0, 1] {
             world.nodes[i].leave(secs(5)).await.unwrap();
@@ -267,7 +268,7 @@ fn writes_of_others_have_twice_the_room_and_no_more() {
         world.add(world.builder(1).config(Config { max_shared_state: 5 * 17, ..Config::lan() })).await;
         world.meet().await;
         let maps = open::<u8, ()>(&world).await;
-        // The first push/pull is counted too: it came before the second node had opened a map.
+        // The first push/pull is counted too, because it arrived before the second node opened a map.
         sleep(AT_ONCE).await;
         let before = dropped(&world.nodes[1], "unshared");
         (0..20).for_each(|n| maps[0].insert(n, ()).unwrap());
@@ -295,9 +296,9 @@ fn hundred_thousand_entries_fit_and_only_differences_travel() {
         let bytes = || world.network.stats().bytes;
         let before = bytes();
         sleep(secs(120)).await;
-        assert!(bytes() - before < 100_000, "at rest: {}", bytes() - before);
+        assert!(bytes() - before < 100_000, "bytes sent while idle: {}", bytes() - before);
 
-        // Lost while the node cannot be reached, so it has to be pulled.
+        // The unreachable node misses the removal and must pull it.
         world.network.unplug(addr(2));
         soon(&world, secs(60), || world.all_hold(0..2, 2, MemberState::Dead)).await;
         maps[0].remove("session-00000007").unwrap();
@@ -305,7 +306,11 @@ fn hundred_thousand_entries_fit_and_only_differences_travel() {
         let before = bytes();
         world.network.plug_in(addr(2));
         soon(&world, secs(60), || late.len() == 99_999).await;
-        assert!(bytes() - before < 400_000, "one of 6 MB of entries: {}", bytes() - before);
+        assert!(
+            bytes() - before < 400_000,
+            "bytes sent to repair one entry in a 6 MB map: {}",
+            bytes() - before
+        );
 
         let refused = (100_000..200_000).find(|n| insert(*n).is_err()).unwrap();
         // A key takes 17 bytes, a value 33, and each entry 16 more.
@@ -340,7 +345,11 @@ fn wrong_names_types_and_sizes_are_refused_with_the_reason() {
         let error = map.insert("k".into(), "v".repeat(1 << 20)).unwrap_err();
         assert!(matches!(error, ShareError::TooLarge { max: 0x10_0000, .. }), "{error}");
         map.insert("k".into(), "v".into()).unwrap();
-        assert_eq!(node.shared_map::<String, String>("map").await.unwrap().len(), 1, "it is the same map");
+        assert_eq!(
+            node.shared_map::<String, String>("map").await.unwrap().len(),
+            1,
+            "reopening should return the same map"
+        );
 
         let json = node.shared_cell::<serde_json::Value>("json").await.unwrap();
         let error = json.set(serde_json::json!({ "a": 1 })).unwrap_err().to_string();
@@ -391,7 +400,7 @@ fn nodes_with_and_without_a_new_variant_share_what_both_can_read() {
         assert_eq!(BTreeMap::from_iter(old.to_vec()), [(1, Old::On), (3, Old::On)].into());
         assert_eq!(dropped(&world.nodes[0], "undecodable"), 1);
 
-        // Once the types are compared, a write is a broadcast and no pull.
+        // Once the types have been compared, a write is broadcast and needs no pull.
         sleep(AT_ONCE).await;
         let sent = || world.nodes[0].metrics().user_messages_sent;
         let before = sent();

@@ -1,5 +1,5 @@
-//! Shared maps, sets, cells and counters through partitions, losses and replaced nodes, drawn from seeds:
-//! in the end all nodes have what one process would have that had made all the writes.
+//! Shared maps, sets, cells and counters under seeded partitions, packet loss and node replacements. All
+//! nodes must converge to the state of a single process that made all the writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
-/// What the four values hold.
+/// The expected contents of the four values.
 #[derive(Debug, Default, PartialEq)]
 struct Model {
     map: BTreeMap<u8, u32>,
@@ -46,7 +46,7 @@ impl Values {
         Model { map, set, cell: self.cell.get(), counter: self.counter.get() }
     }
 
-    /// Makes one write, here and in the model.
+    /// Applies one random write to this node and to the model.
     fn write(&self, model: &mut Model, rng: &mut Xoshiro256PlusPlus) {
         let (key, value) = (rng.random_range(0..30), rng.random());
         let written = match rng.random_range(0..6) {
@@ -74,10 +74,11 @@ async fn run(run_seed: u64, story: Story) {
         all.shuffle(rng);
         let addrs: Vec<_> = all.iter().map(|values| addr(values.node)).collect();
         let (one, other) = addrs.split_at(rng.random_range(0..addrs.len()));
-        // Too short to be noticed, or long enough for all to hold each other for dead.
+        // The partition is either too short to be detected, or long enough for each side to declare the other
+        // dead.
         let (loss, step) =
             ([0.0, 0.2][rng.random_range(0..2)], [ms(10), ms(100), secs(1)][rng.random_range(0..3)]);
-        story.tell(|| format!("{one:?} apart from {other:?} for {:?}, loss {loss}", step * 100));
+        story.tell(|| format!("{one:?} partitioned from {other:?} for {:?}, loss {loss}", step * 100));
         world.network.set_default(Link::lossy(loss));
         world.network.partition(one, other);
         for _ in 0..100 {
@@ -91,12 +92,12 @@ async fn run(run_seed: u64, story: Story) {
         let took = world
             .wait_until(secs(180), |world| is_whole(world) && all.iter().all(|v| v.read() == model))
             .await;
-        story.tell(|| format!("all agree after {took:?}"));
+        story.tell(|| format!("converged after {took:?}"));
         for values in &all {
             assert_eq!(values.read(), model, "SHARED_SEED={run_seed}, round {round}, node {}", values.node);
         }
 
-        // As in a deploy: a node writes, leaves at once, and another one comes.
+        // As in a deploy, a node writes, leaves immediately, and is replaced.
         let old = all.swap_remove(0);
         (0..5).for_each(|_| old.counter.add(1).map(|()| model.counter += 1).unwrap());
         world.nodes[old.node].leave(secs(5)).await.unwrap();
@@ -104,7 +105,7 @@ async fn run(run_seed: u64, story: Story) {
         let i = world.nodes.len();
         world.add(world.builder(i).seeds(seed(all[0].node))).await;
         all.push(Values::open(i, &world.nodes[i]).await);
-        assert_eq!(all[all.len() - 1].read(), model, "SHARED_SEED={run_seed}, round {round}: the newcomer");
+        assert_eq!(all[all.len() - 1].read(), model, "SHARED_SEED={run_seed}, round {round}: the new node");
     }
 }
 

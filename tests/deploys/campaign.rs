@@ -1,9 +1,9 @@
-//! The deploy campaign: each seed draws a cluster, a deploy, a load and a change of the release.
+//! Randomized deploy tests. Each seed selects a cluster, a deploy, a load and a change between releases.
 //!
-//! A deploy that leaves a successor enough time must lose nothing. In every other deploy, the loss counters must equal
-//! the ledger. No cart ever gets a wrong or an outdated state, each timer fires once, and one job runs at a time.
-//! The rules for shared values are in `values.rs` and `value_ledger.rs`, and those for a scheduled job in
-//! `schedule_ledger.rs`.
+//! A deploy that gives a successor enough time must lose nothing. In every other deploy, the loss counters
+//! must equal the ledger. No cart ever gets a wrong or an outdated state, each timer fires once, and one job
+//! runs at a time. The rules for shared values are in `values.rs` and `value_ledger.rs`. The rules for a
+//! scheduled job are in `schedule_ledger.rs`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ use super::schedule_ledger::{self, ScheduleLedger};
 use super::shop::{LATEST_ALARM, Release, Shop, Work, counted_losses};
 use super::values::{self, Values, Version};
 
-/// The number of seeds without `DEPLOY_SEEDS`.
+/// The number of seeds if `DEPLOY_SEEDS` is not set.
 const SEEDS: u64 = match (cfg!(debug_assertions), cfg!(feature = "full")) {
     (true, false) => 6,
     (true, true) => 24,
@@ -185,10 +185,10 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     story.tell(|| format!("deployed: {reports:?}"));
     sleep(secs(4)).await;
     is_traffic_on.set(false);
-    // The audit comes before the latest writes expire.
+    // The audit must run before the latest writes expire.
     sleep(ms(200)).await;
     let outcome = values.audit(&reports);
-    // After a crash, a lease and the wait for a dead successor must end.
+    // After a crash, wait for the lease to expire and for the handoff to a dead successor to time out.
     sleep(if scenario.has_crash { secs(45) } else { LATEST_ALARM }).await;
 
     let (excuse, lost) = (scenario.excuse(&deploy), shop.audit(&cluster, KEYS).await);
@@ -203,7 +203,8 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
 }
 
 fn check_requests_and_job(scenario: &Scenario, deploy: &Deploy, shop: &Shop) {
-    // If several hosts leave together, or none offers yet, a caller may still try a host at the moment of its leave.
+    // If several hosts leave together, or no other host is available yet, a request may reach a host just as
+    // it leaves.
     let may_meet_leave = deploy.batch_size > 1 || scenario.replicas == 1;
     let ledger = shop.ledger.borrow();
     assert_eq!(ledger.running_jobs, 1, "the job does not run after the deploy");
@@ -214,7 +215,8 @@ fn check_requests_and_job(scenario: &Scenario, deploy: &Deploy, shop: &Shop) {
 
 fn check_reports(scenario: &Scenario, deploy: &Deploy, reports: &[LeaveReport], lost: u64) {
     let reported: u64 = reports.iter().map(|report| report.lost_states).sum();
-    // States also move, and a type is refused, when a new replica takes its share. No leave reports that.
+    // States also move when a new replica takes over its slots, and incompatible states are dropped then. No
+    // leave report includes those losses.
     if scenario.are_types_compatible(deploy) && !scenario.has_crash {
         assert_eq!(reported, lost, "the leave reports differ from the ledger");
     } else {

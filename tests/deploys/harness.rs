@@ -1,4 +1,4 @@
-//! `TestCluster` itself, as its users call it.
+//! Tests of `TestCluster` through its public API.
 
 use std::cell::{Cell, RefCell};
 use std::error::Error;

@@ -42,7 +42,7 @@ fn job_stops_before_its_successor_starts_in_a_planned_leave() {
             cluster.start(1, shop.app(Release::Plain)).await;
             cluster.start(1, shop.app(Release::Plain)).await;
             sleep(secs(3)).await;
-            // The process stays after its leave, as one does that still closes its connections.
+            // The process keeps running after the leave, like a server that is still closing its connections.
             cluster.node(0).leave(secs(5)).await.unwrap();
             sleep(secs(20)).await;
             let job = |number| cluster.node(number).metrics().jobs["sweep"].clone();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-/// A cart that was created without a predecessor's state. It keeps its number through all moves.
+/// A cart that was created without a predecessor's state. Its number stays the same when it moves.
 pub struct CartRecord {
     pub key: String,
     /// The items whose addition was acknowledged.

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::shop::{Release, Shop};
 use super::worker::{Task, Worker, app, ask_all, both_modes, keeping_counts, losses, with_log};
 
-/// Each call needs several turns of the thread, as those of a database client do.
+/// A register whose calls need several event loop iterations, like those of a database client.
 struct RemoteRegister(MemoryRegister);
 
 async fn round_trips() {

@@ -170,7 +170,7 @@ fn hosts_that_cannot_reach_each_other_are_both_named() {
                 let line = format!("{} {}", line.text, line.fields);
                 line.contains("replica-1") && line.contains("replica-3")
             };
-            // Numbered slots open when the lease has ended, and their states stay behind.
+            // Fenced slots open when the lease expires, and their states are lost.
             let words = if register.is_some() {
                 "states of keyed actors were lost"
             } else {

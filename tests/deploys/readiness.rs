@@ -72,7 +72,7 @@ async fn new_host_is_ready_only_when_it_has_received_its_keys(cluster: TestClust
     cluster.start(2, app()).await;
     shop.fill(&cluster, 100).await;
 
-    // The old hosts cannot hand a key over while its actor works.
+    // The old hosts cannot hand off a key while its actor is busy.
     let carts = cluster.app::<Keyed>(0);
     let requests =
         futures_util::future::join_all((0..100).map(|key| shop.add(&carts, key, Work::Slow(secs(2)))));

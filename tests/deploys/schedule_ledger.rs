@@ -29,9 +29,9 @@ const RECORDING_TIME: Duration = ms(50);
 #[derive(Debug)]
 pub struct Plan {
     has_register: bool,
-    /// In seconds.
+    /// The period, in seconds.
     period: u64,
-    /// At most half of the period, so that a successor can catch up.
+    /// The duration of a run. It is at most half the period, so that a successor can catch up.
     duration: Duration,
     /// Whether a run gives up when a stop is requested.
     obeys_stop: bool,
@@ -176,7 +176,7 @@ impl ScheduleLedger {
         let skipped = self.counted_skips();
         if reports.iter().any(|report| report.lost_maps.iter().any(|name| name == RECORD)) {
             assert!(excuse.is_some() && !self.plan.has_register, "a leave reports the record as lost");
-            // The successor takes the schedule for a new one, so only the report accounts for the gap.
+            // The successor treats the schedule as new, so only the report accounts for the gap.
             assert!(skipped <= missed.len() as u64, "{skipped} skips were counted, for {missed:?}");
             let end_of_gap = unix_seconds(self.last_scheduled.get());
             assert!(missed.iter().all(|time| *time <= end_of_gap), "missed after {end_of_gap}: {missed:?}");

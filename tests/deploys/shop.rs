@@ -27,7 +27,7 @@ pub enum Work {
     Quick,
     /// The handler waits asynchronously.
     Slow(Duration),
-    /// The handler blocks its thread. All replicas share that thread, so the whole test stands still.
+    /// The handler blocks its thread. All replicas share that thread, so the whole test stalls.
     Blocking(Duration),
 }
 
@@ -73,10 +73,10 @@ struct WithNote {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Release {
     Plain,
-    /// Two fields have changed places.
+    /// Two fields are swapped.
     Swapped,
     Json,
-    /// A further optional field. This release also migrates the states of `Plain`.
+    /// Adds an optional field. This release also migrates the states of `Plain`.
     JsonWithNote,
     OtherLimits,
 }
@@ -84,11 +84,11 @@ pub enum Release {
 /// The settings that all replicas of a run share, and their ledger.
 #[derive(Default)]
 pub struct Shop {
-    /// Placement is by view without a register.
+    /// The register for fenced placement, or `None` for best-effort placement.
     pub register: Option<MemoryRegister>,
     /// The time between a replica's readiness and the start of its hosting.
     pub hosting_delay: Cell<Duration>,
-    /// The number of job runs that are still to panic.
+    /// The number of upcoming job runs that will panic.
     pub job_panics: Cell<u32>,
     pub ledger: RefCell<Ledger>,
     next_item: Cell<u64>,
@@ -174,7 +174,8 @@ impl Shop {
             let mut ledger = shop.ledger.borrow_mut();
             match result {
                 Ok(number) => ledger.carts[number as usize].items.push(item),
-                // The caller's own replica is ending. A real service finishes its requests before it leaves.
+                // The caller's own replica is shutting down. A real service finishes its requests before it
+                // leaves.
                 Err(
                     KeyedError::Unknown(AskError::NotSent(NotSent::Unknown(Cause::Stopped)))
                     | KeyedError::Never(NotHandled::Link(

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 #[derive(Clone, Copy, Debug)]
 struct Write {
     time: SystemTime,
-    /// The number of the copy that made the write.
+    /// The index of the copy that made the write.
     writer: usize,
     /// `None` for a removal. For a counter, this is the amount added.
     value: Option<u64>,
@@ -20,7 +20,7 @@ struct Write {
 pub struct CopyRecord {
     pub name: String,
     pub ttl: Option<Duration>,
-    /// Older writes had expired on all holders when this copy was filled.
+    /// Writes before this time had expired on all holders when this copy was filled.
     pub filled_after: Option<SystemTime>,
     /// The start of the last complete flush.
     pub flushed_until: Option<SystemTime>,
@@ -36,10 +36,10 @@ pub struct CopyRecord {
 #[derive(Clone, Copy, Debug)]
 pub enum Required {
     Nothing,
-    /// Those that this copy has flushed.
+    /// The writes that the given copy has flushed.
     FlushedBy(usize),
     Flushed,
-    /// All, except for the unflushed writes of a crashed replica.
+    /// All writes, except for the unflushed writes of a crashed replica.
     Acknowledged,
 }
 
@@ -50,7 +50,7 @@ pub struct ValueLedger {
     pub shortest_ttl: Option<Duration>,
     /// Results that no loss explains. They are collected, because a panic would end only a task of one replica.
     pub violations: Vec<String>,
-    /// Oldest first.
+    /// The writes to each key, oldest first.
     writes: BTreeMap<u32, Vec<Write>>,
 }
 
@@ -113,7 +113,7 @@ impl ValueLedger {
             report("an expired value");
         }
         if Some(time) < oldest_allowed.insert(key, time) {
-            report("a value that came back");
+            report("a resurrected value");
         }
         shown.insert(key, time);
         Some(time)
@@ -144,7 +144,7 @@ impl ValueLedger {
         if is_reflected { Ok(()) } else { Err(Loss { has_expired, text: text() }) }
     }
 
-    /// Like [`check_lookup`](Self::check_lookup), for a counter.
+    /// Checks a counter's sum. Returns an error if the sum lacks a required addition.
     pub fn check_sum(&mut self, copy: usize, sum: u64, required: Required) -> Result<(), Loss> {
         let additions = self.writes.values().flatten();
         let total: u64 = additions.clone().filter_map(|write| write.value).sum();

@@ -39,11 +39,11 @@ pub enum Version {
 struct Settings {
     kind: Kind,
     is_persisted: bool,
-    /// By [`Version`].
+    /// The TTLs, indexed by [`Version`].
     ttls: [Option<Duration>; 2],
 }
 
-/// What a seed draws for the shared values.
+/// The settings of the shared values, drawn from a seed.
 #[derive(Debug)]
 pub struct Plan {
     values: Vec<Settings>,
@@ -72,7 +72,7 @@ impl Plan {
             } else {
                 Duration::ZERO
             },
-            // With 40, a node no longer asks all members at once when it opens a value.
+            // With 40 bystanders, a node that opens a value does not query all members concurrently.
             bystanders: match rng.random_range(0..40) {
                 0 => 40,
                 1..=4 => 2,
@@ -124,7 +124,7 @@ impl Handle {
         })
     }
 
-    /// An element of a set is its own value. A cell and a counter have only the key 0.
+    /// Looks up a key. An element of a set is its own value. A cell and a counter have only the key 0.
     fn get(&self, key: u32) -> Option<u64> {
         match self {
             Self::Map(map) => map.get(&key),
@@ -168,7 +168,7 @@ impl Handle {
 /// A value that is open on one replica.
 #[derive(Clone)]
 struct OpenCopy {
-    /// Its position in the ledger.
+    /// The copy's index in the ledger.
     number: usize,
     node: Cluster,
     handle: Handle,
@@ -200,10 +200,10 @@ impl Value {
     }
 }
 
-/// A persistent volume. A new replica gets the oldest one that is not in use, so it may start from outdated files.
+/// A persistent volume. A new replica gets the oldest unused volume, so it may start from outdated files.
 struct Disk {
     user: Cluster,
-    /// One for each value.
+    /// One file per value.
     files: Vec<MemoryStore>,
 }
 

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use super::shop::block_thread;
 
-/// The worker adds one to its count, does this, and answers with the count.
+/// A request to a worker. The worker increments its count, performs the task, and replies with the count.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
 pub enum Task {
@@ -65,12 +65,12 @@ impl Handler<Task> for Worker {
     }
 }
 
-/// Returns placement by view, and placement by a register.
+/// Returns the registers for both placement modes: `None` for best-effort, and a register for fenced.
 pub fn both_modes() -> [Option<MemoryRegister>; 2] {
     [None, Some(MemoryRegister::default())]
 }
 
-/// Describes workers without a hand-over.
+/// Returns a builder for workers without state handoff.
 pub async fn workers(node: &Cluster, register: Option<MemoryRegister>) -> KeyedBuilder<Worker> {
     let services = Services::start(node).await.unwrap();
     let builder = match register {
@@ -84,18 +84,18 @@ pub fn keeping_counts(workers: KeyedBuilder<Worker>) -> KeyedBuilder<Worker> {
     workers.hand_over(|worker| Count(worker.0.get()), |worker, Count(count)| worker.0.set(count))
 }
 
-/// An application whose workers hand their counts over.
+/// Returns an application whose workers hand off their counts.
 pub fn app(register: &Option<MemoryRegister>) -> impl AsyncFn(Cluster) -> Keyed + use<> {
     let register = register.clone();
     async move |node| keeping_counts(workers(&node, register.clone()).await).start().unwrap()
 }
 
-/// Gives the same task to the keys 0 to `keys - 1`.
+/// Sends the same task to the keys 0 to `keys - 1`.
 pub async fn ask_all(workers: &Keyed, keys: usize, task: &Task) -> Vec<Result<u32, KeyedError>> {
     join_all((0..keys).map(|key| workers.at(&key.to_string()).ask(task, secs(30)))).await
 }
 
-/// Returns the reasons for which a node has lost states, with their numbers.
+/// Returns the number of states that a node has lost, by reason.
 pub fn losses(node: &Cluster) -> Vec<(&'static str, u64)> {
     node.metrics().keyed["worker"].lost_states.clone().into_iter().filter(|(_, count)| *count > 0).collect()
 }

@@ -1,4 +1,4 @@
-//! The keyed actor of the tests: an account that writes the balance which it has in memory.
+//! The keyed actor under test: an account that caches its balance and writes it to storage.
 
 use std::cell::{Cell, RefCell};
 use std::error::Error;
@@ -14,32 +14,32 @@ use serde::{Deserialize, Serialize};
 use super::ledger::Ledger;
 use super::storage::Storage;
 
-/// Adds one to the balance, and returns that. `None` if the fence has refused it.
+/// Increments the balance and returns it, or returns `None` if the fence rejects the write.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<u64>")]
 pub struct Deposit(pub u64);
 
-/// Has the account loaded, and writes nothing.
+/// Returns the balance. This loads the account but writes nothing.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
 pub struct Balance;
 
-/// The state that is handed over: the place of the actor among those of its key.
+/// The handoff state: the actor's index among the actors of its key.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Predecessor(usize);
 
-/// The faults of the accounts on one node.
+/// The faults injected into the accounts on one node.
 #[derive(Default)]
 pub struct Habits {
-    /// How much longer than usual its statements take to reach storage.
+    /// The extra delay before a statement reaches storage.
     pub storage_delay: Cell<Duration>,
     pub never_stops: Cell<bool>,
-    /// Keys that end in this panic while they load.
+    /// Keys that end in this character panic while loading.
     pub panics_for: Cell<Option<char>>,
 }
 
-/// What the accounts on one node work with.
+/// The dependencies of the accounts on one node.
 #[derive(Clone)]
 pub struct Branch {
     pub node: usize,
@@ -56,7 +56,7 @@ impl Branch {
 
 pub struct Account {
     key: Key,
-    /// Its place among the actors of its key.
+    /// The actor's index among the actors of its key.
     place: usize,
     branch: Branch,
     fence: u64,
@@ -71,10 +71,10 @@ impl Account {
         let loaded = branch.storage.load(key, term, branch.delay()).await;
         branch.ledger.borrow_mut().work(key, place);
         if branch.habits.panics_for.get().is_some_and(|end| key.ends_with(end)) {
-            // Without the hook, which would print each one.
+            // Unlike `panic!`, this does not print each panic.
             std::panic::resume_unwind(Box::new("a broken row"));
         }
-        (account.fence, account.balance) = loaded.ok_or("a later actor has the account")?;
+        (account.fence, account.balance) = loaded.ok_or("a newer actor owns the account")?;
         Ok(account)
     }
 

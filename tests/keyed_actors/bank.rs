@@ -1,4 +1,4 @@
-//! A cluster whose nodes host accounts and ask them.
+//! A cluster whose nodes host accounts and send requests to them.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ pub enum Promise {
 
 pub const BOTH: [Promise; 2] = [Promise::ByView, Promise::Numbered];
 
-/// One instance of a node, with its program.
+/// A node instance and its application.
 pub struct Process {
     pub node: Cluster,
     pub services: Services,
@@ -37,7 +37,7 @@ pub struct Process {
 pub struct Bank {
     pub world: World,
     pub promise: Promise,
-    /// The last instance at each address.
+    /// The latest instance at each address.
     pub processes: Vec<Rc<Process>>,
     pub storage: Storage,
     pub ledger: Rc<RefCell<Ledger>>,
@@ -45,7 +45,8 @@ pub struct Bank {
 }
 
 impl Bank {
-    /// A bank of `n` nodes, all of whose slots are open. Its actors have to be exclusive.
+    /// Starts a bank of `n` nodes, and waits until all slots are open. The ledger requires at most one active
+    /// actor per key.
     pub async fn open(seed: u64, promise: Promise, n: usize) -> Self {
         Self::with_mistake(seed, promise, n, None).await
     }
@@ -65,7 +66,7 @@ impl Bank {
         bank
     }
 
-    /// Starts nodes at these addresses at the same time. They join those that run.
+    /// Starts nodes at these addresses concurrently. The new nodes join the running nodes.
     pub async fn start(&mut self, nodes: impl IntoIterator<Item = usize>) {
         let nodes: Vec<_> = nodes.into_iter().collect();
         let seeds: Vec<_> =
@@ -77,8 +78,9 @@ impl Bank {
     }
 
     async fn process(&self, i: usize, seeds: &[String]) -> Process {
-        let node = self.world.builder(i).seeds(seeds.join(",")).start().await.expect("a node starts");
-        let services = Services::start(&node).await.expect("a registry");
+        let node =
+            self.world.builder(i).seeds(seeds.join(",")).start().await.expect("the node failed to start");
+        let services = Services::start(&node).await.expect("the registry failed to start");
         let (storage, ledger) = (self.storage.clone(), self.ledger.clone());
         let branch = Branch { node: i, storage, ledger, habits: Rc::default() };
         let (program, register) = (TaskSet::start(), FaultyRegister::new(&self.register));
@@ -93,12 +95,14 @@ impl Bank {
                 })
             }
         };
-        let accounts =
-            program.run(async { Account::describe(builder).start().expect("it hosts") }).await.unwrap();
+        let accounts = program
+            .run(async { Account::describe(builder).start().expect("failed to host the accounts") })
+            .await
+            .unwrap();
         Process { node, services, program, accounts, branch, register }
     }
 
-    /// The numbers of the nodes that run.
+    /// Returns the indices of the running nodes.
     pub fn running(&self) -> Vec<usize> {
         (0..self.processes.len()).filter(|i| self.processes[*i].node.is_running()).collect()
     }
@@ -111,13 +115,14 @@ impl Bank {
             .sum()
     }
 
-    /// The node that has a key, by the view of the first one that runs.
+    /// Returns the owner of a key, according to the first running node.
     pub fn owner(&self, key: &str) -> usize {
-        let node = self.processes[self.running()[0]].accounts.at(key).node().expect("a host");
-        node.name()[1..].parse().expect("the name of a node of a world")
+        let node =
+            self.processes[self.running()[0]].accounts.at(key).node().expect("the key should have a host");
+        node.name()[1..].parse().expect("the node name should end in its index")
     }
 
-    /// Ends a process without a word.
+    /// Kills a process without a graceful leave.
     pub async fn kill(&self, i: usize) {
         let process = &self.processes[i];
         process.program.set_paused(true);
@@ -128,17 +133,17 @@ impl Bank {
     }
 
     pub async fn leave(&self, i: usize) {
-        self.processes[i].node.leave(secs(10)).await.expect("it runs");
+        self.processes[i].node.leave(secs(10)).await.expect("leave failed");
         self.kill(i).await;
     }
 
-    /// Stops a process, as by SIGSTOP, or lets it go on.
+    /// Pauses a process, like SIGSTOP, or resumes it.
     pub fn set_stopped(&self, i: usize, is_stopped: bool) {
         self.processes[i].program.set_paused(is_stopped);
         if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
     }
 
-    /// Panics if a rule of the ledger is broken.
+    /// Panics if the ledger has recorded a violation.
     pub fn check(&self) {
         let broken = self.ledger.borrow().check(&self.storage.tables.borrow());
         assert!(broken.is_empty(), "{:?}: {:#?}", self.promise, &broken[..broken.len().min(5)]);
@@ -146,7 +151,7 @@ impl Bank {
 }
 
 impl Process {
-    /// Asks an account for a deposit, and notes the result in the ledger.
+    /// Sends a deposit to an account, and records the result in the ledger.
     pub fn deposit(
         &self,
         key: &str,
@@ -163,7 +168,7 @@ impl Process {
     }
 }
 
-/// The keys `user-0` and so on.
+/// Returns `n` keys, starting with `user-0`.
 pub fn keys(n: usize) -> impl Iterator<Item = String> + Clone {
     (0..n).map(|i| format!("user-{i}"))
 }

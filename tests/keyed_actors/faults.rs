@@ -1,8 +1,10 @@
-//! Accounts under faults that are drawn from seeds.
+//! Accounts under seeded random faults. The invariants are:
 //!
-//! Storage takes no write with a term below one that it has seen, no request is begun twice or after
-//! `Never`, and each ends by its deadline. Numbered actors of one key never work at once. When the
-//! faults are over, each key has one actor, which knows its balance.
+//! - Storage accepts no write whose fencing token is lower than a token that it has seen.
+//! - No request starts twice, or after it was reported as not executed (`Never`).
+//! - Every request finishes by its deadline.
+//! - Two fenced actors of one key never run concurrently.
+//! - After the faults end, each key has one actor, which has the correct balance.
 
 use std::collections::BTreeSet;
 use std::panic::catch_unwind;
@@ -20,7 +22,7 @@ use super::bank::{BOTH, Bank, Promise, keys};
 use super::register::Way;
 use super::storage::Mistake;
 
-/// The number of seeds without `KEYED_SEEDS`.
+/// The number of seeds if `KEYED_SEEDS` is not set.
 const SEEDS: u64 = if cfg!(debug_assertions) { 6 } else { 200 };
 
 const KEYS: usize = 12;
@@ -59,9 +61,9 @@ struct Run {
     bank: Bank,
     rng: Xoshiro256PlusPlus,
     story: Story,
-    /// Whether the nodes go on asking.
+    /// Whether the nodes keep sending requests.
     asks: Rc<std::cell::Cell<bool>>,
-    /// The requests whose askers were stopped or killed, and so cannot keep their deadlines.
+    /// The requests that may miss their deadlines because their callers were paused or killed.
     excused: BTreeSet<usize>,
 }
 
@@ -75,10 +77,10 @@ impl Run {
     }
 
     fn any_node(&mut self) -> usize {
-        *self.bank.running().choose(&mut self.rng).expect("a node runs")
+        *self.bank.running().choose(&mut self.rng).expect("at least one node should be running")
     }
 
-    /// Has the program of a node ask accounts for as long as it runs.
+    /// Makes node `i` send requests to accounts for as long as it runs.
     fn ask_from(&mut self, i: usize) {
         let (process, asks) = (self.bank.processes[i].clone(), self.asks.clone());
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(self.rng.random());
@@ -119,7 +121,7 @@ impl Run {
         self.excuse_open_requests();
     }
 
-    /// Has the next statements of a node reach storage late, now and then after another has its keys.
+    /// Delays the next storage statements of a node, sometimes until another node owns its keys.
     async fn delay_storage(&mut self, i: usize) {
         let delay = if self.rng.random() { self.millis(10..600) } else { self.millis(600..14_000) };
         self.bank.processes[i].branch.habits.storage_delay.set(delay);
@@ -136,7 +138,7 @@ impl Run {
         nodes.iter().for_each(|i| self.bank.processes[*i].register.way.set(way));
     }
 
-    /// A planned move: a node comes, or one is replaced.
+    /// Causes a planned move by adding or replacing a node.
     async fn move_keys(&mut self, spared: &[usize]) {
         let i = self.any_node();
         if self.bank.running().len() < 3 || spared.contains(&i) || self.rng.random() {
@@ -165,7 +167,7 @@ impl Run {
                 self.bank.set_stopped(i, true);
                 self.excuse_open_requests();
                 self.pass(500..25_000).await;
-                self.story.tell(|| format!("{i} goes on"));
+                self.story.tell(|| format!("{i} resumes"));
                 self.bank.set_stopped(i, false);
             }
             Fault::Partition => {
@@ -195,7 +197,7 @@ impl Run {
                 }
             }
             Fault::DifferentViews => {
-                // Each hears of the next change late, and only by the others.
+                // These two nodes learn of the next change late, and only through other nodes.
                 network.partition(&[addr(side[0])], &[addr(other[0])]);
                 self.move_keys(&[]).await;
                 self.pass(0..8000).await;
@@ -219,7 +221,7 @@ impl Run {
                 let way = *ways.choose(&mut self.rng).unwrap();
                 let nodes = if self.rng.random() { side } else { &running };
                 self.set_way(nodes, way);
-                // Keys go away and come back while some nodes read nothing.
+                // Keys move away and back while some nodes cannot read the register.
                 for _ in 0..self.rng.random_range(0..3) {
                     self.move_keys(nodes).await;
                     self.pass(0..3000).await;
@@ -241,7 +243,7 @@ impl Run {
                 }
             }
         }
-        self.story.tell(|| "it is over".into());
+        self.story.tell(|| "the fault ends".into());
         network.heal();
         for process in &self.bank.processes {
             process.register.way.set(Way::Good);
@@ -250,7 +252,7 @@ impl Run {
         }
     }
 
-    /// Checks that each request has ended by its deadline, and that each key works again.
+    /// Checks that every request finished by its deadline, and that every key has recovered.
     async fn check_calm(&mut self) {
         self.asks.set(false);
         let begin = Instant::now();
@@ -262,15 +264,19 @@ impl Run {
             running.iter().all(|i| sees_all(i) && hosts(i)) && bank.open_slots() == 1024
         };
         while !is_calm(&self.bank) || begin.elapsed() < secs(16) {
-            assert!(begin.elapsed() < secs(200), "it is not calm: {} slots are open", self.bank.open_slots());
+            assert!(
+                begin.elapsed() < secs(200),
+                "the cluster has not recovered: {} slots are open",
+                self.bank.open_slots()
+            );
             sleep(secs(1)).await;
         }
         for (id, request) in self.bank.ledger.borrow().requests.iter().enumerate() {
             let is_in_time = request.result.as_ref().is_some_and(|(at, _)| *at <= request.deadline + ms(2));
-            assert!(is_in_time || self.excused.contains(&id), "request {id} has not ended by its deadline");
+            assert!(is_in_time || self.excused.contains(&id), "request {id} missed its deadline");
         }
-        self.story.tell(|| "it is calm".into());
-        // A link between two sides that have just met may still pause before it dials again.
+        self.story.tell(|| "the cluster has recovered".into());
+        // Just after a partition heals, a link may still be in its reconnect backoff.
         let outdated = || keys(KEYS).find_map(|key| self.bank.ledger.borrow().outdated(&key).cloned());
         let told = self.bank.world.wait_until(secs(10), |_| outdated().is_none()).await;
         assert!(told.is_some(), "{:?} was not replaced", outdated());
@@ -278,7 +284,8 @@ impl Run {
             let from = self.any_node();
             let process = &self.bank.processes[from];
             let mut balance = process.deposit(&key, secs(30)).await;
-            // By view a late statement, or a process that has ended, may have raised the fence.
+            // With best-effort placement, a delayed statement or a terminated process may have raised the
+            // fence.
             if balance == Ok(None) && self.bank.promise == Promise::ByView {
                 balance = process.deposit(&key, secs(1)).await;
             }
@@ -291,7 +298,7 @@ impl Run {
     }
 }
 
-/// Runs a seed. Even ones are by view, odd ones numbered.
+/// Runs one seed. Even seeds use best-effort placement, and odd seeds use fenced placement.
 async fn run(seed: u64, mistake: Option<Mistake>, is_told: bool) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let (promise, n) = (BOTH[seed as usize % 2], rng.random_range(2..=6));
@@ -323,7 +330,7 @@ fn accounts_keep_their_promises_through_faults() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes some dozen seeds")]
+#[cfg_attr(debug_assertions, ignore = "needs several dozen seeds")]
 fn mistakes_with_the_fence_are_caught_also_among_numbered_actors() {
     for mistake in [Mistake::FenceNotCompared, Mistake::FenceRaisedAtFirstWrite] {
         let is_caught = |seed: u64| {

@@ -1,4 +1,4 @@
-//! Numbered jobs: one runs at a time, in partitions and pauses too.
+//! Fenced jobs run on one node at a time, even during partitions and pauses.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::bank::{Bank, Promise};
 use super::register::Way;
 
-/// The node and the term of each step of the job, without repetitions.
+/// The node and fencing token of each step of the job, without consecutive duplicates.
 type Steps = Rc<RefCell<Vec<(usize, Term)>>>;
 
 fn stand_by(bank: &Bank, i: usize, steps: &Steps) {
@@ -53,7 +53,7 @@ fn job_stays_on_its_node_until_that_leaves_dies_stands_still_or_is_cut_off() {
         bank.processes[holder(5)].register.way.set(Way::Silent);
         sleep(secs(15)).await;
         holder(6);
-        // A step of an earlier job after the first one of a later job would stand here once more.
+        // If an old run took a step after its successor had started, its lower token would appear again.
         assert!(steps.borrow().is_sorted_by(|a, b| a.1 < b.1), "{steps:?}");
     });
 }

@@ -1,4 +1,4 @@
-//! What all actors and askers of a run have done, and the rules that it has to keep.
+//! A record of all actors and requests in a run, and the invariants that the run must satisfy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,9 +16,9 @@ pub struct Start {
     pub term: Option<u64>,
     pub has_state: bool,
     pub has_worked: bool,
-    /// Whether its process has ended since.
+    /// Whether the actor's process has terminated.
     pub is_orphan: bool,
-    /// Set at its end; the reason is `None` if it has stopped by itself.
+    /// Set when the actor stops. The reason is `None` if the actor stopped itself.
     pub end: Option<Option<StopReason>>,
 }
 
@@ -31,59 +31,61 @@ pub struct Request {
 
 #[derive(Default)]
 pub struct Ledger {
-    /// Whether no two actors of a key may be at work at once: numbered ones, and all in planned moves.
+    /// Whether each key must have at most one active actor. This holds with fenced placement, and in planned
+    /// moves.
     pub is_exclusive: bool,
     pub starts: BTreeMap<String, Vec<Start>>,
-    /// By their ids.
+    /// The requests, indexed by ID.
     pub requests: Vec<Request>,
     pub broken: Vec<String>,
 }
 
 impl Ledger {
-    /// Notes the start of an actor. Returns its place among those of its key.
+    /// Records the start of an actor. Returns its index among the actors of its key.
     pub fn start(&mut self, key: &str, node: usize, term: Option<u64>) -> usize {
         let starts = self.starts.entry(key.into()).or_default();
         if let Some(last) = starts.last().filter(|last| term.is_some() && last.term >= term) {
             self.broken.push(format!("{key} starts on {node} with the term {term:?}, after {last:?}"));
         }
         if let Some(here) = starts.iter().find(|start| start.node == node && start.end.is_none()) {
-            self.broken.push(format!("{key} starts beside {here:?}"));
+            self.broken.push(format!("{key} started while {here:?} was still running"));
         }
         starts.push(Start { node, term, has_state: false, has_worked: false, is_orphan: false, end: None });
         starts.len() - 1
     }
 
     pub fn of(&mut self, key: &str, actor: usize) -> &mut Start {
-        &mut self.starts.get_mut(key).expect("a key that was started")[actor]
+        &mut self.starts.get_mut(key).expect("the key should have been started")[actor]
     }
 
-    /// Notes that an actor does something.
+    /// Records that an actor is active.
     pub fn work(&mut self, key: &str, actor: usize) {
         let starts = &self.starts[key];
         if self.is_exclusive && actor + 1 < starts.len() {
             self.broken.push(format!(
-                "{key}: {:?} works after the start of {:?}",
+                "{key}: {:?} was active after the start of {:?}",
                 starts[actor],
                 starts[actor + 1]
             ));
         }
     }
 
-    /// Notes that an actor gets the state of an earlier one.
+    /// Records that an actor has received a predecessor's state.
     pub fn restore(&mut self, key: &str, actor: usize, from: usize) {
         self.of(key, actor).has_state = true;
         let between = self.starts[key][from + 1..actor].iter().find(|start| start.has_worked);
         if let Some(newer) = between.filter(|_| self.is_exclusive) {
-            self.broken.push(format!("{key} gets a state from before {newer:?}"));
+            self.broken.push(format!("{key} received a state older than {newer:?}"));
         }
     }
 
-    /// Notes that the process of a node has ended.
+    /// Records that a node's process has terminated.
     pub fn process_ended(&mut self, node: usize) {
         self.starts.values_mut().flatten().for_each(|start| start.is_orphan |= start.node == node);
     }
 
-    /// An actor that still runs, though a later one of its key has worked on a node that could tell it.
+    /// Returns an actor that is still running although a newer actor of its key has handled a request on a
+    /// live node.
     pub fn outdated(&self, key: &str) -> Option<&Start> {
         let mut starts = self.starts.get(key)?.iter().skip_while(|start| start.end.is_some());
         starts.next().filter(|_| starts.any(|later| later.has_worked && !later.is_orphan))
@@ -100,25 +102,29 @@ impl Ledger {
         self.of(key, actor).has_worked = true;
         let request = &mut self.requests[id as usize];
         if std::mem::replace(&mut request.has_begun, true) || request.key != key {
-            self.broken.push(format!("request {id} is begun twice, or by another key"));
+            self.broken.push(format!("request {id} started twice, or on the wrong key"));
         }
-        // A deadline is inexact by the latency between two nodes.
+        // Deadlines are accurate only to within the latency between two nodes.
         if Instant::now() > request.deadline + ms(20) {
             self.broken
-                .push(format!("request {id} is begun {:?} after its deadline", request.deadline.elapsed()));
+                .push(format!("request {id} started {:?} after its deadline", request.deadline.elapsed()));
         }
     }
 
-    /// The rules that the run has broken.
+    /// Returns the violations of the run.
     pub fn check(&self, tables: &Tables) -> Vec<String> {
         let mut broken = self.broken.clone();
         if tables.stale_writes_taken > 0 {
-            broken.push(format!("storage has taken {} stale writes", tables.stale_writes_taken));
+            broken.push(format!("storage accepted {} stale writes", tables.stale_writes_taken));
         }
         let mut stored = BTreeSet::new();
         for (key, row) in &tables.rows {
             if row.balance != row.deposits.len() as u64 {
-                broken.push(format!("{key} has {} for {} deposits", row.balance, row.deposits.len()));
+                broken.push(format!(
+                    "{key} has a balance of {} after {} deposits",
+                    row.balance,
+                    row.deposits.len()
+                ));
             }
             let twice = row.deposits.iter().filter(|id| !stored.insert(**id));
             broken.extend(twice.map(|id| format!("deposit {id} is stored twice")));
@@ -129,7 +135,7 @@ impl Ledger {
                     broken.push(format!("deposit {id} is lost"))
                 }
                 Some((_, Err(KeyedError::Never(why)))) if request.has_begun => {
-                    broken.push(format!("request {id} was begun, and its asker was told: {why}"));
+                    broken.push(format!("request {id} started, but was reported as not executed: {why}"));
                 }
                 _ => {}
             }

@@ -1,4 +1,4 @@
-//! Single actors: how they start and end, and what their askers are told.
+//! The lifecycle of a single keyed actor, and the errors that its callers receive.
 
 use std::cell::RefCell;
 use std::error::Error;
@@ -19,19 +19,19 @@ use memberlist_tests::{World, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-/// What a [`Counter`] is to do. It answers with the number of its messages.
+/// A command for a [`Counter`], which replies with the number of messages it has received.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
 #[peer_message(kind = "order/1")]
 enum Order {
     Count,
-    /// Answer after that time, and begin nothing else meanwhile.
+    /// Replies after this delay, and handles no other message meanwhile.
     Take(Duration),
     Stop,
     Panic,
 }
 
-/// The actors that have stopped, and why.
+/// The keys of the stopped actors, with the reasons.
 type Stopped = Rc<RefCell<Vec<(String, Option<StopReason>)>>>;
 
 struct Counter {
@@ -45,7 +45,7 @@ impl Actor for Counter {
     type Context = Context<Self>;
 
     fn started(&mut self, _: &mut Context<Self>) {
-        assert!(!std::mem::replace(&mut self.is_started, true), "it is started once");
+        assert!(!std::mem::replace(&mut self.is_started, true), "the actor was started twice");
     }
 }
 
@@ -64,7 +64,7 @@ impl Handler<Order> for Counter {
         AtomicResponse::new(Box::pin(sleep(time).into_actor(self).map(move |(), counter, ctx| {
             match order {
                 Order::Stop => ctx.stop(),
-                Order::Panic => resume_unwind(Box::new("as it was told to")),
+                Order::Panic => resume_unwind(Box::new("injected panic")),
                 Order::Count | Order::Take(_) => {}
             }
             counter.count
@@ -72,7 +72,8 @@ impl Handler<Order> for Counter {
     }
 }
 
-/// Work for ever, in a future that is none of the actor's. Each step adds to the list of stops.
+/// Loops forever in a future that is not part of the actor's context. Each iteration appends to the
+/// [`Stopped`] list.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Toil;
@@ -91,7 +92,7 @@ impl Handler<Toil> for Counter {
     }
 }
 
-/// The state of a [`Counter`], and a load that makes it large.
+/// The state of a [`Counter`], with padding that makes it large.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Saved(u32, bytes::Bytes);
@@ -109,7 +110,8 @@ async fn start(key: Key, stopped: Stopped) -> Result<Counter, Box<dyn Error>> {
 struct Pair {
     world: World,
     services: Vec<Services>,
-    /// The handle of the first node, which hosts, and that of the second one, which only asks.
+    /// The handle on the first node, which hosts the actors. `counters` is the handle on the second node,
+    /// which only sends requests.
     host: Keyed,
     counters: Keyed,
     stopped: Stopped,
@@ -142,7 +144,11 @@ fn actor_is_started_by_its_first_message_stopped_when_idle_and_started_again() {
             assert_eq!(counters.at("a").ask(&Order::Count, secs(1)).await, Ok(count));
             sleep(secs(9)).await;
         }
-        assert_eq!(host.at("").ask(&Order::Take(secs(30)), secs(40)).await, Ok(1), "work is no idleness");
+        assert_eq!(
+            host.at("").ask(&Order::Take(secs(30)), secs(40)).await,
+            Ok(1),
+            "a busy actor should not count as idle"
+        );
         assert_eq!(*stopped.borrow(), [("a".into(), Some(StopReason::Idle))]);
         assert_eq!(counters.at("a").ask(&Order::Count, Duration::MAX).await, Ok(1));
         sleep(secs(11)).await;
@@ -286,7 +292,7 @@ fn states_reach_the_next_host_over_a_slow_network_in_messages_that_it_takes() {
             };
             let old = host(0).await;
             assert_eq!(count_all(&old).await, vec![Ok(1); 20]);
-            // The new host is not even known well yet, as in the update of a single replica.
+            // The new host has only just appeared, as in a deploy of a single replica.
             let new = host(1).await;
             sleep(ms(100)).await;
             world.network.set_default(Link { latency: ms(80)..ms(81), ..Link::default() });

@@ -1,4 +1,4 @@
-//! Keyed actors and numbered jobs, in virtual time.
+//! Keyed actors and fenced jobs, in virtual time.
 
 mod account;
 mod bank;

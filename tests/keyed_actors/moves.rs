@@ -1,5 +1,5 @@
-//! Planned moves: how many keys move, how long they stall, and what is handed over. And what keys cost
-//! that do not move.
+//! Planned moves: how many keys move, how long they stall, and which states are handed off. Also the cost of
+//! idle keys.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ async fn touch(bank: &Bank, n: usize) {
     deposits.for_each(async |balance| assert!(matches!(balance, Ok(Some(_))), "{balance:?}")).await;
 }
 
-/// How many keys have had another actor since the last call.
+/// Returns the number of keys that have started a new actor since the last call.
 fn restarted(bank: &Bank, before: &mut BTreeMap<String, usize>) -> usize {
     let ledger = bank.ledger.borrow();
     let starts = ledger.starts.iter().map(|(key, starts)| (key.clone(), starts.len()));
@@ -43,7 +43,7 @@ fn node_of_ten_that_comes_or_goes_moves_about_a_tenth_of_the_keys_with_their_sta
             bank.leave(3).await;
             touch(&bank, 1000).await;
             let went = restarted(&bank, &mut starts);
-            println!("{promise:?}: of 1,000 keys {came} moved when a node came, {went} when one went");
+            println!("{promise:?}: of 1,000 keys, {came} moved on a join and {went} on a leave");
             assert!(
                 [came, went].iter().all(|moved| (70..130).contains(moved)),
                 "{promise:?}: {came}, {went}"
@@ -59,8 +59,8 @@ fn node_of_ten_that_comes_or_goes_moves_about_a_tenth_of_the_keys_with_their_sta
     }
 }
 
-/// Asks each of `n` keys again and again, from the first node, while `during` runs. Returns
-/// the longest time that a request took, for each key that has moved.
+/// Sends requests to `n` keys in a loop, from the first node, while `during` runs. Returns the maximum
+/// latency of each key that moved.
 async fn stalls(bank: &mut Bank, n: usize, during: impl AsyncFnOnce(&mut Bank)) -> Vec<Duration> {
     let (from, asks) = (bank.processes[0].clone(), Rc::new(std::cell::Cell::new(true)));
     let askers = keys(n).map(|key| {
@@ -87,7 +87,7 @@ async fn stalls(bank: &mut Bank, n: usize, during: impl AsyncFnOnce(&mut Bank)) 
     stalls
 }
 
-/// How many actors have worked without the state of the one before them.
+/// Returns the number of actors that handled a request without their predecessor's state.
 fn lost_states(bank: &Bank) -> usize {
     let ledger = bank.ledger.borrow();
     let successors = ledger.starts.values().flat_map(|starts| &starts[1..]);
@@ -114,9 +114,7 @@ fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_repl
             let ledger = bank.ledger.borrow();
             let most = ledger.starts.values().map(|starts| starts.len() - 1).max().unwrap();
             let (median, longest) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
-            println!(
-                "{promise:?}: stalls of {median:?} in the median, {longest:?} at most; up to {most} moves"
-            );
+            println!("{promise:?}: median stall {median:?}, maximum {longest:?}; up to {most} moves");
             assert!(stalls.len() == KEYS && longest < ms(100), "{promise:?}: {stalls:?}");
             assert!(most <= 8, "{promise:?}: {most} moves");
             assert_eq!(lost_states(&bank), 0, "{promise:?}");
@@ -156,7 +154,7 @@ fn keys_of_a_node_that_is_killed_wait_for_the_next_one_and_get_no_state() {
             sleep(ms(10)).await;
             let begin = Instant::now();
             assert_eq!(bank.processes[0].deposit(&key, secs(20)).await, Ok(Some(2)));
-            println!("{promise:?}: a key is back {:?} after a crash", begin.elapsed());
+            println!("{promise:?}: a key recovered {:?} after a crash", begin.elapsed());
             assert!(begin.elapsed() < limit, "{promise:?}: {:?}", begin.elapsed());
             assert!(!bank.ledger.borrow().starts[&key][1].has_state);
         });
@@ -220,12 +218,12 @@ fn both_actors_by_view_are_replaced_when_a_partition_heals() {
         assert_eq!(bank.processes[1].deposit(&key, secs(1)).await, Ok(Some(2)));
         bank.world.network.heal();
         sleep(secs(60)).await;
-        // It would write 2 again, and be refused, if it had not been told.
+        // If the old actor had not been replaced, it would write 2 again and be rejected.
         assert_eq!(bank.processes[2].deposit(&key, secs(1)).await, Ok(Some(3)));
         let ends =
             |key: &str| bank.ledger.borrow().starts[key].iter().map(|start| start.end).collect::<Vec<_>>();
         assert_eq!(ends(&key), [Some(Some(StopReason::Replaced)), Some(Some(StopReason::Moved)), None]);
-        assert_eq!(ends(&other), [None], "nobody else has had this one");
+        assert_eq!(ends(&other), [None], "a key that never had a second actor should keep its actor");
     });
 }
 
@@ -251,7 +249,7 @@ fn numbered_actors_outlast_a_short_outage_of_the_register_and_stop_in_one_of_an_
         assert_eq!(error, KeyedError::Never(NotHandled::NoLease("connection refused".into())));
         set(Way::Good);
         assert_eq!(bank.processes[0].deposit("user-0", secs(3)).await, Ok(Some(2)));
-        // The first one that is back does not take the slots of the others.
+        // The first node to recover does not take over the slots of its peers.
         for _ in 0..100 {
             assert!(bank.processes.iter().all(|process| process.accounts.stats().unwrap().open_slots < 400));
             sleep(ms(50)).await;
@@ -296,11 +294,12 @@ fn idle_keys_cause_no_traffic_and_are_forgotten() {
                 || bank.processes.iter().map(|process| process.accounts.stats().unwrap().keys).sum::<usize>();
             let without = minute().await;
             touch(&bank, KEYS).await;
-            // The links are closed.
+            // Wait until the idle links are closed.
             sleep(secs(120)).await;
             let with = minute().await;
             println!(
-                "{promise:?}: bytes and processor time of a minute: {without:?}, with {KEYS} keys {with:?}"
+                "{promise:?}: bytes and CPU time per minute: {without:?} without keys, {with:?} with \
+                    {KEYS} keys"
             );
             assert!(held() == KEYS && with.0 < without.0 * 11 / 10, "{promise:?}: {without:?}, {with:?}");
             sleep(secs(425)).await;

@@ -1,4 +1,4 @@
-//! A register as one node reaches it: slowly, not at all, or by a replica that lags.
+//! One node's connection to a register, which can be slow, unavailable, or served by a lagging replica.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -9,29 +9,29 @@ use actix_memberlist_services::{MemoryRegister, Register, RegisterFailure};
 use memberlist_tests::ms;
 use tokio::time::sleep;
 
-/// The state of the way to the register.
+/// The condition of the connection to the register.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Way {
     Good,
-    /// Each call takes that long before it has its effect, and as long again after.
+    /// Each call is delayed by this duration before it takes effect, and again afterwards.
     Slow(Duration),
     Refused,
     /// Calls are never answered.
     Silent,
-    /// Writes have their effect, and then fail.
+    /// Writes take effect, but return an error.
     Doubtful,
-    /// Reads return a number that is older than one that this node has had.
+    /// Reads return an older version than this node has already seen.
     Stale,
 }
 
-/// A number and its value.
+/// A version number and its value.
 type Row = (u64, Vec<u8>);
 
 #[derive(Clone)]
 pub struct FaultyRegister {
     register: MemoryRegister,
     pub way: Rc<Cell<Way>>,
-    /// The first answer about each name, and the highest number since.
+    /// For each name, the first row that was read and the latest version number.
     answers: Rc<RefCell<BTreeMap<String, (Row, u64)>>>,
 }
 

@@ -1,5 +1,5 @@
-//! The database of the accounts, with a fence for each key. Its statements take time, and take effect
-//! whatever has become of the actor that sent them.
+//! The database of the accounts, with a fence per key. Statements are delayed, and take effect even if the
+//! sending actor has stopped.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -10,7 +10,7 @@ use memberlist_tests::campaign::spawn;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 
-/// A mistake of a program that uses a fence.
+/// An application bug in the use of a fence.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Mistake {
     FenceNotCompared,
@@ -20,7 +20,7 @@ pub enum Mistake {
 #[derive(Clone, Default)]
 pub struct Row {
     fence: u64,
-    /// The highest term in any statement, whatever was done with the fence.
+    /// The highest fencing token in any statement, even if the fence was not raised.
     seen: u64,
     pub balance: u64,
     pub deposits: Vec<u64>,
@@ -66,11 +66,11 @@ impl Storage {
     ) -> T {
         let (sender, result) = oneshot::channel();
         let _ = self.statements.send((delay, Box::new(move |tables| _ = sender.send(statement(tables)))));
-        result.await.expect("storage runs")
+        result.await.expect("the storage task stopped")
     }
 
-    /// Raises the fence, to the term or without one by one, and reads. Returns the fence and the
-    /// balance, unless a later actor has the key.
+    /// Raises the fence to `term`, or by one if `term` is `None`, and reads the row. Returns the fence and
+    /// the balance, or `None` if a newer actor owns the key.
     pub async fn load(&self, key: &str, term: Option<u64>, delay: Duration) -> Option<(u64, u64)> {
         let (key, mistake) = (key.to_owned(), self.mistake);
         let load = move |tables: &mut Tables| {
@@ -85,7 +85,7 @@ impl Storage {
         self.execute(delay, load).await
     }
 
-    /// Writes a balance with the deposit that has led to it. Returns whether the fence let it.
+    /// Writes a balance and the deposit that produced it. Returns whether the fence accepted the write.
     pub async fn write(&self, key: &str, term: u64, (deposit, balance): (u64, u64), delay: Duration) -> bool {
         let (key, mistake) = (key.to_owned(), self.mistake);
         let write = move |tables: &mut Tables| {

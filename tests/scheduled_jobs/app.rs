@@ -38,13 +38,13 @@ pub struct Attempt {
 
 /// The state outside the replicas.
 pub struct App {
-    /// All replicas reach the register in the same way.
+    /// The register, if any. All replicas share its injected faults.
     pub register: Option<FaultyRegister>,
     pub schedule: RefCell<Schedule>,
     pub retries: Cell<Option<u32>>,
     pub catch_up: Cell<Option<u32>>,
     pub work: Cell<Duration>,
-    /// The number of further runs that end with an error, and with a panic.
+    /// The number of upcoming runs that will return an error. `panics` is the number that will panic.
     pub errors: Cell<u32>,
     pub panics: Cell<u32>,
     pub obeys_stop: Cell<bool>,

@@ -1,4 +1,5 @@
-//! Cases in which a job that is built by hand on `while_claimed` loses or repeats runs. A scheduled job must not.
+//! Scenarios in which a hand-written job on top of `while_claimed` loses or repeats runs. A scheduled job
+//! must not.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep};
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 
-/// A job that only takes time.
+/// A job that only sleeps.
 struct Job {
     cron: &'static str,
     duration: Duration,

@@ -1,8 +1,8 @@
-//! A nightly job through 365 nights of one cluster, with faults around each occurrence.
+//! A nightly job over 365 nights of one cluster, with faults around each occurrence.
 //!
-//! Every occurrence has a complete run, except those that an outage or a night of errors costs, and the library counts
-//! exactly those as skipped. A complete run is repeated only if a fault kept it from being recorded, or on the other side
-//! of a partition without a register. The rules are in `year/audit.rs`.
+//! Every occurrence has a complete run, unless an outage or a night of errors prevents it. The library counts
+//! exactly those occurrences as skipped. A complete run is repeated only if a fault kept it from being
+//! recorded, or on the other side of a partition without a register. The rules are in `year/audit.rs`.
 
 mod audit;
 mod billing;
@@ -19,10 +19,10 @@ use memberlist_tests::log::Log;
 use self::billing::Storage;
 use self::simulation::{Hits, Simulation};
 
-/// The number of seeds without `YEAR_SEEDS`.
+/// The number of seeds if `YEAR_SEEDS` is not set.
 const SEEDS: u64 = if cfg!(debug_assertions) { 1 } else { 4 };
 
-/// The faults that must hit a run. A year without one of them would prove less than it claims.
+/// The faults that must each affect at least one run, so that the test covers what it claims.
 const REQUIRED_HITS: [&str; 19] = [
     "StartFirst deploy that interrupts a run",
     "StartFirst deploy that lets a run finish",

@@ -10,24 +10,24 @@ use actix_memberlist_services::{Services, TopicEvent};
 use memberlist_tests::{World, ms, paused};
 use serde::{Deserialize, Serialize};
 
-/// A request for a [`Desk`], which answers with its own number and the one in the request.
+/// A request for a [`Desk`], which replies with its own number and the number in the request.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "(u32, u32)")]
 #[peer_message(kind = "quote/1")]
 pub struct Quote(pub u32);
 
-/// A message that is published.
+/// A message for topics.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "price/1")]
 pub struct Price(pub u32);
 
-/// Makes an actor stop.
+/// Stops an actor.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Stop;
 
-/// An actor with a number.
+/// An actor that is identified by a number.
 pub struct Desk(pub u32);
 
 impl Actor for Desk {
@@ -56,11 +56,11 @@ pub struct Panic;
 impl Handler<Panic> for Desk {
     type Result = ();
     fn handle(&mut self, _: Panic, _: &mut Context<Self>) {
-        panic!("as it was told to");
+        panic!("injected panic");
     }
 }
 
-/// A subscriber that keeps what it receives.
+/// A subscriber that records its events.
 pub struct Ear(Rc<RefCell<Vec<Heard>>>);
 
 impl Ear {
@@ -74,15 +74,14 @@ impl Actor for Ear {
     type Context = Context<Self>;
 }
 
-/// What a subscriber has received: a number with the name of its publisher, or how many messages it
-/// has missed.
+/// An event that a subscriber received: a publisher's name with a number, or a count of missed messages.
 #[derive(Debug, PartialEq)]
 pub enum Heard {
     Price(String, u32),
     Missed(u64),
 }
 
-/// Messages that a subscriber keeps as a number.
+/// A message that a subscriber records as a number.
 pub trait Numeric: PeerMessage + Sync {
     fn number(&self) -> u32;
 }
@@ -110,12 +109,12 @@ impl Handler<Stop> for Ear {
     }
 }
 
-/// A cluster with a registry on each node.
+/// Starts a cluster with a registry on each node.
 pub async fn cluster(seed: u64, n: usize) -> (World, Vec<Services>) {
     let world = World::cluster(seed, Config::lan(), n).await;
     let mut services = Vec::new();
     for node in &world.nodes {
-        services.push(Services::start(node).await.expect("a registry"));
+        services.push(Services::start(node).await.expect("the registry failed to start"));
     }
     (world, services)
 }

@@ -1,5 +1,4 @@
-//! Claims: which actor has a name after partitions and restarts, which nodes stand by, and jobs that
-//! run on one node at a time.
+//! Claims: which actor holds a name after partitions and restarts, standby nodes, and singleton jobs.
 
 use std::cell::{Cell, RefCell};
 use std::panic::catch_unwind;
@@ -17,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use super::actors::{Desk, Quote, SOON, cluster, with_cluster};
 
-/// The number of seeds without `CLAIM_SEEDS`.
+/// The number of seeds if `CLAIM_SEEDS` is not set.
 const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 1000 };
 
 /// Long enough for each side of a partition to declare the other one dead.
@@ -27,7 +26,7 @@ fn claim(services: &Services, name: &str, by: usize) -> Result<Registration, Reg
     services.claim::<Quote>(name, Desk(by as u32).start())
 }
 
-/// The node that has a name, which all nodes have to agree on.
+/// Returns the node that holds a name. Panics unless all nodes agree.
 fn holder(all: &[Services], name: &str, about: &str) -> Option<String> {
     let held: Vec<Vec<String>> = all
         .iter()
@@ -36,12 +35,15 @@ fn holder(all: &[Services], name: &str, about: &str) -> Option<String> {
             entries.iter().map(|entry| entry.node().name().to_owned()).collect()
         })
         .collect();
-    assert!(held.iter().all(|names| *names == held[0]), "{about}: they differ about {name:?}: {held:?}");
-    assert!(held[0].len() <= 1, "{about}: {name:?} has two: {held:?}");
+    assert!(
+        held.iter().all(|names| *names == held[0]),
+        "{about}: the nodes disagree about {name:?}: {held:?}"
+    );
+    assert!(held[0].len() <= 1, "{about}: {name:?} has several holders: {held:?}");
     held[0].first().cloned()
 }
 
-/// Cuts the network between parts of the cluster. `parts` has the number of the part for each node.
+/// Partitions the cluster. `parts[i]` is the side that node `i` is on.
 fn cut(world: &World, parts: &[usize]) {
     for (a, part) in parts.iter().enumerate() {
         for (b, _) in parts.iter().enumerate().filter(|(_, other)| *other != part) {
@@ -94,12 +96,12 @@ fn claim_of_a_node_that_was_away_ends_though_its_successor_has_given_the_name_ba
         assert_eq!(stale.ended().now_or_never(), Some(Ended::Replaced));
         let _anew = claim(&nodes[0], "account/7", 0).unwrap();
         sleep(SOON).await;
-        assert_eq!(holder(&nodes, "account/7", "claimed anew").as_deref(), Some("n000"));
+        assert_eq!(holder(&nodes, "account/7", "claimed again").as_deref(), Some("n000"));
     });
 }
 
-/// A partition that is drawn from a seed: its parts, which nodes claim which name and when, and how
-/// long it lasts. Afterwards the name has the holder that the table in `services/README.md` gives.
+/// Runs one random partition. The seed selects the sides, the duration, and which nodes claim which name
+/// when. Afterwards, the holder must match the table in `services/README.md`.
 async fn partition(seed: u64) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let n = rng.random_range(2..=7);
@@ -111,11 +113,11 @@ async fn partition(seed: u64) {
     let about = format!("seed {seed}: parts {parts:?}");
     let old = rng.random_range(0..n);
     let mut kept = vec![claim(&nodes[old], "old", old).unwrap()];
-    // The last holder in a part with at least half of the nodes, if there is one.
+    // The latest holder on a side with at least half of the nodes, if any.
     let mut right = (old, has_half(old));
     sleep(ms(rng.random_range(10_000..60_000))).await;
     cut(&world, &parts);
-    // Some claims come before the partition is detected.
+    // Some claims are made before the partition is detected.
     sleep(ms(rng.random_range(0..40_000))).await;
     let mut new = None;
     for by in 0..n {
@@ -125,7 +127,7 @@ async fn partition(seed: u64) {
         match claim(&nodes[by], "old", by) {
             Ok(claimed) => {
                 kept.push(claimed);
-                // Between equal halves the later claim counts.
+                // Between equal halves, the later claim wins.
                 if has_half(by) {
                     right = (by, true);
                 }
@@ -134,14 +136,15 @@ async fn partition(seed: u64) {
         }
         if let Ok(claimed) = claim(&nodes[by], "new", by) {
             kept.push(claimed);
-            // Without a last holder, only the start times of the nodes decide between equal halves.
+            // Without a previous holder, only the start times of the nodes break a tie between equal halves.
             if 2 * size(parts[by]) > n {
                 new = Some(by);
             }
         }
         sleep(ms(rng.random_range(0..20_000))).await;
     }
-    // A node has to detect the partition before it ends, or it counts the members that it saw before.
+    // Wait until every node has detected the partition. Otherwise a node would still count the members on the
+    // other side.
     sleep(secs(10)).await;
     world.network.heal();
     until_all_are_alive(&world, &about).await;
@@ -198,7 +201,7 @@ fn registry_is_not_ready_for_claims_before_it_has_the_entries_of_the_others() {
         sleep(secs(30)).await;
         world.start(1).await;
         let services = Services::start(&world.nodes[2]).await.unwrap();
-        assert!(services.is_ready(), "it is alone");
+        assert!(services.is_ready(), "a node without peers should be ready");
         world.join([2]).await;
         sleep(ms(5)).await;
         assert!(!services.is_ready());
@@ -221,11 +224,11 @@ fn registry_starts_at_once_where_the_others_have_none() {
     });
 }
 
-/// The nodes that run a job, and the most that ever did at once.
+/// The nodes that are running a job, and the peak number of concurrent runs.
 #[derive(Clone, Default)]
 struct Running(Rc<RefCell<Vec<usize>>>, Rc<Cell<usize>>);
 
-/// A node that counts as running the job until this is dropped.
+/// A guard that counts a node as running the job.
 struct Runs(Running, usize);
 
 impl Running {
@@ -287,7 +290,7 @@ fn job_is_dropped_when_its_node_loses_the_name_and_returns_its_result() {
         sleep(secs(30)).await;
         run_job(&nodes[1], 1, &running);
         sleep(secs(30)).await;
-        assert_eq!(*running.0.borrow(), [0, 1], "one on each side");
+        assert_eq!(*running.0.borrow(), [0, 1], "the job should run once on each side");
         world.network.heal();
         until_all_are_alive(&world, "").await;
         sleep(secs(2)).await;

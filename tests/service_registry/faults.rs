@@ -1,17 +1,15 @@
-//! The registry under all kinds of faults, for many seeds. Each seed is a few nodes on which actors
-//! are registered, claim names, publish, stop and panic, while connections are cut and broken, nodes
-//! crash, leave and come back, and the actors of the nodes themselves panic. Then all faults end, and
-//! these rules have to hold:
+//! The registry under seeded random faults. On a few nodes, actors register, claim names, publish, stop and
+//! panic. Meanwhile the network is partitioned, streams break, nodes crash, leave and rejoin, and the nodes'
+//! internal actors panic. The invariants are:
 //!
-//! - all nodes hold the same entries: those of the actors that run;
-//! - at any time, a node drops the entries of an instance within a second after it has seen it leave
-//!   or declared it dead;
-//! - of the actors that have claimed a name one has it, which all nodes know, and the others were
-//!   told that they have lost it;
-//! - each watch ends exactly once;
-//! - the messages of a publisher arrive in order and once, and subscribers are told of each gap.
+//! - After the faults end, all nodes hold exactly the entries of the running actors.
+//! - A node always drops an instance's entries within a second of seeing it leave or declaring it dead.
+//! - All nodes agree on one holder of a claimed name, and the other claimants have been notified of their
+//!   loss.
+//! - Each watch ends exactly once.
+//! - A publisher's messages arrive in order and at most once, and every gap is reported to subscribers.
 //!
-//! `REGISTRY_SEED=17` runs one seed and prints what happens in it, `REGISTRY_SEEDS=10000` runs ten thousand:
+//! `REGISTRY_SEED=17` runs one seed and prints its steps. `REGISTRY_SEEDS=10000` runs 10,000 seeds.
 //!
 //! ```text
 //! REGISTRY_SEED=17 cargo test service_registry::faults -- --nocapture
@@ -38,12 +36,12 @@ use tokio::time::{Instant, sleep};
 use super::actors::{Desk, Panic, Quote, Stop};
 use super::ledger::{EndWatch, Hearing, Listener, Numbered, Pages, differences};
 
-/// The number of seeds without `REGISTRY_SEEDS`.
+/// The number of seeds if `REGISTRY_SEEDS` is not set.
 const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 2000 };
 
 const TOPIC: &str = "prices";
 
-/// The actors of a node that are made to panic, each at a message.
+/// The fail points: an internal actor, and the message at which it panics.
 const BLOWS: [(&str, &str); 8] = [
     ("Delegates", "events"),
     ("Delegates", "serve"),
@@ -79,9 +77,9 @@ struct Campaign {
     places: Vec<Place>,
     actors: Vec<Registered>,
     watches: Rc<RefCell<Vec<EndWatch>>>,
-    /// Since when a node has held an entry of an instance that is no member there.
+    /// When each node was first seen holding an entry of an instance that it does not consider a member.
     ghosts: BTreeMap<(NodeId, String), Instant>,
-    /// How many nodes have been started.
+    /// The number of node starts so far.
     runs: u64,
     pages: Pages,
     story: Story,
@@ -105,22 +103,22 @@ impl Campaign {
         this
     }
 
-    /// Starts node `i`, for the first time or again.
+    /// Starts or restarts node `i`.
     async fn start(&mut self, i: usize) {
         self.runs += 1;
         let strikes = Strikes::default();
         let seed = self.seed.wrapping_mul(1000).wrapping_add(self.runs);
-        // The first node never ends, and the others try to join it until they have.
+        // The first node never stops, and the other nodes retry until they have joined it.
         let builder = self.world.builder(i).seed(seed).strikes(strikes.clone()).seeds(["10.0.0.1:7946"]);
-        let node = builder.start().await.expect("a node starts");
+        let node = builder.start().await.expect("the node failed to start");
         let id = node.view().local().id.clone();
-        let services = Services::start(&node).await.expect("a registry");
+        let services = Services::start(&node).await.expect("the registry failed to start");
         let (hearing, pages) = (Rc::<RefCell<Hearing>>::default(), self.pages.clone());
         let present = BTreeMap::new();
         let listener = Listener { at: id.clone(), pages, hearing: hearing.clone(), present }.start();
-        services.watch("*", listener.clone()).expect("a watch").detach();
+        services.watch("*", listener.clone()).expect("watch failed").detach();
         let topic = services.topic(TOPIC);
-        let subscribed = topic.subscribe(listener).expect("a subscription");
+        let subscribed = topic.subscribe(listener).expect("subscribe failed");
         let place = Place { id, services, topic, strikes, hearing, _subscribed: subscribed };
         put(&mut self.world.nodes, i, node);
         put(&mut self.places, i, place);
@@ -130,7 +128,7 @@ impl Campaign {
         self.rng.random_range(0..self.places.len())
     }
 
-    /// One action of a program: it registers, claims, ends or watches an actor, or publishes.
+    /// Performs a random application action: registers, claims, stops or watches an actor, or publishes.
     fn act(&mut self) {
         let on = self.any();
         let name = format!("desk/{}", self.rng.random_range(0..5));
@@ -139,7 +137,7 @@ impl Campaign {
                 let desk = Desk(0).start();
                 let registration =
                     self.places[on].services.register::<Quote>(&name, desk.clone()).expect("room");
-                self.story.tell(|| format!("{on} has {name}"));
+                self.story.tell(|| format!("{on} registers {name}"));
                 self.actors.push(Registered { on, desk, registration });
             }
             3 => {
@@ -152,13 +150,13 @@ impl Campaign {
                 let at = self.rng.random_range(0..self.actors.len());
                 let Registered { on, desk, registration } = self.actors.swap_remove(at);
                 let how = self.rng.random_range(0..3);
-                self.story.tell(|| format!("{registration:?} on {on} ends, way {how}"));
+                self.story.tell(|| format!("{registration:?} on {on} ends, variant {how}"));
                 match how {
                     0 => return drop(registration),
                     1 => desk.do_send(Stop),
                     _ => desk.do_send(Panic),
                 }
-                // The entry stays until the registry notices the end.
+                // The entry remains until the registry detects that the actor has stopped.
                 registration.detach();
             }
             7 => {
@@ -179,13 +177,13 @@ impl Campaign {
                     let mut ledger = self.pages.borrow_mut();
                     let number = ledger.published.entry(run).or_default();
                     *number += 1;
-                    drop(self.places[on].topic.publish(&Numbered(run, *number)).expect("it is published"));
+                    drop(self.places[on].topic.publish(&Numbered(run, *number)).expect("publish failed"));
                 }
             }
         }
     }
 
-    /// One fault.
+    /// Injects one random fault.
     async fn trouble(&mut self) {
         let (one, n) = (self.any(), self.places.len());
         let other = (one + self.rng.random_range(1..n)) % n;
@@ -211,7 +209,7 @@ impl Campaign {
                 let node = self.world.nodes[one].clone();
                 let _ = node.leave(secs(2)).await;
                 self.pass(span).await;
-                // The first node may be cut off at the moment.
+                // The first node may currently be unreachable.
                 while node.join(&["10.0.0.1:7946"]).await.is_err() {
                     self.pass(secs(1)).await;
                 }
@@ -222,7 +220,7 @@ impl Campaign {
             }
             _ if one > 0 => {
                 let leaves = self.rng.random::<bool>();
-                self.story.tell(|| format!("{one} ends, with a word: {leaves}; it is back after {span:?}"));
+                self.story.tell(|| format!("{one} stops (graceful: {leaves}), and restarts after {span:?}"));
                 if leaves {
                     let _ = self.world.nodes[one].leave(secs(2)).await;
                 }
@@ -235,7 +233,7 @@ impl Campaign {
         }
     }
 
-    /// Lets time pass, and reports nodes that keep entries of instances which are no members any more.
+    /// Advances time, and reports nodes that keep entries of former members.
     async fn pass(&mut self, span: Duration) {
         let end = Instant::now() + span;
         while Instant::now() < end {
@@ -246,8 +244,8 @@ impl Campaign {
                     continue;
                 }
                 let view = node.view();
-                for entry in place.services.list("*").expect("a pattern") {
-                    // A node keeps its own entries, also after it has left.
+                for entry in place.services.list("*").expect("invalid pattern") {
+                    // A node keeps its own entries, even after it has left.
                     if entry.node().name() == place.id.name() {
                         continue;
                     }
@@ -258,7 +256,7 @@ impl Campaign {
                     let key = (place.id.clone(), text(&entry));
                     let since = *self.ghosts.entry(key.clone()).or_insert_with(Instant::now);
                     if since.elapsed() > secs(1) {
-                        let fault = format!("verdict: {} still holds {entry:?}", place.id);
+                        let fault = format!("stale entry: {} still holds {entry:?}", place.id);
                         self.pages.borrow_mut().faults.push(fault);
                     }
                     seen.insert(key);
@@ -268,9 +266,9 @@ impl Campaign {
         }
     }
 
-    /// Ends all faults, and waits until all nodes know each other and hold the right entries.
+    /// Ends all faults, and waits until all nodes see each other and hold the expected entries.
     async fn settle(&mut self) {
-        self.story.tell(|| "all heals".into());
+        self.story.tell(|| "the network heals".into());
         self.world.network.heal();
         self.places.iter().for_each(|place| drop(place.strikes.disarm()));
         let n = self.places.len();
@@ -282,7 +280,7 @@ impl Campaign {
             }
             self.pass(secs(1)).await;
         }
-        self.story.tell(|| "all know each other".into());
+        self.story.tell(|| "membership has converged".into());
         let agreed = Instant::now();
         loop {
             self.pass(secs(1)).await;
@@ -296,10 +294,10 @@ impl Campaign {
         }
     }
 
-    /// The rules that are broken.
+    /// Returns the violated invariants.
     fn audit(&self) -> Vec<String> {
         let held = |place: &Place| -> BTreeSet<String> {
-            place.services.list("*").expect("a pattern").iter().map(|entry| text(entry)).collect()
+            place.services.list("*").expect("invalid pattern").iter().map(|entry| text(entry)).collect()
         };
         let all: Vec<_> = self.places.iter().map(|place| (place.id.clone(), held(place))).collect();
         let mut right: BTreeSet<String> =
@@ -310,41 +308,44 @@ impl Campaign {
                 .map(|actor| text(&actor.registration.entry()))
                 .filter(|t| !t.starts_with("leader")),
         );
-        // One of the claimants has the name, on all nodes. All others were told that they have lost it.
+        // All nodes agree on one holder. Every other claimant has been notified of its loss.
         let claims = self.actors.iter().filter(|actor| actor.registration.entry().name() == "leader");
         let holders = claims.filter(|claim| claim.registration.ended().now_or_never().is_none());
         let holders: Vec<_> = holders.map(|holder| text(&holder.registration.entry())).collect();
         let leaders: Vec<_> = all[0].1.iter().filter(|text| text.starts_with("leader")).cloned().collect();
         let mut faults = differences(&all, &right.into_iter().chain(leaders.clone()).collect());
         if leaders != holders || leaders.len() > 1 {
-            faults.push(format!("claims: {leaders:?}, but {holders:?} were not told that they have lost it"));
+            faults.push(format!(
+                "claims: the holders are {leaders:?}, but the active registrations are {holders:?}"
+            ));
         }
         for EndWatch { by, entry, ended } in &*self.watches.borrow() {
             let place = self.places.iter().find(|place| place.id == *by);
-            // An actor of the watching node goes on when that leaves and comes back as another
-            // instance.
+            // A local actor survives when the watching node leaves and rejoins as a new instance.
             let is_same = |other: &Arc<Entry>| {
                 let is_own = [other.node(), entry.node()].iter().all(|node| node.name() == by.name());
                 other.number() == entry.number() && (is_own || other.node() == entry.node())
             };
-            let holds =
-                place.is_some_and(|place| place.services.list("*").expect("a pattern").iter().any(is_same));
+            let holds = place
+                .is_some_and(|place| place.services.list("*").expect("invalid pattern").iter().any(is_same));
             if ended.is_none() && !holds {
-                faults.push(format!("watch: {by} was not told of the end of {entry:?}"));
+                faults.push(format!("watch: {by} was not notified of the end of {entry:?}"));
             }
         }
         let ledger = self.pages.borrow();
         let published: u64 = ledger.published.values().sum();
         for place in &self.places {
             let hearing = place.hearing.borrow();
-            // For publishers that still run, messages after the last one that arrived count as
-            // missing, too.
+            // For running publishers, messages after the last received message also count as missing.
             let last = |run: &u64| hearing.last.get(run).map(|last| ledger.published[run] - last);
             let late: u64 = self.places.iter().filter_map(|other| last(&other.id.run())).sum();
             let Hearing { heard, gaps, told, .. } = *hearing;
             if told < gaps + late || heard + told > published {
                 let id = &place.id;
-                faults.push(format!("gaps: {id} has heard {heard} of {published}; {gaps} and {late} are missing, {told} were told"));
+                faults.push(format!(
+                    "gaps: {id} received {heard} of {published}; {gaps} skipped, {late} outstanding, \
+                    {told} reported as missed"
+                ));
             }
         }
         faults
@@ -367,12 +368,12 @@ async fn campaign(seed: u64, tell: bool) -> Vec<String> {
     for node in &this.world.nodes {
         node.shutdown().await;
     }
-    // By now each watch has to have ended.
+    // Every watch must end after the shutdown.
     sleep(secs(1)).await;
     let open = this.watches.borrow().iter().filter(|watch| watch.ended.is_none()).count();
     let mut faults = std::mem::take(&mut this.pages.borrow_mut().faults);
     if open > 0 {
-        faults.push(format!("watch: {open} have no end though their nodes have stopped"));
+        faults.push(format!("watch: {open} watches are still open after their nodes stopped"));
     }
     faults
 }

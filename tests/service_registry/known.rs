@@ -1,4 +1,4 @@
-//! Registrations that are awaited until all members know of them.
+//! `Registration::known`, which waits until all members have a registration.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ fn registration_that_is_known_is_found_and_reached_by_each_member() {
     paused(async {
         for seed in 0..20 {
             let (world, nodes) = cluster(seed, 4).await;
-            // Half of the datagrams are lost, and with them broadcasts of the registry.
+            // Half of the datagrams are lost, including registry broadcasts.
             for other in 1..4 {
                 world.network.set_link(addr(0), addr(other), Link { loss: 0.5, ..Link::default() });
             }

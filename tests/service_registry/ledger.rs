@@ -1,4 +1,4 @@
-//! A record of what was registered, published and received, and the check that it fits together.
+//! A record of registrations and of published and received messages, with consistency checks.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 pub type Pages = Rc<RefCell<Ledger>>;
 
-/// A published message: the instance that published it, and its number there.
+/// A published message: the publishing instance and its sequence number.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "numbered/1")]
@@ -20,26 +20,26 @@ pub struct Numbered(pub u64, pub u64);
 
 #[derive(Default)]
 pub struct Ledger {
-    /// How many messages each instance has published.
+    /// The number of messages that each instance has published.
     pub published: BTreeMap<u64, u64>,
-    /// Broken rules.
+    /// The violated invariants.
     pub faults: Vec<String>,
 }
 
-/// What one subscriber has received.
+/// The delivery statistics of one subscriber.
 #[derive(Default)]
 pub struct Hearing {
-    /// The last number from each instance.
+    /// The last sequence number from each instance.
     pub last: BTreeMap<u64, u64>,
-    /// How many messages came.
+    /// The number of messages received.
     pub heard: u64,
-    /// How many numbers were left out.
+    /// The number of skipped sequence numbers.
     pub gaps: u64,
-    /// How many messages it was told to have missed.
+    /// The number of messages reported as missed.
     pub told: u64,
 }
 
-/// Subscribes to a topic, and watches all names.
+/// An actor that subscribes to a topic and watches all names.
 pub struct Listener {
     pub at: NodeId,
     pub pages: Pages,
@@ -68,7 +68,7 @@ impl Handler<TopicEvent<Numbered>> for Listener {
                 hearing.heard += 1;
                 let before = hearing.last.insert(run, number);
                 if m.from.run() != run {
-                    self.fault(format!("{run} has published what comes from {}", m.from));
+                    self.fault(format!("a message of {run} was attributed to {}", m.from));
                 }
                 match before {
                     Some(before) if number <= before => {
@@ -106,20 +106,20 @@ impl Handler<ServiceEvent> for Listener {
 
 /// A watch for the end of one actor.
 pub struct EndWatch {
-    /// The instance that watches.
+    /// The watching instance.
     pub by: NodeId,
     pub entry: Arc<Entry>,
     pub ended: Option<Ended>,
 }
 
-/// The differences between what the registry of each node holds and what is registered.
+/// Returns the differences between each node's registry and the expected entries.
 pub fn differences(held: &[(NodeId, BTreeSet<String>)], registered: &BTreeSet<String>) -> Vec<String> {
     let mut faults = Vec::new();
     for (node, names) in held {
         let lacks: Vec<_> = registered.difference(names).collect();
         let over: Vec<_> = names.difference(registered).collect();
         if !lacks.is_empty() || !over.is_empty() {
-            faults.push(format!("same entries: {node} lacks {lacks:?}, and holds {over:?}"));
+            faults.push(format!("entries: {node} lacks {lacks:?}, and has unexpected {over:?}"));
         }
     }
     faults

@@ -1,4 +1,4 @@
-//! Actors that find each other, over whole clusters in virtual time.
+//! The service registry, on whole clusters in virtual time.
 
 mod actors;
 mod claims;

@@ -1,4 +1,4 @@
-//! Actors under names: how they are found, watched and claimed, and what happens when they end.
+//! Named actors: lookups, watches, claims, and the removal of stopped actors.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use super::actors::{Desk, Price, Quote, SOON, Stop, with_cluster};
 
 const WITHIN: Duration = secs(2);
 
-/// The number of the desk that answers under a name.
+/// Sends a request to the desk with this name, and returns the desk's number.
 async fn ask(services: &Services, name: &str) -> Option<u32> {
     let found = services.find::<Quote>(name).ok()?;
     found.ask(&Quote(7), WITHIN).await.ok().map(|(desk, asked)| {
@@ -31,7 +31,7 @@ fn registered_actor_is_found_on_every_node_until_it_stops() {
         sleep(SOON).await;
         for services in &nodes {
             assert_eq!(ask(services, "desk/eur").await, Some(1));
-            assert_eq!(ask(services, "desk/usd").await, Some(2), "each has its own messages");
+            assert_eq!(ask(services, "desk/usd").await, Some(2), "each name should reach its own actor");
             assert_eq!(services.find::<Quote>("desk").unwrap_err(), NotFound::Name("desk".into()));
             let error = services.find::<Price>("desk/eur").unwrap_err();
             assert_eq!(error.to_string(), r#""desk/eur" handles "quote/1", not "price/1""#);
@@ -53,7 +53,7 @@ fn registry_of_a_newcomer_has_all_entries_once_it_has_started() {
             kept.push(nodes[i % 3].register::<Quote>(&format!("desk/{i}"), Desk(i as u32).start()).unwrap());
         }
         sleep(SOON).await;
-        // One node joins before its registry starts, the other one after that.
+        // One node joins before its registry starts, and the other joins afterwards.
         for first in [true, false] {
             world.start(1).await;
             let node = world.nodes.last().unwrap().clone();
@@ -77,7 +77,7 @@ fn registry_of_a_newcomer_has_all_entries_once_it_has_started() {
     });
 }
 
-/// The events as text.
+/// Formats the events as strings.
 fn told(events: &[ServiceEvent]) -> Vec<String> {
     let of = |entry: &Entry| format!("{} on {}", entry.name(), entry.node().name());
     let text = |event: &ServiceEvent| match event {
@@ -123,8 +123,8 @@ fn watch_reports_each_end_once_with_its_reason() {
                 "down desk/eur on n003: NodeDead"
             ]
         );
-        // After a partition the watcher's node declares the other one dead. When that is back, a
-        // watch takes its actor for a new one.
+        // During a partition, the watcher's node declares the other node dead. After the partition heals, the
+        // watch reports that node's actor as new.
         world.network.partition(&[addr(0), addr(1)], &[addr(4)]);
         sleep(secs(60)).await;
         world.network.heal();
@@ -150,10 +150,10 @@ fn lookup_returns_one_of_several_actors_by_choice() {
             given.push(ask(&nodes[1], "desk").await.unwrap());
         }
         given.sort_unstable();
-        assert_eq!(given, [0, 0, 1, 1, 2, 2], "each in turn");
+        assert_eq!(given, [0, 0, 1, 1, 2, 2], "lookups should be round-robin");
         let nearest = nodes[1].find_by::<Quote>("desk", Choice::Nearest).unwrap();
         assert_eq!(nearest.entry().node().name(), "n001");
-        // While two of them work on a request each, the third one has the least load.
+        // Two desks have a request in flight, so the third has the least load.
         let busy: Vec<_> = nodes[1].all::<Quote>("desk").into_iter().take(2).collect();
         let mut asking: Vec<_> =
             busy.iter().map(|service| Box::pin(service.ask(&Quote(1), WITHIN))).collect();
@@ -176,25 +176,28 @@ fn lookup_prefers_reachable_nodes_and_watchers_hear_which_are_not() {
         let is_unreachable = |world: &World| world.nodes[0].view().is_unreachable("n004");
 
         world.network.unplug(addr(4));
-        world.wait_until(secs(5), is_unreachable).await.expect("it is noticed");
+        world.wait_until(secs(5), is_unreachable).await.expect("the node should become unreachable");
         sleep(ms(10)).await;
         for choice in [Choice::Any, Choice::Any, Choice::Nearest, Choice::LeastLoaded, Choice::LeastLoaded] {
             let found = nodes[0].find_by::<Quote>("desk", choice).unwrap();
             assert_eq!(found.entry().node().name(), "n003", "{choice:?}");
         }
         let only = nodes[0].find::<Quote>("only").unwrap();
-        assert!(only.entry().is_unreachable(), "there is no other");
+        assert!(only.entry().is_unreachable(), "the only actor should be returned even if it is unreachable");
 
         world.network.plug_in(addr(4));
-        world.wait_until(secs(2), |world| !is_unreachable(world)).await.expect("it is back");
+        world
+            .wait_until(secs(2), |world| !is_unreachable(world))
+            .await
+            .expect("the node should become reachable");
         sleep(ms(10)).await;
         assert_eq!(told(&heard.take())[1..], ["unreachable desk on n004", "reachable desk on n004"]);
         let mut found: Vec<_> = (0..2)
             .map(|_| nodes[0].find::<Quote>("desk").unwrap().entry().node().name().to_owned())
             .collect();
         found.sort_unstable();
-        assert_eq!(found, ["n003", "n004"], "each in turn");
-        assert_eq!(only.ask(&Quote(1), WITHIN).await.unwrap(), (4, 1), "it is the same actor");
+        assert_eq!(found, ["n003", "n004"], "lookups should be round-robin");
+        assert_eq!(only.ask(&Quote(1), WITHIN).await.unwrap(), (4, 1), "the handle should remain valid");
     });
 }
 
@@ -220,7 +223,7 @@ fn claim_of_a_name_on_two_sides_has_one_winner_and_the_loser_is_told() {
 fn recipients_reach_actors_of_other_nodes() {
     with_cluster(6, 2, async |_world, nodes| {
         let to = nodes[0].recipient::<Quote>("desk", WITHIN).unwrap();
-        assert!(to.send(Quote(1)).await.is_err(), "nobody is there");
+        assert!(to.send(Quote(1)).await.is_err(), "no actor is registered yet");
         let desk = nodes[1].register::<Quote>("desk", Desk(5).start()).unwrap();
         sleep(SOON).await;
         assert_eq!(to.send(Quote(1)).await, Ok((5, 1)));
@@ -280,12 +283,12 @@ fn registry_keeps_its_actors_after_a_leave_and_reports_a_stop() {
         let _later = nodes[1].register::<Quote>("later", Desk(2).start()).unwrap();
         let held = |services: &Services| services.list("*").unwrap().len();
         assert_eq!((held(&nodes[0]), held(&nodes[1])), (0, 2));
-        assert_eq!(ask(&nodes[1], "later").await, Some(2), "they still hear each other");
+        assert_eq!(ask(&nodes[1], "later").await, Some(2), "local actors should remain reachable");
         let found = nodes[1].find::<Quote>("later").unwrap();
         world.join([1]).await;
         sleep(secs(5)).await;
         assert_eq!((held(&nodes[0]), ask(&nodes[0], "later").await), (2, Some(2)));
-        assert_eq!(found.ask(&Quote(1), WITHIN).await.unwrap(), (2, 1), "it is the same actor");
+        assert_eq!(found.ask(&Quote(1), WITHIN).await.unwrap(), (2, 1), "the handle should remain valid");
         world.nodes[1].shutdown().await;
         sleep(SOON).await;
         assert_eq!(before.ended().await, Ended::Unknown);
@@ -306,7 +309,7 @@ fn recipient_of_another_node_loses_nothing_however_much_it_is_given() {
         let answers = futures_util::future::join_all(asks).await;
         let wrong = answers.into_iter().enumerate().filter(|(n, answer)| *answer != Ok((5, *n as u32)));
         let wrong: Vec<_> = wrong.collect();
-        assert!(wrong.is_empty(), "{}, the first is {:?}", wrong.len(), wrong[0]);
+        assert!(wrong.is_empty(), "{} wrong replies, the first is {:?}", wrong.len(), wrong[0]);
     });
 }
 
@@ -321,7 +324,7 @@ fn claim_whose_actor_has_stopped_is_free_at_once() {
     });
 }
 
-/// A copy of another request, whose KIND was forgotten.
+/// A copy of [`Quote`] whose author forgot to change the `KIND`.
 #[derive(Message, PeerMessage, serde::Serialize, serde::Deserialize)]
 #[rtype(result = "(u32, u32)")]
 #[peer_message(kind = "quote/1")]

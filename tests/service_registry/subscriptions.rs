@@ -1,15 +1,14 @@
-//! The messages that a subscriber gets, for many seeds. Each seed is a few nodes, with some latency
-//! between them, that publish all the time, while others join, subscribe, stop, and are cut off for a
-//! while. For some seeds the topic keeps the last messages. These rules hold for each subscriber and
-//! each publisher that runs in the end:
+//! Randomized tests of topic delivery. A few nodes publish continuously over a network with latency, while
+//! nodes join, subscribe, stop and are temporarily partitioned. With some seeds, the topic retains its last
+//! messages. These invariants hold for every subscriber and publisher that is running at the end:
 //!
-//! - all messages that were published after `subscribe` returned, and as many from before as the
-//!   topic keeps, arrive once and in order, or are counted in `Missed`;
-//! - messages from before are marked as kept, and later ones are not;
-//! - no message arrives that was published long before those;
+//! - Every retained message, and every message published after `subscribe` returned, arrives once and in
+//!   order, or is counted in `Missed`.
+//! - Only messages from before the subscription are marked as kept.
+//! - No other message arrives that was published long before the subscription.
 //! - `Missed` counts no more messages than were published.
 //!
-//! `SUBSCRIPTION_SEED=17` runs one seed and prints what happens in it, `SUBSCRIPTION_SEEDS=10000` runs ten thousand:
+//! `SUBSCRIPTION_SEED=17` runs one seed and prints its steps. `SUBSCRIPTION_SEEDS=10000` runs 10,000 seeds.
 //!
 //! ```text
 //! SUBSCRIPTION_SEED=17 cargo test service_registry::subscriptions -- --nocapture
@@ -35,8 +34,7 @@ use super::ledger::Numbered;
 
 const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 2000 };
 
-/// What one subscriber has received: the numbers from each instance, and how many messages it has
-/// missed.
+/// The sequence numbers that one subscriber received from each instance, and its count of missed messages.
 #[derive(Default)]
 struct Heard {
     numbers: BTreeMap<u64, Vec<u64>>,
@@ -80,7 +78,7 @@ struct Subscriber {
 struct Place {
     run: u64,
     services: Services,
-    /// The topic, if the program keeps it and does not look it up each time.
+    /// The topic handle, or `None` if the application looks the topic up for each message.
     topic: Option<Topic<Numbered>>,
 }
 
@@ -90,9 +88,9 @@ struct Campaign {
     world: World,
     places: Vec<Place>,
     subscribers: Vec<Subscriber>,
-    /// The messages that each publisher keeps for later subscribers.
+    /// The number of messages that each publisher retains for later subscribers.
     keep: usize,
-    /// The longest time that a datagram takes.
+    /// The maximum latency of a datagram.
     latency: Duration,
     /// When each message was published, by instance.
     published: BTreeMap<u64, Vec<Instant>>,
@@ -100,7 +98,7 @@ struct Campaign {
 }
 
 impl Campaign {
-    /// Starts another node, or node `i` again.
+    /// Starts or restarts node `i`.
     async fn start(&mut self, i: usize) {
         let seed = self.rng.random();
         let node = self.world.builder(i).seed(seed).seeds(["10.0.0.1:7946"]).start().await.unwrap();
@@ -143,7 +141,7 @@ impl Campaign {
             1 if one > 0 => {
                 self.world.nodes[one].shutdown().await;
                 self.subscribers.retain(|subscriber| subscriber.on != one);
-                self.story.tell(|| format!("{one} ends"));
+                self.story.tell(|| format!("{one} stops"));
                 self.start(one).await;
             }
             2 | 3 if one != other => {
@@ -152,17 +150,17 @@ impl Campaign {
                 self.world.network.set_link(addr(one), addr(other), Link { loss, ..Link::default() });
             }
             4 if one != other => {
-                self.story.tell(|| format!("{one} and {other} are cut"));
+                self.story.tell(|| format!("{one} and {other} are partitioned"));
                 self.world.network.partition(&[addr(one)], &[addr(other)]);
             }
             _ => {
-                self.story.tell(|| "all heals".into());
+                self.story.tell(|| "the network heals".into());
                 self.world.network.heal();
             }
         }
     }
 
-    /// Checks the rules. Without faults, `is_calm`, nothing may be missed.
+    /// Checks the invariants. If the run had no faults, no message may be missed.
     fn audit(&self, is_calm: bool) {
         for Subscriber { on, heard, before, at, .. } in &self.subscribers {
             let (heard, mut lacks, mut extra) = (heard.borrow(), 0, 0);
@@ -174,7 +172,7 @@ impl Campaign {
                 assert!(numbers.is_sorted_by(|one, next| one < next), "{who}, of {run:x}: {numbers:?}");
                 let kept = |number: &u64| heard.kept.contains(&(*run, *number));
                 let late = numbers.iter().find(|number| *number > before && kept(number));
-                assert_eq!(late, None, "{who} was told that this was published before it had subscribed");
+                assert_eq!(late, None, "{who} received a new message that was marked as kept");
                 let before = before.saturating_sub(self.keep as u64);
                 let since = numbers.iter().filter(|number| **number > before).count() as u64;
                 lacks += published - before - since;
@@ -183,20 +181,31 @@ impl Campaign {
                 let first = first.map(|first| self.published[run][*first as usize - 1]);
                 let (oldest, count) =
                     (numbers.first().unwrap_or(&0), numbers.iter().filter(|n| kept(n)).count());
-                assert!(count <= self.keep, "{who} has heard {count} old ones from {oldest} on");
+                assert!(count <= self.keep, "{who} received {count} retained messages, starting at {oldest}");
                 let early = first.map_or(Duration::ZERO, |first| at.saturating_duration_since(first));
-                // The publisher has to ask when the first subscription on a node began, and may have
-                // to connect for that: some round trips.
+                // The publisher must ask when the node's first subscription began, and may need to connect
+                // first. That takes a few round trips.
                 assert!(
                     !is_calm || early < secs(1) + self.latency * 12,
-                    "{who} hears what was published {early:?} before"
+                    "{who} received a message published {early:?} before it subscribed"
                 );
             }
             let all: usize = self.published.values().map(Vec::len).sum();
             let heard_of = heard.numbers.values().map(Vec::len).sum::<usize>() as u64 + heard.missed;
-            assert!(heard.missed >= lacks, "{who} lacks {lacks}, and was told of {}", heard.missed);
-            assert!(heard_of <= all as u64, "{who} has heard of {heard_of}, {extra} from before, of {all}");
-            assert!(!is_calm || heard.missed == 0, "{who} has missed {} though all was well", heard.missed);
+            assert!(
+                heard.missed >= lacks,
+                "{who} lacks {lacks} messages, but {} were reported as missed",
+                heard.missed
+            );
+            assert!(
+                heard_of <= all as u64,
+                "{who} received or missed {heard_of} of {all} messages, {extra} from before it subscribed"
+            );
+            assert!(
+                !is_calm || heard.missed == 0,
+                "{who} missed {} messages in a run without faults",
+                heard.missed
+            );
         }
     }
 }
@@ -210,11 +219,11 @@ async fn campaign(seed: u64, tell: bool) {
     let latency = ms([2, 20, 300][rng.random_range(0..3)]);
     world.network.set_default(Link { latency: latency / 2..latency, ..Link::default() });
     let mut this = Campaign { seed, rng, world, places, subscribers, keep, latency, published, story };
-    this.story.tell(|| format!("each keeps {keep} messages; a datagram takes up to {latency:?}"));
+    this.story.tell(|| format!("publishers retain {keep} messages; maximum latency {latency:?}"));
     for i in 0..this.rng.random_range(2..5) {
         this.start(i).await;
     }
-    // Half of the seeds have no faults, and nothing may be missed there.
+    // Half of the seeds have no faults, and must not miss any message.
     let is_calm = seed.is_multiple_of(2);
     for _ in 0..this.rng.random_range(10..300) {
         match this.rng.random_range(0..30) {
@@ -239,8 +248,8 @@ fn subscriber_gets_messages_from_before_its_publisher_knew_of_it() {
         sleep(ms(100)).await;
         let topic = nodes[0].topic::<Numbered>("room");
         let _here = topic.subscribe(Ear(heard.clone()).start()).unwrap();
-        assert_eq!(publish(2).await.reached.len(), 0, "it does not know of it yet");
-        // Once the publisher knows the subscription, it asks since when there have been subscribers.
+        assert_eq!(publish(2).await.reached.len(), 0, "the publisher should not know the subscription yet");
+        // Once the publisher knows the subscription, it asks when the node's first subscription began.
         while nodes[1].list("room").unwrap().is_empty() {
             sleep(ms(1)).await;
         }
@@ -254,7 +263,7 @@ fn subscriber_gets_messages_from_before_its_publisher_knew_of_it() {
 fn subscriber_that_comes_late_gets_the_last_messages_first() {
     with_cluster(1, 3, async |_world, nodes| {
         let room = nodes[1].topic::<Numbered>("room").keep_last(3);
-        // The kept messages come from the publisher, and later from a subscriber that is there already.
+        // Retained messages come from the publisher at first, and later from an existing subscriber.
         let mut subscribed = Vec::new();
         for (i, on) in [0, 0, 1, 1, 2, 0].into_iter().enumerate() {
             drop(room.publish(&Numbered(0, i as u64 + 1)).unwrap());

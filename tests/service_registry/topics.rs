@@ -1,4 +1,4 @@
-//! Topics: who receives which messages, and how losses are reported.
+//! Topics: message delivery, and the reporting of losses.
 
 use actix::prelude::*;
 use actix_memberlist::{Cause, NotSent, PeerMessage};
@@ -29,7 +29,7 @@ fn subscribers_get_each_message_once_and_so_does_each_node() {
         sleep(SOON).await;
         assert_eq!(topics[3].presence().len(), 30);
         assert_eq!(topics[3].presence().iter().filter(|entry| entry.label() == "first").count(), 3);
-        // The first message tells the nodes where the numbers begin.
+        // The first message gives the nodes the initial sequence number.
         assert_eq!(topics[0].publish(&Price(0)).unwrap().await.reached.len(), 3);
         sleep(SOON).await;
         let sent = || world.nodes[0].metrics().user_messages_sent;
@@ -38,7 +38,11 @@ fn subscribers_get_each_message_once_and_so_does_each_node() {
             let reach = topics[0].publish(&Price(n)).unwrap().await;
             assert_eq!((reach.reached.len(), reach.missed.len()), (3, 0));
         }
-        assert_eq!(sent() - before, 297, "one to each node, this one included");
+        assert_eq!(
+            sent() - before,
+            297,
+            "expected one message per subscribing node, including the publisher's"
+        );
         for (_, _, heard) in &subscribers {
             assert_eq!(heard.take(), (0..100).map(|n| price(0, n)).collect::<Vec<_>>());
         }
@@ -65,10 +69,10 @@ fn subscriber_is_told_of_each_lost_message_even_of_the_last_one() {
         drop(topics[0].publish(&Price(1)).unwrap());
         sleep(SOON).await;
         assert_eq!(heard.take(), [price(0, 1)]);
-        // The subscriber's node is cut off for so long that both sides declare each other dead.
+        // The subscriber's node is partitioned for long enough that both sides declare each other dead.
         world.network.partition(&[addr(1)], &[addr(0), addr(2)]);
         drop(topics[0].publish(&Price(2)).unwrap());
-        // This is the first message of that node.
+        // This is node 2's first message.
         drop(topics[2].publish(&Price(2)).unwrap());
         sleep(secs(60)).await;
         for n in 3..10 {
@@ -100,17 +104,24 @@ fn subscriber_on_an_unreachable_node_misses_nothing_if_that_is_back_in_time() {
 
         world.network.unplug(addr(1));
         let is_unreachable = |world: &World| world.nodes[0].view().is_unreachable("n001");
-        world.wait_until(secs(5), is_unreachable).await.expect("it is noticed");
+        world.wait_until(secs(5), is_unreachable).await.expect("the node should become unreachable");
         let unknown = Missed::NotSent(NotSent::Unknown(Cause::Unreachable));
         let missed = [(world.nodes[1].view().local().id.clone(), unknown)];
         for n in 1..10 {
-            assert_eq!(topic.publish(&Price(n)).unwrap().await.missed, missed, "nobody waits for it");
+            assert_eq!(
+                topic.publish(&Price(n)).unwrap().await.missed,
+                missed,
+                "publish should not wait for an unreachable node"
+            );
         }
         sleep(ms(10)).await;
         assert_eq!((shown(), heard.take()), (vec![true], vec![price(0, 0)]));
 
         world.network.plug_in(addr(1));
-        world.wait_until(secs(5), |world| !is_unreachable(world)).await.expect("it is back");
+        world
+            .wait_until(secs(5), |world| !is_unreachable(world))
+            .await
+            .expect("the node should become reachable");
         assert_eq!(topic.publish(&Price(10)).unwrap().await.reached.len(), 1);
         sleep(SOON).await;
         assert_eq!(heard.take(), (1..=10).map(|n| price(0, n)).collect::<Vec<_>>());
@@ -142,7 +153,7 @@ fn subscriber_that_is_slow_is_told_what_it_missed_and_delays_no_other() {
     });
 }
 
-/// Makes a subscriber handle nothing for 500 s.
+/// Stalls a subscriber for 500 s.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Sleep;
@@ -197,7 +208,7 @@ fn subscriber_that_leaves_and_returns_gets_later_messages() {
         let (ear, heard) = Ear::start();
         let _here = nodes[1].topic::<Price>("prices").subscribe(ear).unwrap();
         sleep(SOON).await;
-        // The program does not keep the topic, but looks it up each time.
+        // The application looks the topic up for each message instead of keeping the handle.
         let publish = |n| nodes[0].topic::<Price>("prices").publish(&Price(n)).unwrap();
         for n in 0..100 {
             publish(n).await;
@@ -221,7 +232,7 @@ struct Rate {
     sell: u32,
 }
 
-/// The same message in another version of the program, with its fields in another order.
+/// [`Rate`] in another version of the application, with its fields swapped.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "rate/1")]

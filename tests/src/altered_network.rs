@@ -1,4 +1,4 @@
-//! Networks that differ from another one in a few calls.
+//! Wrappers that override individual calls of a network.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,35 +7,35 @@ use std::task::{Context, Poll};
 
 use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Network};
 
-/// What a test changes of a network. By default that is nothing.
+/// Hooks that change a network's behaviour. The default methods change nothing.
 pub trait Alteration: Clone + Send + Sync + 'static {
-    /// Whether reads are worth a try although no datagram has arrived.
+    /// Returns whether the socket reports readiness even though no datagram has arrived.
     fn is_readable(&self) -> bool {
         false
     }
 
-    /// Comes before each read of a datagram, which an error replaces.
+    /// Runs before each datagram is read. An error is returned in place of the datagram.
     fn before_recv(&self) -> io::Result<()> {
         Ok(())
     }
 
-    /// Comes before each datagram that is sent. Returns whether it goes out.
+    /// Runs before each datagram is sent. Returns `false` to drop the datagram.
     fn before_send(&self, _to: SocketAddr) -> io::Result<bool> {
         Ok(true)
     }
 
-    /// Comes before each stream that is accepted, which an error replaces.
+    /// Runs before each stream is accepted. An error is returned in place of the stream.
     fn before_accept(&self) -> io::Result<()> {
         Ok(())
     }
 
-    /// A connection that takes the place of a real one.
+    /// Returns a connection to use instead of dialling.
     fn dialled(&self) -> Option<Box<dyn Connection>> {
         None
     }
 }
 
-/// A network with an alteration of all its endpoints.
+/// A network that applies an [`Alteration`] to all its endpoints.
 pub struct Altered<N, A>(pub N, pub A);
 
 impl<N: Network, A: Alteration> Network for Altered<N, A> {

@@ -1,5 +1,4 @@
-//! What tests over many seeds share: the choice of seeds, the log of one run, and faults that end by
-//! themselves.
+//! Helpers for randomized tests: seed selection, step logging, and temporary faults.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -9,16 +8,18 @@ use actix_memberlist::network::memory::MemoryNetwork;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
-/// The seeds to run, and whether the run is to be printed: the one in `{name}_SEED`, which is, or as
-/// many as `{name}_SEEDS` says, or `usual`.
+/// Returns the seeds to run, and whether to print the steps of the run.
+///
+/// If `{name}_SEED` is set, only that seed runs, and its steps are printed. Otherwise `{name}_SEEDS` sets the
+/// number of seeds, which defaults to `usual`.
 ///
 /// # Panics
 ///
-/// If one of these variables is no number.
+/// Panics if either variable is not a number.
 pub fn seeds(name: &str, usual: u64) -> (Range<u64>, bool) {
     let number = |end: &str| {
         let text = std::env::var(format!("{name}_{end}")).ok();
-        text.map(|text| text.parse::<u64>().expect("a number"))
+        text.map(|text| text.parse::<u64>().expect("the seed variable should be a number"))
     };
     match number("SEED") {
         Some(seed) => (seed..seed + 1, true),
@@ -26,11 +27,11 @@ pub fn seeds(name: &str, usual: u64) -> (Range<u64>, bool) {
     }
 }
 
-/// Prints the steps of a run with their times, if that is switched on.
+/// Prints the steps of a run with timestamps, if enabled.
 pub struct Story(Option<Instant>);
 
 impl Story {
-    /// Of a run that begins now.
+    /// Creates the log of a run that starts now.
     pub fn new(is_printed: bool) -> Self {
         Self(is_printed.then(Instant::now))
     }
@@ -43,7 +44,7 @@ impl Story {
     }
 }
 
-/// Puts the successor of item `i` in its place, or a new item at the end.
+/// Replaces item `i`, or appends the item if `i` is out of range.
 pub fn put<T>(all: &mut Vec<T>, i: usize, item: T) {
     match all.get_mut(i) {
         Some(old) => *old = item,
@@ -51,13 +52,13 @@ pub fn put<T>(all: &mut Vec<T>, i: usize, item: T) {
     }
 }
 
-/// Runs a task beside the test.
-#[allow(clippy::disallowed_methods, reason = "there is no supervisor that a panic could be hidden from")]
+/// Spawns a task on the test's thread.
+#[allow(clippy::disallowed_methods, reason = "test tasks have no supervisor to bypass")]
 pub fn spawn<T: 'static>(task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
     actix_rt::spawn(task)
 }
 
-/// Cuts the network from one address to the other, or in both directions, and mends it after that time.
+/// Blocks traffic from `from` to `to`, or in both directions, and restores it after `time`.
 pub fn cut_for(network: MemoryNetwork, from: SocketAddr, to: SocketAddr, both_ways: bool, time: Duration) {
     network.cut(from, to);
     if both_ways {

@@ -1,4 +1,4 @@
-//! Packets that no member has sent.
+//! Forged packets.
 
 use bytes::Bytes;
 use memberlist_protocol::membership::Evidence;
@@ -8,30 +8,30 @@ use memberlist_protocol::wire::packet::packing::Packer;
 
 use crate::{World, addr};
 
-/// A plaintext packet with one message, from a cluster with this label.
+/// Returns a plaintext packet with one message and the given cluster label.
 ///
 /// # Panics
 ///
-/// If the message does not fit.
+/// Panics if the message does not fit.
 pub fn packet(label: &str, message: &Message) -> Bytes {
     let mut buf = [0; 1500];
-    let mut packer = Packer::new(&Envelope::new(label).expect("a label"), &mut buf);
+    let mut packer = Packer::new(&Envelope::new(label).expect("invalid label"), &mut buf);
     assert!(packer.push(message));
-    packer.finish().expect("a message")
+    packer.finish().expect("the packet should contain a message")
 }
 
 impl World {
-    /// Sends a node the suspicion that node `of` has failed, in the name of `by`, from an address
-    /// without a member.
+    /// Sends node `to` a forged suspicion about node `of`. The suspicion names `by` as its origin, and comes
+    /// from an address that no member uses.
     ///
     /// # Panics
     ///
-    /// If the network does not accept the packet.
+    /// Panics if the network does not accept the packet.
     pub fn accuse(&self, to: usize, of: usize, by: &str) {
         let local = self.nodes[of].view().local().clone();
         let (id, incarnation, from) = (local.id.clone(), local.incarnation, by.into());
         let suspect = Suspect { id, incarnation, from, evidence: Evidence::Hearsay };
         let packet = packet("", &Message::Suspect(suspect));
-        self.network.forge(&packet, addr(400), addr(to)).expect("there is room");
+        self.network.forge(&packet, addr(400), addr(to)).expect("the network rejected the packet");
     }
 }

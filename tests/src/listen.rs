@@ -1,5 +1,4 @@
-//! Actors that hand the messages and events of a node to a test, in a channel to wait for or in a
-//! list.
+//! Actors that pass a node's messages and events to a test, through a channel or a list.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -23,25 +22,25 @@ impl<T: Message<Result = ()> + Unpin + 'static> Handler<T> for Ear<T> {
     }
 }
 
-/// The events of a node itself, from now on.
+/// Subscribes to a node's [`NodeEvent`]s.
 ///
 /// # Panics
 ///
-/// If it does not run.
+/// Panics if the node has stopped.
 pub fn node_events(node: &Cluster) -> UnboundedReceiver<NodeEvent> {
     let (sender, receiver) = mpsc::unbounded_channel();
-    node.subscribe_node(Ear(sender).start().recipient()).expect("it runs").detach();
+    node.subscribe_node(Ear(sender).start().recipient()).expect("the node has stopped").detach();
     receiver
 }
 
-/// The bytes that others send to a node, from now on.
+/// Returns a channel of the raw bytes that peers send to a node from now on.
 ///
 /// # Panics
 ///
-/// If it does not run.
+/// Panics if the node has stopped.
 pub fn user_bytes(node: &Cluster) -> UnboundedReceiver<UserBytes> {
     let (sender, receiver) = mpsc::unbounded_channel();
-    node.serve_bytes(Ear(sender).start().recipient()).expect("it runs").detach();
+    node.serve_bytes(Ear(sender).start().recipient()).expect("the node has stopped").detach();
     receiver
 }
 

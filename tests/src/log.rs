@@ -1,4 +1,4 @@
-//! The log of the library, for tests to read.
+//! Captures the library's log for assertions.
 
 use std::fmt::{Debug, Write};
 use std::sync::{Arc, LazyLock, Mutex};
@@ -8,7 +8,7 @@ use tracing::{Dispatch, Event, Level, Metadata, Subscriber, span};
 
 use crate::paused;
 
-/// A line of the log.
+/// A captured log line.
 #[derive(Clone, Debug)]
 pub struct Line {
     /// The level.
@@ -19,61 +19,61 @@ pub struct Line {
     pub fields: String,
 }
 
-/// The lines that are logged on this thread.
+/// The lines logged on this thread.
 #[derive(Clone, Default)]
 pub struct Log(Arc<Mutex<Vec<Line>>>, Arc<Mutex<FailPoint>>);
 
-/// The words of the lines at which the log panics, and how many more times it does.
+/// The substring that makes a log line panic, and the number of remaining panics.
 #[derive(Default)]
 struct FailPoint {
     words: &'static str,
     panics: usize,
 }
 
-/// Two more subscribers, because tracing caches the interest of a single one: a line that is first
-/// logged outside of its scope would never reach it. With several subscribers, tracing asks them
-/// each time.
+/// Two extra subscribers that defeat tracing's interest cache. With a single subscriber, a line that is first
+/// logged outside that subscriber's scope would stay disabled. With several subscribers, tracing checks each
+/// time.
 static OTHERS: LazyLock<[Dispatch; 2]> = LazyLock::new(|| [(); 2].map(|()| Dispatch::new(Log::default())));
 
-/// Makes sure that lines of other tests, now or before, keep none from a [`Log`].
+/// Ensures that other tests cannot disable lines that a [`Log`] should capture.
 pub(crate) fn ready() {
     LazyLock::force(&OTHERS);
 }
 
 impl Log {
-    /// Runs a test with the log of its thread.
+    /// Runs an async test in virtual time, and captures the log of its thread.
     pub fn of<T, F: Future<Output = T>>(test: impl FnOnce(Log) -> F) -> T {
         Self::during(|log| paused(test(log)))
     }
 
-    /// Calls a function with the log of its thread.
+    /// Calls a function, and captures the log of its thread.
     pub fn during<T>(test: impl FnOnce(Log) -> T) -> T {
         ready();
         let log = Self::default();
         tracing::subscriber::with_default(log.clone(), || test(log))
     }
 
-    /// All lines so far.
+    /// Returns all captured lines.
     pub fn lines(&self) -> Vec<Line> {
-        self.0.lock().expect("no panic").clone()
+        self.0.lock().expect("lock poisoned").clone()
     }
 
-    /// Removes all lines so far.
+    /// Discards the captured lines.
     pub fn clear(&self) {
-        self.0.lock().expect("no panic").clear();
+        self.0.lock().expect("lock poisoned").clear();
     }
 
-    /// Makes the next `panics` lines with these words in their text panic, in the task that logs them.
+    /// Makes the next `panics` lines whose message contains `words` panic in the task that logs them.
     pub fn panic_at(&self, words: &'static str, panics: usize) {
-        *self.1.lock().expect("no panic") = FailPoint { words, panics };
+        *self.1.lock().expect("lock poisoned") = FailPoint { words, panics };
     }
 
-    /// The number of panics that have not happened yet.
+    /// Returns the number of injected panics that have not happened yet.
     pub fn pending_panics(&self) -> usize {
-        self.1.lock().expect("no panic").panics
+        self.1.lock().expect("lock poisoned").panics
     }
 
-    /// Lines with these words in their text or their fields.
+    /// Returns the lines whose message or fields contain `words`.
     pub fn with(&self, words: &str) -> Vec<Line> {
         self.lines().into_iter().filter(|l| l.text.contains(words) || l.fields.contains(words)).collect()
     }
@@ -97,13 +97,13 @@ impl Subscriber for Log {
     fn event(&self, event: &Event<'_>) {
         let mut line = Line { level: *event.metadata().level(), text: String::new(), fields: String::new() };
         event.record(&mut line);
-        let mut fail_point = self.1.lock().expect("no panic");
+        let mut fail_point = self.1.lock().expect("lock poisoned");
         if fail_point.panics > 0 && line.text.contains(fail_point.words) {
             fail_point.panics -= 1;
             drop(fail_point);
             panic!("injected panic in the log");
         }
-        self.0.lock().expect("no panic").push(line);
+        self.0.lock().expect("lock poisoned").push(line);
     }
 
     fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {

@@ -1,4 +1,4 @@
-//! Nodes on the sockets of this machine, in real time.
+//! Nodes on real loopback sockets, in real time.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
@@ -9,19 +9,19 @@ use tokio::time::{sleep, timeout};
 
 use crate::{ms, secs};
 
-/// The time limit for anything in a test, on a slow machine.
+/// The timeout for any step of a test. It is long enough for a slow machine.
 pub const PATIENCE: Duration = secs(60);
 
 /// Runs a test in real time.
 ///
 /// # Panics
 ///
-/// If it hangs.
+/// Panics if the test times out.
 pub fn real<T>(test: impl Future<Output = T>) -> T {
-    System::new().block_on(async { timeout(PATIENCE * 2, test).await.expect("it hangs") })
+    System::new().block_on(async { timeout(PATIENCE * 2, test).await.expect("the test timed out") })
 }
 
-/// A builder of a node on a free port of loopback.
+/// Returns a builder for a node on a free loopback port.
 pub fn local(name: &str) -> ClusterBuilder {
     Cluster::builder(name).config(Config::local()).bind((Ipv4Addr::LOCALHOST, 0).into())
 }
@@ -30,53 +30,53 @@ pub fn local(name: &str) -> ClusterBuilder {
 ///
 /// # Panics
 ///
-/// If it does not start.
+/// Panics if the node fails to start.
 pub async fn started(builder: ClusterBuilder) -> Cluster {
-    builder.start().await.expect("a node starts")
+    builder.start().await.expect("the node failed to start")
 }
 
-/// The port on which a node listens.
+/// Returns the port on which a node listens.
 pub fn port(node: &Cluster) -> u16 {
     node.view().local().addr.port()
 }
 
-/// A port where nobody listens.
+/// Returns a loopback port without a listener.
 ///
 /// # Panics
 ///
-/// If loopback has none.
+/// Panics if no port is free.
 pub fn dead_port() -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback");
-    listener.local_addr().expect("it is bound").port()
+    listener.local_addr().expect("local_addr failed").port()
 }
 
-/// Sockets for datagrams and streams on one free port of loopback, which do not block.
+/// Binds non-blocking UDP and TCP sockets to the same free loopback port.
 ///
 /// # Panics
 ///
-/// If no port is free for both.
+/// Panics if no port is free for both protocols.
 pub fn sockets() -> (SocketAddr, UdpSocket, TcpListener) {
     for _ in 0..100 {
         let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback");
-        let addr = tcp.local_addr().expect("it is bound");
+        let addr = tcp.local_addr().expect("local_addr failed");
         if let Ok(udp) = UdpSocket::bind(addr) {
-            tcp.set_nonblocking(true).expect("a socket");
-            udp.set_nonblocking(true).expect("a socket");
+            tcp.set_nonblocking(true).expect("set_nonblocking failed");
+            udp.set_nonblocking(true).expect("set_nonblocking failed");
             return (addr, udp, tcp);
         }
     }
     panic!("no port is free for both UDP and TCP");
 }
 
-/// Waits until something holds for which there is no event.
+/// Polls until `done` returns `true`. Use this for conditions that have no event.
 ///
 /// # Panics
 ///
-/// If it does not hold within [`PATIENCE`].
+/// Panics if the condition is not met within [`PATIENCE`].
 pub async fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < PATIENCE, "{what}: in vain");
+        assert!(start.elapsed() < PATIENCE, "timed out waiting for: {what}");
         sleep(ms(10)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The nodes of a [`World`] by their numbers: how they are added and join, and who they are.
+//! Helpers that add, join and identify the nodes of a [`World`] by index.
 
 use std::time::Duration;
 
@@ -12,54 +12,54 @@ pub fn with_cluster<T>(seed: u64, config: Config, n: usize, test: impl AsyncFnOn
 }
 
 impl World {
-    /// Starts a node that the test has configured, as the next one.
+    /// Starts a node from `builder`, and gives it the next index.
     ///
     /// # Panics
     ///
-    /// If it does not start.
+    /// Panics if the node fails to start.
     pub async fn add(&mut self, builder: ClusterBuilder) {
-        self.nodes.push(builder.start().await.expect("a node starts"));
+        self.nodes.push(builder.start().await.expect("the node failed to start"));
     }
 
-    /// The id of node `i`, which names its present instance.
+    /// Returns the ID of the current instance of node `i`.
     pub fn id(&self, i: usize) -> NodeId {
         self.nodes[i].view().local().id.clone()
     }
 
-    /// Node `to` as a peer of node `from`.
+    /// Returns node `from`'s handle for peer `to`.
     ///
     /// # Panics
     ///
-    /// If it is no member to that node.
+    /// Panics if node `from` does not consider node `to` a member.
     pub fn peer(&self, from: usize, to: usize) -> Peer {
-        self.nodes[from].peer(&self.id(to)).expect("it is a member")
+        self.nodes[from].peer(&self.id(to)).expect("the peer should be a member")
     }
 
-    /// Has these nodes join the first one, one after the other.
+    /// Joins the given nodes to node 0, one at a time.
     ///
     /// # Panics
     ///
-    /// If a join fails.
+    /// Panics if a join fails.
     pub async fn join(&self, who: impl IntoIterator<Item = usize>) {
         for i in who {
             self.join_to(i, 0).await;
         }
     }
 
-    /// Has node `i` join node `to`.
+    /// Joins node `i` to node `to`.
     ///
     /// # Panics
     ///
-    /// If the join fails.
+    /// Panics if the join fails.
     pub async fn join_to(&self, i: usize, to: usize) {
-        self.nodes[i].join(&[&seed(to)]).await.expect("a node joins");
+        self.nodes[i].join(&[&seed(to)]).await.expect("join failed");
     }
 
-    /// Has all nodes join the first one, and waits until each sees all.
+    /// Joins all nodes to node 0, and waits until every node sees all members.
     ///
     /// # Panics
     ///
-    /// If that takes longer than a minute.
+    /// Panics if a node needs longer than a minute.
     pub async fn meet(&self) {
         self.join(1..self.nodes.len()).await;
         self.all_see(self.nodes.len(), secs(60)).await;
@@ -69,7 +69,7 @@ impl World {
     ///
     /// # Panics
     ///
-    /// If that takes a node longer.
+    /// Panics if a node needs longer than `within`.
     pub async fn all_see(&self, n: usize, within: Duration) {
         for node in &self.nodes {
             assert_eq!(node.ready(Until::Members(n), within).await, Ok(true), "{}", self.disagreements(n));

@@ -1,4 +1,4 @@
-//! A host on the network in memory whose address changes while its node runs.
+//! A host on the in-memory network whose address changes while its node runs.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -12,31 +12,31 @@ use actix_memberlist::network::{Binding, Connection, Dialing, Endpoint, Host, In
 
 use crate::{World, addr};
 
-/// A host with several addresses on the network, whose interfaces are as the test sets them.
+/// A host with several addresses, whose interfaces the test controls.
 #[derive(Clone)]
 pub struct Machine {
     network: MemoryNetwork,
     places: Vec<SocketAddr>,
-    /// The place from which it sends.
+    /// The index of the current source address in `places`.
     from: Arc<AtomicUsize>,
     host: Arc<Mutex<Host>>,
 }
 
 impl Machine {
-    /// A host with the addresses of these nodes of a world.
+    /// Creates a host that has the addresses of the given node indices.
     pub fn new(world: &World, places: &[usize], host: Host) -> Self {
         let places = places.iter().map(|place| addr(*place)).collect();
         Self { network: world.network.clone(), places, from: Arc::default(), host: Arc::new(host.into()) }
     }
 
-    /// Moves the host to another of its addresses, with these interfaces.
+    /// Moves the host to its address with index `to`, and replaces its interfaces.
     pub fn moves(&self, to: usize, host: Host) {
         for place in &self.places {
             self.network.unplug(*place);
         }
         self.network.plug_in(self.places[to]);
         self.from.store(to, Relaxed);
-        *self.host.lock().expect("nobody panics") = host;
+        *self.host.lock().expect("lock poisoned") = host;
     }
 }
 
@@ -53,7 +53,7 @@ impl Network for Machine {
     }
 
     fn host(&self) -> Host {
-        self.host.lock().expect("nobody panics").clone()
+        self.host.lock().expect("lock poisoned").clone()
     }
 }
 
@@ -61,7 +61,7 @@ struct Ends(Vec<Arc<dyn Endpoint>>, Arc<AtomicUsize>);
 
 impl Endpoint for Ends {
     fn local_addr(&self) -> SocketAddr {
-        "0.0.0.0:7946".parse().expect("an address")
+        "0.0.0.0:7946".parse().expect("invalid address")
     }
 
     fn poll_readable(&self, cx: &mut Cx<'_>) -> Poll<io::Result<()>> {
@@ -87,7 +87,7 @@ impl Endpoint for Ends {
     }
 }
 
-/// A host with these interfaces; the first one has the default route, unless it is a bridge.
+/// Returns a host with these interfaces. The first interface has the default route, unless it is a bridge.
 pub fn host(interfaces: &[(&str, IpAddr)]) -> Host {
     let routed =
         interfaces.iter().take(1).filter(|(name, _)| *name != "docker0").map(|(_, ip)| *ip).collect();
@@ -96,12 +96,12 @@ pub fn host(interfaces: &[(&str, IpAddr)]) -> Host {
     Host { routed, interfaces: interfaces.collect() }
 }
 
-/// An interface with the address of node `i`.
+/// Returns an interface with the address of node `i`.
 pub fn eth(i: usize) -> (&'static str, IpAddr) {
     ("eth0", addr(i).ip())
 }
 
-/// The address that a node on such a host binds.
+/// Returns the wildcard address that a node on a [`Machine`] binds.
 pub fn anywhere() -> SocketAddr {
-    "0.0.0.0:7946".parse().expect("an address")
+    "0.0.0.0:7946".parse().expect("invalid address")
 }

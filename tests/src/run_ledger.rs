@@ -92,7 +92,7 @@ impl RunLedger {
         self.runs().iter().filter(|run| run.ending() == Some(ending)).count() as u64
     }
 
-    /// Returns each run that started although its occurrence had a complete run, after that complete run.
+    /// Returns pairs of a complete run and a later run of the same occurrence.
     pub fn repeats(&self) -> Vec<(RunRecord, RunRecord)> {
         let (runs, mut repeats) = (self.runs(), Vec::new());
         let mut complete = BTreeMap::<_, Vec<&RunRecord>>::new();
@@ -104,7 +104,7 @@ impl RunLedger {
         repeats
     }
 
-    /// Returns each run that started while another run was active, after that other run.
+    /// Returns pairs of a run and a later run that started before the first had ended.
     pub fn overlaps(&self) -> Vec<(RunRecord, RunRecord)> {
         let (runs, mut overlaps, mut active) = (self.runs(), Vec::new(), Vec::<&RunRecord>::new());
         for run in runs.iter() {
@@ -115,11 +115,12 @@ impl RunLedger {
         overlaps
     }
 
-    /// Checks the rules that no fault excuses.
+    /// Checks the invariants that must hold under any fault.
     ///
     /// # Panics
-    /// If a run started early by its replica's clock, or with a lower term than its predecessor. Also if the job moved to
-    /// another replica without a higher term.
+    ///
+    /// Panics if a run started early by its replica's clock, or with a lower fencing token than its
+    /// predecessor. Also panics if the job moved to another replica without a higher token.
     pub fn assert_never_early_and_terms_increase(&self) {
         let runs = self.runs();
         for run in runs.iter() {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use actix_memberlist::network::memory::MemoryNetwork;
 use actix_memberlist::network::{Binding, Network};
 
-/// The network of one node, with a wall clock of its own. Clones share the clock.
+/// One node's network, with a separate wall clock. Clones share the clock.
 #[derive(Clone)]
 pub struct WallClock {
     network: MemoryNetwork,
@@ -22,24 +22,24 @@ struct State {
 }
 
 impl WallClock {
-    /// A clock that shows the time of the network.
+    /// Creates a clock that initially shows the network's time.
     pub fn new(network: &MemoryNetwork) -> Self {
         Self { network: network.clone(), state: Arc::default() }
     }
 
     /// Steps the clock forwards.
     pub fn step_forwards(&self, step: Duration) {
-        self.state.lock().expect("no panic").ahead += step;
+        self.state.lock().expect("lock poisoned").ahead += step;
     }
 
     /// Steps the clock backwards.
     pub fn step_backwards(&self, step: Duration) {
-        self.state.lock().expect("no panic").behind += step;
+        self.state.lock().expect("lock poisoned").behind += step;
     }
 
-    /// Makes one reading panic, after that many have succeeded.
+    /// Makes the clock panic once, after `readings` successful reads.
     pub fn panic_after(&self, readings: usize) {
-        self.state.lock().expect("no panic").readings_until_panic = Some(readings);
+        self.state.lock().expect("lock poisoned").readings_until_panic = Some(readings);
     }
 }
 
@@ -49,7 +49,7 @@ impl Network for WallClock {
     }
 
     fn time_of_day(&self) -> SystemTime {
-        let mut state = self.state.lock().expect("no panic");
+        let mut state = self.state.lock().expect("lock poisoned");
         let is_due = state.readings_until_panic == Some(0);
         state.readings_until_panic = state.readings_until_panic.and_then(|left| left.checked_sub(1));
         let time = self.network.time_of_day() + state.ahead - state.behind;

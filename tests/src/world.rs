@@ -1,4 +1,4 @@
-//! Clusters of real nodes on an in-memory network and a paused clock. A run is a function of its seed.
+//! Clusters of real nodes on an in-memory network, in virtual time. A run is determined by its seed.
 
 use std::future::Future;
 use std::net::SocketAddr;
@@ -14,86 +14,86 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::log;
 
-/// Runs a test on a paused clock: time passes only when all tasks wait.
+/// Runs a test on a paused clock. Time advances only when all tasks are idle.
 pub fn paused<T>(test: impl Future<Output = T>) -> T {
     let mut outcome = None;
     run(Box::pin(async { outcome = Some(test.await) }));
-    outcome.expect("it has ended")
+    outcome.expect("the test should have finished")
 }
 
-/// The part of [`paused`] that is not generic, so that it is compiled once and not for each test.
+/// The non-generic part of [`paused`], which is compiled once instead of once per test.
 fn run(test: Pin<Box<dyn Future<Output = ()> + '_>>) {
     log::ready();
     let runtime = || {
         let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_time().start_paused(true).build().expect("a runtime")
+        builder.enable_time().start_paused(true).build().expect("failed to build the runtime")
     };
     System::with_tokio_rt(runtime).block_on(test)
 }
 
-/// The address of node `i` of a world.
+/// Returns the address of node `i`.
 pub fn addr(i: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, (i / 250) as u8, (i % 250) as u8 + 1], 7946))
 }
 
-/// The address of node `i` as a seed.
+/// Returns the address of node `i` as a seed string.
 pub fn seed(i: usize) -> String {
     addr(i).to_string()
 }
 
-/// A number of seconds.
+/// Returns a duration of `n` seconds.
 pub const fn secs(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// A number of milliseconds.
+/// Returns a duration of `n` milliseconds.
 pub const fn ms(n: u64) -> Duration {
     Duration::from_millis(n)
 }
 
-/// A little more than two latencies of the network in memory: the time for a request and an answer
-/// that wait for no timer.
+/// Slightly more than one round trip on the in-memory network. This is enough for a request and a reply that
+/// involve no timer.
 pub const AT_ONCE: Duration = ms(10);
 
-/// The settings of a node without probes, gossip and push/pull of its own.
+/// Returns a configuration with probing, gossip and periodic push/pull disabled.
 pub fn silent() -> Config {
     let zero = Duration::ZERO;
     Config { probe_interval: zero, gossip_interval: zero, push_pull_interval: zero, ..Config::lan() }
 }
 
-/// Real nodes over a network in memory.
+/// Real nodes on an in-memory network.
 pub struct World {
-    /// The network, whose faults a test sets.
+    /// The network, into which a test can inject faults.
     pub network: MemoryNetwork,
     /// The trace of the network and of all nodes.
     pub trace: Trace,
-    /// The nodes that were started, by number.
+    /// The started nodes, by index.
     pub nodes: Vec<Cluster>,
     config: Config,
     seed: u64,
 }
 
 impl World {
-    /// A world without nodes. Everything that happens in it is a function of `seed`.
+    /// Creates a world without nodes. All its randomness derives from `seed`.
     pub fn new(seed: u64, config: Config) -> Self {
         let trace = Trace::keeping(200);
         let network = MemoryNetwork::new(seed).with_trace(trace.clone());
         Self { network, trace, nodes: Vec::new(), config, seed }
     }
 
-    /// The same world without a trace, which takes more time than the nodes themselves. Call it
-    /// before the first node is started.
+    /// Disables the network trace, which costs more CPU time than the nodes do. Call this before starting the
+    /// first node.
     #[must_use]
     pub fn unrecorded(self) -> Self {
         Self { network: MemoryNetwork::new(self.seed), ..self }
     }
 
-    /// The builder of node `i`, for tests that change its settings.
+    /// Returns the builder of node `i`, for tests that change its settings.
     pub fn builder(&self, i: usize) -> ClusterBuilder {
         self.renamed(i, &format!("n{i:03}"))
     }
 
-    /// The builder of node `i` with another name.
+    /// Returns the builder of node `i` with a custom name.
     pub fn renamed(&self, i: usize, name: &str) -> ClusterBuilder {
         Cluster::builder(name)
             .config(self.config.clone())
@@ -105,16 +105,16 @@ impl World {
             .trace(self.trace.clone())
     }
 
-    /// Starts `n` more nodes, which know no others.
+    /// Starts `n` more nodes without joining them.
     pub async fn start(&mut self, n: usize) {
         for _ in 0..n {
             let i = self.nodes.len();
-            let node = self.builder(i).start().await.expect("a node starts");
+            let node = self.builder(i).start().await.expect("the node failed to start");
             self.nodes.push(node);
         }
     }
 
-    /// Starts `n` nodes that have joined each other through the first.
+    /// Starts a cluster of `n` nodes, with node 0 as the seed.
     pub async fn cluster(seed: u64, config: Config, n: usize) -> Self {
         let mut world = Self::new(seed, config);
         world.start(n).await;
@@ -125,20 +125,20 @@ impl World {
         world
     }
 
-    /// Lets all other nodes join the first, at the same time.
+    /// Joins all other nodes to node 0 concurrently.
     pub async fn join_first(&self) {
         let joins = self.nodes[1..].iter().map(|node| node.join(&["10.0.0.1:7946"]));
         for joined in futures_util::future::join_all(joins).await {
-            joined.expect("a node joins");
+            joined.expect("join failed");
         }
     }
 
-    /// Ends node `i` without a leave.
+    /// Stops node `i` without a graceful leave.
     pub async fn kill(&self, i: usize) {
         self.nodes[i].shutdown().await;
     }
 
-    /// Waits until `done`, for at most `within`. Returns how long it took.
+    /// Waits until `done` returns `true`. Returns the elapsed time, or `None` if `within` expires first.
     pub async fn wait_until(
         &self,
         within: Duration,
@@ -154,13 +154,12 @@ impl World {
         Some(start.elapsed())
     }
 
-    /// The state of node `of` in the view of node `i`.
+    /// Returns the state of node `of` in the view of node `i`.
     pub fn state(&self, i: usize, of: usize) -> Option<MemberState> {
         self.nodes[i].view().get(&format!("n{of:03}")).map(|m| m.state)
     }
 
-    /// The pairs of the first `n` nodes of which one does not hold the other for alive, for the
-    /// message of a failed test.
+    /// Lists which of the first `n` nodes do not see each other as alive, for use in an assertion message.
     pub fn disagreements(&self, n: usize) -> String {
         let mut text = String::new();
         let mut dropped = std::collections::BTreeMap::new();
@@ -185,13 +184,13 @@ impl World {
         text
     }
 
-    /// Whether node `of` is in that state in the view of each node of `whom`.
+    /// Returns whether every node in `whom` sees node `of` in `state`.
     pub fn all_hold(&self, whom: impl IntoIterator<Item = usize>, of: usize, state: MemberState) -> bool {
         whom.into_iter().all(|i| self.state(i, of) == Some(state))
     }
 }
 
-/// The events of a stream that have arrived by now.
+/// Returns the events that have already arrived on a stream.
 pub async fn drain(events: &mut (impl futures_util::Stream<Item = MemberEvent> + Unpin)) -> Vec<MemberEvent> {
     let mut seen = Vec::new();
     while let Ok(Some(event)) = timeout(Duration::from_millis(1), events.next()).await {
@@ -200,7 +199,7 @@ pub async fn drain(events: &mut (impl futures_util::Stream<Item = MemberEvent> +
     seen
 }
 
-/// A node's events as a stream that can be polled in place.
+/// Returns a node's member events as an `Unpin` stream.
 pub fn events(
     node: &Cluster,
     replay: Replay,

@@ -18,11 +18,11 @@ impl Restarted {
         Self(events)
     }
 
-    /// The names of the tasks that were restarted since the last call.
+    /// Returns the names of the tasks that were restarted since the last call.
     async fn names(&mut self) -> Vec<&'static str> {
         let mut names = Vec::new();
         loop {
-            // The next event arrives only when the previous one has been answered.
+            // The next event arrives only after the previous event has been acknowledged.
             tokio::time::sleep(memberlist_tests::AT_ONCE).await;
             match self.0.recv().now_or_never().flatten() {
                 Some((NodeEvent::Restarted { actor, .. }, _)) => names.push(actor),

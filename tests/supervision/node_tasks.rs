@@ -16,7 +16,7 @@ fn search_for_seeds_continues_after_a_panic() {
         let (subscriber, events) = channel();
         let node = world.builder(1).seeds(seed(0)).subscribe_node(subscriber).start().await.unwrap();
         sleep(secs(60)).await;
-        // The join alone would prove nothing, because the healing of partitions tries known seeds too.
+        // The join alone would prove nothing, because partition healing also retries known seeds.
         assert!(node.metrics().discoveries > 1);
         let _seed = world.builder(0).start().await.unwrap();
         assert_eq!(node.ready(Until::Members(2), secs(600)).await, Ok(true));

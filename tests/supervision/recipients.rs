@@ -26,7 +26,7 @@ impl Drop for Fragile {
 
 async fn assert_forwards(recipient: &Recipient<Fragile>, received: &mut Receiver<Fragile>, number: u32) {
     recipient.do_send(Fragile { number, panics_on_drop: false });
-    let (message, _) = timeout(secs(60), received.recv()).await.expect("the message arrives").unwrap();
+    let (message, _) = timeout(secs(60), received.recv()).await.expect("the message should arrive").unwrap();
     assert_eq!(message.number, number);
 }
 
@@ -51,7 +51,7 @@ fn recipient_of_a_name_forwards_messages_after_a_panic() {
         let world = World::cluster(2, Config::lan(), 1).await;
         let services = Services::start(&world.nodes[0]).await.unwrap();
         let recipient = services.recipient("desk", secs(5)).unwrap();
-        // Nobody has the name yet, so the forwarding actor drops the message.
+        // No actor has the name yet, so the forwarding actor drops the message.
         recipient.do_send(Fragile { number: 1, panics_on_drop: true });
         sleep(secs(1)).await;
         let (handler, mut received) = channel::<Fragile>();

@@ -14,7 +14,7 @@ struct Note;
 
 #[test]
 fn registry_broadcasts_changes_after_any_number_of_panics() {
-    // A supervisor with the default policy gives up before the larger number.
+    // A supervisor with the default policy would give up before 100 panics.
     for panics in [1, 100] {
         Log::of(async |log| {
             // Without push/pull, only a broadcast can announce an entry.

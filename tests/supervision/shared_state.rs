@@ -11,7 +11,8 @@ use tokio::time::sleep;
 
 use super::Restarted;
 
-/// Lets the clock panic at one reading while a node fills, merges and pulls a map.
+/// Makes one clock read panic while a node fills, merges and pulls a map. Returns the names of the restarted
+/// actors.
 async fn replicate_with_a_panic(reading: usize) -> Vec<&'static str> {
     // The failure detector would read the clock too.
     let world = World::cluster(1, Config { probe_interval: secs(0), ..Config::lan() }, 1).await;
@@ -73,7 +74,7 @@ fn shared_value_is_replicated_after_a_panic_in_its_actor() {
         world.add(world.builder(1).share_value(&copy).seeds(seed(0))).await;
         let mut restarted = Restarted::subscribe(&world.nodes[1]);
         sleep(secs(5)).await;
-        // The actor catches the panic of `merge`, but not that of the log line about it.
+        // The actor catches the panic in `merge`, but not the panic injected into the resulting log line.
         log.panic_at("merging a shared value panicked", 1);
         for number in [13, 1] {
             source.merge(Numbers { all: [number].into(), rejects_13: false }).unwrap();

@@ -27,7 +27,7 @@ fn entry_expires_everywhere_at_its_write_time_plus_the_ttl() {
                 (None, false, vec![(2, 20)], 1)
             );
         }
-        assert_eq!(map_metrics(&world.nodes[0]).tombstones, 1, "only the removal leaves one");
+        assert_eq!(map_metrics(&world.nodes[0]).tombstones, 1, "only the removal should leave a tombstone");
         sleep(secs(31)).await;
         assert_eq!((map_metrics(&world.nodes[0]).entries, map_metrics(&world.nodes[0]).tombstones), (0, 0));
     });

@@ -1,4 +1,4 @@
-//! Holders with a wrong clock, and a member that breaks the rules.
+//! Holders with a wrong clock, and a member that violates the protocol.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -160,7 +160,7 @@ fn endless_pages_are_abandoned_and_do_not_block_other_holders() {
             };
             add_mock(&mut world, delay, page).await;
             world.network.partition(&[addr(0)], &[addr(1)]);
-            // Too many for a broadcast that the third member relays.
+            // These writes are too large for a broadcast that the third member could relay.
             (0..200).for_each(|key| maps[1].insert(key, key).unwrap());
             sleep(secs(70)).await;
             assert!(

@@ -144,7 +144,7 @@ fn events_name_the_key_and_skip_writes_that_change_nothing() {
                 assert_eq!(events.recv().await, Some(expected));
             }
         }
-        assert!((secs(8)..secs(9)).contains(&start.elapsed()), "the unchanged write has restarted the TTL");
+        assert!((secs(8)..secs(9)).contains(&start.elapsed()), "the unchanged write should restart the TTL");
         assert_eq!(watcher.changed().now_or_never(), Some(Ok(())));
 
         (0..1030).for_each(|key| maps[0].insert(key, 0).unwrap());

@@ -1,4 +1,4 @@
-//! Finding the holders of a map, opening it honestly, and handing it over.
+//! Discovering the holders of a map, reporting its sync state on opening, and handing it off.
 
 use actix_memberlist::{Cluster, Config, Json, MapOptions, ShareError, SyncState};
 use memberlist_tests::log::Log;
@@ -64,7 +64,7 @@ fn map_with_many_holders_is_broadcast_and_can_be_flushed() {
         let before = sent();
         maps[0].insert(1, 1).unwrap();
         soon(&world, AT_ONCE, || maps.iter().all(|map| map.len() == 1)).await;
-        assert!(sent() - before < 5, "a write is not sent to each holder");
+        assert!(sent() - before < 5, "a write should not be sent to each holder separately");
 
         maps.push(open_with(&join(&mut world).await, MapOptions::new()).await);
         sleep(AT_ONCE).await;
@@ -91,10 +91,10 @@ fn copy_is_unsynced_until_the_node_has_joined_and_every_member_has_answered() {
 
         world.nodes[0].faults().pause(&actix_memberlist::network::faulty::Everyone).unwrap();
         let new = node.shared_cell::<u8>("new").await.unwrap();
-        assert_eq!(new.sync_state(), SyncState::Unsynced, "the member that does not answer may hold it");
+        assert_eq!(new.sync_state(), SyncState::Unsynced, "the unresponsive member may hold the value");
         world.kill(0).await;
         sleep(secs(60)).await;
-        assert_eq!(new.sync_state(), SyncState::Unsynced, "the node may be cut off");
+        assert_eq!(new.sync_state(), SyncState::Unsynced, "the node may be partitioned");
         world.add(world.builder(2).seeds(seed(1))).await;
         new.synced().await.unwrap();
         assert_eq!(new.sync_state(), SyncState::First);
@@ -143,7 +143,10 @@ fn new_field_needs_json_or_stops_the_rollout() {
         let error = new.shared_cell_with::<New>("plain", options()).await.unwrap_err();
         assert!(matches!(error, ShareError::OtherTypes { .. }), "{error}");
         assert!(["n000", "locale", "Json"].iter().all(|word| error.to_string().contains(word)), "{error}");
-        assert!(plain.flush(secs(1)).await.is_complete(), "the failed node is no holder");
+        assert!(
+            plain.flush(secs(1)).await.is_complete(),
+            "the node that failed to open the cell should not be a holder"
+        );
         let apart = new.shared_cell_with::<New>("plain", options().allow_other_types()).await.unwrap();
         assert!(apart.get().is_none());
         assert_eq!(plain.close(secs(1)).await.confirmed, []);
@@ -181,7 +184,7 @@ fn holders_that_leave_together_do_not_confirm_each_other() {
         let start = Instant::now();
         let leave = async |node: &Cluster| node.leave(secs(30)).await.unwrap().lost_maps;
         assert_eq!(futures_util::future::join_all(world.nodes.iter().map(leave)).await, [["map"]; 3]);
-        assert!(start.elapsed() < secs(2), "nobody is left to wait for");
+        assert!(start.elapsed() < secs(2), "the leaves should not wait, because no successor remains");
     });
 }
 

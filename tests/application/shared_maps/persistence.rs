@@ -1,4 +1,4 @@
-//! Maps in files: restarts of all replicas, old files, and files that cannot be used.
+//! Persisted maps: restarts of all replicas, outdated files, and unusable files.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ fn in_file(store: &MemoryStore) -> MapOptions {
     MapOptions::new().persist_in_memory(store.clone())
 }
 
-/// Starts a node that joins the given ones, and opens the map on it.
+/// Starts a node that joins `seeds`, and opens the map on it.
 async fn start(
     world: &World,
     i: usize,
@@ -72,7 +72,7 @@ fn entry_that_expires_during_the_downtime_does_not_return_with_a_longer_ttl() {
         let (_node, map) = start(&world, 0, &[], ttl(200).persist_in_memory(disk)).await;
         assert_eq!(map.to_vec(), [(2, 2)]);
         sleep(secs(140)).await;
-        assert!(map.is_empty(), "the file keeps the write time");
+        assert!(map.is_empty(), "the file should preserve the write time");
     });
 }
 
@@ -179,7 +179,7 @@ fn file_of_an_idle_map_stays_fresh() {
         sleep(secs(3 * RETENTION)).await;
         node.shutdown().await;
         sleep(secs(30)).await;
-        // A provisional entry would be dropped, because the other holder had no room for it.
+        // A provisional entry would be dropped, because the other holder had no capacity for it.
         let (_node, map) = start(&world, 0, &[1], in_file(&disk)).await;
         assert_eq!((map.len(), on_other.len()), (1, 0));
     });

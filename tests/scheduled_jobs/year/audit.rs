@@ -15,7 +15,7 @@ use super::calendar::{NIGHTS, occurrence};
 /// The time in which a replica records a completion. A fault within that time interrupts the run.
 const RECORDING_TIME: Duration = ms(10);
 
-/// A time in which one address was cut off from the replicas that ran at its start.
+/// A period in which one address was partitioned from the replicas that were running when it began.
 pub struct Partition {
     pub start: Instant,
     /// When all replicas were one cluster again.

@@ -31,7 +31,7 @@ pub struct Behavior {
     pub duration: Cell<Duration>,
     /// Whether a run gives up when a stop is requested.
     pub obeys_stop: Cell<bool>,
-    /// The number of runs that are still to panic.
+    /// The number of upcoming runs that will panic.
     pub panics: Cell<u32>,
     /// The occurrences whose runs all return an error.
     pub failing: RefCell<BTreeSet<SystemTime>>,

@@ -66,7 +66,7 @@ pub fn draw_year(rng: &mut Xoshiro256PlusPlus, storage: Storage) -> Vec<Night> {
         nights[night].duration = secs(10);
         nights[night].faults.insert(0, (Moment::DuringRun(50), *faults.choose(rng).unwrap()));
     }
-    // Each month has one event that costs occurrences. The margin lets the cluster recover in between.
+    // Each month has one event that skips occurrences. The margin lets the cluster recover in between.
     for month in 0..12 {
         let first = 30 * month + rng.random_range(1..24);
         let length = if month % 2 == 0 { rng.random_range(1..=4) } else { 1 };

@@ -1,4 +1,4 @@
-//! Takes one cluster through the nights of a plan, and skips the idle hours in between.
+//! Runs one cluster through the nights of a plan, and skips the idle hours in between.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -186,7 +186,7 @@ impl Simulation {
         while !condition() {
             assert!(
                 Instant::now() < deadline,
-                "timed out until {what}: {:?}",
+                "timed out waiting until {what}: {:?}",
                 self.billing.ledger.runs().last()
             );
             if self.billing.ledger.active().is_some() {
