@@ -76,7 +76,7 @@ fn raft_shows_the_voters_and_replaces_one() {
         (code, without_ids),
         (0, format!("NAME ID ROLE TERM LOG APPLIED LAG {voters} old is the leader in term 1"))
     );
-    assert_eq!(ask("raft replace typo new"), (1, "refused: typo is no voter\n".into()));
+    assert_eq!(ask("raft replace typo new"), (1, "refused: typo is not a voter\n".into()));
     assert_eq!(ask("raft --group a&b"), (1, "no voter of group \"a&b\" responded\n".into()));
     assert_eq!(ask("raft replace old new"), (0, "new is a voter, old is no longer a voter\n".into()));
     assert_eq!(ask("raft add old"), (0, "old is a voter\n".into()));

@@ -2,7 +2,7 @@
 #![doc = include_str!("../README.md")]
 #![cfg_attr(
     not(feature = "testing"),
-    allow(unreachable_pub, reason = "that feature exports the parts of a voter")
+    allow(unreachable_pub, reason = "the `testing` feature exports the voter's internals")
 )]
 
 mod encoding;
@@ -37,7 +37,8 @@ pub use self::voters::Voters;
 /// The name of the group that holds the register.
 pub const REGISTER: &str = "register";
 
-/// Compiles and runs the programs of the manual. The file is a link to `docs/raft.md`, and a copy in the package.
+/// Runs the manual's examples as doctests. `manual.md` is a symlink to `docs/raft.md`, and a copy in the
+/// published package.
 #[cfg(doctest)]
 #[doc = include_str!("../manual.md")]
 pub struct Manual;

@@ -1,4 +1,4 @@
-//! The messages from any node to a voter.
+//! Messages that any node can send to a voter.
 
 use actix::Message;
 use actix_memberlist::{Lane, PeerMessage};
@@ -15,7 +15,7 @@ pub(crate) enum Call {
     Write(Bytes),
     /// An encoded query.
     Read(Bytes),
-    /// A change of the voters, by their names.
+    /// A membership change, with voters identified by node name.
     Change { remove: Option<String>, add: Option<String> },
 }
 
@@ -26,21 +26,22 @@ impl PeerMessage for Call {
 /// The response to a [`Call`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Reply {
-    /// As [`State::seats_index`], so that a caller notices when the voters have changed.
-    pub(crate) seats_index: u64,
+    /// The leader's [`State::membership_index`], which lets the caller detect a membership change.
+    #[serde(rename = "seats_index")]
+    pub(crate) membership_index: u64,
     pub(crate) result: Result<Bytes, Failure>,
 }
 
-/// The reason why a [`Call`] has no result.
+/// The reason why a [`Call`] failed.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Failure {
-    /// The call has no effect, and the leader may take it.
+    /// The recipient is not the leader. The call had no effect and can be retried on the leader.
     NotLeader,
     Refused(String),
     Unknown(String),
 }
 
-/// A request for the descriptions of a voter's types, in the order of [`Part`](crate::schemas::Part).
+/// A request for the schemas of a voter's types, in the order of [`Part`](crate::schemas::Part).
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Vec<Bytes>")]
 pub(crate) struct Describe;
@@ -60,32 +61,37 @@ impl PeerMessage for Inquiry {
     const LANE: Lane = Lane::Urgent;
 }
 
-/// A voter's knowledge of itself and its group.
+/// A voter's view of itself and its group.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct State {
-    /// The id of its file.
+    /// The voter id, which is stored in the voter's file.
     pub(crate) id: u64,
-    /// The id of the group that its log belongs to. An empty log belongs to none.
+    /// The id of the group that the log belongs to, or `None` if the log is empty.
     pub(crate) group: Option<u64>,
-    /// The names of the voters that it was started with, in order.
-    pub(crate) founders: Vec<String>,
+    /// The sorted names of the voters that this voter was started with.
+    #[serde(rename = "founders")]
+    pub(crate) initial_voters: Vec<String>,
     pub(crate) role: Role,
-    /// Whether it leads, and has lately heard from a majority.
-    pub(crate) is_in_charge: bool,
+    /// Whether this voter is the leader and a quorum has acknowledged it recently.
+    #[serde(rename = "is_in_charge")]
+    pub(crate) is_leader: bool,
     pub(crate) term: u64,
     pub(crate) log: Option<Log>,
-    /// The voters and learners, as the entry with the index `seats_index` lists them.
-    pub(crate) seats: Vec<Seat>,
-    pub(crate) seats_index: u64,
-    /// The reason why it does not work.
+    /// The voters and learners in the membership entry at `membership_index`.
+    #[serde(rename = "seats")]
+    pub(crate) voters: Vec<VoterEntry>,
+    #[serde(rename = "seats_index")]
+    pub(crate) membership_index: u64,
+    /// The problem that affects this voter, if any.
     pub(crate) problem: Option<String>,
 }
 
-/// A voter or learner in the list of a group.
+/// A voter or learner in a group's membership.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Seat {
+#[serde(rename = "Seat")]
+pub(crate) struct VoterEntry {
     pub(crate) id: u64,
     pub(crate) name: String,
-    /// The number of the leader's entries that it has not confirmed. Only the leader knows it.
+    /// The number of the leader's entries that this voter has not acknowledged. Only the leader reports it.
     pub(crate) lag: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! The handle of a group's state machine.
+//! The client handle for a group's state machine.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -18,11 +18,12 @@ use crate::state_machine::StateMachine;
 use crate::type_check::TypeCheck;
 use crate::voters::Voters;
 
-/// The longest encoded command or query, in bytes.
+/// Maximum size of an encoded command or query, in bytes.
 pub const MAX_COMMAND: usize = 512 << 10;
 
-/// The state machine `S` of a group of voters, as any node of the cluster reaches it. Reads and writes
-/// are linearizable. It does not keep the node running.
+/// A handle to the replicated state machine `S`, usable from any node of the cluster.
+///
+/// Reads and writes are linearizable. The handle does not keep the node running.
 pub struct Raft<S> {
     voters: Voters,
     types: Arc<TypeCheck>,
@@ -42,9 +43,11 @@ impl<S> fmt::Debug for Raft<S> {
 }
 
 impl<S: StateMachine> Raft<S> {
-    /// The handle of the group whose voters are the nodes with these names, in any order; spaces around
-    /// a name and empty names do not count. At their first start these nodes found the group. Later, one
-    /// name of a voter that runs is enough to learn the others.
+    /// Creates a handle to the group whose voters are the named nodes.
+    ///
+    /// The order of the names does not matter. Names are trimmed, and empty names are ignored. When these
+    /// nodes first start, they bootstrap the group. After that, the name of one running voter is enough to
+    /// discover the rest.
     pub fn new(node: &Cluster, voters: impl IntoIterator<Item: AsRef<str>>) -> Self {
         let names = voters.into_iter().map(|name| name.as_ref().trim().to_owned());
         let names = names.filter(|name| !name.is_empty()).collect();
@@ -52,34 +55,36 @@ impl<S: StateMachine> Raft<S> {
         Self { voters: Voters::new(Group::new(node, S::NAME), names), types, machine: PhantomData }
     }
 
-    /// Has a command applied, at most once. `Ok` means that a majority of the voters has it on disk.
+    /// Applies a command at most once. `Ok` means that a quorum of voters has stored the command on disk.
     ///
     /// # Errors
-    /// [`RaftError::Unavailable`] if no leader took it `within` that time; [`RaftError::Unknown`] if one
-    /// may have, and has not answered; [`RaftError::Refused`] if it is longer than [`MAX_COMMAND`], the
-    /// leader cannot read it, the leader's command or outcome type is incompatible, or this node has left or stopped.
+    /// - [`RaftError::Unavailable`] if no leader accepted the command before the timeout `within`.
+    /// - [`RaftError::Unknown`] if a leader may have accepted the command but did not respond.
+    /// - [`RaftError::Refused`] if the command is larger than [`MAX_COMMAND`], the leader cannot decode it,
+    ///   the leader's command or outcome type is incompatible, or this node has left or stopped.
     pub async fn write(&self, command: &S::Command, within: Duration) -> Result<S::Outcome, RaftError> {
         let outcome = self.voters.call(&Call::Write(bytes_of(command)?), Some(&self.types), within).await?;
-        let unreadable = |why| format!("it is applied, but its outcome cannot be read: {why}");
+        let unreadable = |why| format!("the command was applied, but its outcome cannot be decoded: {why}");
         decode(&outcome).map_err(|why| RaftError::Unknown(unreadable(why)))
     }
 
-    /// Has a query answered, by a state with all writes that had succeeded before this call.
+    /// Runs a query against a state that includes every write that succeeded before this call.
     ///
     /// # Errors
-    /// As [`write`](Self::write), except [`RaftError::Unknown`].
+    /// Returns the same errors as [`write`](Self::write), except [`RaftError::Unknown`].
     pub async fn read(&self, query: &S::Query, within: Duration) -> Result<S::Answer, RaftError> {
         let answer = self.voters.call(&Call::Read(bytes_of(query)?), Some(&self.types), within).await?;
-        decode(&answer).map_err(|why| RaftError::Refused(format!("the answer cannot be read: {why}")))
+        decode(&answer).map_err(|why| RaftError::Refused(format!("cannot decode the answer: {why}")))
     }
 
-    /// The voters: their status, and changes of their list.
+    /// Returns the handle for inspecting the voters and changing the membership.
     pub fn voters(&self) -> &Voters {
         &self.voters
     }
 
-    /// Describes a voter on this node, which keeps its log in that file. A node whose name is not among
-    /// the voters runs it as a spare, until it is [added](Voters::add).
+    /// Returns a builder for a voter on this node that stores its log in `file`.
+    ///
+    /// If this node is not listed as a voter, the voter runs as a spare until it is [added](Voters::add).
     #[cfg(feature = "voter")]
     pub fn voter(&self, file: impl Into<std::path::PathBuf>) -> crate::VoterBuilder {
         crate::VoterBuilder::new(
@@ -92,15 +97,16 @@ impl<S: StateMachine> Raft<S> {
 }
 
 fn bytes_of(value: &impl Serialize) -> Result<Bytes, RaftError> {
-    let bytes = encode(value).map_err(|why| RaftError::Refused(format!("it cannot be encoded: {why}")))?;
+    let bytes =
+        encode(value).map_err(|why| RaftError::Refused(format!("cannot encode the request: {why}")))?;
     check_length(&bytes).map_err(RaftError::Refused)?;
     Ok(bytes)
 }
 
-/// Checks that a command or query is within the limit.
+/// Checks that a command or query does not exceed [`MAX_COMMAND`].
 pub(crate) fn check_length(bytes: &[u8]) -> Result<(), String> {
     match bytes.len() {
         ..=MAX_COMMAND => Ok(()),
-        len => Err(format!("it has {len} bytes; at most {MAX_COMMAND} are allowed")),
+        len => Err(format!("request too large: {len} bytes (max {MAX_COMMAND})")),
     }
 }

@@ -1,4 +1,4 @@
-//! The register of numbered ownership, as the state machine of a group.
+//! The compare-and-swap store for fenced placement, implemented as a Raft state machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,20 +10,21 @@ use serde::{Deserialize, Serialize};
 use crate::raft::Raft;
 use crate::state_machine::StateMachine;
 
-/// The time limit of one call. It outlasts an election, and is shorter than the usual lease, so that
-/// the log of a host has the reason of a failure.
-const WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for one call. It is longer than an election, but shorter than the usual lease so that a host can
+/// log the reason for a failure.
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most bytes of all rows together.
+/// Maximum total size of all rows, in bytes.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// The bytes that a row counts for besides its name and value.
-const ROW: u64 = 64;
+/// Bytes charged for each row in addition to its name and value.
+const ROW_OVERHEAD: u64 = 64;
 
-/// A [`Register`] that the voters of the group [`REGISTER`](crate::REGISTER) keep. It holds 64 MiB.
+/// A [`Register`] (compare-and-swap store) replicated by the Raft group [`REGISTER`](crate::REGISTER). Its
+/// capacity is 64 MiB.
 pub type RaftRegister = Raft<Rows>;
 
-/// The state of a [`RaftRegister`]: a number and a value for each name.
+/// The state of a [`RaftRegister`]: a version number and a value for each name.
 #[derive(Default, Serialize, Deserialize)]
 pub struct Rows {
     rows: BTreeMap<String, (u64, Bytes)>,
@@ -34,9 +35,11 @@ pub struct Rows {
 #[derive(Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum RowChange {
-    /// The name, the number that it has to have, and its next value.
+    /// Replaces a value if its version number matches. Contains the name, the expected number and the new
+    /// value.
     CompareAndSwap(String, u64, Bytes),
-    /// The name, and its next number, which has to be higher. It has no value then.
+    /// Raises a version number and clears the value. Contains the name and the new number, which must be
+    /// higher than the current number.
     Raise(String, u64),
 }
 
@@ -44,14 +47,14 @@ impl StateMachine for Rows {
     const NAME: &'static str = crate::REGISTER;
 
     type Command = RowChange;
-    /// Whether the name's number allowed the change; `None` if it did, and the register is full.
+    /// Whether the version number allowed the change, or `None` if it did but the register is full.
     type Outcome = Option<bool>;
     type Query = String;
     type Answer = (u64, Bytes);
 
     fn apply(&mut self, change: RowChange) -> Option<bool> {
         let (RowChange::CompareAndSwap(name, ..) | RowChange::Raise(name, _)) = &change;
-        let (old, overhead) = (self.rows.get(name), ROW + name.len() as u64);
+        let (old, overhead) = (self.rows.get(name), ROW_OVERHEAD + name.len() as u64);
         let (present, freed) = old.map_or((0, 0), |(number, value)| (*number, overhead + value.len() as u64));
         let (name, number, value) = match change {
             RowChange::CompareAndSwap(name, number, value) if number == present && number < u64::MAX => {
@@ -75,7 +78,7 @@ impl StateMachine for Rows {
 
 impl Register for RaftRegister {
     async fn read(&self, name: &str) -> Result<(u64, Vec<u8>), RegisterFailure> {
-        let (number, value) = Raft::read(self, &name.to_owned(), WITHIN).await?;
+        let (number, value) = Raft::read(self, &name.to_owned(), CALL_TIMEOUT).await?;
         Ok((number, value.into()))
     }
 
@@ -90,18 +93,20 @@ impl Register for RaftRegister {
 }
 
 impl RaftRegister {
-    /// Gives a name that number and no value, if its number is lower, and returns whether it was. This is
-    /// for a register that has lost writes: it must not give a term twice. The names are `keyed/NAME` and
-    /// `job/NAME`.
+    /// Raises the version number of `name` to `number` and clears its value. Returns `false`, and changes
+    /// nothing, if the current number is not lower.
+    ///
+    /// Use this after the register has lost writes, so that it never issues the same fencing token twice.
+    /// Names have the form `keyed/NAME` or `job/NAME`.
     ///
     /// # Errors
-    /// Those of [`write`](Self::write), or that the register is full.
+    /// Fails if [`write`](Self::write) fails or the register is full.
     pub async fn raise(&self, name: &str, number: u64) -> Result<bool, RegisterFailure> {
         self.change(RowChange::Raise(name.to_owned(), number)).await
     }
 
     async fn change(&self, change: RowChange) -> Result<bool, RegisterFailure> {
-        let is_changed = self.write(&change, WITHIN).await?;
-        is_changed.ok_or_else(|| format!("the register is full: it holds {MAX_BYTES} bytes").into())
+        let is_changed = self.write(&change, CALL_TIMEOUT).await?;
+        is_changed.ok_or_else(|| format!("the register is full (max {MAX_BYTES} bytes)").into())
     }
 }

@@ -1,5 +1,5 @@
-//! Descriptions of the five types of a state machine. The encoding is positional, so without a comparison a changed
-//! type could be read as a wrong value.
+//! Schemas of the five types of a state machine. The encoding is positional, so without a schema check a
+//! changed type could decode to a wrong value.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::state_machine::StateMachine;
 
-/// One of the types of a state machine. The order is that of the descriptions on the wire.
+/// One of the types of a state machine. Schemas are sent in the order of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
     Command,
@@ -58,14 +58,15 @@ impl Schemas {
         Bytes::copy_from_slice(self.0[part as usize].description())
     }
 
-    /// Checks that values of the described type cannot be misread here. The error names the field. Two types are either
-    /// compatible in both directions or in neither. A missing description matches any type.
+    /// Checks that values written with the given schema cannot be misread by this node. The error names the
+    /// field. Compatibility is symmetric, and a missing schema matches any type.
     pub(crate) fn check(&self, part: Part, written_as: Option<&Bytes>) -> Result<(), String> {
         written_as.map_or(Ok(()), |description| self.0[part as usize].check_written_as(description))
     }
 }
 
-/// A message type with the fields of `T`, which itself need not be a message or `Send`. It is described, but never sent.
+/// A message type with the fields of `T`, so that `T` need not be a message or `Send`. It only provides a
+/// schema and is never sent.
 struct Traced<T>(PhantomData<fn() -> T>);
 
 impl<T> Message for Traced<T> {

@@ -1,4 +1,4 @@
-//! The search for the leader of a group, which all calls through one handle share.
+//! Leader discovery, shared by all calls through one handle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,26 +14,26 @@ use crate::group::{Group, inquire};
 use crate::messages::State;
 use crate::status::Role;
 
-/// The time limit for one voter's answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Timeout for one voter's response.
+const INQUIRY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The first and the longest pause between two inquiries of one voter. It grows, so that a thousand
-/// nodes do not keep busy what is left of a group.
-const FIRST_PAUSE: Duration = Duration::from_millis(40);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Initial and maximum delay between two inquiries to one voter. The delay grows so that a thousand nodes do
+/// not overload the surviving voters.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// The time after which the leader of an unanswered call may be a former one.
-const SLOW: Duration = Duration::from_millis(250);
+/// How long a call may go unanswered before the caller checks for a new leader.
+const SLOW_CALL_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// The most names that are learnt from voters.
+/// Maximum number of voter names to track.
 const MAX_NAMES: usize = 64;
 
-/// A voter that has said that it leads.
+/// A voter that has reported itself as the leader.
 #[derive(Clone, Debug)]
 pub(crate) struct Leader {
     pub(crate) peer: Peer,
     term: u64,
-    pub(crate) seats_index: u64,
+    pub(crate) membership_index: u64,
 }
 
 impl Leader {
@@ -42,25 +42,25 @@ impl Leader {
     }
 }
 
-/// A node's knowledge of the voters, and its search for their leader.
+/// The voters that a node knows, and the state of its leader discovery.
 #[derive(Debug)]
 pub(crate) struct Search {
     pub(crate) group: Group,
-    /// The names that the program has given. They are never forgotten.
+    /// The voter names supplied by the application. They are never forgotten.
     pub(crate) given: BTreeSet<String>,
     known: Mutex<Known>,
-    /// Held by the call that asks the voters for all.
+    /// Held by the call that polls the voters on behalf of all waiting calls.
     turn: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct Known {
-    /// The nodes that may be voters, each with the last reason why it is not the leader.
+    /// The possible voters, each with the latest reason why it is not the leader.
     names: BTreeMap<String, String>,
     leader: Option<Leader>,
-    /// The time since which no leader is known.
+    /// When the current search for a leader began.
     since: Option<Instant>,
-    /// The number of rounds that have ended.
+    /// The number of completed polling rounds.
     rounds: u64,
 }
 
@@ -75,12 +75,12 @@ impl Search {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The names of the nodes that may be voters.
+    /// Returns the names of the possible voters.
     pub(crate) fn names(&self) -> Vec<String> {
         self.known().names.keys().cloned().collect()
     }
 
-    /// The leader, as soon as one is known. It is an error if none can ever be.
+    /// Waits until a leader is known. Fails if this node has stopped or knows no voters.
     pub(crate) async fn leader(&self) -> Result<Leader, String> {
         loop {
             if let Some(leader) = self.known().leader.clone() {
@@ -95,31 +95,32 @@ impl Search {
         }
     }
 
-    /// Waits until another leader has taken the place of this one, which may never answer again.
+    /// Waits until a new leader replaces `of`, which may never respond again.
     pub(crate) async fn successor(&self, of: &Leader) {
         let is_replaced = || self.known().leader.as_ref().is_some_and(|leader| !leader.is(of));
         let since = Instant::now();
         while !is_replaced() {
-            sleep(SLOW).await;
+            sleep(SLOW_CALL_THRESHOLD).await;
             if !is_replaced() {
                 self.round(since).await;
             }
         }
     }
 
-    /// Lets the next call look for the leader again.
-    pub(crate) fn doubt(&self, leader: &Leader) {
+    /// Forgets `leader`, so that the next call searches again.
+    pub(crate) fn invalidate_leader(&self, leader: &Leader) {
         self.known().leader.take_if(|known| known.is(leader));
     }
 
-    /// The reason why there is no leader, for each voter.
-    pub(crate) fn why_none(&self) -> String {
+    /// Returns an error message that explains why each voter is not the leader.
+    pub(crate) fn why_no_leader(&self) -> String {
         let known = self.known();
         let reasons = known.names.iter().map(|(name, why)| format!("{} ({why})", text::name(name)));
-        format!("no leader of the group {:?} is found among {}", self.group.name, text::list(reasons))
+        format!("no leader of group {:?} found among {}", self.group.name, text::list(reasons))
     }
 
-    /// Asks the voters until one leads or names others, or waits for the call that does so.
+    /// Polls the voters until a leader or a new voter name is found. If another call is already polling,
+    /// waits for that round instead.
     async fn round(&self, since: Instant) {
         let round = self.known().rounds;
         let _turn = self.turn.lock().await;
@@ -131,38 +132,38 @@ impl Search {
         }
     }
 
-    /// Asks one voter again and again, until there is news or this node stops.
+    /// Polls one voter until it reports itself as the leader, it lists an unknown voter, or this node stops.
     async fn watch(&self, name: &str, since: Instant) {
         while self.group.node().is_ok() {
             let asked = async {
                 let peer = self.group.peer(name)?;
-                inquire(&peer, PATIENCE).await.map(|state| (peer, state))
+                inquire(&peer, INQUIRY_TIMEOUT).await.map(|state| (peer, state))
             };
             match asked.await {
-                Ok((peer, state)) if state.is_in_charge => {
+                Ok((peer, state)) if state.is_leader => {
                     return self.known().follow(peer, &state, &self.given);
                 }
                 Ok((_, state)) => {
                     let mut known = self.known();
-                    known.note(name, why_not_in_charge(&state));
-                    if known.learn(state.seats.iter().map(|seat| &seat.name)) {
+                    known.note(name, why_not_leader(&state));
+                    if known.learn(state.voters.iter().map(|voter| &voter.name)) {
                         return;
                     }
                 }
                 Err(why) => self.known().note(name, why),
             }
-            sleep((FIRST_PAUSE + since.elapsed() / 25).min(LONGEST_PAUSE)).await;
+            sleep((INITIAL_BACKOFF + since.elapsed() / 25).min(MAX_BACKOFF)).await;
         }
     }
 }
 
 impl Known {
-    /// Adds names, and returns whether one is new.
+    /// Adds names, and returns `true` if any was new.
     fn learn<'a>(&mut self, names: impl IntoIterator<Item = &'a String>) -> bool {
         let before = self.names.len();
         for name in names {
             if self.names.len() < MAX_NAMES && !self.names.contains_key(name) {
-                self.names.insert(name.clone(), "it has not answered".to_owned());
+                self.names.insert(name.clone(), "no response yet".to_owned());
             }
         }
         self.names.len() > before
@@ -174,18 +175,18 @@ impl Known {
         }
     }
 
-    /// Takes a leader, and its list of the voters in place of the names that were learnt before.
+    /// Records a leader, and replaces the previously discovered names with the leader's membership.
     fn follow(&mut self, peer: Peer, state: &State, given: &BTreeSet<String>) {
         self.names.clear();
-        self.learn(state.seats.iter().map(|seat| &seat.name).chain(given));
-        self.leader = Some(Leader { peer, term: state.term, seats_index: state.seats_index });
+        self.learn(state.voters.iter().map(|voter| &voter.name).chain(given));
+        self.leader = Some(Leader { peer, term: state.term, membership_index: state.membership_index });
         self.since = None;
     }
 }
 
-fn why_not_in_charge(state: &State) -> String {
+fn why_not_leader(state: &State) -> String {
     state.problem.clone().unwrap_or_else(|| match state.role {
-        Role::Leader => "it hears from no majority".to_owned(),
-        role => format!("it is a {role}"),
+        Role::Leader => "leader without a quorum".to_owned(),
+        role => format!("its role is {role}"),
     })
 }

@@ -1,36 +1,38 @@
-//! The state on which the voters of a group agree.
+//! The replicated state machine trait.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A state that each voter of a group keeps in memory, and changes by the same commands in the same
-/// order. It begins as its default.
+/// A replicated state machine. Every voter of a group keeps the state in memory and applies the same commands
+/// in the same order. The initial state is the `Default` value.
 ///
-/// The state and its commands are stored in the encoding of
-/// [messages](actix_memberlist::PeerMessage), which does not describe fields. So their types must not
-/// change, except that an enum may get variants at its end. Use a new variant only once all voters know
-/// it: a voter that cannot read a command stops at it.
+/// The state and its commands are stored in the same encoding as [messages](actix_memberlist::PeerMessage),
+/// which is not self-describing. Their types therefore must not change, except that you may append variants
+/// to an enum. Use a new variant only after all voters have been upgraded, because a voter stops at a command
+/// that it cannot decode.
 ///
-/// The types are compared with those in a voter's file and on other nodes. After a change that could
-/// give wrong values, the voter does not start or the call is refused, and the error names the field.
+/// The types are checked against the schemas in the voter's file and on other nodes. If a change could
+/// produce wrong values, the voter fails to start or the call is refused, and the error names the field.
 ///
-/// Both methods run on the voter's thread, where they must not block.
+/// Both methods run on the voter's thread and must not block.
 pub trait StateMachine: Default + Serialize + DeserializeOwned + Send + 'static {
-    /// The name of the group. Each state machine of a cluster needs its own.
+    /// The name of the Raft group. It must be unique among the cluster's state machines.
     const NAME: &'static str;
 
-    /// A change of the state.
+    /// A command that modifies the state.
     type Command: Serialize + DeserializeOwned;
-    /// The result of a command, for its writer.
+    /// The result of a command, returned to the caller.
     type Outcome: Serialize + DeserializeOwned;
-    /// A question about the state.
+    /// A read-only query of the state.
     type Query: Serialize + DeserializeOwned;
     /// The result of a query.
     type Answer: Serialize + DeserializeOwned;
 
-    /// Applies a command. The effect must follow from the state and the command alone: no clock, no
-    /// chance, no order of a `HashMap`. It is applied again after a restart, and if it panics, each
-    /// voter stops at it.
+    /// Applies a command to the state.
+    ///
+    /// This method must be deterministic: it must not depend on clocks, randomness or `HashMap` iteration
+    /// order. Commands are replayed after a restart. If this method panics, every voter stops at that
+    /// command.
     fn apply(&mut self, command: Self::Command) -> Self::Outcome;
 
     /// Answers a query.

@@ -8,19 +8,19 @@ use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use crate::group::Group;
-use crate::messages::{Seat, State};
+use crate::messages::{State, VoterEntry};
 
-/// The state of a group, put together from the answers of its voters.
+/// The status of a Raft group, assembled from the responses of its voters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Status {
     /// The name of the group.
     pub name: String,
-    /// The voter that leads and hears from a majority. Without one, nothing is read or written.
+    /// The name of the leader, if it is in contact with a quorum. Reads and writes require a leader.
     pub leader: Option<String>,
-    /// The leader's term, or else the highest one.
+    /// The leader's term, or the highest reported term if there is no leader.
     pub term: u64,
-    /// The voters, and other nodes that were asked and run one, by name.
+    /// The voters and any other queried nodes that run a voter, sorted by name.
     pub voters: Vec<VoterStatus>,
 }
 
@@ -28,54 +28,55 @@ pub struct Status {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct VoterStatus {
-    /// The name of its node.
+    /// The name of the voter's node.
     pub name: String,
-    /// The id of its file, in 16 hexadecimal digits.
+    /// The voter id stored in the voter's file, as 16 hexadecimal digits.
     pub id: Option<String>,
-    /// Its part in the group.
+    /// The voter's role in the group.
     pub role: Role,
-    /// Its term, if it has answered.
+    /// The voter's current term, if the voter responded.
     pub term: Option<u64>,
-    /// Its log, if it has answered and has one.
+    /// The voter's log indexes, if the voter responded and has a log.
     pub log: Option<Log>,
-    /// The number of the leader's entries that it has not confirmed, if there is a leader.
+    /// The number of the leader's entries that the voter has not acknowledged, if there is a leader.
     pub lag: Option<u64>,
-    /// The reason why it does not work.
+    /// A description of the problem that affects the voter, if any.
     pub problem: Option<String>,
 }
 
-/// The indexes of a voter's log, which begin at 0.
+/// Positions in a voter's log. Indexes start at 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Log {
-    /// The first entry that is kept. Earlier ones are in the snapshot.
+    /// The index of the first retained entry. Earlier entries have been compacted into the snapshot.
     pub first: u64,
-    /// The last entry.
+    /// The index of the last entry.
     pub last: u64,
     /// The term of the last entry.
     pub last_term: u64,
-    /// The last entry that the state machine has applied.
+    /// The index of the last entry applied to the state machine.
     pub applied: Option<u64>,
 }
 
-/// The part of a node in a group.
+/// The role of a node in a Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Role {
-    /// It has won the last election that it knows of.
+    /// The node won the latest election that it knows of.
     Leader,
-    /// It votes, and takes the log from a leader.
+    /// The node votes and replicates the leader's log.
     Follower,
-    /// It stands for election.
+    /// The node is requesting votes to become the leader.
     Candidate,
-    /// It gets the log, and is about to get a vote.
+    /// The node is catching up on the log before it becomes a voter.
     Learner,
-    /// It has no seat in the group: not yet, or not any more.
+    /// The node is not in the group's membership, because it has not been added yet or has been removed.
     Spare,
-    /// It has stopped with an error, and is started again.
+    /// The voter stopped with an error and will be restarted.
     Failed,
-    /// It has not answered.
+    /// The node did not respond.
+    #[doc(alias = "unresponsive")]
     Silent,
 }
 
@@ -96,7 +97,7 @@ impl fmt::Display for Role {
 type Answers = BTreeMap<String, Result<State, String>>;
 
 impl Status {
-    /// Asks the nodes with these names, and then those that they name.
+    /// Queries the named nodes, and then any further voters that they list.
     pub(crate) async fn gather(group: &Group, names: Vec<String>, within: Duration) -> Self {
         let ask = async |name: String| {
             let answer = group.inquire(&name, within).await;
@@ -111,60 +112,60 @@ impl Status {
 
     fn of(name: String, answers: &Answers) -> Self {
         let best = best_informed(answers);
-        let leader = best.filter(|(_, state)| state.is_in_charge);
-        let seats = best.map_or(&[][..], |(_, state)| &state.seats);
-        // Names of former voters stay in programs' settings.
+        let leader = best.filter(|(_, state)| state.is_leader);
+        let voters = best.map_or(&[][..], |(_, state)| &state.voters);
+        // An application's configuration may still name former voters.
         let matters = |name: &String| best.is_none_or(|(_, state)| listed(state).any(|known| known == name));
-        let voters = answers.iter().filter(|(name, answer)| answer.is_ok() || matters(name));
+        let reported = answers.iter().filter(|(name, answer)| answer.is_ok() || matters(name));
         let highest = answers.values().flatten().map(|state| state.term).max();
         Self {
             name,
             leader: leader.map(|(name, _)| name.clone()),
             term: leader.map(|(_, state)| state.term).or(highest).unwrap_or(0),
-            voters: voters.map(|(name, answer)| VoterStatus::of(name, answer, seats)).collect(),
+            voters: reported.map(|(name, answer)| VoterStatus::of(name, answer, voters)).collect(),
         }
     }
 }
 
-/// The answer of the leader, or else of the voter with the latest list.
+/// Returns the leader's response, or failing that the response with the latest membership.
 fn best_informed(answers: &Answers) -> Option<(&String, &State)> {
     let states = answers.iter().filter_map(|(name, answer)| Some((name, answer.as_ref().ok()?)));
     states.max_by_key(|(_, state)| {
-        (state.is_in_charge.then_some(state.term), state.group.is_some(), state.seats_index)
+        (state.is_leader.then_some(state.term), state.group.is_some(), state.membership_index)
     })
 }
 
-/// The names of the voters, as one of them knows them.
+/// Returns the voter names according to one voter's state.
 fn listed(state: &State) -> impl Iterator<Item = &String> {
-    let founders = state.founders.iter().filter(|_| state.seats.is_empty());
-    state.seats.iter().map(|seat| &seat.name).chain(founders)
+    let initial_voters = state.initial_voters.iter().filter(|_| state.voters.is_empty());
+    state.voters.iter().map(|voter| &voter.name).chain(initial_voters)
 }
 
 impl VoterStatus {
-    fn of(name: &str, answer: &Result<State, String>, seats: &[Seat]) -> Self {
+    fn of(name: &str, answer: &Result<State, String>, voters: &[VoterEntry]) -> Self {
         let state = answer.as_ref().ok();
-        let named = seats.iter().find(|seat| seat.name == name);
-        let own = state.and_then(|state| seats.iter().find(|seat| seat.id == state.id));
+        let named = voters.iter().find(|voter| voter.name == name);
+        let own = state.and_then(|state| voters.iter().find(|voter| voter.id == state.id));
         let (role, problem) = match answer {
             Err(why) => (Role::Silent, Some(why.clone())),
             Ok(state) if state.role == Role::Failed => (Role::Failed, state.problem.clone()),
-            // A learner before its first entries.
+            // A learner that has not received any entries yet.
             Ok(state) if own.is_some() && state.role == Role::Spare => (Role::Learner, None),
             Ok(state) if own.is_some() => (state.role, state.problem.clone()),
             Ok(_) if named.is_some() => {
-                (Role::Spare, Some("its file is not the one that the group knows".to_owned()))
+                (Role::Spare, Some("its file has a different voter id than the group expects".to_owned()))
             }
             // A voter does not always learn that it was removed.
             Ok(state) => (Role::Spare, state.problem.clone()),
         };
-        let seat = own.or(named);
+        let voter = own.or(named);
         Self {
             name: name.to_owned(),
-            id: state.map(|state| state.id).or(seat.map(|seat| seat.id)).map(|id| format!("{id:016x}")),
+            id: state.map(|state| state.id).or(voter.map(|voter| voter.id)).map(|id| format!("{id:016x}")),
             role,
             term: state.filter(|_| role != Role::Failed).map(|state| state.term),
             log: state.and_then(|state| state.log),
-            lag: seat.and_then(|seat| seat.lag),
+            lag: voter.and_then(|voter| voter.lag),
             problem,
         }
     }

@@ -1,6 +1,6 @@
-//! The comparison of this node's state machine types with those of a voter, before anything is sent to that voter.
+//! Checks this node's state machine types against a voter's types before anything is sent to that voter.
 //!
-//! The types of a process never change, so each instance of a node is asked once, and messages carry no descriptions.
+//! The types of a process never change, so each node instance is queried once and messages carry no schemas.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use crate::group::{inquire, why_no_state};
 use crate::messages::Describe;
 use crate::schemas::{Part, Schemas};
 
-/// The reason why nothing may be sent to a voter.
+/// The reason why messages cannot be sent to a voter.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TypeError {
     /// The voter's types could not be obtained. A later attempt may succeed.
@@ -25,7 +25,7 @@ pub(crate) enum TypeError {
     Incompatible(String),
 }
 
-/// The types that one instance of a node shares with this node.
+/// The types that are compatible between this node and one instance of a peer.
 struct Compatible {
     instance: NodeId,
     parts: Vec<Part>,
@@ -34,7 +34,7 @@ struct Compatible {
 /// The lock is held while the voter is asked. It is fair, so concurrent messages share one request and keep their order.
 type Entry = Arc<tokio::sync::Mutex<Option<Compatible>>>;
 
-/// This node's types, and the results of comparing them with voters, by name.
+/// This node's types, and the cached result of the check for each voter name.
 pub(crate) struct TypeCheck {
     pub(crate) own: Schemas,
     voters: Mutex<HashMap<String, Entry>>,
@@ -70,7 +70,8 @@ impl TypeCheck {
         timeout(within, check).await.unwrap_or_else(late)
     }
 
-    /// Discards what is known about a voter that may have stopped: its node can start it again with other types.
+    /// Discards the cached result for a voter that may have stopped, because its node can restart it with
+    /// different types.
     pub(crate) fn forget(&self, peer: &Peer) {
         self.voters().remove(peer.id().name());
     }
@@ -93,7 +94,7 @@ fn incompatible(peer: &Peer, part: Part, difference: &str) -> TypeError {
     ))
 }
 
-/// Asks a voter for its descriptions. A voter of release 0.1.2 has none.
+/// Requests a voter's schemas. A 0.1.2 voter has no schemas.
 async fn describe(peer: &Peer, within: Duration) -> Result<Vec<Bytes>, String> {
     let ask = async || match peer.ask(&Describe, within).await {
         Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))) => Ok(None),

@@ -1,10 +1,10 @@
-//! A voter: openraft on a thread of its own, with its file and its links.
+//! A Raft voter: openraft on a dedicated thread, with its file and its links.
 //!
 //! ```text
-//! supervisor ── starts, and after a failure starts again ──► session: openraft
-//!     │                                                         ├─ log, machine ──► disk
-//!     └─ server: the actor that takes messages ──► session      ├─ network ──► links
-//!                                                               └─ founding, changes, compaction, readiness
+//! supervisor ── starts, and restarts after a failure ──► session: openraft
+//!     │                                                      ├─ log, machine ──► disk
+//!     └─ server: the actor that handles messages ──► session ├─ network ──► links
+//!                                                            └─ bootstrap, changes, compaction, readiness
 //! ```
 
 use std::collections::BTreeSet;
@@ -20,12 +20,12 @@ use crate::raft::MAX_COMMAND;
 use crate::type_check::TypeCheck;
 use crate::voters::Voters;
 
+mod bootstrap;
 mod changes;
 mod codec;
 mod compaction;
 mod disk;
 mod file;
-mod founding;
 mod log;
 mod machine;
 mod network;
@@ -47,18 +47,18 @@ mod types;
 pub(crate) use self::codec::Codec;
 use self::disk::{Opener, Owner};
 
-/// The most voters of a group. Each write waits for a majority of them.
+/// Maximum number of voters in a group. Every write waits for a quorum.
 const MAX_VOTERS: usize = 7;
 
-/// The longest message between voters: a command, and what travels with it.
-const LONGEST_MESSAGE: usize = 2 * MAX_COMMAND;
+/// Maximum size of a message between voters, in bytes: one command plus overhead.
+const MAX_MESSAGE: usize = 2 * MAX_COMMAND;
 
-/// The error of a voter's start.
+/// An error from starting a voter.
 #[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum VoterError {
-    /// An invalid setting, of the voter or of its node.
-    #[error("bad setting: {0}")]
+    /// A setting of the voter or its node is invalid.
+    #[error("invalid setting: {0}")]
     Setting(String),
     /// The file cannot be used, or was written with incompatible types.
     #[error("the voter's file {} {why}", .file.display())]
@@ -78,7 +78,10 @@ pub enum VoterError {
 
 memberlist_protocol::debug_as_display!(VoterError);
 
-/// A voter that runs. It is restarted after a failure or a panic. It ends with its node, or when this is dropped.
+/// A running Raft voter.
+///
+/// The voter is restarted after a failure or a panic. It stops when its node stops or when this handle is
+/// dropped.
 #[derive(Debug)]
 #[must_use = "dropping a voter stops it"]
 pub struct Voter {
@@ -87,9 +90,9 @@ pub struct Voter {
     readiness: ReadinessCheck,
 }
 
-/// The check passes when the group has a leader, and this voter has a vote and has applied what that leader had. A
-/// rolling deploy then replaces the next voter only when the group can spare it. A spare that the group does not list
-/// only waits for a leader.
+/// The check passes when the group has a leader, and this voter is a voting member that has caught up with
+/// that leader. A rolling deploy therefore restarts the next voter only when the group can tolerate it. A
+/// spare that is not in the membership only waits for a leader.
 impl From<&Voter> for ReadinessCheck {
     fn from(voter: &Voter) -> Self {
         voter.readiness.clone()
@@ -97,18 +100,19 @@ impl From<&Voter> for ReadinessCheck {
 }
 
 impl Voter {
-    /// Hands the lead to another voter if this one has it, stops, and waits until the file is closed.
+    /// Stops the voter and waits until its file is closed. If the voter is the leader, it transfers
+    /// leadership first.
     pub async fn stop(self) {
         drop(self.stop);
         let _ = self.ended.await;
     }
 }
 
-/// The description of a voter: see [`Raft::voter`](crate::Raft::voter).
+/// A builder for a [`Voter`], created by [`Raft::voter`](crate::Raft::voter).
 #[must_use = "a voter does nothing until it is started"]
 pub struct VoterBuilder {
     group: Group,
-    founders: BTreeSet<String>,
+    initial_voters: BTreeSet<String>,
     types: Arc<TypeCheck>,
     codec: Codec,
     file: PathBuf,
@@ -122,7 +126,7 @@ impl VoterBuilder {
         let path = file.clone();
         Self {
             group: voters.search.group.clone(),
-            founders: voters.search.given.clone(),
+            initial_voters: voters.search.given.clone(),
             types,
             codec,
             file,
@@ -132,25 +136,29 @@ impl VoterBuilder {
         }
     }
 
-    /// Sets the interval of the leader's heartbeats: 100 ms by default, from 10 ms to 10 s. It has to be
-    /// the same on all voters, and longer than a round trip between them and a write to their disks. An
-    /// election begins after 8 to 10 intervals without a word from the leader.
+    /// Sets the leader's heartbeat interval. The default is 100 ms, and the valid range is 10 ms to 10 s.
+    ///
+    /// The interval must be the same on all voters, and longer than a network round trip plus a disk write. A
+    /// follower starts an election after 8 to 10 intervals without a message from the leader.
     pub fn heartbeat(self, heartbeat: Duration) -> Self {
         Self { timing: Timing { heartbeat }, ..self }
     }
 
-    /// Sets the size at which the older half of the log is replaced by a snapshot: 4 MiB by default, where
-    /// an entry counts 256 bytes more than its command. The log may always grow to twice the size of the
-    /// last snapshot.
+    /// Sets the log size, in bytes, at which the older half of the log is compacted into a snapshot. The
+    /// default is 4 MiB.
+    ///
+    /// Each entry counts as the size of its command plus 256 bytes. The log may always grow to twice the size
+    /// of the last snapshot.
     pub fn log_size(self, bytes: usize) -> Self {
         Self { log_size: bytes, ..self }
     }
 
-    /// Opens the file, or creates it and its folders, and starts the voter. That does not wait for the
-    /// other voters.
+    /// Opens the file and starts the voter, without waiting for the other voters. The file and its parent
+    /// directories are created if they are missing.
     ///
     /// # Errors
-    /// [`VoterError`].
+    /// Fails if a setting is invalid, the file cannot be used, the thread cannot be started, or the node has
+    /// stopped.
     pub async fn start(self) -> Result<Voter, VoterError> {
         let (run, started) = supervisor::prepare(self)?;
         let thread = std::thread::Builder::new().name("raft-voter".to_owned());
@@ -159,15 +167,16 @@ impl VoterBuilder {
         started.await
     }
 
-    /// Makes the file that of a new group with the same log, whose only voter is this node. This is the
-    /// last resort when most voters' files are lost for good: writes that had not reached this file are
-    /// lost, and some that had failed may take effect. The former voters must never run with their old
-    /// files again.
+    /// Rewrites the file as a new group that has the same log and this node as its only voter.
     ///
-    /// It starts no voter. Do it once, not at each start.
+    /// This is the last resort after a majority of the voters' files have been permanently lost. Writes that
+    /// had not reached this file are lost, and some failed writes may take effect. The former voters must
+    /// never run with their old files again.
+    ///
+    /// This method does not start a voter. Call it once, not on every start.
     ///
     /// # Errors
-    /// [`VoterError::File`] if a voter uses the file, or it holds no log.
+    /// Returns [`VoterError::File`] if the file is in use by a voter or contains no log.
     pub async fn recover(self) -> Result<(), VoterError> {
         let (owner, open) = (self.owner()?, self.open.clone());
         if !self.file.exists() {
@@ -188,12 +197,12 @@ impl VoterBuilder {
 
     fn check(&self) -> Result<(), VoterError> {
         let node = self.group.node().map_err(|_| VoterError::Stopped)?;
-        let why = if !(1..=MAX_VOTERS).contains(&self.founders.len()) {
-            format!("a group has 1 to {MAX_VOTERS} voters, not {}", self.founders.len())
+        let why = if !(1..=MAX_VOTERS).contains(&self.initial_voters.len()) {
+            format!("a group must have 1 to {MAX_VOTERS} voters, got {}", self.initial_voters.len())
         } else if !(Duration::from_millis(10)..=Duration::from_secs(10)).contains(&self.timing.heartbeat) {
-            format!("the heartbeat is 10ms to 10s, not {:?}", self.timing.heartbeat)
-        } else if node.loopback().max_message() < LONGEST_MESSAGE {
-            format!("a voter's node needs a max_message_size of at least {LONGEST_MESSAGE} bytes")
+            format!("the heartbeat interval must be 10ms to 10s, got {:?}", self.timing.heartbeat)
+        } else if node.loopback().max_message() < MAX_MESSAGE {
+            format!("a voter's node needs a max_message_size of at least {MAX_MESSAGE} bytes")
         } else if let Err(why) = self.codec.check_state() {
             format!("the state machine cannot be stored: {why}")
         } else {
@@ -203,7 +212,7 @@ impl VoterBuilder {
     }
 }
 
-/// The times of a group, which all follow from its heartbeat.
+/// A group's timeouts, all derived from the heartbeat interval.
 #[derive(Clone, Copy)]
 struct Timing {
     heartbeat: Duration,
@@ -216,12 +225,12 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// The time after a leader's last word in which no other one is elected.
+    /// Returns how long after the leader's last message no other leader can be elected.
     fn lease(self) -> Duration {
         5 * self.heartbeat
     }
 
-    /// The time without a word after which a voter counts as absent.
+    /// Returns how long a voter may be unresponsive before it is considered absent.
     fn absence(self) -> Duration {
         10 * self.heartbeat
     }
@@ -230,18 +239,21 @@ impl Timing {
         let millis = |time: Duration| time.as_millis() as u64;
         openraft::Config {
             heartbeat_interval: millis(self.heartbeat),
-            // A follower waits for the longer one, the lease, and then for a time between the two.
+            // A follower waits for the maximum (the lease), and then for a random time between the minimum
+            // and the maximum.
             election_timeout_min: millis(3 * self.heartbeat),
             election_timeout_max: millis(self.lease()),
-            // A voter that returns from a cut must not depose the leader.
+            // A voter that returns from a partition must not depose the leader.
             enable_pre_vote: Some(true),
-            // A leader without a majority must let the followers that it still reaches vote for another.
+            // A leader without a quorum must let the followers that it still reaches vote for another
+            // candidate.
             quorum_loss_probe_interval: Some(millis(self.absence())),
-            // The commit index is not stored, and an entry may have left before it was on the leader's disk.
+            // The commit index is not persisted, and an entry may have been replicated before it reached the
+            // leader's disk.
             enable_leader_restore: Some(false),
-            // Otherwise a follower that was restored from a backup makes each leader panic.
+            // Without this, a follower restored from a backup makes every leader panic.
             allow_log_reversion: Some(true),
-            // `compaction` decides both, by bytes.
+            // The `compaction` module triggers snapshots and purges, based on the log size in bytes.
             snapshot_policy: openraft::SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             backoff: "50ms ...500ms".to_owned(),

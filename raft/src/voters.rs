@@ -1,4 +1,4 @@
-//! The handle of a group's voters: calls to their leader, changes of their list, their status.
+//! The handle for a group's voters: calls to the leader, membership changes and status.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,28 +16,29 @@ use crate::search::{Leader, Search};
 use crate::status::Status;
 use crate::type_check::{TypeCheck, TypeError};
 
-/// The pause before a call is repeated.
-const PAUSE: Duration = Duration::from_millis(10);
+/// Delay before a call is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// After a removal with an unknown outcome, how long and how often the leader is asked for its list of voters.
 const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const REMOVAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest time limit. A longer one could overflow the clock.
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3600);
+/// Upper bound for timeouts. A longer timeout could overflow the clock.
+const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The voters of one group, as any node of the cluster reaches them. Clones share what they know of
-/// the leader. It does not keep the node running.
+/// A handle to the voters of one Raft group, usable from any node of the cluster.
+///
+/// Clones share the cached leader. The handle does not keep the node running.
 #[derive(Clone, Debug)]
 pub struct Voters {
     pub(crate) search: Arc<Search>,
 }
 
-/// The end of one attempt at a call, without a result.
-enum Miss {
-    /// The call has no effect.
+/// The failure of one attempt at a call.
+enum AttemptError {
+    /// The call was not executed.
     Never(String),
-    /// The call may have arrived.
+    /// The call may have been executed.
     Unknown(String),
     Refused(String),
 }
@@ -47,8 +48,10 @@ impl Voters {
         Self { search: Arc::new(Search::new(group, names)) }
     }
 
-    /// Finds the voters of the group with that name by asking each member of the cluster, for at most
-    /// `within`. `None` if no voter answers. This is for tools: a program knows its voters' names.
+    /// Discovers the voters of the named group by querying every cluster member, with the timeout `within`.
+    /// Returns `None` if no voter responds.
+    ///
+    /// This is intended for tools. An application normally knows the names of its voters.
     pub async fn find(node: &Cluster, name: &str, within: Duration) -> Option<Self> {
         let group = Group::new(node, name);
         let answers = group.inquire_of_all(within).await.into_iter();
@@ -56,35 +59,39 @@ impl Voters {
         (!names.is_empty()).then(|| Self::new(group, names))
     }
 
-    /// Asks each voter for its state. One that does not answer `within` that time is
-    /// [`Silent`](crate::Role::Silent); voters that this handle did not know of are asked after the others.
+    /// Queries every voter and returns the status of the group.
+    ///
+    /// A voter that does not respond before the timeout `within` is reported as
+    /// [`Silent`](crate::Role::Silent). Voters that this handle did not know are queried in a second round.
     pub async fn status(&self, within: Duration) -> Status {
         Status::gather(&self.search.group, self.search.names(), within).await
     }
 
-    /// Makes the node `new` a voter in place of `old`, which need not run. `new` has to run a
-    /// `Voter` with a new file, and gets the log before it gets its vote.
+    /// Replaces the voter `old` with the node `new`.
+    ///
+    /// `old` does not need to be running. `new` must run a `Voter` with a new file. It catches up on the log
+    /// as a learner before it can vote.
     ///
     /// # Errors
-    /// [`RaftError::Refused`] if `old` is no voter, `new` is one already or is not ready, another change
-    /// is under way, or no majority of the new voters answers. After [`RaftError::Unknown`],
-    /// [`status`](Self::status) tells.
+    /// Returns [`RaftError::Refused`] if `old` is not a voter, `new` is already a voter or is not ready,
+    /// another change is in progress, or no quorum of the resulting voters responds. After
+    /// [`RaftError::Unknown`], call [`status`](Self::status) to find out whether the change took effect.
     pub async fn replace(&self, old: &str, new: &str, within: Duration) -> Result<(), RaftError> {
         self.change(Some(old), Some(new), within).await
     }
 
-    /// Makes one more node a voter, as [`replace`](Self::replace) does.
+    /// Adds the named node as a voter. The node must meet the requirements of [`replace`](Self::replace).
     ///
     /// # Errors
-    /// As [`replace`](Self::replace).
+    /// Returns the same errors as [`replace`](Self::replace).
     pub async fn add(&self, name: &str, within: Duration) -> Result<(), RaftError> {
         self.change(None, Some(name), within).await
     }
 
-    /// Takes its vote from a node.
+    /// Removes the named node from the voters.
     ///
     /// # Errors
-    /// As [`replace`](Self::replace).
+    /// Returns the same errors as [`replace`](Self::replace).
     pub async fn remove(&self, name: &str, within: Duration) -> Result<(), RaftError> {
         self.change(Some(name), None, within).await
     }
@@ -96,9 +103,9 @@ impl Voters {
         within: Duration,
     ) -> Result<(), RaftError> {
         let call = Call::Change { remove: remove.map(str::to_owned), add: add.map(str::to_owned) };
-        let until = Instant::now() + within.min(LONGEST);
+        let until = Instant::now() + within.min(MAX_TIMEOUT);
         let result = self.call(&call, None, within).await.map(drop);
-        // A leader that removes itself may be succeeded before it answers, although nothing has failed.
+        // A leader that removes itself may be replaced before it responds, even though the change succeeded.
         if let (Err(RaftError::Unknown(_)), Some(removed)) = (&result, remove.filter(|_| remove != add)) {
             let until = until.min(Instant::now() + REMOVAL_CHECK_TIMEOUT);
             if timeout_at(until, self.wait_for_removal(removed, add)).await == Ok(true) {
@@ -113,42 +120,42 @@ impl Voters {
     async fn wait_for_removal(&self, removed: &str, added: Option<&str>) -> bool {
         while let Ok(leader) = self.search.leader().await {
             match inquire(&leader.peer, REMOVAL_CHECK_TIMEOUT / 2).await {
-                Ok(state) if state.is_in_charge => {
-                    let is_listed = |name: &str| state.seats.iter().any(|seat| seat.name == name);
+                Ok(state) if state.is_leader => {
+                    let is_listed = |name: &str| state.voters.iter().any(|voter| voter.name == name);
                     if !is_listed(removed) && added.is_none_or(is_listed) {
                         return true;
                     }
                 }
-                _ => self.search.doubt(&leader),
+                _ => self.search.invalidate_leader(&leader),
             }
             sleep(REMOVAL_CHECK_INTERVAL).await;
         }
         false
     }
 
-    /// Has the leader answer a call. It is repeated only where that cannot let it take effect twice.
+    /// Sends a call to the leader. The call is retried only if it cannot take effect twice.
     pub(crate) async fn call(
         &self,
         call: &Call,
         types: Option<&TypeCheck>,
         within: Duration,
     ) -> Result<Bytes, RaftError> {
-        let until = Instant::now() + within.min(LONGEST);
+        let until = Instant::now() + within.min(MAX_TIMEOUT);
         loop {
             let leader = match timeout_at(until, self.search.leader()).await {
                 Ok(leader) => leader.map_err(RaftError::Refused)?,
-                Err(_) => return Err(RaftError::Unavailable(self.search.why_none())),
+                Err(_) => return Err(RaftError::Unavailable(self.search.why_no_leader())),
             };
             let of_leader = |why| format!("the leader {}: {why}", leader.peer.id().name());
             let why = match self.attempt(&leader, call, types, until).await {
                 Ok(result) => return Ok(result),
-                Err(Miss::Refused(why)) => return Err(RaftError::Refused(why)),
-                Err(Miss::Unknown(why)) if !matches!(call, Call::Read(_)) => {
+                Err(AttemptError::Refused(why)) => return Err(RaftError::Refused(why)),
+                Err(AttemptError::Unknown(why)) if !matches!(call, Call::Read(_)) => {
                     return Err(RaftError::Unknown(of_leader(why)));
                 }
-                Err(Miss::Never(why) | Miss::Unknown(why)) => why,
+                Err(AttemptError::Never(why) | AttemptError::Unknown(why)) => why,
             };
-            sleep_until(until.min(Instant::now() + PAUSE)).await;
+            sleep_until(until.min(Instant::now() + RETRY_DELAY)).await;
             if Instant::now() >= until {
                 return Err(RaftError::Unavailable(of_leader(why)));
             }
@@ -162,7 +169,7 @@ impl Voters {
         call: &Call,
         types: &TypeCheck,
         until: Instant,
-    ) -> Result<(), Miss> {
+    ) -> Result<(), AttemptError> {
         let parts = match call {
             Call::Write(_) => [Part::Command, Part::Outcome],
             Call::Read(_) => [Part::Query, Part::Answer],
@@ -174,11 +181,12 @@ impl Voters {
             () = self.search.successor(leader) => return Err(Failure::NotLeader.into()),
         };
         checked.map_err(|error| {
-            // Also after a refusal: an idle handle may still know a former leader, whose types do not matter.
-            self.search.doubt(leader);
+            // Invalidate after a refusal too, because an idle handle may have cached a former leader whose
+            // types are irrelevant.
+            self.search.invalidate_leader(leader);
             match error {
-                TypeError::NoAnswer(why) => Miss::Never(why),
-                TypeError::Incompatible(why) => Miss::Refused(why),
+                TypeError::NoAnswer(why) => AttemptError::Never(why),
+                TypeError::Incompatible(why) => AttemptError::Refused(why),
             }
         })
     }
@@ -189,7 +197,7 @@ impl Voters {
         call: &Call,
         types: Option<&TypeCheck>,
         until: Instant,
-    ) -> Result<Bytes, Miss> {
+    ) -> Result<Bytes, AttemptError> {
         if let Some(types) = types {
             self.check_types(leader, call, types, until).await?;
         }
@@ -197,15 +205,16 @@ impl Voters {
             biased;
             asked = leader.peer.ask(call, until.saturating_duration_since(Instant::now())) => asked,
             () = self.search.successor(leader) => {
-                return Err(Miss::Unknown("it was succeeded before it answered".to_owned()));
+                return Err(AttemptError::Unknown("a new leader was elected before it responded".to_owned()));
             }
         };
         if let (Call::Read(_), Err(AskError::Reply(why))) = (call, &asked) {
-            return Err(Miss::Refused(format!("the answer cannot be sent: {why}")));
+            return Err(AttemptError::Refused(format!("the answer cannot be sent: {why}")));
         }
         let is_still_leader = match &asked {
             Ok(reply) => {
-                reply.seats_index == leader.seats_index && !matches!(reply.result, Err(Failure::NotLeader))
+                reply.membership_index == leader.membership_index
+                    && !matches!(reply.result, Err(Failure::NotLeader))
             }
             Err(error) => matches!(
                 error,
@@ -213,24 +222,24 @@ impl Voters {
             ),
         };
         if !is_still_leader {
-            self.search.doubt(leader);
+            self.search.invalidate_leader(leader);
             types.inspect(|types| types.forget(&leader.peer));
         }
         Ok(asked?.result?)
     }
 }
 
-impl From<Failure> for Miss {
+impl From<Failure> for AttemptError {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::NotLeader => Self::Never("it does not lead any more".to_owned()),
+            Failure::NotLeader => Self::Never("no longer the leader".to_owned()),
             Failure::Refused(why) => Self::Refused(why),
             Failure::Unknown(why) => Self::Unknown(why),
         }
     }
 }
 
-impl From<AskError> for Miss {
+impl From<AskError> for AttemptError {
     fn from(error: AskError) -> Self {
         let why = error.to_string();
         match error {

@@ -12,6 +12,7 @@ s/"nothing is reloaded: tls: "/"nothing is reloaded: "/
 s/"is fine"/"is valid"/
 s/ old leads in term 1"/ old is the leader in term 1"/
 s/, old is no voter any more\\n"/, old is no longer a voter\\n"/
+s/"refused: typo is no voter/"refused: typo is not a voter/
 s/"n7 is not known there"/"does not know n7"/
 
 # Errors of the routes.

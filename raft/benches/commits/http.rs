@@ -1,5 +1,5 @@
-//! The same voters on HTTP/1.1, with axum and hyper: one request at a time on each connection, which is kept.
-//! Each writer, and each kind of message to a voter, has a connection of its own.
+//! The same voters over HTTP/1.1, using axum and hyper. Connections are persistent and carry one request at a
+//! time. Each writer, and each kind of message to a voter, has its own connection.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -17,7 +17,7 @@ use actix_memberlist_raft::testing::openraft::type_config::TypeConfigExt;
 use actix_memberlist_raft::testing::openraft::type_config::alias::{SnapshotOf, VoteOf};
 use actix_memberlist_raft::testing::openraft::{Raft, RaftNetworkFactory, RaftNetworkV2, Snapshot};
 use actix_memberlist_raft::testing::{
-    self, Append, Appended, Ballot, Canvass, Command, Machine, Node, SnapshotMeta, Types, Vote, decode,
+    self, Append, Appended, Ballot, Command, Machine, Node, RequestVote, SnapshotMeta, Types, Vote, decode,
     encode,
 };
 use actix_memberlist_raft::{RowChange, Rows};
@@ -60,8 +60,8 @@ async fn answer(raft: Raft<Types, Machine>, what: &str, body: Bytes) -> Result<B
         "append" => {
             encode(&Appended::from(raft.append_entries(decode::<Append>(&body)?.into_request()?).await?))?
         }
-        "vote" => encode(&Ballot::from(raft.vote(decode::<Canvass>(&body)?.request()).await?))?,
-        "pre-vote" => encode(&Ballot::from(raft.pre_vote(decode::<Canvass>(&body)?.request()).await?))?,
+        "vote" => encode(&Ballot::from(raft.vote(decode::<RequestVote>(&body)?.request()).await?))?,
+        "pre-vote" => encode(&Ballot::from(raft.pre_vote(decode::<RequestVote>(&body)?.request()).await?))?,
         "snapshot" => {
             let (vote, meta, snapshot): (Vote, SnapshotMeta, Bytes) = decode(&body)?;
             let snapshot = Snapshot { meta: meta.try_into()?, snapshot };
@@ -76,7 +76,7 @@ async fn answer(raft: Raft<Types, Machine>, what: &str, body: Bytes) -> Result<B
     })
 }
 
-/// A connection to an address, which is made when it is needed.
+/// An HTTP client that connects on demand.
 pub(crate) struct Client {
     addr: String,
     connection: Option<SendRequest<Full<Bytes>>>,
@@ -88,7 +88,7 @@ impl Client {
     }
 
     async fn post<T: DeserializeOwned>(&mut self, what: &str, message: impl Serialize) -> Result<T, Failure> {
-        // A call that is cancelled takes its connection with it.
+        // Take the connection, so that a cancelled call closes it.
         let mut sender = match self.connection.take() {
             Some(sender) => sender,
             None => {
@@ -139,7 +139,7 @@ impl RaftNetworkV2<Types> for Client {
 
     async fn vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> Rpc<VoteResponse<Types>> {
         Ok(self
-            .post::<Ballot>("vote", Canvass::new(0, false, &request))
+            .post::<Ballot>("vote", RequestVote::new(0, false, &request))
             .await
             .map_err(Unreachable::from_string)?
             .into())
@@ -147,7 +147,7 @@ impl RaftNetworkV2<Types> for Client {
 
     async fn pre_vote(&mut self, request: VoteRequest<Types>, _: RPCOption) -> Rpc<VoteResponse<Types>> {
         Ok(self
-            .post::<Ballot>("pre-vote", Canvass::new(0, true, &request))
+            .post::<Ballot>("pre-vote", RequestVote::new(0, true, &request))
             .await
             .map_err(Unreachable::from_string)?
             .into())

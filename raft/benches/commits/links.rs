@@ -1,4 +1,4 @@
-//! Voters and writers as a program has them.
+//! Voters and writers that use the public API over cluster links.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use memberlist_tests::directory::Directory;
 use crate::process::{Process, greet_and_wait};
 use crate::{Error, VALUE, VOTERS, Writer};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn node(name: &str) -> Result<Cluster, Error> {
     Ok(Cluster::builder(name).bind_addr("127.0.0.1:0").start().await?)
@@ -33,9 +33,9 @@ impl Group {
     pub(crate) async fn start(directory: &Directory) -> Result<Self, Error> {
         let (processes, node) = (Process::start_all("--links-voter", directory)?, node("client").await?);
         node.join(&processes.iter().map(|process| &*process.greeting).collect::<Vec<_>>()).await?;
-        node.ready(Until::Members(4), PATIENCE).await?;
+        node.ready(Until::Members(4), TIMEOUT).await?;
         let register = RaftRegister::new(&node, VOTERS);
-        register.read(&String::new(), PATIENCE).await?;
+        register.read(&String::new(), TIMEOUT).await?;
         Ok(Self { processes, node, register })
     }
 
@@ -43,23 +43,23 @@ impl Group {
         self.node.shutdown().await;
     }
 
-    /// The time from a signal to the leader until the next write is committed.
+    /// Sends a signal to the leader, and measures the time until the next write is committed.
     #[cfg(unix)]
     pub(crate) async fn failover(&self, signal: nix::sys::signal::Signal) -> Result<Duration, Error> {
-        let write = async || self.register.write(&CompareAndSwap(String::new(), 1, VALUE), PATIENCE).await;
+        let write = async || self.register.write(&CompareAndSwap(String::new(), 1, VALUE), TIMEOUT).await;
         let start = Instant::now();
         while start.elapsed() < Duration::from_millis(500) {
             write().await?;
         }
-        let leader = self.register.voters().status(PATIENCE).await.leader;
+        let leader = self.register.voters().status(TIMEOUT).await.leader;
         let leader = VOTERS.iter().position(|name| Some(*name) == leader.as_deref()).ok_or("no leader")?;
         let pid = nix::unistd::Pid::from_raw(self.processes[leader].child.id().try_into()?);
         let start = Instant::now();
         nix::sys::signal::kill(pid, signal)?;
-        // The first one may be answered before the signal has arrived.
+        // The first write may complete before the signal arrives.
         for _ in 0..2 {
             while let Err(error) = write().await {
-                if start.elapsed() > PATIENCE {
+                if start.elapsed() > TIMEOUT {
                     return Err(error.into());
                 }
             }
@@ -70,6 +70,6 @@ impl Group {
 
 impl Writer for RaftRegister {
     async fn swap(&mut self, command: RowChange) -> Result<Option<bool>, Error> {
-        Ok(self.write(&command, PATIENCE).await?)
+        Ok(self.write(&command, TIMEOUT).await?)
     }
 }

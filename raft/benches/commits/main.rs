@@ -1,12 +1,12 @@
-//! Commits a second and their latency, on the links of a cluster and on HTTP, in turns; and the length of a
-//! failover. Three voters are processes on loopback; this process is their client.
+//! Benchmarks commit throughput and latency, alternating between cluster links and HTTP, and measures
+//! failover time. The three voters are separate processes on loopback, and this process is their client.
 //!
 //! ```text
 //! cargo bench -p actix-memberlist-raft -- --seconds 5 --turns 5 --failovers 10
 //! ```
 //!
-//! Both sides have the same openraft, settings, store and encoding. The files are in the folder for
-//! temporary files, so `TMPDIR=/dev/shm` takes the disk out of the comparison.
+//! Both transports use the same openraft version, settings, storage and encoding. The files are in the
+//! temporary directory, so `TMPDIR=/dev/shm` removes the disk from the comparison.
 
 use std::time::{Duration, Instant};
 
@@ -26,19 +26,19 @@ type Error = Box<dyn std::error::Error>;
 /// The names of the voters.
 const VOTERS: [&str; 3] = ["a", "b", "c"];
 
-/// The numbers of writers, each of which waits for its last commit.
+/// The numbers of concurrent writers to benchmark. Each writer has one write in flight.
 const WRITERS: [usize; 3] = [1, 16, 256];
 
 /// The value of each write.
 const VALUE: Bytes = Bytes::from_static(&[7; 100]);
 
-/// The way of one writer to the leader.
+/// One writer's connection to the leader.
 trait Writer {
     /// Commits a compare-and-swap.
     async fn swap(&mut self, command: RowChange) -> Result<Option<bool>, Error>;
 }
 
-/// Lets all writers write for that time, and prints the figures.
+/// Runs all writers for `time`, and prints the results.
 async fn measure(network: &str, writers: Vec<impl Writer>, time: Duration) -> Result<(), Error> {
     let (count, start) = (writers.len(), Instant::now());
     let writes = writers.into_iter().enumerate().map(async |(key, mut writer)| {
@@ -48,7 +48,7 @@ async fn measure(network: &str, writers: Vec<impl Writer>, time: Duration) -> Re
             if writer.swap(RowChange::CompareAndSwap(key.to_string(), latencies.len() as u64, VALUE)).await?
                 != Some(true)
             {
-                return Err(Error::from("a write is lost, or was made twice"));
+                return Err(Error::from("a write was lost or applied twice"));
             }
             latencies.push(begin.elapsed());
         }
@@ -76,7 +76,7 @@ async fn main() -> Result<(), Error> {
             Long("failovers") => failovers = args.value()?.parse()?,
             Long("links-voter") => return links::voter(&args.value()?.string()?, args.value()?.into()).await,
             Long("http-voter") => return http::voter(&args.value()?.string()?, args.value()?.into()).await,
-            // Cargo adds it.
+            // Cargo passes this flag.
             Long("bench") => {}
             _ => return Err(arg.unexpected().into()),
         }

@@ -1,4 +1,4 @@
-//! The process of a voter.
+//! Runs voters as child processes.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Command, Stdio};
@@ -7,15 +7,15 @@ use memberlist_tests::directory::Directory;
 
 use crate::{Error, VOTERS};
 
-/// A process that is killed when this is dropped.
+/// A child process that is killed on drop.
 pub(crate) struct Process {
     pub(crate) child: Child,
-    /// The line that it has printed once it ran.
+    /// The line that the process printed after startup.
     pub(crate) greeting: String,
 }
 
 impl Process {
-    /// Starts this program with that option for each voter.
+    /// Starts this executable once per voter, with the flag `option`.
     pub(crate) fn start_all(option: &str, directory: &Directory) -> Result<Vec<Self>, Error> {
         let start = |name| {
             let mut command = Command::new(std::env::current_exe()?);
@@ -26,7 +26,7 @@ impl Process {
                 .stdout(Stdio::piped());
             let mut process = Self { child: command.spawn()?, greeting: String::new() };
             let mut lines = BufReader::new(process.child.stdout.as_mut().ok_or("no pipe")?).lines();
-            process.greeting = lines.next().ok_or("a voter has ended")??;
+            process.greeting = lines.next().ok_or("a voter exited during startup")??;
             Ok(process)
         };
         VOTERS.into_iter().map(start).collect()
@@ -40,7 +40,7 @@ impl Drop for Process {
     }
 }
 
-/// Prints the greeting of this process, and waits until the one that has started it is gone.
+/// Prints this process's greeting, and waits until the parent process exits.
 pub(crate) async fn greet_and_wait(greeting: impl std::fmt::Display) -> Result<(), Error> {
     println!("{greeting}");
     tokio::task::spawn_blocking(|| std::io::stdin().lines().count()).await?;

@@ -1,8 +1,8 @@
-//! Changes of the voters, which the leader makes: those of an operator, and the return of a voter
-//! with a new file.
+//! Membership changes, performed by the leader. An operator requests a change, or a voter rejoins with a new
+//! file.
 //!
 //! ```text
-//! the new one is a learner ── it has the log ──► old and new voters decide together ──► the new ones alone
+//! add a learner ── it catches up ──► joint consensus of old and new voters ──► new voters only
 //! ```
 
 use std::collections::BTreeSet;
@@ -18,10 +18,11 @@ use super::types::{Membership, Node, Types};
 use crate::messages::Failure;
 use crate::status::Role;
 
-/// The time that a returning voter has to get the log. After that it begins anew.
-const RETURN: Duration = Duration::from_secs(600);
+/// How long a rejoining voter may take to catch up before the attempt is restarted.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Takes a voter out, takes one in, or both. A voter with the name of the new one is taken out too.
+/// Removes a voter, adds a voter, or both. An existing voter with the same name as the new voter is also
+/// removed.
 pub(super) async fn change(
     session: &Session,
     remove: Option<&str>,
@@ -30,42 +31,42 @@ pub(super) async fn change(
 ) -> Result<(), Failure> {
     let refused = |why: String| Err(Failure::Refused(why));
     let Ok(_changing) = session.changing.try_lock() else {
-        return refused("another change of the voters is under way".to_owned());
+        return refused("another membership change is in progress".to_owned());
     };
-    // The list is only known to be the group's once a majority has answered.
-    session.confirm_lead().await?;
-    tidy(session).await?;
+    // The local membership is only known to be current after a quorum has confirmed this leader.
+    session.confirm_leadership().await?;
+    finish_interrupted_change(session).await?;
     let list = list(session);
     let is_named = |id: &u64, name| list.get_node(id).map(|node| node.name.as_str()) == name;
     if let Some(name) = remove.filter(|_| !list.voter_ids().any(|id| is_named(&id, remove))) {
-        return refused(format!("{name} is no voter"));
+        return refused(format!("{name} is not a voter"));
     }
     let mut voters: BTreeSet<_> =
         list.voter_ids().filter(|id| !is_named(id, remove) && !is_named(id, add)).collect();
     let new = match add {
-        Some(name) => Some(newcomer(session, &list, name).await.map_err(Failure::Refused)?),
+        Some(name) => Some(check_new_voter(session, &list, name).await.map_err(Failure::Refused)?),
         None => None,
     };
-    let heard =
-        session.metrics(|metrics| voters.iter().filter(|id| session.hears_from(metrics, **id)).count());
-    let heard = heard + usize::from(new.is_some());
+    let responsive =
+        session.metrics(|metrics| voters.iter().filter(|id| session.is_responsive(metrics, **id)).count());
+    let responsive = responsive + usize::from(new.is_some());
     voters.extend(new.as_ref().map(|(id, _)| *id));
     if !(1..=MAX_VOTERS).contains(&voters.len()) {
-        return refused(format!("a group has 1 to {MAX_VOTERS} voters"));
+        return refused(format!("a group must have 1 to {MAX_VOTERS} voters"));
     }
-    if 2 * heard <= voters.len() {
+    if 2 * responsive <= voters.len() {
         return refused(format!(
-            "only {heard} of the {} voters would answer, which is no majority",
+            "only {responsive} of the {} resulting voters are responding, which is not a quorum",
             voters.len()
         ));
     }
     if let Some((id, node)) = new {
-        teach(session, id, node, until).await?;
+        catch_up_learner(session, id, node, until).await?;
     }
-    // The second step may meet a new leader after the first has taken effect.
+    // Leadership may change after the first step of joint consensus has taken effect.
     let changed = session.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), false).await;
     changed.map_err(|error| Failure::Unknown(format!("the change was interrupted: {error}")))?;
-    tracing::info!(group = &*session.group.name, removed = remove, added = add, "the voters have changed");
+    tracing::info!(group = &*session.group.name, removed = remove, added = add, "membership changed");
     Ok(())
 }
 
@@ -73,53 +74,57 @@ fn list(session: &Session) -> Membership {
     session.metrics(|metrics| metrics.membership_config.membership().clone())
 }
 
-/// The id and the entry in the list of the voter on that node, if it can be taken in.
-async fn newcomer(session: &Session, list: &Membership, name: &str) -> Result<(u64, Node), String> {
+/// Returns the id and membership entry of the voter on the named node, if that voter can be added.
+async fn check_new_voter(session: &Session, list: &Membership, name: &str) -> Result<(u64, Node), String> {
     let not_ready = |why| format!("{name} cannot become a voter: {why}");
     let state = session.group.inquire(name, session.timing.absence()).await.map_err(not_ready)?;
     let group = session.group_id().unwrap_or_default();
     if state.role == Role::Failed {
         Err(not_ready(state.problem.unwrap_or_default()))
     } else if list.voter_ids().any(|id| id == state.id) {
-        Err(format!("{name} is a voter already"))
+        Err(format!("{name} is already a voter"))
     } else if state.group.is_some_and(|own| own != group) {
-        Err(not_ready("its file is that of another group with this name; start it with a new one".to_owned()))
+        Err(not_ready(
+            "its file belongs to another group with the same name; start it with a new file".to_owned(),
+        ))
     } else {
         session.check_commands_of(name).await.map_err(not_ready)?;
         Ok((state.id, Node { name: name.to_owned(), group }))
     }
 }
 
-/// Makes a node a learner, and waits until it has the log.
-async fn teach(session: &Session, id: u64, node: Node, until: Instant) -> Result<(), Failure> {
+/// Adds a node as a learner, and waits until it has caught up.
+async fn catch_up_learner(session: &Session, id: u64, node: Node, until: Instant) -> Result<(), Failure> {
     let name = node.name.clone();
-    // A learner has no part in decisions, so the change can be made again whatever became of this step.
+    // A learner does not vote, so the change can be retried whatever the outcome of this step.
     let added = session.raft.add_learner(id, node, false).await.map_err(|_| Failure::NotLeader)?;
     let (since, absence) = (Instant::now(), session.timing.absence());
-    // Some time is left for the last steps, or for the refusal.
+    // Reserve some time for the remaining steps, or for returning the refusal.
     let until = until - until.saturating_duration_since(since) / 10;
     loop {
         let progress = |metrics: &RaftMetrics<Types>| {
             let matched = metrics.replication.as_ref()?.get(&id)?.index();
-            Some((matched >= Some(added.log_id.index), session.hears_from(metrics, id)))
+            Some((matched >= Some(added.log_id.index), session.is_responsive(metrics, id)))
         };
-        let (has_log, is_heard) = session.metrics(progress).ok_or(Failure::NotLeader)?;
+        let (has_log, is_responsive) = session.metrics(progress).ok_or(Failure::NotLeader)?;
         if has_log {
             return Ok(());
         }
-        if !is_heard && since.elapsed() > 5 * absence {
-            return Err(Failure::Refused(format!("{name} has stopped answering before it had the log")));
+        if !is_responsive && since.elapsed() > 5 * absence {
+            return Err(Failure::Refused(format!(
+                "{name} stopped responding before it caught up with the log"
+            )));
         }
         if Instant::now() >= until {
-            return Err(Failure::Refused(format!("{name} has not got the log in time")));
+            return Err(Failure::Refused(format!("timed out waiting for {name} to catch up with the log")));
         }
         sleep(session.timing.heartbeat / 4).await;
     }
 }
 
-/// Ends what an interrupted change has left: two sets of voters become the newer one, and learners go.
-/// Fails on a leader that is no voter any more.
-async fn tidy(session: &Session) -> Result<(), Failure> {
+/// Cleans up after an interrupted change: leaves a joint configuration for the newer voter set, and removes
+/// learners. Fails if this leader has been removed from the membership.
+async fn finish_interrupted_change(session: &Session) -> Result<(), Failure> {
     let change = async |change| {
         let changed: Result<_, RaftError<Types, ClientWriteError<Types>>> =
             session.raft.change_membership(change, false).await;
@@ -129,14 +134,15 @@ async fn tidy(session: &Session) -> Result<(), Failure> {
         change(ChangeMembers::ReplaceAllVoters(newer.clone())).await?;
     }
     let list = list(session);
-    // A leader that has taken itself out leads for a moment longer, and openraft does not refuse its changes.
+    // A leader that removed itself remains leader briefly, and openraft does not refuse its changes.
     list.get_node(&session.store.id).ok_or(Failure::NotLeader)?;
     let learners: BTreeSet<_> = list.learner_ids().collect();
     if learners.is_empty() { Ok(()) } else { change(ChangeMembers::RemoveNodes(learners)).await }
 }
 
-/// While this voter leads, tidies up, and takes in voters that have returned with another file.
-pub(super) async fn keep_up(session: &Session) -> ! {
+/// While this voter is the leader, cleans up interrupted changes and re-adds voters that have rejoined with a
+/// different file.
+pub(super) async fn maintain_membership(session: &Session) -> ! {
     let (group, absence) = (&*session.group.name, session.timing.absence());
     let mut last_refusal = None;
     loop {
@@ -144,23 +150,24 @@ pub(super) async fn keep_up(session: &Session) -> ! {
         let Some(changing) = session.changing.try_lock().ok().filter(|_| session.raft.is_leader()) else {
             continue;
         };
-        let _ = timeout_at(Instant::now() + absence, tidy(session)).await;
+        let _ = timeout_at(Instant::now() + absence, finish_interrupted_change(session)).await;
         drop(changing);
         for (id, Node { name, .. }) in list(session).nodes() {
-            if session.metrics(|metrics| session.hears_from(metrics, *id)) {
+            if session.metrics(|metrics| session.is_responsive(metrics, *id)) {
                 continue;
             }
             let state = session.group.inquire(name, absence).await;
             if !state.is_ok_and(|state| state.id != *id && state.role != Role::Failed) {
                 continue;
             }
-            let until = Instant::now() + RETURN;
-            // Under its own name: an operator may have removed it meanwhile.
+            let until = Instant::now() + REJOIN_TIMEOUT;
+            // Replace the voter with itself, so that the change is refused if an operator has removed it in
+            // the meantime.
             if let Ok(Err(Failure::Refused(why))) =
                 timeout_at(until, change(session, Some(name), Some(name), until)).await
                 && last_refusal.replace(why.clone()).as_ref() != Some(&why)
             {
-                tracing::warn!(group, voter = name, why, "a voter with another file is not taken in");
+                tracing::warn!(group, voter = name, why, "cannot re-add a voter that has a new file");
             }
         }
     }

@@ -1,4 +1,4 @@
-//! A program's state machine in terms of bytes, so that a voter is compiled once for all of them.
+//! Type-erases the application's state machine to bytes, so that the voter is compiled only once.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -9,7 +9,7 @@ use crate::encoding::{decode, encode};
 use crate::schemas::Schemas;
 use crate::state_machine::StateMachine;
 
-/// A state. Errors and panics of the program's code are errors.
+/// A type-erased state machine. Panics in application code are returned as errors.
 pub(super) trait State: Send {
     fn apply(&mut self, command: &[u8]) -> Result<Outcome, String>;
     fn query(&self, query: &[u8]) -> Result<Bytes, String>;
@@ -30,19 +30,20 @@ impl<S: StateMachine> State for S {
     }
 }
 
-/// The message of a panic is left to the panic hook: it may quote a command, and errors travel to other nodes.
+/// Converts a panic into an error. The panic message is left to the panic hook, because it may quote a
+/// command and errors are sent to other nodes.
 fn guard<T>(work: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(work)).map_err(|_| "the state machine has panicked")?
+    catch_unwind(AssertUnwindSafe(work)).map_err(|_| "the state machine panicked")?
 }
 
 type Loaded = Result<Box<dyn State>, String>;
 
-/// The functions of a state machine that need no state.
+/// The functions of a state machine that do not need an instance.
 #[derive(Clone, Copy)]
 pub(crate) struct Codec {
     pub(super) initial: fn() -> Box<dyn State>,
     pub(super) load: fn(&[u8]) -> Loaded,
-    /// Checks that bytes are a command.
+    /// Checks that the bytes decode as a command.
     pub(super) check_command: fn(&[u8]) -> Result<(), String>,
     pub(super) schemas: fn() -> Schemas,
 }

@@ -1,5 +1,5 @@
-//! The limit of the log: its older half is replaced by a snapshot. The younger half stays, so that a
-//! follower that lags a little needs none.
+//! Log compaction. The older half of the log is replaced by a snapshot. The newer half is kept, so that a
+//! slightly lagging follower does not need a snapshot.
 
 use std::time::Duration;
 
@@ -14,10 +14,10 @@ use super::types::Types;
 /// The default size of the log, in bytes.
 pub(super) const LOG_SIZE: usize = 4 << 20;
 
-/// The pause between two looks at the log.
-const PAUSE: Duration = Duration::from_millis(250);
+/// Interval between checks of the log size.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Keeps the log near that size.
+/// Keeps the log close to `size` bytes.
 pub(super) async fn compact(
     raft: &openraft::Raft<Types, Machine>,
     log: &Log,
@@ -25,8 +25,9 @@ pub(super) async fn compact(
     size: usize,
 ) -> ! {
     loop {
-        sleep(PAUSE).await;
-        // So a large state is not written more often than the log that it replaces.
+        sleep(CHECK_INTERVAL).await;
+        // Scale the limit with the snapshot, so that snapshots do not write more bytes than the log they
+        // replace.
         let limit = size.max(2 * machine.snapshot_len());
         let Some(last) = log.excess(limit) else { continue };
         let (snapshot, applied) = {
@@ -34,7 +35,7 @@ pub(super) async fn compact(
             let metrics = metrics.borrow_watched();
             (metrics.snapshot.index(), metrics.last_applied.index())
         };
-        // These fail only when openraft has ended. It purges no more than the snapshot holds.
+        // These calls fail only if openraft has stopped. openraft never purges beyond the snapshot.
         if snapshot < applied.min(Some(last)) {
             let _ = raft.trigger().snapshot().await;
         }

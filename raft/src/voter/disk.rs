@@ -1,10 +1,10 @@
-//! What a voter keeps on disk. It is read once, at the start. Writes take effect in their order, and all
-//! that wait share one transaction, and so one flush.
+//! A voter's persistent storage. The file is read once, at startup. Writes take effect in order, and all
+//! pending writes share one transaction and one flush.
 //!
 //! ```text
 //! meta       "format", "identity", "vote", "purged", "snapshot", "types"  ──►  record
 //! log        index                                                        ──►  entry
-//! snapshots  (number of entries in it, offset)                            ──►  piece of the encoded state
+//! snapshots  (number of entries covered, offset)                          ──►  chunk of the encoded state
 //! ```
 
 use std::error::Error;
@@ -32,11 +32,11 @@ const META: TableDefinition<&str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<u64, &[u8]> = TableDefinition::new("log");
 const SNAPSHOTS: TableDefinition<(u64, u64), &[u8]> = TableDefinition::new("snapshots");
 
-/// The length of a snapshot's pieces, in bytes. The log waits for one at most. With its key it fills a
-/// page of redb, whose sizes are powers of two.
-const PIECE: usize = (1 << 20) - 256;
+/// Size of a snapshot chunk, in bytes. A log write waits for at most one chunk. A chunk and its key fill one
+/// redb page, whose size is a power of two.
+const CHUNK_SIZE: usize = (1 << 20) - 256;
 
-/// A function that opens the database. Its error continues a sentence about the file.
+/// A function that opens the database. Its error message is appended to "the voter's file".
 pub(super) type Opener = Arc<dyn Fn() -> Result<Database, String> + Send + Sync>;
 
 type Failure = Box<dyn Error>;
@@ -48,7 +48,7 @@ pub(super) struct Owner {
     pub(super) node: String,
 }
 
-/// All that a file holds.
+/// The contents of a voter's file.
 pub(super) struct Contents {
     pub(super) id: u64,
     pub(super) vote: Option<Vote>,
@@ -58,70 +58,70 @@ pub(super) struct Contents {
     pub(super) types: Option<StoredTypes>,
 }
 
-/// A change of the file.
+/// A modification of the file.
 pub(super) enum Write {
-    /// The id of the voter, and whose it is.
+    /// Stores the voter id and the file's owner.
     Identity(u64, Owner),
     Types(StoredTypes),
     Vote(Vote),
     Append(Vec<Entry>),
-    /// The removal of the entries from that index on.
+    /// Removes the entries from this index onwards.
     Truncate(u64),
-    /// The removal of the entries up to that one.
+    /// Removes the entries up to and including this entry.
     Purge(LogId),
-    Piece((u64, u64), Bytes),
-    /// The switch to the snapshot whose pieces were written.
+    Chunk((u64, u64), Bytes),
+    /// Switches to a snapshot whose chunks have all been written.
     Snapshot(types::Snapshot),
 }
 
-enum Order {
+enum DiskRequest {
     Write(Write, IOFlushed<Types>),
     Close(IOFlushed<Types>),
 }
 
-/// The handle of the task that writes. Its queue needs no limit: the log has all of it in memory anyway.
+/// A handle to the writer task. The queue is unbounded because the log already holds its contents in memory.
 #[derive(Clone)]
-pub(super) struct Disk(mpsc::UnboundedSender<Order>);
+pub(super) struct Disk(mpsc::UnboundedSender<DiskRequest>);
 
 impl Disk {
-    /// Opens and reads the file. A new one gets a new id.
+    /// Opens and reads the file. A new file gets a new voter id.
     pub(super) async fn open(open: Opener, owner: Owner) -> Result<(Self, Contents), String> {
         let opened = blocking(move || {
             let database = open()?;
             load(&database, owner).map(|contents| (database, contents))
         });
         let (database, contents) = opened.await?;
-        let (sender, orders) = mpsc::unbounded_channel();
-        Types::spawn(write_all(Arc::new(database), orders));
+        let (sender, requests) = mpsc::unbounded_channel();
+        Types::spawn(write_all(Arc::new(database), requests));
         Ok((Self(sender), contents))
     }
 
-    /// Queues a write, and tells `done` once it is durable.
+    /// Queues a write, and notifies `done` when the write is durable.
     pub(super) fn queue(&self, write: Write, done: IOFlushed<Types>) -> io::Result<()> {
-        self.0.send(Order::Write(write, done)).map_err(|_| closed())
+        self.0.send(DiskRequest::Write(write, done)).map_err(|_| closed())
     }
 
-    /// Writes, and waits until it is durable.
+    /// Performs a write, and waits until it is durable.
     pub(super) async fn write(&self, write: Write) -> io::Result<()> {
         let (done, written) = Types::oneshot();
         self.queue(write, IOFlushed::signal(done))?;
         written.await.map_err(|_| closed())?
     }
 
-    /// Replaces the snapshot. The old one counts until the new one is whole.
+    /// Replaces the snapshot. The old snapshot stays valid until the new snapshot is complete.
     pub(super) async fn write_snapshot(&self, snapshot: &types::Snapshot) -> io::Result<()> {
         let (entries, state) = (snapshot.meta.last_log_id.next_index(), &snapshot.snapshot);
-        for at in (0..state.len()).step_by(PIECE) {
-            let piece = state.slice(at..state.len().min(at + PIECE));
-            self.write(Write::Piece((entries, at as u64), piece)).await?;
+        for at in (0..state.len()).step_by(CHUNK_SIZE) {
+            let chunk = state.slice(at..state.len().min(at + CHUNK_SIZE));
+            self.write(Write::Chunk((entries, at as u64), chunk)).await?;
         }
         self.write(Write::Snapshot(snapshot.clone())).await
     }
 
-    /// Writes what is queued, and closes the file.
+    /// Flushes the queued writes and closes the file.
     pub(super) async fn close(&self) {
         let (done, closed) = Types::oneshot();
-        if self.0.send(Order::Close(IOFlushed::signal(done))).is_ok() {
+        if self.0.send(DiskRequest::Close(IOFlushed::signal(done))).is_ok() {
             let _ = closed.await;
         }
     }
@@ -131,27 +131,28 @@ fn closed() -> io::Error {
     io::Error::other("the file is closed")
 }
 
-/// Runs work that blocks on a thread for such work. redb panics over some damaged files.
+/// Runs `work` on the blocking thread pool. A panic is reported as damage, because redb panics on some
+/// damaged files.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| format!("is damaged: {error}"))?
 }
 
-async fn write_all(database: Arc<Database>, mut orders: mpsc::UnboundedReceiver<Order>) {
+async fn write_all(database: Arc<Database>, mut requests: mpsc::UnboundedReceiver<DiskRequest>) {
     let (mut batch, mut result, mut closing) = (Vec::new(), Ok(()), None);
-    while closing.is_none() && orders.recv_many(&mut batch, usize::MAX).await > 0 {
+    while closing.is_none() && requests.recv_many(&mut batch, usize::MAX).await > 0 {
         let (mut writes, mut waiting) = (Vec::new(), Vec::new());
-        for order in batch.drain(..) {
-            match order {
-                Order::Write(write, done) => {
+        for request in batch.drain(..) {
+            match request {
+                DiskRequest::Write(write, done) => {
                     writes.push(write);
                     waiting.push(done);
                 }
-                Order::Close(done) => closing = Some(done),
+                DiskRequest::Close(done) => closing = Some(done),
             }
         }
-        // After a failure nothing is written: the log would have a hole.
+        // Nothing is written after a failure, because the log would have a gap.
         if result.is_ok() && !writes.is_empty() {
             let database = database.clone();
             result = blocking(move || commit(&database, &writes)).await;
@@ -166,7 +167,7 @@ async fn write_all(database: Arc<Database>, mut orders: mpsc::UnboundedReceiver<
     }
 }
 
-/// Makes these writes durable: all of them, or none.
+/// Commits the writes atomically and durably.
 pub(super) fn commit(database: &Database, writes: &[Write]) -> Result<(), String> {
     let commit = || {
         let transaction = database.begin_write()?;
@@ -202,7 +203,7 @@ impl Tables<'_> {
                     self.log.insert(entry.log_id.index, &*encode(&records::Entry::from(entry))?)?;
                 }
             }
-            // One by one: `retain` copies a page for each row that it removes.
+            // Remove rows one at a time, because `retain` copies a page for each removed row.
             Write::Truncate(from) => {
                 while self.log.last()?.is_some_and(|(index, _)| index.value() >= *from) {
                     self.log.pop_last()?;
@@ -214,7 +215,7 @@ impl Tables<'_> {
                 }
                 self.set("purged", &records::LogId::from(*last))?;
             }
-            Write::Piece(key, bytes) => drop(self.snapshots.insert(key, &**bytes)?),
+            Write::Chunk(key, bytes) => drop(self.snapshots.insert(key, &**bytes)?),
             Write::Snapshot(snapshot) => {
                 let (entries, meta) =
                     (snapshot.meta.last_log_id.next_index(), records::SnapshotMeta::from(snapshot));
@@ -231,16 +232,18 @@ impl Tables<'_> {
     }
 }
 
-/// Reads the file, and checks whose it is.
+/// Reads the file, and checks that it belongs to `owner`.
 pub(super) fn load(database: &Database, owner: Owner) -> Result<Contents, String> {
-    let unreadable = |error: Failure| format!("is damaged, or is no file of a voter: {error}");
+    let unreadable = |error: Failure| format!("is damaged or is not a voter file: {error}");
     if is_new(database).map_err(unreadable)? {
         commit(database, &[Write::Identity(rand::random(), owner.clone())])?;
     }
     match get::<u32>(database, "format").map_err(unreadable)? {
         Some(FORMAT) => {}
-        Some(format) => return Err(format!("has the format {format}; this version reads {FORMAT}")),
-        None => return Err(unreadable("it names no format".into())),
+        Some(format) => {
+            return Err(format!("has format version {format}, but this release reads version {FORMAT}"));
+        }
+        None => return Err(unreadable("missing format version".into())),
     }
     let (of, contents) = read(database).map_err(unreadable)?;
     if of != owner {
@@ -259,7 +262,7 @@ fn get<T: DeserializeOwned>(database: &Database, key: &str) -> Result<Option<T>,
 }
 
 fn read(database: &Database) -> Result<(Owner, Contents), Failure> {
-    let (id, owner) = get(database, "identity")?.ok_or("it names no voter")?;
+    let (id, owner) = get(database, "identity")?.ok_or("missing voter identity")?;
     let mut entries = Vec::new();
     for row in database.begin_read()?.open_table(LOG)?.iter()? {
         entries.push(decode::<records::Entry>(row?.1.value())?.try_into()?);
@@ -282,7 +285,7 @@ fn read_snapshot(database: &Database, meta: records::SnapshotMeta) -> Result<typ
         state.extend_from_slice(row?.1.value());
     }
     if state.len() as u64 != len {
-        return Err(format!("its snapshot has {} of {len} bytes", state.len()).into());
+        return Err(format!("incomplete snapshot: {} of {len} bytes", state.len()).into());
     }
     Ok(Snapshot { meta, snapshot: state.into() })
 }

@@ -1,4 +1,4 @@
-//! The log and the vote of a voter: read from memory, and written to both memory and disk.
+//! A voter's log and vote. Reads are served from memory, and writes go to both memory and disk.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,10 +12,10 @@ use openraft::{EntryPayload, LogIdOptionExt, LogState, RaftLogReader};
 use super::disk::{Disk, Write};
 use super::types::{Entry, LogId, Types, Vote};
 
-/// The bytes that an entry counts for besides its command.
+/// Bytes charged for each entry in addition to its command.
 const OVERHEAD: usize = 256;
 
-/// The size of the entries in one message, unless a single one is larger.
+/// Maximum total size of the entries in one message, in bytes. A single entry may exceed it.
 const BATCH: usize = 256 << 10;
 
 /// The log of a voter. Clones share it.
@@ -29,9 +29,9 @@ struct Memory {
     vote: Option<Vote>,
     purged: Option<LogId>,
     entries: BTreeMap<u64, Entry>,
-    /// The sum of their sizes.
+    /// Total size of the entries, in bytes.
     size: usize,
-    /// The index below which entries have to go, even though a follower still gets them.
+    /// Entries below this index must be purged, even if they are still being replicated to a follower.
     overdue: u64,
 }
 
@@ -55,7 +55,7 @@ impl Memory {
         self.size = self.entries.values().map(size).sum();
     }
 
-    /// The entries of a range, which may be reversed.
+    /// Returns the entries in `range`. A reversed range is empty.
     fn range(&self, range: impl RangeBounds<u64>) -> impl Iterator<Item = &Entry> {
         let from = self.entries.range((range.start_bound().cloned(), Bound::Unbounded));
         from.take_while(move |(index, _)| range.contains(index)).map(|(_, entry)| entry)
@@ -73,7 +73,7 @@ impl Log {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives up the followers that still need the entry with that index.
+    /// Stops log replication to followers that still need the entry at index `last`.
     pub(super) fn set_overdue(&self, last: u64) {
         self.memory().overdue = last + 1;
     }
@@ -82,7 +82,7 @@ impl Log {
         index < self.memory().overdue
     }
 
-    /// If the log is larger than `limit`, the last entry that has to go so that half of that is left.
+    /// If the log exceeds `limit`, returns the index to purge up to so that at most half of `limit` remains.
     pub(super) fn excess(&self, limit: usize) -> Option<u64> {
         let memory = self.memory();
         let mut left = Some(memory.size).filter(|size| *size > limit)?;
@@ -158,7 +158,7 @@ impl RaftLogStorage<Types> for Log {
         let mut memory = self.memory();
         memory.retain((Bound::Excluded(last.index), Bound::Unbounded));
         memory.purged = Some(last);
-        // Nobody has to wait for it. If it fails, so does the next write.
+        // There is no need to wait. If this write fails, the next write fails too.
         self.disk.queue(Write::Purge(last), IOFlushed::noop())
     }
 }

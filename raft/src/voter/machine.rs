@@ -1,5 +1,4 @@
-//! The state machine of a voter. It lives in memory; after a restart it is loaded from the last snapshot,
-//! and the log is applied again.
+//! A voter's in-memory state machine. After a restart, the last snapshot is loaded and the log is replayed.
 
 use std::io;
 use std::sync::{Arc, PoisonError};
@@ -17,10 +16,10 @@ use super::codec::{Codec, State};
 use super::disk::Disk;
 use super::types::{Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
 
-/// The longest snapshot, in bytes.
+/// Maximum size of a snapshot, in bytes.
 pub(super) const MAX_SNAPSHOT: usize = 256 << 20;
 
-/// The time after which a state that could not be saved is tried again.
+/// Delay before a failed snapshot is retried.
 const RETRY: Duration = Duration::from_secs(60);
 
 /// The state machine of a voter, with its snapshot. Clones share both.
@@ -30,16 +29,16 @@ pub struct Machine {
     applied: Arc<Mutex<Applied>>,
     /// The snapshot that is on disk.
     snapshot: Arc<std::sync::Mutex<Option<Snapshot>>>,
-    /// Held while the next one is written.
+    /// Held while a new snapshot is written.
     writing: Arc<Mutex<()>>,
-    /// The time and the reason of the failure, if the last snapshot could not be made.
+    /// The time and reason of the failure, if the last snapshot attempt failed.
     unsaved: Arc<std::sync::Mutex<Option<(Instant, String)>>>,
     disk: Disk,
 }
 
 struct Applied {
     state: Box<dyn State>,
-    /// The last entry, and the last list of voters, that were applied.
+    /// The last applied entry and membership.
     meta: SnapshotMeta,
 }
 
@@ -55,12 +54,12 @@ impl Machine {
         Ok(Self { codec, applied, snapshot, writing: Arc::default(), unsaved: Arc::default(), disk })
     }
 
-    /// Answers an encoded query from the state as it is.
+    /// Runs an encoded query against the current local state.
     pub(super) async fn query(&self, query: &[u8]) -> Result<Bytes, String> {
         self.applied.lock().await.state.query(query)
     }
 
-    /// The length of the snapshot, in bytes.
+    /// Returns the size of the snapshot, in bytes.
     pub(super) fn snapshot_len(&self) -> usize {
         self.snapshot().as_ref().map_or(0, |snapshot| snapshot.snapshot.len())
     }
@@ -73,14 +72,15 @@ impl Machine {
         self.unsaved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The reason why there is no new snapshot, if one was due.
+    /// Returns a description of the failure if the last snapshot attempt failed.
     pub(super) fn problem(&self) -> Option<String> {
         self.unsaved()
             .as_ref()
-            .map(|(_, why)| format!("its log grows, since the state cannot be saved: {why}"))
+            .map(|(_, why)| format!("its log is growing because the state cannot be saved: {why}"))
     }
 
-    /// Encodes the state, and checks that it can be read back: the log is deleted on the strength of it.
+    /// Encodes the state and checks that it decodes again, because the log is purged once the snapshot
+    /// exists.
     async fn save(&self) -> Result<Snapshot, String> {
         let (applied, load) = (self.applied.clone().lock_owned().await, self.codec.load);
         let save = move || {
@@ -88,13 +88,13 @@ impl Machine {
             drop(applied);
             match snapshot.snapshot.len() {
                 ..=MAX_SNAPSHOT => load(&snapshot.snapshot).map(|_| snapshot),
-                len => Err(format!("it has {len} bytes; at most {MAX_SNAPSHOT} are allowed")),
+                len => Err(format!("snapshot too large: {len} bytes (max {MAX_SNAPSHOT})")),
             }
         };
         spawn_blocking(save).await.map_err(|error| error.to_string())?
     }
 
-    /// Writes a snapshot to disk, unless a later one is there, and returns the later of the two.
+    /// Writes a snapshot to disk unless a newer snapshot exists, and returns the newer of the two.
     async fn keep(&self, new: Snapshot) -> io::Result<Snapshot> {
         let _writing = self.writing.lock().await;
         if let Some(later) =
@@ -125,7 +125,7 @@ impl RaftStateMachine<Types> for Machine {
             let mut outcome = Outcome(Ok(Bytes::new()));
             match entry.payload {
                 EntryPayload::Blank => {}
-                // To skip a command would leave this voter with another state than the others.
+                // Skipping a command would make this voter's state diverge.
                 EntryPayload::Normal(command) => {
                     let stuck = |why| format!("entry {} cannot be applied: {why}", entry.log_id.index);
                     outcome = applied.state.apply(&command.0).map_err(|why| io::Error::other(stuck(why)))?;
@@ -148,7 +148,8 @@ impl RaftStateMachine<Types> for Machine {
         }
         let builder = self.get_snapshot_builder().await;
         *self.unsaved() = builder.saved.as_ref().err().map(|why| (Instant::now(), why.clone()));
-        // An error of the builder would stop all voters at the same entry. They can go on with the log.
+        // A builder error would stop all voters at the same entry. Without a snapshot, they can continue with
+        // a growing log.
         (is_needed || builder.saved.is_ok()).then_some(builder)
     }
 

@@ -1,5 +1,5 @@
-//! openraft's network, on the links of the cluster. A voter is found by its name for each message, so it
-//! may return at another address.
+//! openraft's network layer, implemented on the cluster's links. Each message resolves the voter by name, so
+//! a voter may restart at a different address.
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -20,19 +20,20 @@ use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 
 use super::log::Log;
 use super::peer_types::PeerTypes;
-use super::rpc::{Append, Canvass, Heartbeat, Install, Transfer};
+use super::rpc::{Append, Heartbeat, Install, RequestVote, Transfer};
 use super::types::{LogId, Node, Snapshot, Types, Vote};
 use crate::group::Group;
 use crate::schemas::Part;
 
-/// The most messages with entries that are under way to one follower. Together they fit into the queue
-/// of its handler.
+/// Maximum number of append requests in flight to one follower. Together they fit in the follower's handler
+/// queue.
 const PIPELINE: usize = 6;
 
-/// The time limit for entries. openraft proposes one heartbeat, which a busy disk or a thin line exceeds.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for an append request. openraft suggests one heartbeat interval, which is too short for a busy
+/// disk or a slow network.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The source of the ways to other voters.
+/// Creates the clients for other voters.
 pub(super) struct Network {
     pub(super) group: Group,
     pub(super) log: Log,
@@ -40,10 +41,10 @@ pub(super) struct Network {
 }
 
 impl RaftNetworkFactory<Types> for Network {
-    type Network = Way;
+    type Network = Client;
 
-    async fn new_client(&mut self, id: u64, node: &Node) -> Way {
-        Way {
+    async fn new_client(&mut self, id: u64, node: &Node) -> Client {
+        Client {
             group: self.group.clone(),
             log: self.log.clone(),
             peer_types: self.peer_types.clone(),
@@ -53,13 +54,13 @@ impl RaftNetworkFactory<Types> for Network {
         }
     }
 
-    async fn new_heartbeat_client(&mut self, id: u64, node: &Node) -> Way {
-        Way { is_for_heartbeats: true, ..self.new_client(id, node).await }
+    async fn new_heartbeat_client(&mut self, id: u64, node: &Node) -> Client {
+        Client { is_for_heartbeats: true, ..self.new_client(id, node).await }
     }
 }
 
-/// The way to one voter.
-pub(super) struct Way {
+/// An RPC client for one voter.
+pub(super) struct Client {
     group: Group,
     log: Log,
     peer_types: Arc<PeerTypes>,
@@ -70,14 +71,14 @@ pub(super) struct Way {
 
 type Rpc<T> = Result<T, RPCError<Types>>;
 
-impl Way {
-    /// The error after which openraft pauses before it tries again.
+impl Client {
+    /// Returns the error that makes openraft back off before retrying.
     fn unreachable(&self, why: impl ToString) -> Unreachable<Types> {
         Unreachable::from_string(format!("{}: {}", self.name, why.to_string()))
     }
 
-    /// The voter's node, if its command type is compatible. Votes require that too: an incompatible leader could never
-    /// commit anything.
+    /// Returns the voter's node if its command type is compatible. Vote requests are checked too, because an
+    /// incompatible leader could never commit anything.
     async fn peer(&self, within: Duration) -> Result<Peer, Unreachable<Types>> {
         let peer = self.group.peer(&self.name).map_err(|why| self.unreachable(why))?;
         // openraft's spans last as long as the voter, and would collect every heartbeat into one endless trace.
@@ -109,29 +110,31 @@ impl Way {
         let appended = if self.is_for_heartbeats {
             self.ask(Heartbeat(append), option.hard_ttl()).await?
         } else if self.log.is_overdue(request.prev_log_id.next_index()) {
-            // openraft keeps the log for as long as entries are under way. After an error it sends a snapshot.
-            return Err(self.unreachable("it lags too far").into());
+            // openraft does not purge entries while they are in flight. After an error, it sends a snapshot
+            // instead.
+            return Err(self.unreachable("follower is too far behind").into());
         } else {
-            self.ask(append, PATIENCE.max(option.hard_ttl())).await?
+            self.ask(append, APPEND_TIMEOUT.max(option.hard_ttl())).await?
         };
         Ok(appended.into())
     }
 }
 
-/// The last entries of the requests of a stream that are not answered yet.
+/// The last log id of each unanswered request in a stream.
 ///
-/// openraft takes an answer for one to all requests that end with the same entry, also to later ones
-/// without entries, and so believes that the follower was still its own when those were sent. A deposed
-/// leader would serve reads on the strength of that. So only the last of such answers is reported.
+/// openraft treats one response as acknowledging every request that ends with the same entry, including later
+/// empty requests. It then assumes that the follower still accepted this leader when those requests were
+/// sent, so a deposed leader could serve stale reads. To prevent that, only the last of these responses is
+/// reported.
 #[derive(Clone, Default)]
-struct UnderWay(Arc<Mutex<VecDeque<Option<LogId>>>>);
+struct InFlight(Arc<Mutex<VecDeque<Option<LogId>>>>);
 
-impl UnderWay {
+impl InFlight {
     fn requests(&self) -> MutexGuard<'_, VecDeque<Option<LogId>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the oldest request as answered, and returns whether the next one ends with the same entry.
+    /// Marks the oldest request as answered, and returns whether the next request ends with the same entry.
     fn is_repeated(&self) -> bool {
         let mut requests = self.requests();
         let answered = requests.pop_front();
@@ -139,7 +142,7 @@ impl UnderWay {
     }
 }
 
-impl RaftNetworkV2<Types> for Way {
+impl RaftNetworkV2<Types> for Client {
     type SnapshotData = Bytes;
 
     async fn append_entries(
@@ -150,7 +153,7 @@ impl RaftNetworkV2<Types> for Way {
         self.append(&request, &option).await
     }
 
-    /// Sends the next entries before the last ones are confirmed: a lane keeps their order.
+    /// Pipelines append requests, which is safe because a lane preserves their order.
     fn stream_append<'s, S>(
         &'s mut self,
         requests: S,
@@ -159,33 +162,35 @@ impl RaftNetworkV2<Types> for Way {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
-        let (way, under_way) = (&*self, UnderWay::default());
-        let sent = under_way.clone();
+        let (client, in_flight) = (&*self, InFlight::default());
+        let sent = in_flight.clone();
         let send = move |request: AppendEntriesRequest<Types>| {
             let (option, previous) = (option.clone(), request.prev_log_id);
             let last = request.entries.last().map(|entry| entry.log_id).or(previous);
             sent.requests().push_back(last);
             async move {
-                let response = way.append(&request, &option).await?;
+                let response = client.append(&request, &option).await?;
                 if response.is_conflict() && previous.is_none() {
-                    return Err(way.unreachable("it reports a conflict before the first entry").into());
+                    return Err(client
+                        .unreachable("follower reported a conflict before the first entry")
+                        .into());
                 }
                 Ok(response.into_stream_result(previous, last))
             }
         };
-        let counts = move |answer: &Rpc<_>| ready(!(under_way.is_repeated() && matches!(answer, Ok(Ok(_)))));
+        let counts = move |answer: &Rpc<_>| ready(!(in_flight.is_repeated() && matches!(answer, Ok(Ok(_)))));
         Box::pin(async move { Ok(requests.map(send).buffered(PIPELINE).filter(counts).boxed()) })
     }
 
     async fn vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        Ok(self.ask(Canvass::new(self.id, false, &request), option.hard_ttl()).await?.into())
+        Ok(self.ask(RequestVote::new(self.id, false, &request), option.hard_ttl()).await?.into())
     }
 
     async fn pre_vote(&mut self, request: VoteRequest<Types>, option: RPCOption) -> Rpc<VoteResponse<Types>> {
-        Ok(self.ask(Canvass::new(self.id, true, &request), option.hard_ttl()).await?.into())
+        Ok(self.ask(RequestVote::new(self.id, true, &request), option.hard_ttl()).await?.into())
     }
 
-    /// Uploads a snapshot. That has no time limit: it fails when it makes no progress or the follower dies.
+    /// Uploads a snapshot. There is no overall timeout: the upload fails if it stalls or the follower dies.
     async fn full_snapshot(
         &mut self,
         vote: Vote,
@@ -193,8 +198,11 @@ impl RaftNetworkV2<Types> for Way {
         cancelled: impl Future<Output = ReplicationClosed> + Send + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
-        let peer = self.peer(PATIENCE).await?;
-        self.peer_types.require(&peer, Part::State, PATIENCE).await.map_err(|why| self.unreachable(why))?;
+        let peer = self.peer(APPEND_TIMEOUT).await?;
+        self.peer_types
+            .require(&peer, Part::State, APPEND_TIMEOUT)
+            .await
+            .map_err(|why| self.unreachable(why))?;
         let head = Install { to: self.id, vote: vote.into(), meta: (&snapshot).into() };
         let upload = peer.upload_at(self.group.number, &head, stream::iter([Ok(snapshot.snapshot)]));
         let answer = tokio::select! {

@@ -45,7 +45,8 @@ pub(super) async fn catch<T>(future: impl Future<Output = T>) -> Result<T, Strin
     AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| describe(&*panic))
 }
 
-/// Only a constant message is included: a formatted one may quote a command, and failures are reported to other nodes.
+/// Describes a panic. Only a constant message is included, because a formatted message may quote a command
+/// and failures are reported to other nodes.
 fn describe(panic: &(dyn Any + Send)) -> String {
     match panic.downcast_ref::<&str>() {
         Some(message) => format!("a task of the voter panicked: {message}"),

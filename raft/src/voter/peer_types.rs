@@ -1,4 +1,4 @@
-//! The type check between voters, and the report of its failures in the log and in the status.
+//! Checks types between voters, and reports failures in the log and the status.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,11 +10,12 @@ use tokio::time::Instant;
 use crate::schemas::Part;
 use crate::type_check::{TypeCheck, TypeError};
 
-/// The types of the other voters, as one session sees them.
+/// One session's type checks of the other voters.
 pub(super) struct PeerTypes {
     group: Arc<str>,
     check: Arc<TypeCheck>,
-    /// The latest time of each refusal. Refused messages are retried, so a refusal that does not recur is over.
+    /// When each refusal last occurred. Refused messages are retried, so a refusal that does not recur has
+    /// been resolved.
     refusals: Mutex<BTreeMap<String, Instant>>,
     retention: Duration,
 }

@@ -1,5 +1,5 @@
-//! openraft's values as they are on disk and on the wire. The layout is ours, so that it stays when
-//! openraft's types change.
+//! Disk and wire representations of openraft's values. This crate defines the layout, so that it stays stable
+//! when openraft's types change.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +41,7 @@ impl From<Vote> for types::Vote {
     }
 }
 
-/// A list of voters and learners. It has two sets of voters during a change.
+/// The voters and learners. A joint configuration has two voter sets.
 #[derive(Serialize, Deserialize)]
 struct Membership {
     voters: Vec<BTreeSet<u64>>,
@@ -72,7 +72,7 @@ pub(super) struct Entry(LogId, Payload);
 
 #[derive(Serialize, Deserialize)]
 enum Payload {
-    /// The first entry of a leader.
+    /// The no-op entry that a new leader appends.
     Blank,
     Command(Bytes),
     Membership(Membership),
@@ -102,7 +102,7 @@ impl TryFrom<Entry> for types::Entry {
     }
 }
 
-/// The description of a snapshot.
+/// Snapshot metadata.
 #[derive(Serialize, Deserialize)]
 pub struct SnapshotMeta {
     last: Option<LogId>,

@@ -1,4 +1,4 @@
-//! The recovery of a group from the file of one voter.
+//! Recovers a group from a single voter's file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,13 +8,14 @@ use redb::Database;
 use super::disk::{self, Owner, Write};
 use super::types::{Entry, LogId, Membership, Node, Vote};
 
-/// Appends a list with this voter alone, as if it had been elected. The voter and the group get new ids,
-/// so that the former voters have no say here. The error continues a sentence about the file.
+/// Appends a membership entry that contains only this voter, as if it had been elected. The voter and the
+/// group get new ids, so that the former voters cannot interfere. The error message is appended to "the
+/// voter's file".
 pub(super) fn recover(database: &Database, owner: Owner) -> Result<(), String> {
     let contents = disk::load(database, owner.clone())?;
     let in_log = contents.entries.last().map(|entry| entry.log_id);
     let in_snapshot = contents.snapshot.and_then(|snapshot| snapshot.meta.last_log_id);
-    let last = in_log.max(in_snapshot).ok_or("holds no log")?;
+    let last = in_log.max(in_snapshot).ok_or("contains no log")?;
     let (id, node) = (rand::random(), Node { name: owner.node.clone(), group: rand::random() });
     let term = contents.vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term) + 1;
     let vote = Vote::new_committed(term, id);
@@ -25,7 +26,7 @@ pub(super) fn recover(database: &Database, owner: Owner) -> Result<(), String> {
     };
     let mut writes = vec![Write::Identity(id, owner), Write::Vote(vote)];
     if in_log < in_snapshot {
-        // The voter has stopped between a leader's snapshot and the removal of its own entries.
+        // The voter stopped after installing a leader's snapshot, but before removing its own entries.
         writes.extend([Write::Truncate(0), Write::Purge(last)]);
     }
     writes.push(Write::Append(vec![entry]));

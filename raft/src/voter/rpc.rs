@@ -1,8 +1,8 @@
-//! The messages between voters. Their lanes are those of etcd: entries have a connection of their own, each
-//! snapshot has another, and heartbeats and votes wait behind neither.
+//! RPCs between voters. As in etcd, log entries use a dedicated connection, each snapshot uses another, and
+//! heartbeats and votes are not queued behind either.
 //!
-//! Each names the id of the voter that it is for. A node with a new file has forgotten its votes and its
-//! log, and must not answer for the voter that it was.
+//! Every RPC carries the id of the target voter. A node with a new file has lost its votes and its log, so it
+//! must not respond under its previous id.
 
 use actix::Message;
 use actix_memberlist::{Lane, PeerMessage};
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::records::{Entry, LogId, SnapshotMeta, Vote};
 use super::types::Types;
 
-/// Entries for a follower. They all take one lane, whatever their size, so that they keep their order
-/// while several are under way.
+/// Raft's AppendEntries request. All requests use the same lane regardless of size, so that pipelined
+/// requests stay in order.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Result<Appended, String>")]
 pub struct Append {
@@ -30,7 +30,7 @@ impl PeerMessage for Append {
 }
 
 impl Append {
-    /// The message for the voter with the id `to`.
+    /// Creates the message for the voter with id `to`.
     pub fn new(to: u64, request: &AppendEntriesRequest<Types>) -> Self {
         Self {
             to,
@@ -41,7 +41,7 @@ impl Append {
         }
     }
 
-    /// The request in it.
+    /// Converts the message into an openraft request.
     pub fn into_request(self) -> Result<AppendEntriesRequest<Types>, String> {
         Ok(AppendEntriesRequest {
             vote: self.vote.into(),
@@ -52,7 +52,7 @@ impl Append {
     }
 }
 
-/// An [`Append`] without entries, which tells that the leader lives.
+/// An [`Append`] without entries, which shows that the leader is alive.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Result<Appended, String>")]
 pub(super) struct Heartbeat(pub(super) Append);
@@ -67,11 +67,11 @@ impl PeerMessage for Heartbeat {
 pub enum Appended {
     /// The entries are on disk.
     All,
-    /// The entries up to that one are.
+    /// The entries up to and including this entry are on disk.
     UpTo(Option<LogId>),
-    /// The follower lacks the entry before them.
+    /// The follower does not have the preceding entry.
     Conflict,
-    /// The follower has voted for a later leader.
+    /// The follower has a higher vote than the sender.
     Outvoted(Vote),
 }
 
@@ -100,35 +100,36 @@ impl From<Appended> for AppendEntriesResponse<Types> {
 /// A candidate's request for a vote.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Result<Ballot, String>")]
-pub struct Canvass {
+#[serde(rename = "Canvass")]
+pub struct RequestVote {
     pub(super) to: u64,
-    /// Whether it only asks if the vote would be granted.
+    /// Whether this is a pre-vote, which only asks if the vote would be granted.
     pub(super) is_pre_vote: bool,
     vote: Vote,
     last: Option<LogId>,
     is_transfer: bool,
 }
 
-impl PeerMessage for Canvass {
+impl PeerMessage for RequestVote {
     const KIND: &'static str = "raft.vote/1";
     const LANE: Lane = Lane::Urgent;
 }
 
-impl Canvass {
-    /// The message for the voter with the id `to`.
+impl RequestVote {
+    /// Creates the message for the voter with id `to`.
     pub fn new(to: u64, is_pre_vote: bool, request: &VoteRequest<Types>) -> Self {
         let (vote, last) = (request.vote.into(), request.last_log_id.map(Into::into));
         Self { to, is_pre_vote, vote, last, is_transfer: request.leadership_transfer }
     }
 
-    /// The request in it.
+    /// Returns the openraft request.
     pub fn request(&self) -> VoteRequest<Types> {
         let (vote, last_log_id) = (self.vote.into(), self.last.map(Into::into));
         VoteRequest { vote, last_log_id, leadership_transfer: self.is_transfer }
     }
 }
 
-/// The response to a [`Canvass`].
+/// The response to a [`RequestVote`].
 #[derive(Serialize, Deserialize)]
 pub struct Ballot {
     vote: Vote,
@@ -149,7 +150,7 @@ impl From<Ballot> for VoteResponse<Types> {
     }
 }
 
-/// A leader's word that another voter is to succeed it at once.
+/// A leader's request to transfer leadership to `successor` immediately.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Result<(), String>")]
 pub(super) struct Transfer {

@@ -1,5 +1,6 @@
-//! Tokio for openraft, with all tasks in the local set of the voter's actor: they run, stand still and
-//! end together with it. openraft's feature `single-threaded` would do that to all its users in a program.
+//! A tokio runtime for openraft that spawns all tasks in the local set of the voter's actor, so that they
+//! run, pause and stop together with it. openraft's `single-threaded` feature would impose this on every user
+//! of openraft in the application.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
 use super::panics;
 
-/// openraft's runtime for tokio, but for `spawn`.
+/// openraft's tokio runtime with a different `spawn`.
 #[derive(Debug)]
 pub struct LocalRuntime(TokioRuntime);
 

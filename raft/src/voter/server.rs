@@ -1,4 +1,4 @@
-//! The actor that takes the messages for a voter, and passes them to its session.
+//! The actor that receives a voter's messages and passes them to its session.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -17,20 +17,20 @@ use super::VoterBuilder;
 use super::changes::change;
 use super::machine::MAX_SNAPSHOT;
 use super::records;
-use super::rpc::{Append, Appended, Ballot, Canvass, Heartbeat, Install, Transfer};
+use super::rpc::{Append, Appended, Ballot, Heartbeat, Install, RequestVote, Transfer};
 use super::session::Session;
 use super::types::{Snapshot, Vote};
 use crate::messages::{Call, Describe, Failure, Inquiry, Reply, State};
 use crate::schemas::Part;
 use crate::status::Role;
 
-/// The time limit of a call that has none.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for a call that has no deadline.
+const DEFAULT_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default capacity of an actor's mailbox.
 const MAILBOX: usize = 16;
 
-/// The session of a voter, or else its last id and the reason why it has none.
+/// The voter's session, or its last id and the reason why no session is running.
 pub(super) type Current = Rc<RefCell<Result<Rc<Session>, (u64, String)>>>;
 
 #[derive(Clone)]
@@ -62,11 +62,12 @@ impl Server {
         let server = supervisor.supervise("voter", MAILBOX, move || server.clone());
         node.before_leave(server.clone().recipient());
         let subscriptions = vec![
-            // Before `Inquiry`: a voter that answers only that one is taken for release 0.1.2.
+            // Registered before `Inquiry`, because a voter that handles `Inquiry` but not `Describe` is
+            // assumed to run 0.1.2.
             node.serve_at::<Describe>(number, server.clone().recipient())?,
             node.serve_at::<Append>(number, server.clone().recipient())?,
             node.serve_at::<Heartbeat>(number, server.clone().recipient())?,
-            node.serve_at::<Canvass>(number, server.clone().recipient())?,
+            node.serve_at::<RequestVote>(number, server.clone().recipient())?,
             node.serve_at::<Transfer>(number, server.clone().recipient())?,
             node.serve_upload_at::<Install>(number, server.clone().recipient())?,
             node.serve_requests_at::<Call>(number, server.clone().recipient())?,
@@ -79,7 +80,7 @@ impl Server {
         self.current.borrow().clone().map_err(|(_, why)| why)
     }
 
-    /// Answers a message for the voter with the id `to`.
+    /// Handles a message addressed to the voter with id `to`.
     fn answer<T>(
         &self,
         to: u64,
@@ -89,7 +90,7 @@ impl Server {
         Box::pin(async move {
             let session = session?;
             if session.store.id != to {
-                return Err("it has another file, and so is another voter".to_owned());
+                return Err("voter id mismatch: the node has a different file".to_owned());
             }
             work(&session).await
         })
@@ -132,14 +133,17 @@ impl Handler<Heartbeat> for Server {
     }
 }
 
-impl Handler<Canvass> for Server {
+impl Handler<RequestVote> for Server {
     type Result = ResponseFuture<Result<Ballot, String>>;
 
-    fn handle(&mut self, canvass: Canvass, _: &mut Context<Self>) -> Self::Result {
-        self.answer(canvass.to, async move |Session { raft, .. }| {
-            let request = canvass.request();
-            let response =
-                if canvass.is_pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
+    fn handle(&mut self, request_vote: RequestVote, _: &mut Context<Self>) -> Self::Result {
+        self.answer(request_vote.to, async move |Session { raft, .. }| {
+            let request = request_vote.request();
+            let response = if request_vote.is_pre_vote {
+                raft.pre_vote(request).await
+            } else {
+                raft.vote(request).await
+            };
             response.map(Into::into).map_err(|error| error.to_string())
         })
     }
@@ -170,11 +174,12 @@ impl Handler<Upload<Install>> for Server {
             if vote < own {
                 return Ok(own.into());
             }
-            // One at a time. The latest counts: the sender of an earlier one may stand still for good.
+            // Receive one snapshot at a time. The newest wins, because the sender of an earlier snapshot may
+            // be stalled indefinitely.
             session.next_snapshot.notify_waiters();
             let snapshot = tokio::select! {
                 biased;
-                () = session.next_snapshot.notified() => return Err("a later snapshot has begun".to_owned()),
+                () = session.next_snapshot.notified() => return Err("superseded by a newer snapshot".to_owned()),
                 state = receive(body, head.meta.len) => Snapshot { snapshot: state?, meta: head.meta.try_into()? },
             };
             let response = session.raft.install_full_snapshot(vote, snapshot).await;
@@ -183,7 +188,7 @@ impl Handler<Upload<Install>> for Server {
     }
 }
 
-/// Reads a body that has to have that length.
+/// Reads a body that must be exactly `len` bytes long.
 async fn receive(body: Body, len: u64) -> Result<Bytes, String> {
     let len =
         usize::try_from(len).ok().filter(|len| *len <= MAX_SNAPSHOT).ok_or("the snapshot is too large")?;
@@ -197,7 +202,7 @@ async fn receive(body: Body, len: u64) -> Result<Bytes, String> {
     if state.len() == len {
         Ok(state.into())
     } else {
-        Err("the snapshot has another length than announced".to_owned())
+        Err("the snapshot's length differs from the announced length".to_owned())
     }
 }
 
@@ -206,26 +211,28 @@ impl Handler<Request<Call>> for Server {
 
     fn handle(&mut self, request: Request<Call>, _: &mut Context<Self>) -> Self::Result {
         let session = self.session();
-        let until = request.deadline.map_or_else(|| Instant::now() + PATIENCE, Instant::from_std);
+        let until = request.deadline.map_or_else(|| Instant::now() + DEFAULT_CALL_TIMEOUT, Instant::from_std);
         Box::pin(async move {
-            // After a pause of the process, the actor may get a call before the timer that would have cancelled it.
+            // After a process pause, the actor may receive a call before the timer that would have cancelled
+            // it fires.
             let Some(session) = session.ok().filter(|_| Instant::now() < until) else {
-                return Reply { seats_index: 0, result: Err(Failure::NotLeader) };
+                return Reply { membership_index: 0, result: Err(Failure::NotLeader) };
             };
             let work = async {
                 match request.msg {
                     Call::Write(command) => session.write(command).await,
                     Call::Read(query) => session.read(query).await,
                     Call::Change { remove, add } => {
-                        // Rare and large: it would lengthen the future of each call.
+                        // Boxed, because this future is large and rare, and would enlarge the future of every
+                        // call.
                         let changed = Box::pin(change(&session, remove.as_deref(), add.as_deref(), until));
                         changed.await.map(|()| Bytes::new())
                     }
                 }
             };
-            let late = |_| Err(Failure::Unknown("no majority has answered it in time".to_owned()));
+            let late = |_| Err(Failure::Unknown("timed out waiting for a quorum".to_owned()));
             let result = timeout_at(until, work).await.unwrap_or_else(late);
-            Reply { seats_index: session.seats_index(), result }
+            Reply { membership_index: session.membership_index(), result }
         })
     }
 }
@@ -239,13 +246,13 @@ impl Handler<Inquiry> for Server {
             Err((id, why)) => State {
                 id: *id,
                 group: None,
-                founders: Vec::new(),
+                initial_voters: Vec::new(),
                 role: Role::Failed,
-                is_in_charge: false,
+                is_leader: false,
                 term: 0,
                 log: None,
-                seats: Vec::new(),
-                seats_index: 0,
+                voters: Vec::new(),
+                membership_index: 0,
                 problem: Some(why.clone()),
             },
         })
@@ -259,7 +266,7 @@ impl Handler<BeforeLeave> for Server {
         let session = self.session();
         Box::pin(async move {
             if let Ok(session) = session {
-                session.hand_over(leave.within).await;
+                session.transfer_leadership(leave.within).await;
             }
         })
     }

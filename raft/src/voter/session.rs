@@ -1,4 +1,4 @@
-//! One run of openraft, from the opening of the file to a stop or a failure.
+//! One run of openraft, from opening the file until the voter stops or fails.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use super::peer_types::PeerTypes;
 use super::types::{Command, Types};
 use super::{Timing, VoterBuilder, stored_types};
 use crate::group::Group;
-use crate::messages::{Failure, Seat, State};
+use crate::messages::{Failure, State, VoterEntry};
 use crate::raft::check_length;
 use crate::schemas::Part;
 use crate::status::{self, Role};
@@ -29,7 +29,7 @@ use crate::status::{self, Role};
 /// The minimum time for which the status shows an incompatible voter. It is longer than the backoff of any retry.
 const REFUSAL_RETENTION: Duration = Duration::from_secs(10);
 
-/// The file of a voter, opened.
+/// A voter's open storage.
 pub(super) struct Store {
     pub(super) id: u64,
     pub(super) disk: Disk,
@@ -38,7 +38,7 @@ pub(super) struct Store {
 }
 
 impl Store {
-    /// The error continues a sentence about the file.
+    /// Opens the storage. The error message is appended to "the voter's file".
     pub(super) async fn open(open: Opener, owner: Owner, codec: Codec) -> Result<Self, String> {
         let (disk, contents) = Disk::open(open, owner).await?;
         let store = Self::load(disk.clone(), contents, codec).await;
@@ -51,8 +51,8 @@ impl Store {
     async fn load(disk: Disk, contents: Contents, codec: Codec) -> Result<Self, String> {
         let new_types = stored_types::check(&contents, &codec)?;
         let machine = Machine::new(codec, disk.clone(), contents.snapshot)
-            .map_err(|why| format!("has a state that this program cannot read: {why}"))?;
-        // Only now, so that a failed start leaves the file as the previous release needs it.
+            .map_err(|why| format!("contains a state that this application cannot decode: {why}"))?;
+        // Written last, so that a failed start leaves the file usable by the previous release.
         if let Some(types) = new_types {
             let written = disk.write(Write::Types(types)).await;
             written.map_err(|error| error.to_string().trim_start_matches("its file ").to_owned())?;
@@ -62,28 +62,28 @@ impl Store {
     }
 }
 
-/// A voter that works.
+/// A running openraft instance and its storage.
 pub(super) struct Session {
     pub(super) raft: openraft::Raft<Types, Machine>,
     pub(super) store: Store,
     pub(super) group: Group,
     /// The name of this node.
     pub(super) name: String,
-    pub(super) founders: Vec<String>,
+    pub(super) initial_voters: Vec<String>,
     pub(super) timing: Timing,
     codec: Codec,
     pub(super) peer_types: Arc<PeerTypes>,
     pub(super) panics: TaskPanics,
-    /// Held during a change of the voters.
+    /// Held during a membership change.
     pub(super) changing: Mutex<()>,
-    /// Ends the transfer of a snapshot when the next one begins.
+    /// Cancels a snapshot transfer when the next transfer begins.
     pub(super) next_snapshot: Notify,
-    /// The reason why a founder with an empty log waits.
+    /// What the bootstrap is waiting for while the log is empty.
     pub(super) waits_for: RefCell<Option<String>>,
 }
 
 impl Session {
-    /// The error continues a sentence about the file.
+    /// Opens the file and starts openraft. The error message is appended to "the voter's file".
     pub(super) async fn start(settings: &VoterBuilder, owner: &Owner) -> Result<Self, String> {
         let VoterBuilder { group, timing, codec, .. } = settings;
         let store = Store::open(settings.open.clone(), owner.clone(), *codec).await?;
@@ -99,7 +99,7 @@ impl Session {
                 store,
                 group: group.clone(),
                 name: owner.node.clone(),
-                founders: settings.founders.iter().cloned().collect(),
+                initial_voters: settings.initial_voters.iter().cloned().collect(),
                 timing: *timing,
                 codec: *codec,
                 peer_types,
@@ -110,7 +110,7 @@ impl Session {
             }),
             Err(error) => {
                 store.disk.close().await;
-                Err(format!("cannot be started from: {}", reason(&error)))
+                Err(format!("cannot be used to start Raft: {}", reason(&error)))
             }
         }
     }
@@ -120,19 +120,19 @@ impl Session {
         self.store.disk.close().await;
     }
 
-    /// Checks that the voter on the member with that name has a compatible command type.
+    /// Checks that the voter on the named member has a compatible command type.
     pub(super) async fn check_commands_of(&self, name: &str) -> Result<(), String> {
         let peer = self.group.peer(name)?;
         let checked = self.peer_types.require(&peer, Part::Command, self.timing.absence()).await;
         checked.map_err(|error| error.to_string())
     }
 
-    /// Reads openraft's latest figures.
+    /// Reads openraft's latest metrics.
     pub(super) fn metrics<T>(&self, read: impl FnOnce(&RaftMetrics<Types>) -> T) -> T {
         read(&self.raft.metrics().borrow_watched())
     }
 
-    /// Logs each new leader until openraft ends, and returns the reason of that.
+    /// Logs each leader change until openraft stops, and returns the reason why it stopped.
     pub(super) async fn end(&self) -> String {
         let (mut changes, mut last) = (self.raft.server_metrics(), None);
         let log_leaders = async {
@@ -142,7 +142,7 @@ impl Session {
                 if let Some(leader) = leader.filter(|_| last != Some(now.vote)) {
                     last = Some(now.vote);
                     let (group, leader, term) = (&*self.group.name, &leader.name, now.vote.leader_id.term);
-                    tracing::info!(group, %leader, term, "the group has a new leader");
+                    tracing::info!(group, %leader, term, "new leader elected");
                 }
             }
         };
@@ -154,32 +154,34 @@ impl Session {
     }
 
     pub(super) async fn write(&self, command: Bytes) -> Result<Bytes, Failure> {
-        // In the log it would stop each voter.
+        // An invalid command in the log would stop every voter.
         check_length(&command)
             .and_then(|()| (self.codec.check_command)(&command))
             .map_err(Failure::Refused)?;
         let outcome = self.raft.client_write(Command(command)).await?.data.0;
-        outcome
-            .map_err(|why| Failure::Unknown(format!("it is applied, but its outcome cannot be sent: {why}")))
+        outcome.map_err(|why| {
+            Failure::Unknown(format!("the command was applied, but its outcome cannot be sent: {why}"))
+        })
     }
 
     pub(super) async fn read(&self, query: Bytes) -> Result<Bytes, Failure> {
-        self.confirm_lead().await?;
+        self.confirm_leadership().await?;
         self.store.machine.query(&query).await.map_err(Failure::Refused)
     }
 
-    /// Proves by a round of heartbeats that this is the leader, and waits until all that is committed is
-    /// applied. A lease would save the round, and trust the clocks.
-    pub(super) async fn confirm_lead(&self) -> Result<(), Failure> {
+    /// Confirms leadership with a round of heartbeats (ReadIndex), and waits until all committed entries are
+    /// applied. A lease read would save the round trip, but would depend on clocks.
+    pub(super) async fn confirm_leadership(&self) -> Result<(), Failure> {
         self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.map(drop).map_err(|_| Failure::NotLeader)
     }
 
-    /// Lets the follower with the longest log take the lead, if this voter has it, and waits for that.
-    pub(super) async fn hand_over(&self, within: Duration) {
+    /// If this voter is the leader, transfers leadership to the most up-to-date follower and waits for the
+    /// transfer.
+    pub(super) async fn transfer_leadership(&self, within: Duration) {
         let successor = self.metrics(|metrics| {
             let others = metrics.membership_config.voter_ids().filter(|id| *id != metrics.id);
             let matched = metrics.replication.as_ref()?;
-            others.filter(|id| self.hears_from(metrics, *id)).max_by_key(|id| matched.get(id))
+            others.filter(|id| self.is_responsive(metrics, *id)).max_by_key(|id| matched.get(id))
         });
         if let Some(successor) = successor
             && self.raft.trigger().transfer_leader(successor).await.is_ok()
@@ -191,30 +193,32 @@ impl Session {
         }
     }
 
-    /// Whether this is the leader, and the voter with that id has lately answered it.
-    pub(super) fn hears_from(&self, metrics: &RaftMetrics<Types>, id: u64) -> bool {
+    /// Returns whether voter `id` is this voter, or has recently responded to this voter's heartbeats as
+    /// leader.
+    pub(super) fn is_responsive(&self, metrics: &RaftMetrics<Types>, id: u64) -> bool {
         let last = metrics.heartbeat.as_ref().and_then(|all| all.get(&id)?.as_ref());
         id == metrics.id || last.is_some_and(|last| last.elapsed() < self.timing.absence())
     }
 
-    /// The id of the group that the log belongs to.
+    /// Returns the id of the group that the log belongs to.
     pub(super) fn group_id(&self) -> Option<u64> {
         self.metrics(|metrics| metrics.membership_config.nodes().next().map(|(_, node)| node.group))
     }
 
-    /// Returns the names of this node, of the founders, and of the voters in the log.
+    /// Returns the names of this node, the initial voters, and the voters in the log.
     pub(super) fn known_voters(&self) -> Vec<String> {
-        let listed = self.state().seats.into_iter().map(|seat| seat.name);
-        let names: BTreeSet<_> = listed.chain(self.founders.clone()).chain([self.name.clone()]).collect();
+        let listed = self.state().voters.into_iter().map(|voter| voter.name);
+        let names: BTreeSet<_> =
+            listed.chain(self.initial_voters.clone()).chain([self.name.clone()]).collect();
         names.into_iter().collect()
     }
 
-    pub(super) fn seats_index(&self) -> u64 {
+    pub(super) fn membership_index(&self) -> u64 {
         self.metrics(|metrics| metrics.membership_config.log_id().index().unwrap_or(0))
     }
 
     pub(super) fn state(&self) -> State {
-        let (group, seats_index) = (self.group_id(), self.seats_index());
+        let (group, membership_index) = (self.group_id(), self.membership_index());
         let last = self.raft.data_metrics().borrow_watched().last_log;
         self.metrics(|metrics| {
             let list = &metrics.membership_config;
@@ -236,9 +240,9 @@ impl Session {
             State {
                 id: metrics.id,
                 group,
-                founders: self.founders.clone(),
+                initial_voters: self.initial_voters.clone(),
                 role,
-                is_in_charge: role == Role::Leader && has_majority,
+                is_leader: role == Role::Leader && has_majority,
                 term: metrics.current_term,
                 log: last.map(|last| status::Log {
                     first,
@@ -246,11 +250,11 @@ impl Session {
                     last_term: last.leader_id.term,
                     applied,
                 }),
-                seats: list
+                voters: list
                     .nodes()
-                    .map(|(id, node)| Seat { id: *id, name: node.name.clone(), lag: lag(id) })
+                    .map(|(id, node)| VoterEntry { id: *id, name: node.name.clone(), lag: lag(id) })
                     .collect(),
-                seats_index,
+                membership_index,
                 problem: self
                     .waits_for
                     .borrow()
@@ -263,12 +267,13 @@ impl Session {
     }
 }
 
-/// The reason of openraft's end. It keeps an error of the store only as text, behind a dump of what it was doing.
+/// Extracts the reason why openraft stopped. openraft keeps a storage error only as text, after a dump of the
+/// failed operation.
 fn reason(fatal: &Fatal<Types>) -> String {
     let text = fatal.to_string();
     match text.split_once(&format!("{}: ", std::any::type_name::<std::io::Error>())) {
         Some((_, of_store)) => of_store.to_owned(),
-        None => format!("openraft has ended: {text}"),
+        None => format!("openraft stopped: {text}"),
     }
 }
 
@@ -278,7 +283,7 @@ impl From<RaftError<Types, ClientWriteError<Types>>> for Failure {
             RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => Self::NotLeader,
             // Other voters may have the entry, and a later leader may commit it.
             RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
-                Self::Unknown("it lost the lead before a majority had the entry".to_owned())
+                Self::Unknown("lost leadership before the entry reached a quorum".to_owned())
             }
             RaftError::APIError(error) => Self::Refused(error.to_string()),
             RaftError::Fatal(error) => Self::Unknown(reason(&error)),

@@ -1,4 +1,5 @@
-//! The descriptions of the types in a voter's file. A file of release 0.1.2 has none, and gets them when it is opened.
+//! The schemas stored in a voter's file. A file written by 0.1.2 has no schemas, and they are added when it
+//! is opened.
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -15,8 +16,9 @@ pub(super) struct StoredTypes {
     state: Bytes,
 }
 
-/// Checks that this application reads the file's values correctly, and returns the descriptions to store if they
-/// have changed. A type of which the file holds no value may change freely. The error continues a sentence about the file.
+/// Checks that this application decodes the file's values correctly, and returns the schemas to store if they
+/// have changed. A type may change freely if the file contains no value of that type. The error message is
+/// appended to "the voter's file".
 pub(super) fn check(contents: &Contents, codec: &Codec) -> Result<Option<StoredTypes>, String> {
     let schemas = (codec.schemas)();
     let mut own =

@@ -1,4 +1,4 @@
-//! The life of a voter: one session after the other, until it is stopped or its node ends.
+//! A voter's lifecycle: runs one session after another until the voter or its node is stopped.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -16,19 +16,19 @@ use tokio::time::{Instant, sleep};
 use super::disk::Owner;
 use super::server::{Current, Server};
 use super::session::Session;
-use super::{Voter, VoterBuilder, VoterError, changes, compaction, founding, panics, readiness};
+use super::{Voter, VoterBuilder, VoterError, bootstrap, changes, compaction, panics, readiness};
 
-/// The first and the longest pause before a voter that has failed is started again.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+/// Initial and maximum backoff before a failed voter is restarted.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The pause between two looks at whether the node still runs.
-const LOOK: Duration = Duration::from_millis(250);
+/// Interval between checks that the node is still running.
+const NODE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A function for the voter's thread, which returns its task.
+/// A function that runs on the voter's thread and returns the voter's task.
 type Run = Box<dyn FnOnce() -> LocalBoxFuture<'static, ()> + Send>;
 
-/// Checks the settings, and returns the voter's task and the result of its start.
+/// Validates the settings, and returns the voter's task and a future for the startup result.
 pub(super) fn prepare(
     settings: VoterBuilder,
 ) -> Result<(Run, BoxFuture<'static, Result<Voter, VoterError>>), VoterError> {
@@ -36,7 +36,7 @@ pub(super) fn prepare(
     let owner = settings.owner()?;
     let (report, started) = oneshot::channel();
     let run: Run = Box::new(|| Box::pin(run(settings, owner, report)));
-    let gone = |_| Err(VoterError::Thread("it has ended at once".to_owned()));
+    let gone = |_| Err(VoterError::Thread("the thread exited immediately".to_owned()));
     Ok((run, Box::pin(async move { started.await.unwrap_or_else(gone) })))
 }
 
@@ -60,7 +60,7 @@ async fn run(settings: VoterBuilder, owner: Owner, report: oneshot::Sender<Resul
     drop(report.send(Ok(Voter { stop, ended, readiness })));
     let node_ends = async {
         while settings.group.node().is_ok() {
-            sleep(LOOK).await;
+            sleep(NODE_CHECK_INTERVAL).await;
         }
     };
     let end = async {
@@ -87,7 +87,7 @@ async fn supervise(
     is_ready: &AtomicBool,
     end: impl Future<Output = ()>,
 ) {
-    let (mut end, mut pause) = (pin!(end), FIRST_PAUSE);
+    let (mut end, mut pause) = (pin!(end), INITIAL_BACKOFF);
     loop {
         let (since, id) = (Instant::now(), session.store.id);
         let failure = tokio::select! {
@@ -95,19 +95,20 @@ async fn supervise(
             () = &mut end => None,
         };
         if failure.is_none() && settings.group.node().is_ok() {
-            session.hand_over(Duration::MAX).await;
+            session.transfer_leadership(Duration::MAX).await;
         }
-        *current.borrow_mut() = Err((id, failure.clone().unwrap_or_else(|| "it has stopped".to_owned())));
+        *current.borrow_mut() =
+            Err((id, failure.clone().unwrap_or_else(|| "the voter has stopped".to_owned())));
         is_ready.store(false, Relaxed);
         session.close().await;
         let Some(mut why) = failure else { return };
-        if since.elapsed() > LONGEST_PAUSE {
-            pause = FIRST_PAUSE;
+        if since.elapsed() > MAX_BACKOFF {
+            pause = INITIAL_BACKOFF;
         }
         session = loop {
             tracing::error!(group = &*settings.group.name, why, again_in = ?pause, "the voter has failed");
             tokio::select! {
-                () = sleep(pause) => pause = LONGEST_PAUSE.min(2 * pause),
+                () = sleep(pause) => pause = MAX_BACKOFF.min(2 * pause),
                 () = &mut end => return,
             }
             match panics::catch(Session::start(settings, owner)).await {
@@ -121,11 +122,11 @@ async fn supervise(
     }
 }
 
-/// Does what a voter does besides answering, until openraft ends or one of its tasks panics. Returns the reason.
+/// Runs the voter's background tasks until openraft stops or one of its tasks panics. Returns the reason.
 async fn work(session: &Session, log_size: usize, is_ready: &AtomicBool) -> String {
     let membership = async {
-        founding::found(session).await;
-        changes::keep_up(session).await
+        bootstrap::run(session).await;
+        changes::maintain_membership(session).await
     };
     tokio::select! {
         biased;

@@ -1,4 +1,4 @@
-//! The parts of a voter, for the tests and the benchmark of this package.
+//! Voter internals, exposed for this package's tests and benchmark.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use super::disk::{Opener, Owner};
 pub use super::log::Log;
 pub use super::machine::Machine;
 pub use super::records::{SnapshotMeta, Vote};
-pub use super::rpc::{Append, Appended, Ballot, Canvass};
+pub use super::rpc::{Append, Appended, Ballot, RequestVote};
 use super::session::Store;
 pub use super::types::{Command, Node, Types};
 use super::{Codec, Timing, Voter, VoterBuilder, VoterError, compaction, file, supervisor};
@@ -36,14 +36,14 @@ fn opener<D: redb::StorageBackend>(connect: impl Fn() -> D + Send + Sync + 'stat
     })
 }
 
-/// The log and the state machine in a file, with the id of its voter.
+/// Opens a file, and returns its voter id, log and state machine.
 pub async fn open<S: StateMachine>(path: PathBuf, node: &str) -> Result<(u64, Log, Machine), String> {
     let owner = Owner { group: S::NAME.to_owned(), node: node.to_owned() };
     let store = Store::open(Arc::new(move || file::open(&path)), owner, Codec::of::<S>()).await?;
     Ok((store.id, store.log, store.machine))
 }
 
-/// The settings of openraft in a voter with the default heartbeat.
+/// Returns the openraft configuration of a voter with the default heartbeat.
 pub fn config() -> openraft::Config {
     Timing::default().config()
 }

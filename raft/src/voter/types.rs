@@ -1,4 +1,4 @@
-//! The types that openraft is used with.
+//! The type configuration for openraft.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::runtime::LocalRuntime;
 
 openraft::declare_raft_types!(
-    /// Voters have random ids, which stay with their files.
+    /// openraft's type configuration. Voter ids are random and are stored in the voter's file.
     pub Types: D = Command, R = Outcome, NodeId = u64, Node = Node, AsyncRuntime = LocalRuntime,
 );
 
@@ -21,7 +21,7 @@ pub(super) type StoredMembership = openraft::StoredMembership<LeaderId, u64, Nod
 pub(super) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, u64, Node>;
 pub(super) type Snapshot = openraft::Snapshot<LeaderId, u64, Node, Bytes>;
 
-/// An encoded command. openraft logs commands, so it shows only its length.
+/// An encoded command. `Debug` and `Display` show only its length, because openraft logs commands.
 #[derive(Clone)]
 pub struct Command(pub Bytes);
 
@@ -46,11 +46,11 @@ impl fmt::Debug for Outcome {
     }
 }
 
-/// What the list of voters has for each id.
+/// The data that the membership stores for each voter id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// The name of the member, by which its address is found.
+    /// The member name, which is used to look up the voter's address.
     pub name: String,
-    /// The random id of the group, which keeps out the files of another group with the same name.
+    /// The random group id, used to reject files from another group with the same name.
     pub group: u64,
 }

@@ -1,4 +1,4 @@
-//! A disk in memory that loses power, fills up, or lies about its flushes.
+//! An in-memory disk that can lose power, fill up, or ignore flushes.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use actix_memberlist_raft::testing::redb::StorageBackend;
 use rand::{Rng, RngExt};
 
-/// The unit that a disk writes whole or not at all.
+/// The unit of atomic writes, in bytes.
 const SECTOR: usize = 512;
 
 #[derive(Clone, Debug, Default)]
@@ -14,15 +14,15 @@ pub struct Disk(Arc<Mutex<Medium>>);
 
 #[derive(Debug, Default)]
 pub struct Medium {
-    /// The file as the program sees it, and as it was at the last flush.
+    /// The file as the application sees it. `durable` is the file as of the last flush.
     cache: Vec<u8>,
     durable: Vec<u8>,
-    /// The sectors that were written since then.
+    /// The sectors written since the last flush.
     dirty: Vec<usize>,
-    /// The number of power cuts. Connections from before the last one are dead.
+    /// The number of power cuts so far. Connections opened before the latest cut fail.
     cuts: u32,
     /// The number of writes and flushes after which the power fails.
-    pub fuse: Option<u32>,
+    pub ops_until_power_cut: Option<u32>,
     pub is_full: bool,
     pub ignores_flushes: bool,
 }
@@ -36,7 +36,7 @@ impl Disk {
         Connection { disk: self.clone(), cuts: self.medium().cuts }
     }
 
-    /// Each sector that was not flushed has reached the medium or has not, and so has the file's length.
+    /// Simulates a power cut. Each unflushed sector, and the file length, is randomly persisted or lost.
     pub fn cut_power(&self, rng: &mut impl Rng) {
         let mut medium = self.medium();
         let share = if medium.ignores_flushes { 0.0 } else { [0.0, 0.5, 0.95, 1.0][rng.random_range(0..4)] };
@@ -45,7 +45,7 @@ impl Disk {
             medium.flush();
         }
         medium.cache = medium.durable.clone();
-        (medium.cuts, medium.fuse) = (medium.cuts + 1, None);
+        (medium.cuts, medium.ops_until_power_cut) = (medium.cuts + 1, None);
     }
 }
 
@@ -60,7 +60,7 @@ impl Medium {
     }
 }
 
-/// The way of one process to its disk.
+/// One process's handle to its disk.
 #[derive(Debug)]
 pub struct Connection {
     disk: Disk,
@@ -70,7 +70,7 @@ pub struct Connection {
 impl Connection {
     fn medium(&self) -> io::Result<MutexGuard<'_, Medium>> {
         let medium = self.disk.medium();
-        if medium.cuts == self.cuts && medium.fuse != Some(0) {
+        if medium.cuts == self.cuts && medium.ops_until_power_cut != Some(0) {
             Ok(medium)
         } else {
             Err(io::Error::other("no power"))
@@ -79,7 +79,7 @@ impl Connection {
 
     fn to_change(&self) -> io::Result<MutexGuard<'_, Medium>> {
         let mut medium = self.medium()?;
-        medium.fuse = medium.fuse.map(|left| left - 1);
+        medium.ops_until_power_cut = medium.ops_until_power_cut.map(|left| left - 1);
         if medium.is_full { Err(io::ErrorKind::StorageFull.into()) } else { Ok(medium) }
     }
 }

@@ -1,4 +1,4 @@
-//! The loss of the leader, of a follower and of the majority.
+//! Failure of the leader, of a follower, and of a quorum.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use memberlist_tests::campaign::{seeds, spawn};
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::group::{Group, assert_says, name, problem, read, swap};
+use crate::group::{Group, assert_error_contains, name, problem, read, swap};
 
 #[derive(Clone, Copy, Debug)]
 enum End {
@@ -19,10 +19,10 @@ enum End {
     StopsItsVoter,
 }
 
-/// The longest time between two commits of a client that writes without a pause while the leader ends.
+/// Returns the longest gap between two commits of a continuously writing client while the leader goes down.
 fn longest_gap(seed: u64, voters: usize, end: End) -> Duration {
     paused(async {
-        let mut group: Group = Group::founded(seed, voters).await;
+        let mut group: Group = Group::bootstrapped(seed, voters).await;
         let (leader, client) = (group.leader().await, group.client());
         let writer = spawn(async move {
             let (start, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
@@ -60,26 +60,26 @@ fn assert_gaps(ends: &[End], limit: Duration) {
 }
 
 #[test]
-fn writes_go_on_within_two_seconds_of_the_leaders_failure() {
+fn writes_resume_within_two_seconds_of_leader_failure() {
     assert_gaps(&[End::Killed, End::Unplugged, End::Stopped], secs(2));
 }
 
 #[test]
-fn leader_that_ends_in_order_hands_over_without_an_election_timeout() {
+fn graceful_stop_transfers_leadership_without_an_election_timeout() {
     assert_gaps(&[End::Leaves, End::StopsItsVoter], ms(500));
 }
 
 #[test]
-fn follower_that_returns_from_a_cut_deposes_nobody() {
+fn follower_returning_from_a_partition_does_not_depose_the_leader() {
     paused(async {
-        let group: Group = Group::founded(1, 3).await;
+        let group: Group = Group::bootstrapped(1, 3).await;
         let (before, [_, follower, _]) = (group.status().await, group.roles().await);
         group.world.network.unplug(addr(follower));
         assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
         sleep(secs(10)).await;
         let status = group.status().await;
         assert_eq!((status.voters[follower].role, status.voters[follower].lag), (Role::Silent, Some(1)));
-        assert_eq!(problem(&status, follower), "the cluster holds it for dead");
+        assert_eq!(problem(&status, follower), "its member state is dead");
         group.world.network.plug_in(addr(follower));
         let after = group.settle().await;
         assert_eq!((after.leader, after.term), (before.leader, before.term));
@@ -87,9 +87,9 @@ fn follower_that_returns_from_a_cut_deposes_nobody() {
 }
 
 #[test]
-fn leader_that_is_cut_off_from_its_followers_answers_no_read() {
+fn partitioned_leader_does_not_serve_reads() {
     paused(async {
-        let group: Group = Group::founded(2, 3).await;
+        let group: Group = Group::bootstrapped(2, 3).await;
         let [leader, a, b] = group.roles().await;
         let stale = group.processes[leader].raft.clone();
         assert_eq!(swap(&stale, "a", 0, "old").await, Ok(true));
@@ -97,14 +97,14 @@ fn leader_that_is_cut_off_from_its_followers_answers_no_read() {
         sleep(secs(2)).await;
         assert_eq!(swap(&group.processes[a].raft, "a", 1, "new").await, Ok(true));
         assert_eq!(read(&group.processes[b].raft, "a").await, Ok((2, "new".into())));
-        assert_says(read(&stale, "a").await, "it hears from no majority");
+        assert_error_contains(read(&stale, "a").await, "leader without a quorum");
     });
 }
 
 #[test]
-fn late_answers_to_old_entries_confirm_no_read() {
+fn delayed_append_responses_do_not_confirm_a_read() {
     paused(async {
-        let group: Group = Group::founded(4, 3).await;
+        let group: Group = Group::bootstrapped(4, 3).await;
         let ([leader, a, b], network) = (group.roles().await, &group.world.network);
         let stale = group.processes[leader].raft.clone();
         assert_eq!(swap(&stale, "a", 0, "old").await, Ok(true));
@@ -113,7 +113,7 @@ fn late_answers_to_old_entries_confirm_no_read() {
         };
         group.settle().await;
         sleep(ms(50)).await;
-        // The first answer commits the entry, of which the leader then tells the other follower.
+        // The first response commits the entry, and the leader then notifies the other follower.
         delay(a, ms(2500));
         delay(b, ms(2600));
         let writer = stale.clone();
@@ -131,15 +131,15 @@ fn late_answers_to_old_entries_confirm_no_read() {
         sleep(ms(1500)).await;
         assert_eq!(swap(&group.processes[a].raft, "a", 1, "new").await, Ok(true));
         sleep_until(start + ms(2400)).await;
-        assert_says(read(&stale, "a").await, "not done");
-        assert_eq!(write.await.unwrap(), Ok(true), "the late answers have not come");
+        assert_error_contains(read(&stale, "a").await, "not executed");
+        assert_eq!(write.await.unwrap(), Ok(true), "the delayed responses did not arrive");
     });
 }
 
 #[test]
 fn leader_that_reaches_one_follower_of_four_lets_it_vote_for_another() {
     paused(async {
-        let mut group: Group = Group::founded(5, 5).await;
+        let mut group: Group = Group::bootstrapped(5, 5).await;
         let leader = group.leader().await;
         group.kill((leader + 1) % 5).await;
         group.world.network.partition(&[addr(leader)], &[addr((leader + 2) % 5), addr((leader + 3) % 5)]);
@@ -148,20 +148,20 @@ fn leader_that_reaches_one_follower_of_four_lets_it_vote_for_another() {
 }
 
 #[test]
-fn without_a_majority_nothing_is_done_and_the_error_says_why() {
+fn write_without_a_quorum_is_not_executed_and_reports_why() {
     paused(async {
-        let mut group: Group = Group::founded(3, 3).await;
+        let mut group: Group = Group::bootstrapped(3, 3).await;
         let ([leader, a, b], client) = (group.roles().await, group.client());
         assert_eq!(swap(&client, "a", 0, "x").await, Ok(true));
         group.kill(a).await;
         group.processes[b].voter.take().unwrap().stop().await;
         sleep(secs(5)).await;
-        let Err(RaftError::Unavailable(why)) = swap(&client, "a", 1, "y").await else { panic!("it is done") };
-        for (i, state) in [
-            (leader, "it hears from no majority"),
-            (a, "the cluster holds it for dead"),
-            (b, "it runs no voter"),
-        ] {
+        let Err(RaftError::Unavailable(why)) = swap(&client, "a", 1, "y").await else {
+            panic!("expected RaftError::Unavailable")
+        };
+        for (i, state) in
+            [(leader, "leader without a quorum"), (a, "its member state is dead"), (b, "not running a voter")]
+        {
             assert!(why.contains(&format!("{} ({state})", name(i))), "{why}");
         }
         assert_eq!(group.status().await.leader, None);

@@ -14,7 +14,7 @@ use actix_memberlist_raft::{RaftRegister, Rows, Voter, VoterError};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::loopback::{PATIENCE, local, real, started};
 
-use crate::group::assert_says;
+use crate::group::assert_error_contains;
 
 struct InFiles;
 
@@ -47,13 +47,13 @@ async fn read(register: &RaftRegister) -> (u64, bytes::Bytes) {
 }
 
 #[test]
-fn file_is_created_with_its_folders_and_has_the_value_after_a_restart() {
+fn file_and_directories_are_created_and_survive_a_restart() {
     real(async {
         let (directory, node) = (Directory::new(), started(local("a")).await);
         let (file, register) = (directory.file("new/folders/voter"), RaftRegister::new(&node, ["a"]));
         let voter = start(&node, &file).await.unwrap();
         swap(&register, 0, "x").await;
-        assert_says(start(&node, &file).await, "voter is in use by another voter");
+        assert_error_contains(start(&node, &file).await, "voter is in use by another voter");
         voter.stop().await;
         #[cfg(unix)]
         assert_eq!(std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap()) & 0o777, 0o600);
@@ -82,7 +82,7 @@ fn write_rows(file: &Path, meta: &[(&str, &[u8])], log: &[(u64, &[u8])], pieces:
 fn file_of_format_1_opens() {
     real(async {
         let (directory, node) = (Directory::new(), started(local("a")).await);
-        // The voter 7 of the group 9, in its term 2. The snapshot holds the entries 0 to 3.
+        // Voter 7 of group 9, in term 2. The snapshot covers entries 0 to 3.
         let list = b"\x01\x01\x07\x01\x07\x01a\x09";
         let snapshot = [b"\x01\x02\x07\x03\x01\x00\x07\x00", &list[..], b"\x09"].concat();
         let meta: [(_, &[u8]); 5] = [
@@ -103,7 +103,7 @@ fn file_of_format_1_opens() {
 }
 
 #[test]
-fn file_that_cannot_be_used_is_named_with_the_reason() {
+fn unusable_file_is_reported_with_the_reason() {
     real(async {
         let (directory, node) = (Directory::new(), started(local("a")).await);
         let file = directory.file("voter");
@@ -112,21 +112,30 @@ fn file_that_cannot_be_used_is_named_with_the_reason() {
         voter.stop().await;
         let whole = fs::read(&file).unwrap();
         let other = started(local("b")).await;
-        assert_says(start(&other, &file).await, "belongs to the node \"a\" in the group \"register\"");
+        assert_error_contains(
+            start(&other, &file).await,
+            "belongs to the node \"a\" in the group \"register\"",
+        );
 
         let mut flipped = whole.clone();
         for at in (0..whole.len() - 7).filter(|at| whole[*at..].starts_with(b"damaged")) {
             flipped[at] ^= 1;
         }
         for damaged in [&flipped[..], &whole[..whole.len() / 2], b"some text"] {
-            assert_says(start(&node, &directory.write("damaged", damaged)).await, "damaged is damaged");
+            assert_error_contains(
+                start(&node, &directory.write("damaged", damaged)).await,
+                "damaged is damaged",
+            );
         }
         assert_eq!(fs::read(directory.file("damaged")).unwrap(), b"some text");
-        assert_says(start(&node, &directory.write("empty", "")).await, "empty is damaged");
-        assert_says(start(&node, directory.path()).await, "cannot be opened");
-        assert_says(start(&node, &file.join("below")).await, "below cannot be");
+        assert_error_contains(start(&node, &directory.write("empty", "")).await, "empty is damaged");
+        assert_error_contains(start(&node, directory.path()).await, "cannot be opened");
+        assert_error_contains(start(&node, &file.join("below")).await, "below cannot be");
         write_rows(&directory.file("later"), &[("format", b"\x02")], &[], &[]);
-        assert_says(start(&node, &directory.file("later")).await, "has the format 2; this version reads 1");
+        assert_error_contains(
+            start(&node, &directory.file("later")).await,
+            "has format version 2, but this release reads version 1",
+        );
     });
 }
 
@@ -136,22 +145,22 @@ fn bad_setting_is_refused_before_a_file_is_made() {
         let (directory, node) = (Directory::new(), started(local("a")).await);
         let voter =
             |node, names: &str| RaftRegister::new(node, names.split(',')).voter(directory.file("voter"));
-        assert_says(voter(&node, " ").start().await, "a group has 1 to 7 voters, not 0");
-        assert_says(voter(&node, "a,b,c,d,e,f,g,h").start().await, "not 8");
-        assert_says(
+        assert_error_contains(voter(&node, " ").start().await, "a group must have 1 to 7 voters, got 0");
+        assert_error_contains(voter(&node, "a,b,c,d,e,f,g,h").start().await, "got 8");
+        assert_error_contains(
             voter(&node, "a").heartbeat(Duration::ZERO).start().await,
-            "the heartbeat is 10ms to 10s",
+            "the heartbeat interval must be 10ms to 10s",
         );
         let modest =
             started(local("a").config(Config { max_message_size: 100_000, ..Config::local() })).await;
-        assert_says(voter(&modest, "a").start().await, "max_message_size of at least 1048576");
-        assert_says(voter(&node, "a").recover().await, "voter does not exist");
-        assert_says(
+        assert_error_contains(voter(&modest, "a").start().await, "max_message_size of at least 1048576");
+        assert_error_contains(voter(&node, "a").recover().await, "voter does not exist");
+        assert_error_contains(
             RaftRegister::new(&node, [""]).read(&"key".into(), PATIENCE).await,
             "no voter of the group",
         );
         node.shutdown().await;
-        assert_says(voter(&node, "a").start().await, "the node has stopped");
+        assert_error_contains(voter(&node, "a").start().await, "the node has stopped");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
     });
 }
@@ -170,7 +179,7 @@ fn group_is_recovered_from_the_last_file() {
             nodes.push(node);
         }
         let client = register(&nodes[0]);
-        // Without the third, the write has to be in the first one's file.
+        // With the third voter stopped, the write must reach the first voter's file.
         read(&client).await;
         voters.pop().unwrap().stop().await;
         read(&client).await;
@@ -183,7 +192,7 @@ fn group_is_recovered_from_the_last_file() {
         voters.push(client.voter(directory.file("a")).start().await.unwrap());
         assert_eq!(read(&client).await, (1, "x".into()));
         let old = register(&nodes[1]).voter(directory.file("b")).start().await.unwrap();
-        assert_says(client.voters().add("b", PATIENCE).await, "its file is that of another group");
+        assert_error_contains(client.voters().add("b", PATIENCE).await, "its file belongs to another group");
         old.stop().await;
         for (node, name) in nodes[1..].iter().zip(["b", "c"]) {
             voters.push(register(node).voter(directory.file(&format!("new-{name}"))).start().await.unwrap());

@@ -1,4 +1,4 @@
-//! A cluster in virtual time, some of whose nodes run voters.
+//! A cluster in virtual time in which some nodes run voters.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::disk::Disk;
 
-/// A time limit that outlasts an election.
-pub const WITHIN: Duration = secs(5);
+/// A timeout that is longer than an election.
+pub const TIMEOUT: Duration = secs(5);
 
-/// One instance of a node, with its program.
+/// One instance of a node, with its application tasks.
 pub struct Process<S> {
     pub node: Cluster,
     pub raft: Raft<S>,
@@ -28,8 +28,8 @@ pub struct Process<S> {
 
 pub struct Group<S = Rows> {
     pub world: World,
-    pub founders: Vec<String>,
-    /// The last instance of each node.
+    pub initial_voters: Vec<String>,
+    /// The latest instance of each node.
     pub processes: Vec<Process<S>>,
     pub disks: Vec<Disk>,
     pub log_size: usize,
@@ -41,11 +41,11 @@ pub fn name(i: usize) -> String {
 }
 
 impl<S: StateMachine> Group<S> {
-    /// A cluster of `voters + others` nodes, in which no voter runs yet.
+    /// Starts a cluster of `voters + others` nodes without starting any voter.
     pub async fn new(seed: u64, voters: usize, others: usize) -> Self {
         let mut group = Self {
             world: World::new(seed, Config::lan()).unrecorded(),
-            founders: (0..voters).map(name).collect(),
+            initial_voters: (0..voters).map(name).collect(),
             processes: Vec::new(),
             disks: (0..voters + others).map(|_| Disk::default()).collect(),
             log_size: 4 << 20,
@@ -57,15 +57,15 @@ impl<S: StateMachine> Group<S> {
         group
     }
 
-    /// A group that has a leader, and one more node without a voter: the [`client`](Self::client).
-    pub async fn founded(seed: u64, voters: usize) -> Self {
+    /// Starts a group that has a leader, plus one node without a voter for the [`client`](Self::client).
+    pub async fn bootstrapped(seed: u64, voters: usize) -> Self {
         let mut group = Self::new(seed, voters, 1).await;
-        group.found().await;
+        group.bootstrap().await;
         group
     }
 
-    pub async fn found(&mut self) {
-        for i in 0..self.founders.len() {
+    pub async fn bootstrap(&mut self) {
+        for i in 0..self.initial_voters.len() {
             self.start_voter(i).await;
         }
         self.settle().await;
@@ -74,7 +74,7 @@ impl<S: StateMachine> Group<S> {
     pub async fn start_node(&mut self, i: usize, builder: ClusterBuilder) {
         let seeds: Vec<_> = (0..self.disks.len()).map(seed).collect();
         let node = builder.seeds(seeds.join(",")).start().await.unwrap();
-        let raft = Raft::new(&node, &self.founders);
+        let raft = Raft::new(&node, &self.initial_voters);
         put(&mut self.processes, i, Process { node, raft, program: TaskSet::start(), voter: None });
     }
 
@@ -85,7 +85,7 @@ impl<S: StateMachine> Group<S> {
         process.voter = Some(process.program.run(start).await.unwrap().unwrap());
     }
 
-    /// Starts a node that was killed again, with what its disk holds.
+    /// Restarts a killed node from its disk.
     pub async fn restart(&mut self, i: usize) {
         self.start_node(i, self.world.builder(i)).await;
         self.start_voter(i).await;
@@ -101,13 +101,13 @@ impl<S: StateMachine> Group<S> {
         process.program.kill();
     }
 
-    /// Stops a process, as by SIGSTOP, or lets it go on.
+    /// Pauses a process, like SIGSTOP, or resumes it.
     pub fn set_stopped(&self, i: usize, is_stopped: bool) {
         self.processes[i].program.set_paused(is_stopped);
         if is_stopped { self.world.network.stop(addr(i)) } else { self.world.network.go_on(addr(i)) }
     }
 
-    /// The handle on the last node.
+    /// Returns the Raft handle of the last node.
     pub fn client(&self) -> Raft<S> {
         self.processes.last().unwrap().raft.clone()
     }
@@ -116,15 +116,15 @@ impl<S: StateMachine> Group<S> {
         self.client().voters().status(ms(50)).await
     }
 
-    /// Waits until the status is so, for at most two minutes.
-    pub async fn until(&self, is_so: impl Fn(&Status) -> bool) -> Status {
+    /// Waits up to two minutes for the status to satisfy `predicate`.
+    pub async fn until(&self, predicate: impl Fn(&Status) -> bool) -> Status {
         let start = Instant::now();
         loop {
             let status = self.status().await;
-            if is_so(&status) {
+            if predicate(&status) {
                 return status;
             }
-            assert!(start.elapsed() < secs(120), "in vain: {status:#?}");
+            assert!(start.elapsed() < secs(120), "timed out waiting for the status: {status:#?}");
             sleep(ms(100)).await;
         }
     }
@@ -146,7 +146,7 @@ impl<S: StateMachine> Group<S> {
         self.until(|status| status.leader.is_some()).await.leader.unwrap()[1..].parse().unwrap()
     }
 
-    /// The leader and the two followers of three founders.
+    /// Returns the indexes of the leader and the two followers in a group of three.
     pub async fn roles(&self) -> [usize; 3] {
         let leader = self.leader().await;
         [leader, (leader + 1) % 3, (leader + 2) % 3]
@@ -154,7 +154,7 @@ impl<S: StateMachine> Group<S> {
 }
 
 pub async fn read(raft: &Raft<Rows>, key: &str) -> Result<(u64, Bytes), RaftError> {
-    raft.read(&key.to_owned(), WITHIN).await
+    raft.read(&key.to_owned(), TIMEOUT).await
 }
 
 pub async fn swap(
@@ -163,10 +163,10 @@ pub async fn swap(
     number: u64,
     value: impl Into<Bytes>,
 ) -> Result<bool, RaftError> {
-    raft.write(&CompareAndSwap(key.to_owned(), number, value.into()), WITHIN).await.map(Option::unwrap)
+    raft.write(&CompareAndSwap(key.to_owned(), number, value.into()), TIMEOUT).await.map(Option::unwrap)
 }
 
-/// The problem of a voter, or no text.
+/// Returns the problem that voter `i` reports, or an empty string.
 pub fn problem(status: &Status, i: usize) -> &str {
     status
         .voters
@@ -176,9 +176,9 @@ pub fn problem(status: &Status, i: usize) -> &str {
         .unwrap_or("")
 }
 
-/// Asserts that an error says this.
+/// Asserts that the result is an error whose message contains `expected`.
 #[track_caller]
-pub fn assert_says<T: std::fmt::Debug>(result: Result<T, impl ToString>, words: &str) {
-    let said = result.map_err(|error| error.to_string()).unwrap_err();
-    assert!(said.contains(words), "{said}");
+pub fn assert_error_contains<T: std::fmt::Debug>(result: Result<T, impl ToString>, expected: &str) {
+    let message = result.map_err(|error| error.to_string()).unwrap_err();
+    assert!(message.contains(expected), "{message}");
 }

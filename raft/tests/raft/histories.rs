@@ -1,8 +1,7 @@
-//! Histories of reads and compare-and-swaps under faults that are drawn from seeds, and whether they are
-//! linearizable.
+//! Checks that histories of reads and compare-and-swaps are linearizable under seeded random faults.
 //!
-//! `RAFT_SEEDS=N` runs that many seeds, `RAFT_SEED=N` prints one. A seed fixes the faults and the calls, but
-//! not openraft's election timeouts, so a run does not repeat exactly.
+//! `RAFT_SEEDS=N` runs N seeds, and `RAFT_SEED=N` runs and prints one seed. A seed determines the faults and
+//! the calls but not openraft's election timeouts, so runs are not exactly reproducible.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -25,7 +24,7 @@ use crate::group::{Group, read};
 
 const KEYS: [&str; 2] = ["a", "b"];
 
-/// A value is the list of the ids of all swaps that led to it, so the last one tells which took effect.
+/// A value lists the ids of all swaps that produced it, so the final value shows which swaps took effect.
 type Value = Vec<u16>;
 
 #[derive(Clone, Debug)]
@@ -55,13 +54,13 @@ impl Specification for Register {
     }
 }
 
-/// A call, with the positions of its start and its answer among those of all calls.
+/// A call, with the logical times of its start and its response.
 #[derive(Debug)]
 struct Call {
     key: &'static str,
     operation: Operation,
     start: u64,
-    /// `None` if it may take effect at any later time.
+    /// `None` if the outcome is unknown, so that the call may take effect at any later time.
     end: Option<u64>,
 }
 
@@ -81,7 +80,7 @@ impl Calls {
         self.clock.replace(self.clock.get() + 1)
     }
 
-    /// Reads, and swaps on what it has seen last, until the run is over.
+    /// Issues reads, and swaps based on the last value seen, until the run ends.
     async fn make(self, raft: Raft<Rows>, seed: u64) {
         let (mut rng, mut seen) =
             (Xoshiro256PlusPlus::seed_from_u64(seed), [Register::init(), Register::init()]);
@@ -100,7 +99,8 @@ impl Calls {
                     match raft.write(&CompareAndSwap(key.to_owned(), number, bytes), within).await {
                         Ok(is_swapped) => (is_swapped.unwrap(), Some(self.tick())),
                         Err(RaftError::Unknown(_)) => (true, None),
-                        // If it takes effect all the same, nothing in the history explains the value.
+                        // If this write takes effect anyway, the history cannot explain the value and the
+                        // check fails.
                         Err(_) => continue,
                     };
                 if is_swapped && end.is_some() {
@@ -112,7 +112,7 @@ impl Calls {
         }
     }
 
-    /// Ends the history of each key with a read, and has it checked.
+    /// Appends a final read to each key's history, and checks the histories.
     async fn are_linearizable(&self, raft: &Raft<Rows>) -> bool {
         let mut are_linearizable = true;
         for key in KEYS {
@@ -120,7 +120,7 @@ impl Calls {
             let operation = Operation::Read { number, value: ids(&bytes) };
             self.all.borrow_mut().push(Call { key, operation, start, end: Some(self.tick()) });
             let (all, mut actions) = (self.all.borrow(), Vec::new());
-            // Each swap without an answer that is left in doubles the checker's work.
+            // Drop unanswered swaps that had no effect, because each doubles the checker's work.
             let matters = |call: &&Call| call.end.is_some() || ids(&bytes).contains(&(call.start as u16));
             for (process, call) in all.iter().filter(|call| call.key == key).filter(matters).enumerate() {
                 actions.push((call.start, (process, Action::Call(call.operation.clone()))));
@@ -142,32 +142,32 @@ enum Fault {
     /// A power cut of some voters in the middle of their writes, and a restart from their disks.
     Kill,
     KillAll,
-    /// A power cut of one voter, which returns with an empty disk.
+    /// A power cut of one voter, which restarts with an empty disk.
     LoseDisk,
     Freeze,
-    /// A cut between some voters and the others. The clients reach both sides.
+    /// A partition among the voters. The clients reach both sides.
     Cut,
-    /// Some voters hear nothing from the others, which hear them.
-    Deaf,
-    /// Some voters and one client are cut off from the rest.
+    /// A one-way partition: some voters can send to the other voters, but receive nothing from them.
+    OneWayPartition,
+    /// Some voters and one client are partitioned from the rest.
     Partition,
-    /// Lost datagrams and segments, and connections that break.
+    /// Lost datagrams and segments, and connection resets.
     Loss,
 }
 
 const FAULTS: [Fault; 8] = {
     use Fault::*;
-    [Kill, KillAll, LoseDisk, Freeze, Cut, Deaf, Partition, Loss]
+    [Kill, KillAll, LoseDisk, Freeze, Cut, OneWayPartition, Partition, Loss]
 };
 
-/// Lets a fault strike, and ends it after a while.
-async fn strike(group: &mut Group, fault: Fault, story: &Story) {
-    let (n, network) = (group.founders.len(), group.world.network.clone());
+/// Injects a fault, and heals it after a random duration.
+async fn inject(group: &mut Group, fault: Fault, story: &Story) {
+    let (n, network) = (group.initial_voters.len(), group.world.network.clone());
     let mut voters: Vec<_> = (0..n).collect();
     voters.shuffle(&mut group.rng);
-    // Mostly the leader is among them.
+    // The victims usually include the leader.
     if let Some(leader) = group.status().await.leader.filter(|_| group.rng.random_bool(0.7)) {
-        voters.sort_by_key(|i| group.founders[*i] != leader);
+        voters.sort_by_key(|i| group.initial_voters[*i] != leader);
     }
     let count = match fault {
         Fault::KillAll => n,
@@ -181,11 +181,11 @@ async fn strike(group: &mut Group, fault: Fault, story: &Story) {
     match fault {
         Fault::Kill | Fault::KillAll | Fault::LoseDisk => {
             if let Fault::LoseDisk = fault {
-                // One that is lost before the last one is replaced is a loss of the majority.
+                // Losing a second disk before the previous voter has been replaced would lose the quorum.
                 group.settle().await;
             }
             for i in victims {
-                group.disks[*i].medium().fuse = Some(group.rng.random_range(0..40));
+                group.disks[*i].medium().ops_until_power_cut = Some(group.rng.random_range(0..40));
             }
             sleep(ms(group.rng.random_range(0..800))).await;
             for i in victims {
@@ -202,7 +202,7 @@ async fn strike(group: &mut Group, fault: Fault, story: &Story) {
         }
         Fault::Freeze => victims.iter().for_each(|i| group.set_stopped(*i, true)),
         Fault::Cut => network.partition(&addrs(victims, &[]), &addrs(others, &[])),
-        Fault::Deaf => {
+        Fault::OneWayPartition => {
             others.iter().for_each(|i| victims.iter().for_each(|j| network.cut(addr(*i), addr(*j))))
         }
         Fault::Partition => network.partition(&addrs(victims, &[n]), &addrs(others, &[n + 1])),
@@ -216,18 +216,18 @@ async fn strike(group: &mut Group, fault: Fault, story: &Story) {
     network.heal();
 }
 
-/// Runs clients on two nodes while the faults strike, and returns the number of swaps that took effect,
-/// if the history is linearizable.
+/// Runs clients on two nodes while injecting the faults. Returns the number of successful swaps, or `None` if
+/// the history is not linearizable.
 async fn run(mut group: Group, faults: &[Fault], story: Story) -> Option<u64> {
     let (calls, mut clients) = (Calls::default(), Vec::new());
     for i in [0, 0, 0, 1, 1, 1] {
-        // A handle each: they come to believe in different leaders.
-        let raft = Raft::new(&group.processes[group.founders.len() + i].node, &group.founders);
+        // Each client has its own handle, so that clients can cache different leaders.
+        let raft = Raft::new(&group.processes[group.initial_voters.len() + i].node, &group.initial_voters);
         clients.push(spawn(calls.clone().make(raft, group.rng.random())));
     }
     for fault in faults {
         sleep(ms(group.rng.random_range(0..2500))).await;
-        strike(&mut group, *fault, &story).await;
+        inject(&mut group, *fault, &story).await;
     }
     calls.is_over.set(true);
     futures_util::future::try_join_all(clients).await.unwrap();
@@ -245,9 +245,9 @@ fn histories_are_linearizable_under_all_faults() {
         eprintln!("seed {seed}");
         let result = paused(async {
             let mut group = Group::new(seed, if seed % 3 == 2 { 5 } else { 3 }, 2).await;
-            // Some twenty entries, so that voters return to a snapshot.
+            // About twenty entries, so that restarted voters need a snapshot.
             group.log_size = 6000;
-            group.found().await;
+            group.bootstrap().await;
             let mut faults = FAULTS;
             faults.shuffle(&mut group.rng);
             run(group, &faults, Story::new(is_printed)).await
@@ -255,13 +255,13 @@ fn histories_are_linearizable_under_all_faults() {
         swaps += result.unwrap_or_else(|| panic!("seed {seed} is not linearizable"));
     }
     eprintln!("{swaps} swaps took effect");
-    assert!(swaps >= 5 * (seeds.end - seeds.start), "the histories say little");
+    assert!(swaps >= 5 * (seeds.end - seeds.start), "too few swaps succeeded for a meaningful check");
 }
 
 #[test]
 fn history_on_disks_that_ignore_flushes_is_not_linearizable() {
     paused(async {
-        let mut group: Group = Group::founded(0, 3).await;
+        let mut group: Group = Group::bootstrapped(0, 3).await;
         let calls = Calls::default();
         group.disks.iter().for_each(|disk| disk.medium().ignores_flushes = true);
         let client = spawn(calls.clone().make(group.client(), 0));

@@ -1,4 +1,4 @@
-//! Keyed actors and numbered jobs with the register of a group.
+//! Keyed actors and jobs with fenced placement, backed by a Raft register.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::group::Group;
 
-/// An actor that answers with its term.
+/// An actor that replies with its fencing token.
 struct Holder(Term);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -32,10 +32,10 @@ impl Handler<WhichTerm> for Holder {
 }
 
 #[test]
-fn actor_and_job_outlast_a_new_leader_and_move_from_a_host_that_is_cut_off() {
+fn actor_and_job_survive_an_election_and_leave_a_partitioned_host() {
     paused(async {
         let mut group: Group = Group::new(1, 3, 3).await;
-        group.found().await;
+        group.bootstrap().await;
         let (steps, mut hosts) = (Rc::new(RefCell::new(Vec::<(usize, Term)>::new())), Vec::new());
         for i in 3..6 {
             let process = &group.processes[i];

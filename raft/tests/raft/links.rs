@@ -1,4 +1,5 @@
-//! What Raft asks of the links: order, lanes, snapshots that are cancelled, pauses, new addresses, stops.
+//! What Raft requires of the links: ordering, lanes, snapshot cancellation, pauses, address changes and
+//! shutdown.
 
 use std::num::NonZeroU64;
 
@@ -9,20 +10,20 @@ use memberlist_tests::moving_host::{Machine, anywhere, eth, host};
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::{Instant, sleep};
 
-use crate::group::{Group, assert_says, name, read, swap};
+use crate::group::{Group, assert_error_contains, name, read, swap};
 
-/// The numbers of the leader, a follower, and a follower that has been killed and needs a snapshot of
-/// more than one piece.
+/// Returns a group and three indexes: the leader, a follower, and a killed follower that needs a multi-chunk
+/// snapshot.
 async fn with_a_follower_far_behind(seed: u64) -> (Group, [usize; 3]) {
     let mut group = Group::new(seed, 3, 1).await;
     group.log_size = 1000;
-    group.found().await;
+    group.bootstrap().await;
     let roles = group.roles().await;
     group.kill(roles[2]).await;
     for key in 0..3 {
         assert_eq!(swap(&group.client(), &key.to_string(), 0, vec![key; 400_000]).await, Ok(true));
     }
-    // Until the log is twice as large as the state, and all is in the next snapshot.
+    // Write until the log is twice as large as the state, so that the next snapshot contains all values.
     let mut number = 0;
     while group.status().await.voters[roles[0]].log.unwrap().first < 6 {
         assert_eq!(swap(&group.client(), "filler", number, vec![0; 400_000]).await, Ok(true));
@@ -32,7 +33,7 @@ async fn with_a_follower_far_behind(seed: u64) -> (Group, [usize; 3]) {
     (group, roles)
 }
 
-/// Lets a node send that many bytes a second to the node `to`.
+/// Limits the traffic from node `from` to node `to` to `bytes` per second.
 fn throttle(group: &Group, from: usize, to: usize, bytes: u64) {
     group.processes[from].node.faults().to(&addr(to)).unwrap().throttle(NonZeroU64::new(bytes).unwrap());
 }
@@ -57,28 +58,30 @@ fn heartbeats_do_not_wait_behind_a_snapshot() {
         group.restart(behind).await;
         group.until(|status| status.voters[behind].role == Role::Follower).await;
         sleep(secs(1)).await;
-        // Now each read needs a heartbeat's answer from the follower that gets the snapshot.
+        // From here on, every read needs a heartbeat response from the follower that is receiving the
+        // snapshot.
         group.set_stopped(other, true);
         let mut reads = 0;
         while group.status().await.voters[behind].log.unwrap().first == 0 {
             assert_eq!(group.client().read(&"none".to_owned(), ms(300)).await, Ok((0, "".into())));
             reads += 1;
         }
-        assert!(reads > 20, "the snapshot was over after {reads} reads");
+        assert!(reads > 20, "the snapshot finished after only {reads} reads");
         group.set_stopped(other, false);
         assert_eq!(group.settle().await.term, term);
     });
 }
 
 #[test]
-fn snapshot_that_is_cut_off_is_sent_again() {
+fn interrupted_snapshot_is_resent() {
     paused(async {
         let (mut group, [leader, other, behind]) = with_a_follower_far_behind(2).await;
         throttle(&group, leader, behind, 300_000);
         group.restart(behind).await;
         let is_still_behind =
             async |group: &Group| group.status().await.voters[behind].log.unwrap().first == 0;
-        // By the network, by the follower's power, and by a leader that stands still with its connection open.
+        // Interrupt the transfer with a connection reset, a follower power cut, and a leader that pauses with
+        // its connection open.
         sleep(secs(3)).await;
         group.world.network.reset_streams(addr(leader), addr(behind));
         sleep(secs(3)).await;
@@ -92,10 +95,10 @@ fn snapshot_that_is_cut_off_is_sent_again() {
         group
             .until(|status| status.leader == Some(name(other)) && status.voters[behind].lag == Some(0))
             .await;
-        assert!(since.elapsed() < secs(5), "it has waited for the old leader's snapshot");
+        assert!(since.elapsed() < secs(5), "the follower waited for the old leader's snapshot");
         group.set_stopped(leader, false);
         group.settle().await;
-        // From its own disk.
+        // Restart the follower from its own disk.
         group.kill(behind).await;
         group.restart(behind).await;
         group.settle().await;
@@ -124,7 +127,7 @@ fn follower_that_is_slower_than_the_writers_does_not_let_the_log_grow() {
     paused(async {
         let mut group: Group = Group::new(9, 3, 1).await;
         group.log_size = 100_000;
-        group.found().await;
+        group.bootstrap().await;
         let [leader, slow, _] = group.roles().await;
         throttle(&group, leader, slow, 50_000);
         for number in 0..120 {
@@ -140,26 +143,26 @@ fn follower_that_is_slower_than_the_writers_does_not_let_the_log_grow() {
 #[test]
 fn large_and_small_commands_arrive_in_order_and_larger_ones_are_refused() {
     paused(async {
-        let group: Group = Group::founded(4, 3).await;
+        let group: Group = Group::bootstrapped(4, 3).await;
         let (client, term) = (group.client(), group.status().await.term);
         let sizes = (0..40).map(|i| if i % 4 == 0 { MAX_COMMAND - 20 } else { i });
         let swaps = sizes.map(async |size| swap(&client, "a", 7, vec![0; size]).await);
         let start = Instant::now();
         assert!(join_all(swaps).await.iter().all(|swapped| *swapped == Ok(false)));
         assert_eq!(group.settle().await.term, term);
-        // Entries that overtake each other are refused, and sent again after a pause.
+        // Out-of-order entries would be rejected and resent after a backoff.
         assert!(start.elapsed() < ms(500), "{:?}", start.elapsed());
         for node in group.processes.iter().map(|process| process.node.metrics()) {
             assert_eq!(node.dropped.get("handler_busy").copied().unwrap_or(0), 0);
         }
-        assert_says(swap(&client, "a", 0, vec![0; MAX_COMMAND]).await, "at most 524288 are allowed");
+        assert_error_contains(swap(&client, "a", 0, vec![0; MAX_COMMAND]).await, "(max 524288)");
     });
 }
 
 #[test]
-fn more_writes_than_the_leader_has_room_for_wait_for_their_turn() {
+fn writes_beyond_the_leaders_capacity_all_succeed() {
     paused(async {
-        let group: Group = Group::founded(5, 3).await;
+        let group: Group = Group::bootstrapped(5, 3).await;
         let client = group.client();
         let swaps = (0..1500).map(async |key| swap(&client, &key.to_string(), 0, "").await);
         assert!(join_all(swaps).await.iter().all(|swapped| *swapped == Ok(true)));
@@ -169,10 +172,11 @@ fn more_writes_than_the_leader_has_room_for_wait_for_their_turn() {
 #[test]
 fn paused_follower_catches_up_when_it_is_resumed() {
     paused(async {
-        let group: Group = Group::founded(6, 3).await;
+        let group: Group = Group::bootstrapped(6, 3).await;
         let ([leader, follower, _], term) = (group.roles().await, group.status().await.term);
         let faults = group.processes[leader].node.faults();
-        // Shorter than an election timeout, and longer than the time limits of entries and links.
+        // The first pause is shorter than an election timeout. The second is longer than the append and link
+        // timeouts.
         for (number, length) in [(0, ms(300)), (1, secs(25))] {
             faults.pause(&addr(follower)).unwrap();
             assert_eq!(swap(&group.client(), "a", number, "x").await, Ok(true));
@@ -189,7 +193,7 @@ fn paused_follower_catches_up_when_it_is_resumed() {
 #[test]
 fn voters_are_found_at_new_addresses() {
     paused(async {
-        let mut group: Group = Group::founded(7, 3).await;
+        let mut group: Group = Group::bootstrapped(7, 3).await;
         let (before, [_, restarted, moved]) = (group.status().await, group.roles().await);
         group.kill(restarted).await;
         group.start_node(restarted, group.world.renamed(20, &name(restarted))).await;
@@ -211,9 +215,9 @@ fn voters_are_found_at_new_addresses() {
 }
 
 #[test]
-fn calls_end_when_their_node_stops() {
+fn calls_fail_when_their_node_stops() {
     paused(async {
-        let group: Group = Group::founded(8, 3).await;
+        let group: Group = Group::bootstrapped(8, 3).await;
         let client = group.client();
         assert_eq!(swap(&client, "a", 0, "x").await, Ok(true));
         (0..3).for_each(|i| group.set_stopped(i, true));
@@ -224,8 +228,8 @@ fn calls_end_when_their_node_stops() {
         let since = Instant::now();
         group.processes[3].node.shutdown().await;
         assert!(matches!(write.await.unwrap(), Err(RaftError::Unknown(_))));
-        assert_says(reading.await.unwrap(), "refused: this node has stopped");
-        assert_says(swap(&client, "a", 1, "y").await, "refused: this node has stopped");
+        assert_error_contains(reading.await.unwrap(), "refused: this node has stopped");
+        assert_error_contains(swap(&client, "a", 1, "y").await, "refused: this node has stopped");
         assert!(since.elapsed() < ms(200), "{:?}", since.elapsed());
     });
 }

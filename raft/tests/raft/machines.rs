@@ -1,4 +1,4 @@
-//! State machines of a program's own, and voters that fail.
+//! Application-defined state machines, and failing voters.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::disk::Disk;
-use crate::group::{Group, WITHIN, assert_says, problem, read, swap};
+use crate::group::{Group, TIMEOUT, assert_error_contains, problem, read, swap};
 
-/// Whether the program has a bug that makes [`Step::Risky`] panic. One test uses it.
+/// Whether the application has a bug that makes [`Step::Risky`] panic. Only one test uses this flag.
 static HAS_BUG: AtomicBool = AtomicBool::new(true);
 
 #[derive(Default, Serialize, Deserialize)]
 struct Counter {
     sum: u64,
-    /// It can be written, but not read back.
+    /// A value that can be encoded but not decoded.
     note: Option<serde_json::Value>,
 }
 
@@ -40,7 +40,7 @@ impl StateMachine for Counter {
     fn apply(&mut self, step: Step) -> u64 {
         match step {
             Step::Add(n) => self.sum += n,
-            // Without the hook, which would print it.
+            // `resume_unwind` skips the panic hook, which would print the panic.
             Step::Risky if HAS_BUG.load(Relaxed) => std::panic::resume_unwind(Box::new("a bug")),
             Step::Risky => self.sum += 100,
             Step::Note(is_set) => self.note = is_set.then(|| 1.into()),
@@ -53,11 +53,11 @@ impl StateMachine for Counter {
     }
 }
 
-/// The counter of another version of the program.
+/// The counter in an incompatible version of the application.
 #[derive(Default, Serialize, Deserialize)]
-struct Stranger;
+struct IncompatibleCounter;
 
-impl StateMachine for Stranger {
+impl StateMachine for IncompatibleCounter {
     const NAME: &'static str = "counter";
     type Command = String;
     type Outcome = ();
@@ -73,9 +73,10 @@ fn two_groups_on_the_same_nodes_keep_their_messages_and_snapshots_apart() {
     paused(async {
         let mut group: Group<Counter> = Group::new(1, 3, 1).await;
         group.log_size = 1000;
-        group.found().await;
-        let register =
-            |group: &Group<Counter>, i: usize| RaftRegister::new(&group.processes[i].node, &group.founders);
+        group.bootstrap().await;
+        let register = |group: &Group<Counter>, i: usize| {
+            RaftRegister::new(&group.processes[i].node, &group.initial_voters)
+        };
         let start = async |group: &Group<Counter>, i: usize| {
             let disk = Disk::default();
             let voter =
@@ -85,7 +86,7 @@ fn two_groups_on_the_same_nodes_keep_their_messages_and_snapshots_apart() {
         let _voters = [start(&group, 0).await, start(&group, 1).await, start(&group, 2).await];
         let rows: Raft<Rows> = register(&group, 3);
         for n in 0..10 {
-            assert_eq!(group.client().write(&Step::Add(2), WITHIN).await, Ok(2 * n + 2));
+            assert_eq!(group.client().write(&Step::Add(2), TIMEOUT).await, Ok(2 * n + 2));
             assert_eq!(swap(&rows, "a", n, "x").await, Ok(true));
         }
         group.kill(0).await;
@@ -94,47 +95,47 @@ fn two_groups_on_the_same_nodes_keep_their_messages_and_snapshots_apart() {
         group.restart(0).await;
         let _returned = start(&group, 0).await;
         sleep(secs(5)).await;
-        for status in [group.settle().await, rows.voters().status(WITHIN).await] {
+        for status in [group.settle().await, rows.voters().status(TIMEOUT).await] {
             assert!(
                 status.voters[0].role == Role::Follower && status.voters[0].log.unwrap().first > 0,
                 "{status:?}"
             );
         }
-        assert_eq!(group.client().read(&1, WITHIN).await, Ok(Some(20)));
+        assert_eq!(group.client().read(&1, TIMEOUT).await, Ok(Some(20)));
         assert_eq!(read(&rows, "a").await, Ok((10, "x".into())));
     });
 }
 
 #[test]
-fn unreadable_command_and_panic_of_a_query_are_refused_and_harm_nobody() {
+fn undecodable_command_and_panicking_query_are_refused_without_effect() {
     paused(async {
-        let group: Group<Counter> = Group::founded(2, 3).await;
+        let group: Group<Counter> = Group::bootstrapped(2, 3).await;
         let before = group.status().await;
-        let stranger = Raft::<Stranger>::new(&group.processes[3].node, &group.founders);
-        assert_says(
-            stranger.write(&"a secret".to_owned(), WITHIN).await,
+        let incompatible = Raft::<IncompatibleCounter>::new(&group.processes[3].node, &group.initial_voters);
+        assert_error_contains(
+            incompatible.write(&"a secret".to_owned(), TIMEOUT).await,
             "is incompatible with this node's: `it` is written as an enum and read as text",
         );
-        assert_says(group.client().read(&0, WITHIN).await, "refused: the state machine has panicked");
+        assert_error_contains(group.client().read(&0, TIMEOUT).await, "refused: the state machine panicked");
         assert_eq!(group.status().await, before);
     });
 }
 
 #[test]
-fn voter_stops_at_a_command_that_panics_until_the_program_is_mended() {
+fn voter_stops_at_a_panicking_command_until_the_bug_is_fixed() {
     paused(async {
-        let group: Group<Counter> = Group::founded(3, 1).await;
-        assert_eq!(group.client().write(&Step::Add(1), WITHIN).await, Ok(1));
-        assert!(matches!(group.client().write(&Step::Risky, WITHIN).await, Err(RaftError::Unknown(_))));
+        let group: Group<Counter> = Group::bootstrapped(3, 1).await;
+        assert_eq!(group.client().write(&Step::Add(1), TIMEOUT).await, Ok(1));
+        assert!(matches!(group.client().write(&Step::Risky, TIMEOUT).await, Err(RaftError::Unknown(_))));
         let status = group.until(|status| status.voters[0].role == Role::Failed).await;
         assert!(
-            problem(&status, 0).starts_with("entry 3 cannot be applied: the state machine has panicked"),
+            problem(&status, 0).starts_with("entry 3 cannot be applied: the state machine panicked"),
             "{status:?}"
         );
-        assert_says(group.client().read(&1, WITHIN).await, "not done");
+        assert_error_contains(group.client().read(&1, TIMEOUT).await, "not executed");
         HAS_BUG.store(false, Relaxed);
         group.settle().await;
-        assert_eq!(group.client().read(&1, WITHIN).await, Ok(Some(101)));
+        assert_eq!(group.client().read(&1, TIMEOUT).await, Ok(Some(101)));
     });
 }
 
@@ -143,27 +144,27 @@ fn log_is_kept_while_the_state_cannot_be_read_back() {
     paused(async {
         let mut group: Group<Counter> = Group::new(4, 1, 1).await;
         group.log_size = 2000;
-        group.found().await;
-        group.client().write(&Step::Note(true), WITHIN).await.unwrap();
+        group.bootstrap().await;
+        group.client().write(&Step::Note(true), TIMEOUT).await.unwrap();
         for _ in 0..20 {
-            group.client().write(&Step::Add(1), WITHIN).await.unwrap();
+            group.client().write(&Step::Add(1), TIMEOUT).await.unwrap();
         }
         let status = group.until(|status| status.voters[0].problem.is_some()).await;
         assert!(
-            problem(&status, 0).starts_with("its log grows, since the state cannot be saved"),
+            problem(&status, 0).starts_with("its log is growing because the state cannot be saved"),
             "{status:?}"
         );
         assert_eq!(status.voters[0].log.unwrap().first, 0);
-        assert_eq!(group.client().write(&Step::Note(false), WITHIN).await, Ok(20));
+        assert_eq!(group.client().write(&Step::Note(false), TIMEOUT).await, Ok(20));
         let status = group.until(|status| status.voters[0].log.unwrap().first > 0).await;
         assert_eq!(problem(&status, 0), "");
     });
 }
 
 #[test]
-fn leader_with_a_full_disk_gives_way_and_returns_when_there_is_room() {
+fn leader_with_a_full_disk_steps_down_and_recovers() {
     paused(async {
-        let group: Group = Group::founded(5, 3).await;
+        let group: Group = Group::bootstrapped(5, 3).await;
         let (leader, client) = (group.leader().await, group.client());
         group.disks[leader].medium().is_full = true;
         assert!(matches!(swap(&client, "a", 0, "x").await, Ok(true) | Err(RaftError::Unknown(_))));
@@ -184,7 +185,7 @@ fn leader_with_a_full_disk_gives_way_and_returns_when_there_is_room() {
 }
 
 #[test]
-fn full_register_refuses_more_and_takes_less() {
+fn full_register_rejects_growth_and_accepts_shrinking() {
     let (mut rows, value) = (Rows::default(), bytes::Bytes::from(vec![0; 500_000]));
     let taken = (0..)
         .take_while(|key| rows.apply(CompareAndSwap(format!("{key}"), 0, value.clone())) == Some(true))
@@ -199,7 +200,7 @@ fn full_register_refuses_more_and_takes_less() {
 #[test]
 fn number_of_a_row_is_raised_and_never_lowered() {
     paused(async {
-        let group: Group = Group::founded(6, 1).await;
+        let group: Group = Group::bootstrapped(6, 1).await;
         let register = group.client();
         assert_eq!(swap(&register, "a", 0, "x").await, Ok(true));
         assert!(!register.raise("a", 1).await.unwrap());

@@ -1,8 +1,9 @@
 //! Groups of voters: in virtual time on simulated disks, and with real files on loopback.
 
-#![allow(unreachable_pub, clippy::unwrap_used, reason = "a program of tests")]
+#![allow(unreachable_pub, clippy::unwrap_used, reason = "test binary")]
 
 mod disk;
+mod errors;
 mod failover;
 mod files;
 mod group;

@@ -9,7 +9,7 @@ use crate::group::{Group, problem, read, swap};
 fn voter_is_restarted_after_a_panic_in_its_own_task() {
     Log::of(async |log| {
         let mut group: Group = Group::new(1, 1, 1).await;
-        log.panic_at("has a new leader", 1);
+        log.panic_at("new leader elected", 1);
         group.start_voter(0).await;
         let status = group.until(|status| status.voters[0].role == Role::Failed).await;
         assert_eq!(problem(&status, 0), "a task of the voter panicked: injected panic in the log");
@@ -22,7 +22,7 @@ fn voter_is_restarted_after_a_panic_in_its_own_task() {
 #[test]
 fn message_handler_is_restarted_after_a_panic() {
     Log::of(async |log| {
-        let group: Group = Group::founded(2, 1).await;
+        let group: Group = Group::bootstrapped(2, 1).await;
         log.panic_at("describing the state machine's types", 1);
         assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
         assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::disk::Disk;
-use crate::group::{Group, WITHIN, assert_says, name, problem};
+use crate::group::{Group, TIMEOUT, assert_error_contains, name, problem};
 
 /// Declares a release of the bank. Each argument is a type that a release may change.
 macro_rules! release {
@@ -66,12 +66,12 @@ release!(signed_answer, state: u64, amount: u64, later: [], outcome: u64, query:
 
 type Bank = Group<first::Bank>;
 
-/// The difference as a node with the signed type reports it, and as a node with the first release does.
+/// The mismatch as reported by a node with the signed type, and by a node with the first release.
 const READ_SIGNED: &str = "is written as u64 and read as i64";
 const WRITTEN_SIGNED: &str = "is written as i64 and read as u64";
 
 fn handle<S: StateMachine>(group: &Bank, i: usize) -> Raft<S> {
-    Raft::new(&group.processes[i].node, &group.founders)
+    Raft::new(&group.processes[i].node, &group.initial_voters)
 }
 
 async fn start<S: StateMachine>(group: &Bank, i: usize) -> Result<Voter, VoterError> {
@@ -96,11 +96,11 @@ async fn balance(group: &Bank) -> u64 {
     group.client().read(&first::Query::default(), secs(60)).await.unwrap().sum
 }
 
-/// A group whose voters have replaced their first entries by a snapshot.
+/// Returns a group whose voters have compacted their first entries into a snapshot.
 async fn compacted(seed: u64, voters: usize) -> Bank {
     let mut group = Bank::new(seed, voters, 1).await;
     group.log_size = 2000;
-    group.found().await;
+    group.bootstrap().await;
     for _ in 0..20 {
         deposit(&group, 1).await;
     }
@@ -111,9 +111,9 @@ async fn compacted(seed: u64, voters: usize) -> Bank {
 #[test]
 fn voter_refuses_a_file_with_commands_of_an_incompatible_type() {
     paused(async {
-        let mut group = Bank::founded(1, 1).await;
+        let mut group = Bank::bootstrapped(1, 1).await;
         deposit(&group, 101).await;
-        assert_says(
+        assert_error_contains(
             deploy::<signed_command::Bank>(&mut group, 0).await,
             &format!("incompatible command type: `Deposit.amount` {READ_SIGNED}"),
         );
@@ -126,7 +126,7 @@ fn voter_refuses_a_file_with_commands_of_an_incompatible_type() {
 fn voter_refuses_a_file_with_a_snapshot_of_an_incompatible_type() {
     paused(async {
         let mut group = compacted(2, 1).await;
-        assert_says(
+        assert_error_contains(
             deploy::<signed_state::Bank>(&mut group, 0).await,
             &format!("incompatible state type: `balance` {READ_SIGNED}"),
         );
@@ -138,7 +138,7 @@ fn voter_refuses_a_file_with_a_snapshot_of_an_incompatible_type() {
 #[test]
 fn type_may_change_while_the_file_holds_no_value_of_it() {
     paused(async {
-        let mut group = Bank::founded(3, 1).await;
+        let mut group = Bank::bootstrapped(3, 1).await;
         deploy::<signed_command::Bank>(&mut group, 0).await.unwrap();
         deploy::<first::Bank>(&mut group, 0).await.unwrap();
         deposit(&group, 101).await;
@@ -155,9 +155,9 @@ fn new_last_variant_survives_a_rolling_upgrade() {
         let mut group = compacted(4, 3).await;
         let upgraded = handle::<new_variant::Bank>(&group, 3);
         // The types are compatible, but the leader cannot read this one value yet.
-        assert_says(
-            upgraded.write(&new_variant::Command::Times(2), WITHIN).await,
-            "refused: it is no raft::types::first::Command",
+        assert_error_contains(
+            upgraded.write(&new_variant::Command::Times(2), TIMEOUT).await,
+            "refused: not a valid raft::types::first::Command",
         );
         for i in 0..3 {
             deploy::<new_variant::Bank>(&mut group, i).await.unwrap();
@@ -173,12 +173,12 @@ fn new_last_variant_survives_a_rolling_upgrade() {
 #[test]
 fn rollback_keeps_the_description_of_a_variant_in_the_log() {
     paused(async {
-        let mut group = Bank::founded(10, 1).await;
+        let mut group = Bank::bootstrapped(10, 1).await;
         deploy::<new_variant::Bank>(&mut group, 0).await.unwrap();
         let upgraded = handle::<new_variant::Bank>(&group, 1);
         upgraded.write(&new_variant::Command::Times(2), secs(60)).await.unwrap();
         deploy::<first::Bank>(&mut group, 0).await.unwrap();
-        assert_says(deploy::<signed_variant::Bank>(&mut group, 0).await, READ_SIGNED);
+        assert_error_contains(deploy::<signed_variant::Bank>(&mut group, 0).await, READ_SIGNED);
     });
 }
 
@@ -192,22 +192,22 @@ fn call_with_an_incompatible_type_is_refused_without_effect() {
     }
 
     paused(async {
-        let group = Bank::founded(5, 1).await;
+        let group = Bank::bootstrapped(5, 1).await;
         let bank = handle::<signed_command::Bank>(&group, 1);
-        let written = bank.write(&signed_command::Command::Deposit { amount: 1 }, WITHIN).await;
+        let written = bank.write(&signed_command::Command::Deposit { amount: 1 }, TIMEOUT).await;
         assert_refused(written, "command", "Deposit.amount");
-        assert_eq!(bank.read(&Default::default(), WITHIN).await.unwrap().sum, 0);
+        assert_eq!(bank.read(&Default::default(), TIMEOUT).await.unwrap().sum, 0);
 
         let bank = handle::<signed_outcome::Bank>(&group, 1);
         assert_refused(
-            bank.write(&signed_outcome::Command::Deposit { amount: 1 }, WITHIN).await,
+            bank.write(&signed_outcome::Command::Deposit { amount: 1 }, TIMEOUT).await,
             "outcome",
             "total",
         );
         let bank = handle::<signed_query::Bank>(&group, 1);
-        assert_refused(bank.read(&Default::default(), WITHIN).await, "query", "offset");
+        assert_refused(bank.read(&Default::default(), TIMEOUT).await, "query", "offset");
         let bank = handle::<signed_answer::Bank>(&group, 1);
-        assert_refused(bank.read(&Default::default(), WITHIN).await, "answer", "sum");
+        assert_refused(bank.read(&Default::default(), TIMEOUT).await, "answer", "sum");
         assert_eq!(balance(&group).await, 0);
     });
 }
@@ -215,9 +215,9 @@ fn call_with_an_incompatible_type_is_refused_without_effect() {
 #[test]
 fn voter_with_an_incompatible_command_type_gets_no_entries_and_no_votes() {
     Log::of(async |log| {
-        let mut group = Bank::founded(6, 3).await;
+        let mut group = Bank::bootstrapped(6, 3).await;
         let [leader, _, odd] = group.roles().await;
-        // Its log holds no command yet, so it starts.
+        // The voter starts because its log contains no command yet.
         deploy::<signed_command::Bank>(&mut group, odd).await.unwrap();
         let before = group.until(|status| status.voters[odd].log.is_some()).await.voters[odd].log.unwrap();
         deposit(&group, 101).await;
@@ -241,7 +241,7 @@ fn voter_with_an_incompatible_command_type_gets_no_entries_and_no_votes() {
 #[test]
 fn leader_is_restarted_after_a_panic_in_a_replication_task() {
     Log::of(async |log| {
-        let mut group = Bank::founded(7, 3).await;
+        let mut group = Bank::bootstrapped(7, 3).await;
         let [leader, _, odd] = group.roles().await;
         // The refusal is the only line that this crate logs from openraft's replication tasks.
         log.panic_at("not sending to a voter", usize::MAX);
@@ -271,7 +271,7 @@ fn voter_with_an_incompatible_state_type_gets_no_snapshot() {
 }
 
 #[test]
-fn incompatible_voter_neither_founds_nor_joins_a_group() {
+fn incompatible_voter_neither_bootstraps_nor_joins_a_group() {
     paused(async {
         let mut group = Bank::new(9, 2, 2).await;
         let odd = start::<signed_command::Bank>(&group, 0).await.unwrap();
@@ -285,7 +285,7 @@ fn incompatible_voter_neither_founds_nor_joins_a_group() {
         group.settle().await;
 
         let _spare = start::<signed_command::Bank>(&group, 2).await.unwrap();
-        let added = group.client().voters().add(&name(2), WITHIN).await;
-        assert_says(added, &format!("`Deposit.amount` {WRITTEN_SIGNED}"));
+        let added = group.client().voters().add(&name(2), TIMEOUT).await;
+        assert_error_contains(added, &format!("`Deposit.amount` {WRITTEN_SIGNED}"));
     });
 }

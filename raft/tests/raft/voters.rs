@@ -1,4 +1,4 @@
-//! The founding of a group, and changes of its voters.
+//! Group bootstrap and membership changes.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,18 @@ use memberlist_tests::{ms, paused, secs};
 use tokio::time::sleep;
 
 use crate::disk::Disk;
-use crate::group::{Group, WITHIN, assert_says, name, problem, read, swap};
+use crate::group::{Group, TIMEOUT, assert_error_contains, name, problem, read, swap};
 
-/// The numbers of the nodes that have a seat.
-fn seated(status: &Status) -> Vec<usize> {
-    let seated = status.voters.iter().filter(|voter| voter.lag.is_some());
-    seated.map(|voter| voter.name[1..].parse().unwrap()).collect()
+/// Returns the indexes of the nodes in the membership.
+fn member_indexes(status: &Status) -> Vec<usize> {
+    let member_indexes = status.voters.iter().filter(|voter| voter.lag.is_some());
+    member_indexes.map(|voter| voter.name[1..].parse().unwrap()).collect()
 }
 
-/// Three voters, a value, and spares on the nodes from 3 on.
+/// Returns a group with three voters, one stored value, and spares starting at node 3.
 async fn with_spares(seed: u64, spares: usize) -> Group {
     let mut group = Group::new(seed, 3, spares + 1).await;
-    group.found().await;
+    group.bootstrap().await;
     for i in 3..3 + spares {
         group.start_voter(i).await;
     }
@@ -29,14 +29,14 @@ async fn with_spares(seed: u64, spares: usize) -> Group {
 }
 
 #[test]
-fn group_is_founded_once_all_founders_run_and_name_the_same_voters() {
+fn group_bootstraps_once_all_initial_voters_run_and_agree() {
     paused(async {
         let mut group: Group = Group::new(1, 3, 1).await;
         group.start_voter(0).await;
         group.start_voter(1).await;
-        assert_says(
+        assert_error_contains(
             read(&group.client(), "a").await,
-            "it waits for n002 to found the group: it runs no voter",
+            "waiting for n002 to bootstrap the group: not running a voter",
         );
 
         let node = group.processes[2].node.clone();
@@ -44,14 +44,14 @@ fn group_is_founded_once_all_founders_run_and_name_the_same_voters() {
         group.start_voter(2).await;
         sleep(secs(2)).await;
         let status = group.status().await;
-        assert_eq!(problem(&status, 0), "it waits for n002 to name the same voters: it names n002, n003");
+        assert_eq!(problem(&status, 0), "waiting for n002 to list the same voters: it lists n002, n003");
         assert!(status.voters.iter().all(|voter| voter.log.is_none()));
 
         group.processes[2].voter.take().unwrap().stop().await;
         group.processes[2].raft = Raft::new(&node, " n002, n000 ,n001,,n000".split(','));
         group.start_voter(2).await;
         assert_eq!(read(&group.client(), "a").await, Ok((0, "".into())));
-        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+        assert_eq!(member_indexes(&group.settle().await), [0, 1, 2]);
     });
 }
 
@@ -59,14 +59,14 @@ fn group_is_founded_once_all_founders_run_and_name_the_same_voters() {
 fn voter_that_has_lost_its_disk_returns_under_a_new_id() {
     paused(async {
         let mut group = with_spares(2, 0).await;
-        // Each in turn: at the end no file is left of those that had the value.
+        // Wipe each disk in turn, so that none of the original files survives.
         for i in 0..3 {
             let before = group.settle().await;
             group.kill(i).await;
             group.disks[i] = Disk::default();
             group.restart(i).await;
             let after = group.settle().await;
-            assert_eq!(seated(&after), [0, 1, 2]);
+            assert_eq!(member_indexes(&after), [0, 1, 2]);
             assert_ne!(after.voters[i].id, before.voters[i].id);
         }
         assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));
@@ -121,7 +121,7 @@ fn deploy_with_empty_disks_keeps_the_data_if_it_waits_only_for_readiness() {
 }
 
 #[test]
-fn majority_that_has_lost_its_disks_neither_votes_nor_founds_another_group() {
+fn majority_with_lost_disks_neither_votes_nor_bootstraps_again() {
     paused(async {
         let mut group = with_spares(3, 0).await;
         let files = group.disks.clone();
@@ -133,39 +133,45 @@ fn majority_that_has_lost_its_disks_neither_votes_nor_founds_another_group() {
             group.restart(i).await;
         }
         sleep(secs(10)).await;
-        assert_says(read(&group.client(), "a").await, "the group exists, and n002 has its log");
-        assert_eq!(problem(&group.status().await, 0), "its file is not the one that the group knows");
+        assert_error_contains(
+            read(&group.client(), "a").await,
+            "the group already exists, and n002 has its log",
+        );
+        assert_eq!(
+            problem(&group.status().await, 0),
+            "its file has a different voter id than the group expects"
+        );
 
-        // One of the disks was only not mounted.
+        // One of the disks turns out to have been merely unmounted.
         group.kill(0).await;
         group.disks[0] = files[0].clone();
         group.restart(0).await;
-        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+        assert_eq!(member_indexes(&group.settle().await), [0, 1, 2]);
         assert_eq!(read(&group.client(), "a").await, Ok((1, "x".into())));
-        // So was the other, whose voter has been replaced meanwhile.
+        // The second disk returns too, after its voter has been replaced.
         group.kill(1).await;
         group.disks[1] = files[1].clone();
         group.restart(1).await;
-        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+        assert_eq!(member_indexes(&group.settle().await), [0, 1, 2]);
     });
 }
 
 #[test]
-fn only_founder_that_has_lost_its_disk_returns_to_the_group_that_has_grown() {
+fn sole_initial_voter_with_a_lost_disk_rejoins_the_grown_group() {
     paused(async {
         let mut group: Group = Group::new(7, 1, 3).await;
-        group.found().await;
+        group.bootstrap().await;
         assert_eq!(swap(&group.client(), "a", 0, "x").await, Ok(true));
         for i in 1..3 {
             group.start_voter(i).await;
-            group.client().voters().add(&name(i), WITHIN).await.unwrap();
+            group.client().voters().add(&name(i), TIMEOUT).await.unwrap();
         }
         group.settle().await;
         group.kill(0).await;
         group.disks[0] = Disk::default();
         group.restart(0).await;
         assert_eq!(read(&group.processes[0].raft, "a").await, Ok((1, "x".into())));
-        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+        assert_eq!(member_indexes(&group.settle().await), [0, 1, 2]);
     });
 }
 
@@ -179,18 +185,18 @@ fn all_voters_are_replaced_one_by_one_and_a_client_follows() {
                 group.kill(old).await;
             }
             let tool = Voters::find(&node, REGISTER, ms(100)).await.unwrap();
-            tool.replace(&name(old), &name(old + 3), WITHIN).await.unwrap();
+            tool.replace(&name(old), &name(old + 3), TIMEOUT).await.unwrap();
             sleep(secs(1)).await;
             assert_eq!(swap(&client, "a", old as u64 + 1, "y").await, Ok(true));
             let status = tool.status(ms(100)).await;
-            assert_eq!(seated(&status), [old + 1, old + 2, old + 3]);
+            assert_eq!(member_indexes(&status), [old + 1, old + 2, old + 3]);
             if old > 0 {
                 assert_eq!((&status.voters[0].name, status.voters[0].role), (&name(old), Role::Spare));
                 group.kill(old).await;
             }
         }
         assert_eq!(read(&client, "a").await, Ok((4, "y".into())));
-        // One name that is still right is enough.
+        // One current voter name is enough.
         assert_eq!(read(&Raft::new(&node, ["n000", "n004"]), "a").await, Ok((4, "y".into())));
         assert!(Voters::find(&node, "another", ms(100)).await.is_none());
     });
@@ -202,27 +208,27 @@ fn group_grows_to_five_and_shrinks_to_one() {
         let group = with_spares(5, 2).await;
         let voters = group.client().voters().clone();
         for i in 3..5 {
-            voters.add(&name(i), WITHIN).await.unwrap();
+            voters.add(&name(i), TIMEOUT).await.unwrap();
         }
-        assert_eq!(seated(&group.settle().await), [0, 1, 2, 3, 4]);
+        assert_eq!(member_indexes(&group.settle().await), [0, 1, 2, 3, 4]);
         for i in 0..4 {
-            voters.remove(&name(i), WITHIN).await.unwrap();
+            voters.remove(&name(i), TIMEOUT).await.unwrap();
             sleep(secs(2)).await;
         }
-        assert_eq!(seated(&group.settle().await), [4]);
-        assert_says(voters.remove("n004", WITHIN).await, "a group has 1 to 7 voters");
+        assert_eq!(member_indexes(&group.settle().await), [4]);
+        assert_error_contains(voters.remove("n004", TIMEOUT).await, "a group must have 1 to 7 voters");
         assert_eq!(swap(&group.client(), "a", 1, "y").await, Ok(true));
     });
 }
 
 #[test]
-fn leader_that_was_removed_is_added_again_at_once() {
+fn removed_leader_can_be_added_again_immediately() {
     paused(async {
         let group = with_spares(5, 0).await;
         let (leader, voters) = (name(group.leader().await), group.client().voters().clone());
-        voters.remove(&leader, WITHIN).await.unwrap();
-        voters.add(&leader, WITHIN).await.unwrap();
-        assert_eq!(seated(&group.settle().await), [0, 1, 2]);
+        voters.remove(&leader, TIMEOUT).await.unwrap();
+        voters.add(&leader, TIMEOUT).await.unwrap();
+        assert_eq!(member_indexes(&group.settle().await), [0, 1, 2]);
     });
 }
 
@@ -231,22 +237,25 @@ fn change_that_cannot_work_is_refused_with_its_reason() {
     paused(async {
         let mut group = with_spares(6, 1).await;
         let ([_, a, b], voters) = (group.roles().await, group.client().voters().clone());
-        assert_says(voters.replace("n009", "n003", WITHIN).await, "refused: n009 is no voter");
-        assert_says(voters.replace("n000", "n001", WITHIN).await, "n001 is a voter already");
-        assert_says(voters.add("n009", WITHIN).await, "it is no member of the cluster");
-        assert_says(voters.add("n004", WITHIN).await, "it runs no voter");
+        assert_error_contains(voters.replace("n009", "n003", TIMEOUT).await, "refused: n009 is not a voter");
+        assert_error_contains(voters.replace("n000", "n001", TIMEOUT).await, "n001 is already a voter");
+        assert_error_contains(voters.add("n009", TIMEOUT).await, "not a member of the cluster");
+        assert_error_contains(voters.add("n004", TIMEOUT).await, "not running a voter");
 
-        let mut elsewhere: Group = Group::founded(7, 4).await;
+        let mut elsewhere: Group = Group::bootstrapped(7, 4).await;
         elsewhere.kill(3).await;
         group.processes[3].voter.take().unwrap().stop().await;
         group.disks[3] = elsewhere.disks[3].clone();
         group.start_voter(3).await;
-        assert_says(voters.add("n003", WITHIN).await, "its file is that of another group");
+        assert_error_contains(voters.add("n003", TIMEOUT).await, "its file belongs to another group");
 
         group.kill(a).await;
         sleep(secs(2)).await;
-        assert_says(voters.remove(&name(b), WITHIN).await, "only 1 of the 2 voters would answer");
-        assert_eq!(seated(&group.status().await), [0, 1, 2]);
+        assert_error_contains(
+            voters.remove(&name(b), TIMEOUT).await,
+            "only 1 of the 2 resulting voters are responding",
+        );
+        assert_eq!(member_indexes(&group.status().await), [0, 1, 2]);
     });
 }
 
@@ -257,9 +266,9 @@ fn replacement_of_the_leader_succeeds_if_its_successor_is_known_before_its_answe
         let ([leader, a, b], voters) = (group.roles().await, group.client().voters().clone());
         let (old, client) = (&group.processes[leader].node, &group.processes[4].node);
         old.faults().to(client).unwrap().stall();
-        assert_eq!(voters.replace(&name(leader), "n003", WITHIN).await, Ok(()));
+        assert_eq!(voters.replace(&name(leader), "n003", TIMEOUT).await, Ok(()));
         old.faults().mend(client).unwrap();
-        assert_eq!(seated(&group.settle().await), [a.min(b), a.max(b), 3]);
+        assert_eq!(member_indexes(&group.settle().await), [a.min(b), a.max(b), 3]);
     });
 }
 
@@ -270,18 +279,18 @@ fn change_whose_leader_dies_is_completed_or_undone() {
         let is_changed = paused(async {
             let mut group = with_spares(seed, 1).await;
             let ([leader, old, other], voters) = (group.roles().await, group.client().voters().clone());
-            let change = spawn(async move { voters.replace(&name(old), "n003", WITHIN).await });
-            // A change takes some 60 ms, and has its two steps at the end.
+            let change = spawn(async move { voters.replace(&name(old), "n003", TIMEOUT).await });
+            // A change takes about 60 ms, and the two joint consensus steps come at the end.
             sleep(ms(25 + seed * 5 % 46)).await;
             group.kill(leader).await;
             let result = change.await.unwrap();
             group.restart(leader).await;
             sleep(secs(4)).await;
-            let seated = seated(&group.settle().await);
-            let is_changed = seated.contains(&3);
+            let member_indexes = member_indexes(&group.settle().await);
+            let is_changed = member_indexes.contains(&3);
             let mut expected = [leader, other, if is_changed { 3 } else { old }];
             expected.sort();
-            assert_eq!(seated, expected);
+            assert_eq!(member_indexes, expected);
             assert!(
                 matches!(result, Err(RaftError::Unknown(_))) || result.is_ok() == is_changed,
                 "{result:?}"
@@ -291,5 +300,5 @@ fn change_whose_leader_dies_is_completed_or_undone() {
         });
         ends.insert(is_changed);
     }
-    assert_eq!(ends.len(), 2, "all leaders died too early, or all too late");
+    assert_eq!(ends.len(), 2, "the leader always died too early, or always too late");
 }
