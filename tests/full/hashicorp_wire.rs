@@ -200,7 +200,8 @@ fn tags_and_metadata_together_are_refused_before_a_node_starts() {
         let error = started.err().unwrap().to_string();
         assert_eq!(
             error,
-            "bad setting: meta is set beside tags; allowed: one of the two on HashiCorp's wire, where tags are metadata"
+            "bad setting: meta is set together with tags; allowed: either meta or tags, because HashiCorp's wire \
+             protocol stores tags in the metadata"
         );
     });
 }

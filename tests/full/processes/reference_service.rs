@@ -73,7 +73,7 @@ fn deploys_under_traffic_cause_no_error_and_lose_nothing() {
     wait_until("a run of the job on the last replicas", || deployment.finished_jobs().len() > runs);
     let finished = deployment.finished_jobs();
     assert!(finished.windows(2).all(|pair| pair[1] == pair[0] + 1), "skipped or repeated runs: {finished:?}");
-    for words in ["ERROR", "were lost", "has not stopped in time"] {
+    for words in ["ERROR", "were lost", "lost messages to remote Recipients", "has not stopped in time"] {
         assert_eq!(deployment.log_lines_with(words), [""; 0]);
     }
 }

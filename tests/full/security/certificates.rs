@@ -93,7 +93,7 @@ fn unusable_key_is_refused_by_its_form_and_no_error_shows_a_part_of_it() {
         (section("ENCRYPTED PRIVATE KEY", ""), Unusable::Encrypted, "encrypted"),
         (section("EC PRIVATE KEY", "Proc-Type: 4,ENCRYPTED\n\n"), Unusable::Encrypted, "encrypted"),
         (section("OPENSSH PRIVATE KEY", ""), Unusable::OpenSsh, "OpenSSH"),
-        (key.replace("-----END", "").into(), Unusable::CutOff, "cut off"),
+        (key.replace("-----END", "").into(), Unusable::CutOff, "truncated"),
     ] {
         let error = Tls::from_pem(NAME, &certificate, &bytes, &trusted).expect_err(name);
         assert!(matches!(&error, TlsError::Unusable(_, is) if *is == form), "{name}: {error}");
@@ -193,12 +193,12 @@ fn expired_or_expiring_certificate_is_warned_of_at_start_and_replacement() {
         let of = |own: Certified| own.trusting(NAME, &[&authority]).expect("that is for others to judge");
         let world = World::new(2, Config::lan());
         let own = |log: &Log| {
-            log.with("this node's own certificate").into_iter().map(|line| line.text).collect::<Vec<_>>()
+            log.with("TLS certificate warning").into_iter().map(|line| line.text).collect::<Vec<_>>()
         };
         let cases = [
-            (authority.expired(), "ran out"),
-            (authority.early(), "not good for another"),
-            (ends_in(3), "runs out in 3 days"),
+            (authority.expired(), "expired"),
+            (authority.early(), "not valid for another"),
+            (ends_in(3), "expires in 3 days"),
         ];
         for (i, (certified, warning)) in cases.into_iter().enumerate() {
             log.clear();
@@ -230,11 +230,11 @@ fn a_certificate_that_runs_out_while_its_node_runs_is_a_warning_then() {
         let tls = short.trusting(NAME, &[&authority]).expect("it is good for a second");
         let node = world.builder(0).tls(tls).start().await.expect("it starts");
         // The node runs in virtual time, certificates expire in real time.
-        while log.with("ran out 0 min ago").is_empty() {
+        while log.with("expired 0 min ago").is_empty() {
             sleep(secs(3600)).await;
         }
         sleep(secs(3600)).await;
-        assert_eq!(log.with("ran out").len(), 1, "the same words come once");
+        assert_eq!(log.with("expired").len(), 1, "the same words come once");
         node.shutdown().await;
     });
 }

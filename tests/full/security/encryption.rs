@@ -60,7 +60,7 @@ fn a_node_with_another_key_or_label_is_refused_and_both_sides_can_read_why() {
             stranger.shutdown().await;
         }
         assert_eq!(world.nodes[0].view().rev(), before, "nothing has changed");
-        for hint in ["given the same keys", "gossip_verify_outgoing", "given the same label"] {
+        for hint in ["have the same keys", "gossip_verify_outgoing", "have the same label"] {
             assert!(!log.with(hint).is_empty(), "{hint}: {:?}", log.lines());
         }
         assert!(log.with("0101010101").is_empty() && log.with("0202020202").is_empty());

@@ -113,7 +113,7 @@ fn new_key_survives_restart_and_power_cut_and_the_old_one_opens_nothing() {
         kept.rotate(2, 2, PATIENCE).await.expect("all follow");
         kept.start(3, |builder| builder).await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(2)]);
-        let warned = log.with("not that of the configuration");
+        let warned = log.with("instead of the configured key");
         let (new, old) = (key(2).id(), key(1).id());
         let fields = format!("in_use={new} configured={old}");
         assert!(warned.len() == 1 && warned[0].fields.contains(&fields), "{warned:?}");
@@ -140,7 +140,7 @@ fn a_wrong_key_of_the_first_start_gives_way_to_the_corrected_one() {
         kept.start(3, |builder| builder.key(key(8))).await;
         is_refused(&kept.world.nodes[3], "10.0.0.1").await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(9)]);
-        let tried = log.with("a node refuses this one");
+        let tried = log.with("peer refused this node");
         assert!(tried.last().expect("it was refused").text.contains(&key(8).id().to_string()), "{tried:?}");
 
         kept.start(3, |builder| builder).await;
@@ -353,7 +353,7 @@ fn changed_label_survives_a_power_cut_until_the_configuration_changes() {
         kept.power_cut().await;
         assert_eq!(kept.labels(), vec![labels("new", &[]); 4]);
         kept.agree(4).await;
-        let warned = log.with("keeps it: change it in the configuration");
+        let warned = log.with("update the label in the configuration");
         assert!(warned.len() == 4 && warned[0].fields.contains("label=new configured=old"), "{warned:?}");
 
         // Some nodes get the new label in their configuration, one of them by a step of a change by restarts.
@@ -434,7 +434,7 @@ fn a_node_does_not_start_with_its_old_key_when_its_file_cannot_be_read() {
             assert!(text.contains(words) && text.contains(name) && !text.contains("secret"), "{text}");
         }
         let error = local("a").keyring_file(path("none")).start().await.expect_err("there is no key");
-        assert!(error.to_string().contains("give the first start the cluster's key"), "{error}");
+        assert!(error.to_string().contains("for the first start, also provide the cluster's key"), "{error}");
         assert!(!path("none").exists());
     });
 }

@@ -126,7 +126,7 @@ fn rotation_gives_no_key_installed_by_hand_to_a_member_without_it() {
         assert!(agree(&world, 4).await, "{}", world.disagreements(4));
         let report = rotate(&world.nodes[0], 2, secs(5)).await.expect_err("one does not have it");
         assert_eq!((report.step, report.members, report.acknowledged), ("install", 4, 3));
-        assert!(report.to_string().contains("installed by hand"), "{report}");
+        assert!(report.to_string().contains("installed manually"), "{report}");
         assert_eq!(keys(&world.nodes[3]), [key(1)]);
     });
 }

@@ -332,7 +332,7 @@ impl Stage {
             self.until_dead().await;
             let report = self.roll(secs(1)).await.expect_err("it is dead, and counts");
             let why = report.failed.iter().find(|(id, _)| id.name() == away).map(|(_, why)| why.clone());
-            assert!(why.as_ref().is_some_and(|why| why.starts_with("dead, and")), "{why:?}");
+            assert!(why.as_ref().is_some_and(|why| why.starts_with("member is dead: ")), "{why:?}");
         }
         self.world.network.heal();
         if absence == Absence::UntilDead {

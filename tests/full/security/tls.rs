@@ -102,7 +102,7 @@ fn node_without_a_valid_certificate_is_refused_and_both_sides_log_why() {
             assert_eq!(faults(&stranger), [(there, 1)], "{who}");
             let heard = |_: &World| dropped(&world.nodes[0], here) == counted + 1;
             assert!(world.wait_until(SOON, heard).await.is_some(), "{who}: {:?}", faults(&world.nodes[0]));
-            assert!(log.with("a stream has ended").len() <= 2, "{who}");
+            assert!(log.with("stream closed: ").len() <= 2, "{who}");
             stranger.shutdown().await;
             // Each kind of line is said once a minute.
             sleep(secs(61)).await;
@@ -143,22 +143,25 @@ fn nodes_with_and_without_tls_do_not_meet_and_both_sides_log_why() {
             log.clear();
             let joined = tls.join(&[&addr(i + 1).to_string()]).await;
             assert!(
-                matches!(&joined, Err(JoinError::Tls(_, why)) if why.contains("speaks no TLS")),
+                matches!(&joined, Err(JoinError::Tls(_, why)) if why.contains("does not use TLS, but")),
                 "{joined:?}"
             );
             assert_eq!((faults(&tls), faults(&plain)), (vec![("no_tls", 1)], vec![("tls", 1)]));
             sleep(SOON).await;
-            assert_eq!((log.with("speaks no TLS").len(), log.with("is that of TLS").len()), (1, 1));
+            assert_eq!(
+                (log.with("does not use TLS, but").len(), log.with("unexpected TLS traffic").len()),
+                (1, 1)
+            );
             // The line of the first kind is said once a minute.
             sleep(secs(61)).await;
             log.clear();
             let joined = plain.join(&[&addr(i).to_string()]).await;
             assert!(
-                matches!(&joined, Err(JoinError::Tls(_, why)) if why.contains("speaks TLS")),
+                matches!(&joined, Err(JoinError::Tls(_, why)) if why.contains("the peer uses TLS")),
                 "{joined:?}"
             );
             assert_eq!((faults(&tls), faults(&plain)), (vec![("no_tls", 2)], vec![("tls", 2)]));
-            assert_eq!(log.with("speaks no TLS").len(), 1);
+            assert_eq!(log.with("does not use TLS, but").len(), 1);
             sleep(secs(61)).await;
             assert_eq!((tls.view().alive_count(), plain.view().alive_count()), (1, 1));
             tls.shutdown().await;
@@ -338,7 +341,7 @@ fn tls_alone_lets_no_node_start_off_loopback_and_the_error_says_why() {
         };
         let Err(StartError::Config(error)) = builder().start().await else { panic!("it has started") };
         let text = error.to_string();
-        assert!(text.contains("TLS is for streams: datagrams need the key"), "{text}");
+        assert!(text.contains("TLS protects only streams; datagrams require a key"), "{text}");
         builder().key(key(7)).start().await.expect("with a key it starts").shutdown().await;
         builder().plaintext().start().await.expect("with leave it starts").shutdown().await;
     });

@@ -235,7 +235,7 @@ fn damaged_rejoin_file_is_warned_of_ignored_and_written_anew() {
             let node = started(world.builder(0).memory_store(&store)).await;
             assert_eq!(node.view().local().incarnation, 1);
             assert_eq!(failures(&node), 1);
-            let warnings = log.with("the rejoin file is of no use");
+            let warnings = log.with("rejoin file is invalid");
             assert_eq!(warnings.len(), 1);
             assert!(warnings[0].fields.contains("file=memory"), "{}", warnings[0].fields);
             node.shutdown().await;
@@ -268,7 +268,7 @@ fn rejoin_file_of_another_node_or_program_is_left_as_it_is() {
             assert_eq!(node.metrics().rejoin_failing, 1);
             node.shutdown().await;
             assert_eq!((store.record(), store.saves()), (Some(content), saves));
-            let warnings = log.with("is not this node's");
+            let warnings = log.with("belongs to another node");
             assert!(warnings.len() == 1 && warnings[0].fields.contains(words), "{warnings:?}");
         }
         store.put(Some(record));
@@ -286,7 +286,7 @@ fn rejoin_file_of_a_former_label_is_replaced_once_the_node_has_joined() {
         sleep(secs(10)).await;
         wrong.shutdown().await;
         let right = started(world.builder(0).label("shop").memory_store(&store)).await;
-        assert_eq!(log.with("until it has joined others under its own label").len(), 1);
+        assert_eq!(log.with("until this node has joined peers under its configured label").len(), 1);
         sleep(secs(60)).await;
         assert_eq!(kept(&store).label, "shpo", "it may be another node's");
         right.join(&[&addr(1).to_string()]).await.expect("it joins");
@@ -310,7 +310,7 @@ fn a_file_that_is_too_old_gives_its_incarnation_and_no_members() {
             assert_eq!(node.view().local().incarnation, before + 1);
             sleep(secs(20)).await;
             assert_eq!(node.metrics().discoveries == 0, stale == 1, "after {hours} h");
-            assert_eq!(log.with("the rejoin file is too old").len(), stale);
+            assert_eq!(log.with("rejoin file is too old").len(), stale);
             assert_eq!(failures(&node), stale as u64);
             node.shutdown().await;
             assert_eq!(kept(&store).peers.len(), 1 - stale, "who is not tried is not kept");
@@ -329,8 +329,8 @@ fn full_disk_is_reported_now_and_then_and_used_again_when_there_is_room() {
         let failed = failures(node);
         assert!((9..20).contains(&failed), "{failed} attempts in ten minutes");
         assert_eq!(node.metrics().rejoin_failing, 1);
-        let told = log.with("the rejoin file cannot be written");
-        let more = log.with("writes of the rejoin file that failed");
+        let told = log.with("cannot write the rejoin file");
+        let more = log.with("failed writes of the rejoin file");
         assert!((5..13).contains(&(told.len() + more.len())), "{told:#?} {more:#?}");
         assert!(told[0].fields.contains("file=memory"), "{}", told[0].fields);
         store.fail(None);
@@ -347,7 +347,7 @@ fn unreadable_rejoin_file_is_a_warning_and_no_failed_start() {
         let (world, store) = (World::new(1, Config::lan()), MemoryStore::new());
         store.fail(Some(io::ErrorKind::PermissionDenied));
         let node = started(world.builder(0).memory_store(&store)).await;
-        assert_eq!(log.with("the rejoin file cannot be read").len(), 1);
+        assert_eq!(log.with("cannot read the rejoin file").len(), 1);
         assert!(failures(&node) >= 1);
         store.fail(None);
         sleep(secs(20)).await;
@@ -363,13 +363,13 @@ fn a_disk_that_takes_a_minute_delays_a_start_by_a_second_and_nothing_else() {
         let start = Instant::now();
         let world = pair_with(Config::lan(), &store).await;
         assert!(start.elapsed() < secs(3), "{:?}", start.elapsed());
-        assert_eq!(log.with("no answer within 1s").len(), 1);
+        assert_eq!(log.with("timed out after 1s").len(), 1);
         for _ in 0..100 {
             let rtt = world.nodes[1].ping("n000", addr(0)).await.expect("it answers");
             assert!(rtt < ms(20), "{rtt:?}");
             sleep(secs(1)).await;
         }
-        assert!(!log.with("its disk does not answer").is_empty());
+        assert!(!log.with("write is stalled").is_empty());
         let start = Instant::now();
         world.kill(0).await;
         assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
@@ -442,7 +442,7 @@ fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
         let node = started(world.builder(0).store(store)).await;
         begun.recv().expect("the thread runs");
         sleep(secs(20)).await;
-        assert_eq!(log.with("still being written").len(), 1);
+        assert_eq!(log.with("write is stalled").len(), 1);
         node.shutdown().await;
         drop(release);
         let start = std::time::Instant::now();
@@ -450,8 +450,8 @@ fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
             std::thread::yield_now();
         }
         assert_eq!(saved.load(SeqCst), 1, "it is written when the disk comes back");
-        assert!(log.with("cannot be written").is_empty(), "{:#?}", log.lines());
-        assert_eq!(log.with("ends while its rejoin file is being written").len(), 1);
+        assert!(log.with("cannot write").is_empty(), "{:#?}", log.lines());
+        assert_eq!(log.with("shutting down while the rejoin file is still being written").len(), 1);
     });
 }
 

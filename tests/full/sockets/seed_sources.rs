@@ -132,14 +132,17 @@ fn said_of_oneself(seeds: &'static [usize]) -> Vec<(Level, String)> {
         world.add(world.builder(0).seeds(list(seeds.iter().copied()))).await;
         world.add(world.builder(1)).await;
         sleep(secs(120)).await;
-        log.with("this node itself").into_iter().map(|line| (line.level, line.text + &line.fields)).collect()
+        let lines = log.lines().into_iter().map(|line| (line.level, line.text + &line.fields));
+        lines
+            .filter(|(_, text)| text.contains("this node itself") || text.contains("point to this node"))
+            .collect()
     })
 }
 
 #[test]
 fn node_among_its_own_seeds_is_warned_of_once_if_no_other_seed_works() {
     let [(Level::WARN, only)] = &said_of_oneself(&[0, 0])[..] else { panic!("not once") };
-    assert!(only.contains("all seeds are") && only.contains("addr=10.0.0.1:7946"), "{only}");
+    assert!(only.contains("all seeds point to") && only.contains("addr=10.0.0.1:7946"), "{only}");
     assert_eq!(said_of_oneself(&[0, 1, 9]), []);
     let [(Level::WARN, beside)] = &said_of_oneself(&[8, 0, 9])[..] else { panic!("not once") };
     assert!(beside.contains("10.0.0.1:7946: the seed is this node itself; 10.0.0.9:7946"), "{beside}");
@@ -154,9 +157,9 @@ fn a_node_that_is_left_alone_says_so_once_and_for_whom_it_looks() {
         world.kill(1).await;
         world.kill(2).await;
         sleep(secs(300)).await;
-        let said = log.with("alone: all others have left (1) or are dead (1)");
+        let said = log.with("alone: all peers have left (1) or are dead (1)");
         let [line] = &said[..] else { panic!("{said:?}") };
-        let looking = "looking for the dead every 5s, and for its seeds every 10s";
+        let looking = "retrying dead members every 5s and seeds every 10s";
         assert!(line.level == Level::WARN && line.text.ends_with(looking), "{line:?}");
         assert!(line.fields.contains("node=n000 dead=1 left=1"), "{line:?}");
     });
@@ -282,7 +285,7 @@ fn a_file_is_read_anew_each_time_and_need_not_be_there_at_first() {
         assert!(folder.to_string().contains("not a regular file"), "{folder}");
         std::fs::write(&path, vec![b'#'; (1 << 20) + 1]).expect("there is room");
         let large = FromFile::new(&path).seeds().await.expect_err("too large");
-        assert!(large.to_string().contains("more than 1048576 bytes"), "{large}");
+        assert!(large.to_string().contains("too large (max 1048576 bytes)"), "{large}");
     });
 }
 
@@ -329,7 +332,7 @@ mod commands {
             let text = failed.to_string();
             assert!(text.starts_with("sh: ") && text.contains('3') && text.contains("no luck"), "{text}");
             let long = sh("while :; do echo 10.0.0.1:7946; done").seeds().await.expect_err("it never ends");
-            assert!(long.to_string().contains("more than 524288 bytes"), "{long}");
+            assert!(long.to_string().contains("too large (max 524288 bytes)"), "{long}");
             let loud =
                 sh("while :; do echo no >&2; done").within(ms(300)).seeds().await.expect_err("too long");
             assert_eq!(loud.kind(), io::ErrorKind::TimedOut);
@@ -345,7 +348,7 @@ mod commands {
             let (one, other) = (dir.file("one"), dir.file("other"));
             let hang = |path: &PathBuf| sh(&format!("echo $$ > {}; exec sleep 1000", path.display()));
             let late = hang(&one).within(ms(500)).seeds().await.expect_err("it hangs");
-            assert!(late.to_string().contains("longer than 500ms"), "{late}");
+            assert!(late.to_string().contains("timed out after 500ms"), "{late}");
             assert!(!lives(pid_in(&one).await));
 
             let patient = Config { join_timeout: secs(600), ..Config::local() };
