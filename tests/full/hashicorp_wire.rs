@@ -1,4 +1,5 @@
-//! Nodes that speak HashiCorp's wire among themselves, in virtual time. With memberlist itself: `tests/slow/interop`.
+//! Clusters that use HashiCorp's wire protocol, in virtual time. For tests against Go's memberlist, see
+//! `tests/slow/interop`.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -34,10 +35,13 @@ fn nodes_on_hashicorps_wire_are_a_cluster_like_any_other() {
     paused(async {
         let world = World::cluster(1, config(), 8).await;
         let nodes = &world.nodes;
-        assert!(nodes.iter().all(|node| node.view().local().id.run() == 0), "that wire knows no runs");
+        assert!(
+            nodes.iter().all(|node| node.view().local().id.run() == 0),
+            "HashiCorp's wire protocol has no instance IDs"
+        );
 
         let tags = BTreeMap::from([("role".into(), "cache".into())]);
-        // Each set of tags takes more than half of the room, and the second one replaces the first.
+        // Each set of tags uses more than half of the size limit, so the second set must replace the first.
         let long = |text: &str| BTreeMap::from([("long".into(), text.repeat(300))]);
         nodes[1].set_tags(long("a")).await.unwrap();
         nodes[1].set_tags(long("b")).await.unwrap();
@@ -51,7 +55,7 @@ fn nodes_on_hashicorps_wire_are_a_cluster_like_any_other() {
         };
         assert!(world.wait_until(secs(5), seen).await.is_some());
 
-        // One crashes, one leaves; both come back under their names.
+        // One node crashes and another leaves. Both rejoin under their old names.
         world.kill(3).await;
         nodes[4].leave(secs(5)).await.unwrap();
         let others = [0, 1, 2, 5, 6, 7];
@@ -68,7 +72,7 @@ fn nodes_on_hashicorps_wire_are_a_cluster_like_any_other() {
 
         sleep(secs(60)).await;
         let refuted: u64 = nodes.iter().map(|node| node.metrics().refutations).sum();
-        assert_eq!(refuted, 0, "nobody was accused who was there all the time");
+        assert_eq!(refuted, 0, "no healthy node should be suspected");
         assert_eq!(nodes[0].view().alive_count(), 8);
     });
 }
@@ -91,9 +95,9 @@ fn users_bytes_go_each_way_and_types_are_refused_with_their_name() {
         sleep(secs(1)).await;
         let heard = heard.take();
         let of = |reliable| heard.iter().filter(move |m| m.reliable == reliable).map(|m| &m.bytes[..]);
-        assert!(of(true).eq([b"one", b"two", &large[..]]), "each over a stream, in order");
+        assert!(of(true).eq([b"one", b"two", &large[..]]), "reliable messages should arrive in order");
         assert!(of(false).any(|bytes| bytes == b"best effort") && of(false).any(|bytes| bytes == b"to all"));
-        // Of the sender of a datagram only its address is known.
+        // A datagram identifies its sender only by address.
         assert!(heard.iter().all(|m| m.reliable || m.from == Sender::Address(addr(0))));
 
         let refused = SendError::Untyped("typed/1");
@@ -134,13 +138,13 @@ fn keys_change_under_traffic_without_losing_anybody() {
             assert_eq!((node.view().alive_count(), node.metrics().refutations), (5, 0));
             assert_eq!(node.metrics().dropped["sealed"] + node.metrics().dropped["unsealed"], 0);
         }
-        // Whoever has the old key alone is not let in, nor is one with another label.
+        // Nodes with only the old key or with a different label cannot join.
         let old = world.builder(5).key(key(1)).label("town").start().await.unwrap();
         assert!(old.join(&["10.0.0.1:7946"]).await.is_err());
         let elsewhere = world.builder(6).key(key(2)).label("village").start().await.unwrap();
         assert!(elsewhere.join(&["10.0.0.1:7946"]).await.is_err());
         assert!(world.nodes[0].view().get("n005").is_none());
-        // Nodes take no rotation requests on that wire.
+        // This wire protocol does not support cluster-wide key rotation.
         let refused = rings[0].rotate_cluster(&world.nodes[0], key(3), secs(5)).await.unwrap_err();
         assert!(refused.to_string().contains("HashiCorp"), "{refused}");
     });
@@ -166,7 +170,7 @@ fn node_with_a_taken_name_is_refused_until_the_old_one_is_forgotten() {
 #[test]
 fn captures_of_the_real_memberlist_are_read_and_written_to_the_same_bytes() {
     let rows = include_str!("../vectors/hashicorp-memberlist-0.6.jsonl");
-    // What a recording also holds: a stream without a byte, and a packet that is not encrypted yet.
+    // A recording can also contain an empty stream, and a packet that is not encrypted yet.
     let others = r#"{"kind":"stream","hex":"","reply":null}
 {"kind":"packet","hex":"0b81a55365714e6f06","key":"000102030405060708090a0b0c0d0e0f"}
 {"kind":"packet","hex":"0b81"}

@@ -1,4 +1,4 @@
-//! Metrics: what a node counts, and under which names.
+//! The values and names of a node's metrics.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,7 +10,7 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::time::sleep;
 
-/// Settings without push/pull but that of a join.
+/// Returns a configuration without periodic push/pull.
 fn without_push_pull() -> Config {
     Config { push_pull_interval: Duration::ZERO, ..Config::lan() }
 }
@@ -22,15 +22,15 @@ fn metrics(world: &World, i: usize) -> Metrics {
 #[test]
 fn state_size_is_what_a_peer_gets() {
     with_cluster(19, without_push_pull(), 2, async |world| {
-        let alone = world.builder(2).start().await.expect("a node starts").metrics().state_size;
-        assert!((20..100).contains(&alone), "its own record: {alone} bytes");
-        // Each of the two has given its state once, to the other.
+        let alone = world.builder(2).start().await.expect("the node should start").metrics().state_size;
+        assert!((20..100).contains(&alone), "a state with only the local member has {alone} bytes");
+        // Each node has sent its state to its peer once.
         for (giver, taker) in [(0, 1), (1, 0)] {
             let taken = metrics(&world, taker).remote_state_size;
             assert_eq!((taken.count(), taken.sum), (1, metrics(&world, giver).state_size as f64));
         }
         let before = metrics(&world, 0).state_size;
-        world.nodes[0].set_meta(vec![b'x'; 400].into()).await.expect("there is room");
+        world.nodes[0].set_meta(vec![b'x'; 400].into()).await.expect("the queue should have capacity");
         world.join([1]).await;
         let after = metrics(&world, 0).state_size;
         assert!((before + 400..before + 600).contains(&after), "{before}, then {after} bytes");
@@ -71,7 +71,11 @@ fn labels_of_two_nodes_that_are_recorded_at_once_never_mix() {
             metrics::with_local_recorder(&recorder, || metrics.record(&[("node", node)]));
             of(&handle.render(), node)
         };
-        assert_ne!(alone("one", &one), alone("one", &two), "else it would not show");
+        assert_ne!(
+            alone("one", &one),
+            alone("one", &two),
+            "the metrics must differ for the test to detect mixing"
+        );
         for (node, metrics) in [("one", &one), ("two", &two)] {
             let alone = alone(node, metrics);
             assert_eq!((alone.len(), &of(&text, node)), (series / 2, &alone));
@@ -95,7 +99,7 @@ fn recorder_gets_the_values_of_the_metrics() {
         has(r#"memberlist_node_instances{cluster="c",node_state="dead"} 0"#.into());
         has(format!(r#"memberlist_udp_sent{{cluster="c"}} {}"#, value.bytes_sent));
         let probes = value.probe_rtt.count();
-        assert!(probes > 3, "it has probed");
+        assert!(probes > 3, "the node should have sent probes");
         has(format!(r#"memberlist_probe_rtt_seconds_count{{cluster="c"}} {probes}"#));
         has(format!(r#"memberlist_probe_rtt_seconds_bucket{{cluster="c",le="+Inf"}} {probes}"#));
         has(format!(r#"memberlist_probe_rtt_seconds_sum{{cluster="c"}} {}"#, value.probe_rtt.sum));
@@ -164,7 +168,7 @@ fn schedule_metrics_are_exported_only_while_they_have_a_value() {
     });
 }
 
-/// The third scrape of a node within ten seconds, and the metrics that were recorded for it.
+/// Scrapes a node three times in ten seconds. Returns the last scrape and the metrics recorded for it.
 fn scraped(recommended: bool) -> (String, Metrics) {
     let (mut text, mut value) = (String::new(), Metrics::default());
     with_cluster(21, Config::lan(), 3, async |world| {
@@ -184,14 +188,14 @@ fn scraped(recommended: bool) -> (String, Metrics) {
     (text, value)
 }
 
-/// The values of a scrape by their series.
+/// Parses a scrape into values by series.
 fn series(text: &str) -> BTreeMap<&str, f64> {
     let lines = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let series = lines.map(|line| line.rsplit_once(' ').expect("a value"));
     series.map(|(series, value)| (series, value.parse().expect("a number"))).collect()
 }
 
-/// The type of each name of a scrape.
+/// Returns the type of each metric in a scrape.
 fn types(text: &str) -> BTreeMap<&str, &str> {
     text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect()
 }
@@ -204,7 +208,11 @@ fn histograms_are_such_to_prometheus_in_either_naming() {
         let mut probes = 0;
         for Sample { name, labels, value, .. } in value.samples() {
             let Value::Histogram(histogram) = value else { continue };
-            let unit = TABLE.iter().find(|metric| metric.name == name).expect("it is in the table").unit;
+            let unit = TABLE
+                .iter()
+                .find(|metric| metric.name == name)
+                .expect("the metric should be in the table")
+                .unit;
             let name =
                 if recommended && !name.ends_with(unit) { format!("{name}_{unit}") } else { name.into() };
             assert_eq!(types.get(&*name), Some(&"histogram"), "{name}");
@@ -225,13 +233,13 @@ fn histograms_are_such_to_prometheus_in_either_naming() {
             assert!((sum - histogram.sum).abs() <= 1e-9 * sum, "{name}: {sum}, not {}", histogram.sum);
             probes += if name.starts_with("memberlist_probe") { below } else { 0 };
         }
-        assert!(probes > 10, "it has probed");
+        assert!(probes > 10, "the node should have sent probes");
         // The rules of `promtool check metrics` for names, as far as the naming allows.
         for (name, kind) in types {
             assert!(text.contains(&format!("# HELP {name} ")), "{name} is not described");
             assert_eq!(name.ends_with("_total"), recommended && kind == "counter", "{name} is a {kind}");
             let parts = ["_bucket", "_count", "_sum", "_bucket_total"];
-            assert!(!parts.iter().any(|part| name.ends_with(part)), "{name} is a part of something");
+            assert!(!parts.iter().any(|part| name.ends_with(part)), "{name} has a reserved suffix");
         }
     }
 }
@@ -247,17 +255,17 @@ fn dashboards_find_the_series_of_the_release_under_their_names() {
     for (series, value) in before {
         assert!((now[series] - value).abs() <= 1e-9 * value, "{series} {value}");
     }
-    // Programs that record as before get the types of the release, too.
+    // `Metrics::record` keeps the metric types of earlier releases.
     let types = types(&released);
     for (name, kind) in [("bucket", "counter"), ("count", "counter"), ("sum", "gauge")] {
         assert_eq!(types[&*format!("memberlist_probeNode_{name}")], kind);
     }
 }
 
-/// The rows of the tables in the documentation: name, kind, unit, labels.
+/// Returns the kind, unit and labels of each metric in `docs/metrics.md`, by name.
 fn documented() -> BTreeMap<String, [String; 3]> {
     let text = include_str!("../../docs/metrics.md");
-    let (_, text) = text.split_once("## All metrics").expect("the tables of all");
+    let (_, text) = text.split_once("## All metrics").expect("the section with all metrics");
     let rows = text.lines().filter(|line| line.starts_with("| `memberlist_"));
     rows.map(|line| {
         let mut cells = line.split('|').skip(1).map(|cell| cell.replace('`', "").trim().to_owned());
@@ -280,7 +288,7 @@ fn metrics_page_has_each_metric_with_its_kind_unit_and_labels() {
         .map(|m| (m.name.to_owned(), [kind(m.kind), m.unit, &m.labels.join(", ")].map(str::to_owned)))
         .collect();
     assert_eq!(documented(), table);
-    assert_eq!(TABLE.len(), table.len(), "no name comes twice");
+    assert_eq!(TABLE.len(), table.len(), "metric names should be unique");
 }
 
 #[test]
@@ -325,7 +333,8 @@ fn crash_is_timed_from_the_failed_probe_to_the_verdict() {
         let before: Vec<_> = (0..4).map(|i| metrics(&world, i)).collect();
         world.kill(4).await;
         let dead = |w: &World| w.all_hold(0..4, 4, MemberState::Dead);
-        let took = world.wait_until(secs(60), dead).await.expect("it is found dead").as_secs_f64();
+        let took =
+            world.wait_until(secs(60), dead).await.expect("the member should be declared dead").as_secs_f64();
         let (mut first_hand, mut accusations) = (0, 0);
         for (i, before) in before.iter().enumerate() {
             let after = metrics(&world, i);
@@ -339,10 +348,13 @@ fn crash_is_timed_from_the_failed_probe_to_the_verdict() {
             if own == 1 {
                 let detection = after.detection_time.sum;
                 assert!(detection >= suspicion.sum + config.probe_interval.as_secs_f64() - 0.1);
-                // Each end may be off by one tick of the wait.
+                // The measurement may be off by one polling interval.
                 assert!(detection <= took + 0.1, "{detection} s of {took} s");
                 assert_eq!(after.suspicions_own["no_answer"], 1);
-                assert!(after.probe_time.sum - before.probe_time.sum >= 0.9, "it waited for an interval");
+                assert!(
+                    after.probe_time.sum - before.probe_time.sum >= 0.9,
+                    "the probe should last a full interval"
+                );
             }
             accusations += after.accusers.values().sum::<u64>();
             assert_eq!((after.other_accusers, after.members["dead"]), (0, 1));
@@ -363,15 +375,15 @@ fn unreachable_member_is_counted_until_it_is_dead() {
         };
         assert_eq!(counts(), [0, 0, 0]);
         world.network.unplug(addr(3));
-        world.wait_until(secs(5), |_| counts() == [1, 1, 0]).await.expect("it is noticed");
-        world.wait_until(secs(10), |_| counts() == [0, 0, 1]).await.expect("it is dead");
+        world.wait_until(secs(5), |_| counts() == [1, 1, 0]).await.expect("the member should be suspected");
+        world.wait_until(secs(10), |_| counts() == [0, 0, 1]).await.expect("the member should be dead");
     });
 }
 
 #[test]
 fn refutation_is_counted_by_its_sender_and_timed_by_its_receiver() {
     paused(async {
-        // The suspicion is gossiped in the next round, and not before it can be seen here.
+        // Delay gossip until the next round, so that the test can observe the suspicion.
         let config = Config { gossip_at_once: false, ..without_push_pull() };
         let world = World::cluster(24, config, 2).await;
         sleep(secs(5)).await;
@@ -385,7 +397,11 @@ fn refutation_is_counted_by_its_sender_and_timed_by_its_receiver() {
         let times = &here.suspicion_time["refuted"];
         assert!(times.count() == 1 && times.sum >= 0.09, "{times:?}");
         assert_eq!(here.suspicions_heard["hearsay"], 1);
-        assert_eq!((here.accusers.len(), here.other_accusers), (0, 1), "a stranger has no name");
+        assert_eq!(
+            (here.accusers.len(), here.other_accusers),
+            (0, 1),
+            "unknown senders should not be counted by name"
+        );
     });
 }
 
@@ -394,11 +410,11 @@ fn broadcast_counts_as_queued_and_is_timed_until_its_last_transmission() {
     with_cluster(25, without_push_pull(), 3, async |world| {
         sleep(secs(10)).await;
         assert_eq!(metrics(&world, 0).broadcasts_queued, 0);
-        let spread = world.nodes[0].broadcast_bytes(Broadcast::new("x")).expect("it is taken");
+        let spread = world.nodes[0].broadcast_bytes(Broadcast::new("x")).expect("the send should succeed");
         sleep(ms(1)).await;
         assert_eq!(metrics(&world, 0).broadcasts_queued, 1);
         let start = tokio::time::Instant::now();
-        spread.await.expect("it is sent");
+        spread.await.expect("the send should succeed");
         let (took, times) = (start.elapsed().as_secs_f64(), &metrics(&world, 0).spread_time["user"]);
         assert!(times.count() == 1 && times.sum >= took && times.sum <= took + 0.1, "{times:?}, {took} s");
         assert!(metrics(&world, 0).spread_time["news"].count() > 0);
@@ -414,8 +430,7 @@ fn streams_and_push_pulls_are_counted_at_both_ends() {
         assert_eq!((seed.streams_accepted, joiner.states_dialled, joiner.streams_dialled), (1, 1, 1));
         assert_eq!((joiner.push_pull_time.count(), seed.push_pull_time.count()), (1, 0));
         assert_eq!((seed.streams_open, joiner.streams_open), (0, 0));
-        // The frame and its length. The first bytes of the stream, which name its purpose, do not
-        // count.
+        // Only the frame and its length prefix are counted, not the stream header.
         assert_eq!(joiner.stream_bytes_received, seed.stream_bytes_sent);
         assert_eq!(joiner.stream_bytes_received, seed.state_size + 4);
         assert_eq!((seed.bytes_sent, joiner.bytes_sent), (joiner.bytes_received, seed.bytes_received));

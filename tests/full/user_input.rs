@@ -1,5 +1,5 @@
-//! Input as people type it, read right or refused with the true reason: each row of `user_input.jsonl` goes through the
-//! readers that the library has for it.
+//! Checks that each input in `user_input.jsonl` is parsed correctly, or rejected with the right reason, by
+//! the library's parsers.
 
 use actix_memberlist::config::Preset;
 use actix_memberlist::discover::FromFile;
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 struct Row {
     kind: String,
     text: String,
-    /// The value that is read from it.
+    /// The expected value.
     result: Option<Value>,
     /// Words that the error contains.
     #[serde(default)]
@@ -43,7 +43,7 @@ async fn read(kind: &str, text: &str, log: &Log) -> Result<Value, String> {
         "bind" => {
             let bind: BindAddr = match text.parse() {
                 Ok(bind) => bind,
-                // The error that a program gets which leaves this to the builder.
+                // Return the error that the builder reports for the same input.
                 Err(_) => return Err(started(Cluster::builder("a").bind_addr(text)).await),
             };
             json!({ "address": bind.0.or_port(DEFAULT_PORT).to_string() })
@@ -68,7 +68,7 @@ async fn read(kind: &str, text: &str, log: &Log) -> Result<Value, String> {
         }
         "field" => {
             let error = setting(&format!("{text} = 1")).expect_err("there is no such field");
-            assert_eq!(error.matches('`').count(), 4, "not one name alone: {error}");
+            assert_eq!(error.matches('`').count(), 4, "the error should suggest only one name: {error}");
             return Err(error);
         }
         "seeds_file" => {
@@ -88,12 +88,12 @@ async fn read(kind: &str, text: &str, log: &Log) -> Result<Value, String> {
     })
 }
 
-/// Why a node does not start.
+/// Returns the error with which a node fails to start.
 async fn started(builder: actix_memberlist::ClusterBuilder) -> String {
     builder.start().await.expect_err("nothing is bound").to_string()
 }
 
-/// Whether a message has a part of a key in it.
+/// Returns whether a message contains part of a key.
 fn repeats(message: &str, key: &str) -> bool {
     let key: Vec<char> = key.chars().collect();
     key.windows(5).any(|part| message.contains(&String::from_iter(part)))
@@ -152,7 +152,7 @@ fn bad_line_of_a_seeds_file_is_logged_once_while_it_stays() {
         ] {
             dir.write("lines", text);
             log.clear();
-            assert_eq!(source.seeds().await.expect("it is read")[0], "10.0.0.1");
+            assert_eq!(source.seeds().await.expect("the file should be readable")[0], "10.0.0.1");
             let lines = log.lines();
             assert_eq!(lines.len(), said.len(), "{text:?}: {lines:?}");
             for (line, said) in lines.iter().zip(said) {

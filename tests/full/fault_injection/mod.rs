@@ -1,5 +1,5 @@
-//! Faults that a program's tests set between nodes, in memory and on sockets: each has its effect,
-//! and the cluster recovers.
+//! Fault injection between nodes, in memory and on sockets. Each test checks the effect of a fault and that
+//! the cluster recovers.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,14 +18,14 @@ use tokio::time::{Instant, sleep, timeout};
 
 mod without_nodes;
 
-/// The longest that a test waits for something, on a slow machine and in real time.
+/// Timeout for each wait, in real time. It allows for a slow machine.
 const SOON: Duration = secs(60);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Note(u64);
 
-/// Keeps the numbers of the messages that it handles.
+/// Records the numbers of the messages that it handles.
 #[derive(Default)]
 struct Ear(Rc<RefCell<Vec<u64>>>);
 
@@ -52,7 +52,7 @@ impl Handler<Upload<Parcel>> for Ear {
     }
 }
 
-/// The numbers of the notes and parcels that a node receives from now on.
+/// Records the numbers of the notes and parcels that a node receives after this call.
 fn listen(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
     let heard = Rc::<RefCell<Vec<u64>>>::default();
     let ear = Ear(heard.clone()).start();
@@ -61,7 +61,7 @@ fn listen(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
     heard
 }
 
-/// Settings with which a failure is detected fast, and a lost member is soon looked for again.
+/// Returns a configuration with fast failure detection and frequent attempts to reach dead members.
 fn quick() -> Config {
     Config {
         probe_interval: ms(200),
@@ -89,7 +89,7 @@ async fn join(node: &Cluster, through: &Cluster) -> bool {
     node.join(&[&through.view().local().addr.to_string()]).await.is_ok()
 }
 
-/// Waits until a node sees the other one in this state.
+/// Waits until `node` sees the member `name` in `state`.
 async fn holds(node: &Cluster, name: &str, state: MemberState) {
     let seen = async {
         while node.view().get(name).map(|member| member.state) != Some(state) {
@@ -113,7 +113,11 @@ fn cut_between_two_sockets_is_a_death_until_it_is_mended() {
         assert!(a.faults().stats().cut > 0);
         // Neither side can dial the other.
         assert!(!join(b, a).await && !join(a, b).await);
-        assert_eq!(a.view().get("b").unwrap().state, MemberState::Dead, "a word came through");
+        assert_eq!(
+            a.view().get("b").unwrap().state,
+            MemberState::Dead,
+            "traffic passed through the partition"
+        );
 
         a.faults().mend(&id).unwrap();
         holds(a, "b", MemberState::Alive).await;
@@ -127,7 +131,7 @@ fn cut_by_address_keeps_a_node_from_joining_until_it_is_mended() {
         let of = b.view().local().addr;
         a.faults().from(&of).unwrap().cut();
         assert!(!join(b, a).await);
-        assert!(a.view().get("b").is_none(), "its state was taken in");
+        assert!(a.view().get("b").is_none(), "the state of b was merged despite the partition");
         a.faults().mend(&of).unwrap();
         assert!(join(b, a).await);
         holds(a, "b", MemberState::Alive).await;
@@ -139,8 +143,8 @@ fn node_that_can_only_send_is_known_and_knows_nobody() {
     on_sockets(async |a, b| {
         let of = b.view().local().addr;
         a.faults().to(&of).unwrap().cut();
-        assert!(!join(b, a).await, "an answer came through");
-        // The state that b sends is merged, as that of a member that does not answer.
+        assert!(!join(b, a).await, "a response passed through the partition");
+        // Node a merges the state from b, although b receives no response.
         assert!(a.view().get("b").is_some());
         assert!(b.view().get("a").is_none());
         a.faults().mend(&of).unwrap();
@@ -160,7 +164,7 @@ fn cut_between_two_of_three_members_only_delays_their_messages() {
         a.faults().cut(b).unwrap();
         let sent = [to_b.send(&Note(1)).unwrap(), to_a.send(&Note(1)).unwrap()];
         let mut sent = futures_util::future::join_all(sent);
-        assert!(timeout(secs(8), &mut sent).await.is_err(), "a word came through");
+        assert!(timeout(secs(8), &mut sent).await.is_err(), "a message passed through the partition");
         assert!(world.all_hold(0..3, 0, MemberState::Alive) && world.all_hold(0..3, 1, MemberState::Alive));
         assert_eq!((at_a.borrow().len(), at_b.borrow().len()), (1, 1));
         a.faults().mend(b).unwrap();
@@ -198,7 +202,7 @@ fn stream_belongs_to_a_peer_once_that_has_said_who_it_is() {
         let (a, b) = (&world.nodes[0], &world.nodes[1]);
         let heard = listen(a);
         let to_a = world.peer(1, 0);
-        // Its connections are accepted, and nothing that it sends over them arrives.
+        // Node a accepts connections from b, but receives no data on them.
         a.faults().from(b).unwrap().stall();
         let note = to_a.send(&Note(1)).unwrap();
         let parcel = to_a.upload(&Parcel(2), futures_util::stream::iter([Ok(vec![0; 100].into())]));
@@ -222,8 +226,8 @@ fn pause_beyond_the_link_window_gives_each_message_its_outcome() {
         let to_b = world.peer(0, 1);
         to_b.send(&Note(0)).unwrap().await.unwrap();
         a.faults().pause(b).unwrap();
-        // The first message is on its way in the connection. When that is given up, later ones wait
-        // for another.
+        // The first message is in flight. After the connection is abandoned, later messages wait for a new
+        // connection.
         let under_way = to_b.send(&Note(1)).unwrap();
         sleep(secs(25)).await;
         let waiting = to_b.send(&Note(2)).unwrap();
@@ -251,7 +255,7 @@ fn fault_belongs_to_an_address_and_is_mended_by_a_former_instance() {
         b.join(&["10.0.0.3:7946"]).await.unwrap();
         let new = b.view().local().id.clone();
         let met = |w: &World| w.nodes[0].peer(&new).is_some();
-        world.wait_until(SOON, met).await.expect("the third node tells of it");
+        world.wait_until(SOON, met).await.expect("the third node should gossip the new instance");
         let mut sent = a.peer(&new).unwrap().send(&Note(1)).unwrap();
         assert!(timeout(secs(5), &mut sent).await.is_err());
         a.faults().mend(&old).unwrap();

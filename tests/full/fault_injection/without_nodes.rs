@@ -1,5 +1,5 @@
-//! Injected faults without nodes: one endpoint has them, the other has none. Each test runs in
-//! memory, in virtual time, and again over sockets on loopback.
+//! Fault injection on bare endpoints, of which only one injects faults. Each test runs in memory in virtual
+//! time, and again over loopback sockets.
 
 use std::future::poll_fn;
 use std::io::ErrorKind;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 type Stream = Box<dyn Connection>;
 
-/// The longest that a test waits for something.
+/// Timeout for each wait.
 const SOON: Duration = secs(30);
 
 /// Runs a test in memory, then over sockets.
@@ -42,17 +42,17 @@ impl Two {
         Self { network, here, there, faults: faulty.faults() }
     }
 
-    /// The faults of all that is sent to the peer.
+    /// Returns the faults for traffic to the peer.
     fn outward(&self) -> Way {
         self.faults.to(&self.there.local_addr()).unwrap()
     }
 
-    /// The faults of all that the peer sends.
+    /// Returns the faults for traffic from the peer.
     fn inward(&self) -> Way {
         self.faults.from(&self.there.local_addr()).unwrap()
     }
 
-    /// The faults of both directions.
+    /// Returns the faults for both directions.
     fn both(&self) -> Way {
         self.faults.with(&self.there.local_addr()).unwrap()
     }
@@ -62,23 +62,23 @@ impl Two {
         self.here.try_send(what, self.there.local_addr()).unwrap();
     }
 
-    /// Has the peer send a datagram.
+    /// Sends a datagram from the peer.
     fn answer(&self, what: &[u8]) {
         self.there.try_send(what, self.here.local_addr()).unwrap();
     }
 
-    /// Both ends of a new stream.
+    /// Opens a stream and returns both ends.
     async fn dial(&self) -> (Stream, Stream) {
         let dialled = timeout(SOON, self.here.dial(self.there.local_addr())).await.unwrap().unwrap();
         (dialled, timeout(SOON, poll_fn(|cx| self.there.poll_accept(cx))).await.unwrap().unwrap().0)
     }
 }
 
-/// The next datagram that arrives.
+/// Waits for the next datagram.
 async fn heard(at: &Arc<dyn Endpoint>) -> Vec<u8> {
     let mut buf = [0; 2048];
     loop {
-        timeout(SOON, poll_fn(|cx| at.poll_readable(cx))).await.expect("something comes").unwrap();
+        timeout(SOON, poll_fn(|cx| at.poll_readable(cx))).await.expect("timed out waiting for data").unwrap();
         match at.try_recv(&mut buf) {
             Ok((len, _)) => return buf[..len].to_vec(),
             Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
@@ -88,18 +88,18 @@ async fn heard(at: &Arc<dyn Endpoint>) -> Vec<u8> {
 
 async fn read(stream: &mut Stream, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    timeout(SOON, stream.read_exact(&mut bytes)).await.expect("something comes").unwrap();
+    timeout(SOON, stream.read_exact(&mut bytes)).await.expect("timed out waiting for data").unwrap();
     bytes
 }
 
-/// What is still to be read, and how the stream ends.
+/// Returns the remaining bytes and the error that ended the stream, if any.
 async fn rest(stream: &mut Stream) -> (Vec<u8>, Option<ErrorKind>) {
     let mut bytes = Vec::new();
-    let end = timeout(SOON, stream.read_to_end(&mut bytes)).await.expect("it ends");
+    let end = timeout(SOON, stream.read_to_end(&mut bytes)).await.expect("timed out waiting for the end");
     (bytes, end.err().map(|error| error.kind()))
 }
 
-/// Checks that nothing is to be read, not even an end.
+/// Asserts that the stream yields neither data nor EOF.
 async fn is_still(stream: &mut Stream) {
     let read = timeout(ms(100), stream.read(&mut [0; 100])).await;
     assert!(read.is_err(), "{read:?}");
@@ -144,8 +144,7 @@ fn fault_for_everyone_holds_for_each_peer_without_faults_of_its_own() {
         two.faults.mend(&Everyone).unwrap();
         two.say(b"whole");
         assert_eq!(heard(&two.there).await, b"whole");
-        // The exception has ended with the fault, and a peer whose own fault was mended is no
-        // exception either.
+        // Healing the global fault removes the exception. Healing a per-peer fault creates no exception.
         two.both().cut();
         two.both().mend();
         two.faults.cut(&Everyone).unwrap();
@@ -165,7 +164,7 @@ fn datagrams_are_lost_and_duplicated_at_the_set_rates_by_the_seed() {
             let mut got = Vec::new();
             for n in 0..200_u8 {
                 two.say(&[n]);
-                // They are sent one after the other, so that none is lost to a full buffer.
+                // Send one datagram at a time, so that a full buffer drops none.
                 let stats = two.faults.stats();
                 let sent = usize::from(n) + 1 + stats.duplicated as usize - stats.lost as usize;
                 while got.len() < sent {
@@ -194,7 +193,7 @@ fn delay_holds_datagrams_both_ways_as_far_as_there_is_room() {
         let start = Clock::now();
         let virtually = Instant::now();
         two.say(b"late");
-        // The sender has to be polled, since the network has no tasks of its own.
+        // The sender must be polled, because the network spawns no tasks.
         let (_, got) = tokio::join!(timeout(ms(400), heard(&two.here)), heard(&two.there));
         assert_eq!(got, b"late");
         assert!(start.elapsed() >= ms(200) || virtually.elapsed() >= ms(200));
@@ -226,10 +225,10 @@ fn cut_stream_hides_even_its_end_and_a_mended_one_goes_on() {
         is_still(&mut b).await;
         is_still(&mut a).await;
         let late = two.here.dial(two.there.local_addr());
-        assert!(timeout(ms(100), late).await.is_err(), "a dial came through");
+        assert!(timeout(ms(100), late).await.is_err(), "a dial succeeded despite the partition");
 
         two.both().mend();
-        // A read also sends on what was written before.
+        // A read also flushes earlier writes.
         assert_eq!(read(&mut a, 4).await, b"back");
         assert_eq!(read(&mut b, 3).await, b"two");
         let (mut c, mut d) = two.dial().await;
@@ -240,8 +239,8 @@ fn cut_stream_hides_even_its_end_and_a_mended_one_goes_on() {
         c.shutdown().await.unwrap();
         is_still(&mut b).await;
         is_still(&mut d).await;
-        // The same holds for a stream without unsent bytes when it was dropped, and other faults make
-        // no difference.
+        // The partition also hides the close of a stream that has no unsent bytes, regardless of other
+        // faults.
         two.inward().loss(0.1);
         let (e, mut f) = {
             let dialled = two.outward();
@@ -256,14 +255,14 @@ fn cut_stream_hides_even_its_end_and_a_mended_one_goes_on() {
         two.both().mend();
         assert_eq!(rest(&mut f).await, (Vec::new(), None));
         let ended = async { (rest(&mut b).await, read_after(&mut c, &mut d).await) };
-        // The endpoint sends on what is left of a stream that was dropped.
+        // The endpoint flushes the remaining bytes of a dropped stream.
         let (ended, _) = tokio::join!(ended, timeout(ms(500), heard(&two.here)));
         assert_eq!(ended.0, (b"three".to_vec(), None));
         assert_eq!(ended.1, (Vec::new(), None));
     });
 }
 
-/// What one end still reads, while the other end is polled.
+/// Reads `reads` to its end while polling `polled`.
 async fn read_after(polled: &mut Stream, reads: &mut Stream) -> (Vec<u8>, Option<ErrorKind>) {
     let mut buf = [0; 10];
     tokio::select! {
@@ -288,7 +287,7 @@ fn pause_holds_streams_and_dials_and_lets_datagrams_pass() {
         assert!(timeout(ms(100), &mut dial).await.is_err());
         two.faults.resume(&there).unwrap();
         assert!(timeout(SOON, dial).await.unwrap().is_ok());
-        // A dial that has begun waits for its answer.
+        // The pause also blocks a dial in progress.
         let dial = two.here.dial(there);
         let mut dial = std::pin::pin!(dial);
         assert!(futures_util::poll!(&mut dial).is_pending());
@@ -316,7 +315,7 @@ fn stalled_stream_fills_its_buffer_while_dials_pass() {
         is_still(&mut b).await;
         b.write_all(b"back").await.unwrap();
         assert_eq!(read(&mut a, 4).await, b"back");
-        // The same holds for a stream that is opened later.
+        // The stall also applies to streams that are opened later.
         let (mut c, mut d) = two.dial().await;
         c.write_all(b"stays").await.unwrap();
         is_still(&mut d).await;
@@ -406,14 +405,14 @@ fn throttled_stream_has_its_rate_and_a_delayed_one_keeps_its_order() {
         let start = Instant::now();
         a.write_all(&[1; 10_000]).await.unwrap();
         let mut quiet = [0];
-        // Waiting for an answer also sends on what was written.
+        // Waiting for a response also flushes earlier writes.
         let got = tokio::select! {
             biased;
             read = a.read(&mut quiet) => panic!("{read:?}"),
             got = read(&mut b, 10_000) => got,
         };
         assert_eq!(got, [1; 10_000]);
-        // The first slice is sent at once.
+        // The first slice is sent immediately.
         assert!(start.elapsed() >= ms(440), "{:?}", start.elapsed());
 
         two.both().mend();
@@ -437,7 +436,7 @@ fn writer_that_cannot_hear_its_peer_does_not_learn_that_it_has_gone() {
         let (mut a, b) = two.dial().await;
         two.inward().cut();
         drop(b);
-        // A write may still be accepted, since the peer's end is on its way.
+        // A write may still succeed, because the peer's close is in flight.
         for _ in 0..10 {
             match timeout(ms(100), a.write(b"x")).await {
                 Err(_) => {}
@@ -455,7 +454,7 @@ fn writer_that_cannot_hear_its_peer_does_not_learn_that_it_has_gone() {
 fn change_of_faults_wakes_streams_that_wait() {
     on_both(async |two| {
         let (mut a, mut b) = two.dial().await;
-        // A task of its own goes on only if it is woken.
+        // A separate task makes progress only if it is woken.
         let reads = spawn(async move { (read(&mut a, 3).await, a.read(&mut [0; 10]).await, a) });
         two.both().cut();
         b.write_all(b"one").await.unwrap();
@@ -464,10 +463,10 @@ fn change_of_faults_wakes_streams_that_wait() {
         two.both().mend();
         sleep(ms(50)).await;
         assert_eq!(two.both().reset(), 1);
-        let (got, broken, _) = timeout(SOON, reads).await.expect("it is woken").unwrap();
+        let (got, broken, _) = timeout(SOON, reads).await.expect("the task should be woken").unwrap();
         assert_eq!((got, broken.unwrap_err().kind()), (b"one".to_vec(), ErrorKind::ConnectionReset));
 
-        // A read that waits also sends on delayed datagrams that come later.
+        // A pending read also flushes delayed datagrams that are queued later.
         let here = two.here.clone();
         let reads = spawn(async move { heard(&here).await });
         sleep(ms(50)).await;

@@ -1,5 +1,5 @@
-//! Eight nodes in eight processes. One is killed, one is stopped and goes on, one leaves, and one
-//! sends a broadcast; and the standard output of all others has to show it.
+//! Eight nodes in separate processes. The test kills, pauses and gracefully stops nodes and sends a
+//! broadcast, and checks the output of the other nodes.
 
 use std::process::Command;
 
@@ -25,7 +25,7 @@ fn agents_see_a_crash_a_pause_a_leave_and_a_broadcast() {
     }
     agents.broadcast(2, "good morning", others(everybody.clone(), 2));
 
-    // One is stopped until all others suspect it, and once more until all have declared it dead.
+    // Pause a node until all peers suspect it, then again until all peers declare it dead.
     let (sleeper, watching) = (5, others(everybody.clone(), 5));
     let rounds: [(&[&str], &[&str]); 2] =
         [(&["suspected", "dead"], &["refuted", "joined"]), (&["dead"], &["joined"])];
@@ -35,11 +35,11 @@ fn agents_see_a_crash_a_pause_a_leave_and_a_broadcast() {
         agents.wait("agent-5 is stopped", from, watching.clone(), CRASH, about(sleeper, gone));
         let from = agents.now();
         agents.signal(sleeper, Signal::SIGCONT);
-        agents.wait("agent-5 goes on", from, watching.clone(), NEWS, about(sleeper, back));
+        agents.wait("agent-5 resumed", from, watching.clone(), NEWS, about(sleeper, back));
     }
 
-    // The one that was stopped takes part in this again. This lasts longer than the suspicions that
-    // it may have of others after the pause.
+    // The resumed node must detect this crash too. Detection outlasts any suspicions that the pause caused on
+    // that node.
     let (victim, from) = (7, agents.now());
     agents.signal(victim, Signal::SIGKILL);
     agents.end(victim);
@@ -53,17 +53,22 @@ fn agents_see_a_crash_a_pause_a_leave_and_a_broadcast() {
 
     let mut wrong = agents.leave("dead");
     wrong.retain(|(agent, of)| *of != name(victim) && (*of != name(sleeper) || *agent == sleeper));
-    assert_eq!(wrong, [], "held for dead although they ran");
+    assert_eq!(wrong, [], "running agents were declared dead");
 }
 
 #[test]
 fn settings_file_error_is_reported_without_the_key_in_it() {
     let (file, key) =
         (std::env::temp_dir().join(format!("memberlist-{}.toml", std::process::id())), "5eC2e7");
-    std::fs::write(&file, format!("probe_interval = \"1s\"\nkey = \"{key}\"\n")).expect("it is written");
-    let ended =
-        Command::new(programs::agent()).arg("--name=a").arg("--config").arg(&file).output().expect("it runs");
-    std::fs::remove_file(&file).expect("it was ours");
+    std::fs::write(&file, format!("probe_interval = \"1s\"\nkey = \"{key}\"\n"))
+        .expect("the write should succeed");
+    let ended = Command::new(programs::agent())
+        .arg("--name=a")
+        .arg("--config")
+        .arg(&file)
+        .output()
+        .expect("the process should run");
+    std::fs::remove_file(&file).expect("the file should be removable");
     let said = String::from_utf8_lossy(&ended.stderr);
     assert!(!ended.status.success() && said.contains("line 2: unknown field `key`"), "{said}");
     assert!(!said.contains(key), "{said}");

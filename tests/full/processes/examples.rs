@@ -1,4 +1,4 @@
-//! The examples that people start in several terminals, as processes whose output is checked.
+//! Runs the interactive examples as processes and checks their output.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -13,11 +13,10 @@ use memberlist_full_tests::process::{Process, http};
 use memberlist_full_tests::programs;
 use nix::sys::signal::Signal;
 
-/// The longest that a test waits for something: the start of a process, a message, the detection of a
-/// crash.
+/// Timeout for a process to start, a message to arrive or a crash to be detected.
 const SOON: Duration = Duration::from_secs(60);
 
-/// The time after which a broadcast that may have been lost is repeated.
+/// Delay before a possibly lost broadcast is retried.
 const AGAIN: Duration = Duration::from_secs(2);
 
 /// An example, with its input and output.
@@ -27,7 +26,7 @@ struct Program {
     input: Option<ChildStdin>,
     lines: Receiver<String>,
     read: Vec<String>,
-    /// The address of its node.
+    /// The node's address.
     addr: String,
 }
 
@@ -60,11 +59,11 @@ impl Program {
     /// Waits for a line with this text, after the lines that were waited for before.
     fn wait(&mut self, wanted: &str) -> String {
         self.wait_for(wanted, SOON).unwrap_or_else(|why| {
-            panic!("{} did not say {wanted:?}, {why}, but:\n{}", self.name, self.read.join("\n"))
+            panic!("{} did not print {wanted:?} ({why}); output:\n{}", self.name, self.read.join("\n"))
         })
     }
 
-    /// The same, but the line may also have come before.
+    /// Like `wait`, but also accepts a line that was read earlier.
     fn has_said(&mut self, wanted: &str) {
         if !self.read.iter().any(|line| line.contains(wanted)) {
             self.wait(wanted);
@@ -86,7 +85,7 @@ impl Program {
         writeln!(self.input.as_mut().unwrap(), "{line}").unwrap();
     }
 
-    /// Waits until it has ended by itself.
+    /// Waits for the process to exit.
     fn end(&mut self) -> ExitStatus {
         let deadline = Instant::now() + SOON;
         while Instant::now() < deadline {
@@ -95,18 +94,18 @@ impl Program {
             }
             thread::sleep(Duration::from_millis(20));
         }
-        panic!("{} does not end; it has said:\n{}", self.name, self.read.join("\n"));
+        panic!("{} did not exit; output:\n{}", self.name, self.read.join("\n"));
     }
 }
 
-/// Types a line again and again until another program shows it, since a broadcast may be lost.
+/// Repeats a line until another process prints it, because a broadcast may be lost.
 fn say_until_heard(from: &mut Program, line: &str, to: &mut Program, wanted: &str) {
     let deadline = Instant::now() + SOON;
     loop {
         from.type_in(line);
         match to.wait_for(wanted, AGAIN) {
             Ok(_) => return,
-            Err(why) => assert!(Instant::now() < deadline, "{} did not hear {line:?}: {why}", to.name),
+            Err(why) => assert!(Instant::now() < deadline, "{} did not receive {line:?}: {why}", to.name),
         }
     }
 }
@@ -132,7 +131,7 @@ fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
     ann.wait(&format!("* ann {seed}: you"));
     ann.wait(&format!("* bob {}", bob.addr));
 
-    // A message right before the end arrives.
+    // A message sent immediately before quitting is delivered.
     bob.type_in("good night");
     bob.type_in("/quit");
     assert!(bob.end().success());
@@ -153,7 +152,7 @@ fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
     ann.type_in("/tell carol hello?");
     ann.wait("* carol is dead");
     ann.has_said("* to carol: ");
-    // The end of the input is a way to leave.
+    // Closing standard input makes the node leave.
     ann.input = None;
     assert!(ann.end().success());
     assert!(!ann.read.iter().any(|line| line.contains("eve")), "{:?}", ann.read);
@@ -204,8 +203,8 @@ fn work_example_does_the_work_of_a_killed_worker_elsewhere() {
     assert!(first.end().success());
 }
 
-/// Requests an item until it has this value and comes from there: a peer may at first be too slow to
-/// be waited for.
+/// Requests an item until the response has the expected value and source. Retries are needed because the
+/// first request to a peer may time out.
 fn item(addr: &str, key: &str, value: &str, from: &str) {
     let deadline = Instant::now() + SOON;
     loop {
@@ -213,7 +212,7 @@ fn item(addr: &str, key: &str, value: &str, from: &str) {
         if head.starts_with("http/1.1 200") && head.contains(&format!("x-cache: {from}")) && body == value {
             return;
         }
-        assert!(Instant::now() < deadline, "{addr} {key} is no {value:?} from {from:?}: {head}\n{body}");
+        assert!(Instant::now() < deadline, "{addr} {key}: expected {value:?} from {from:?}: {head}\n{body}");
         thread::sleep(Duration::from_millis(50));
     }
 }
@@ -261,12 +260,12 @@ fn cache_example_asks_others_on_a_miss_and_forgets_what_they_write() {
     item(&c_http, "sky", "blue", "peer ");
     item(&c_http, "sky", "blue", "hit");
 
-    // A broadcast may be lost, so the value is written until both others have dropped the old one.
+    // A broadcast may be lost, so repeat the write until both peers have dropped the old value.
     let deadline = Instant::now() + SOON;
     let old = |http_addr: &str| http(http_addr, "GET", "/item/sky", "").1 == "blue";
     write(&b_http, "grey");
     while old(&a_http) || old(&c_http) {
-        assert!(Instant::now() < deadline, "a write on b makes nobody forget");
+        assert!(Instant::now() < deadline, "a write on b did not invalidate the copies");
         thread::sleep(AGAIN);
         write(&b_http, "grey");
     }
@@ -285,8 +284,7 @@ fn cache_example_asks_others_on_a_miss_and_forgets_what_they_write() {
     wait_for_peers(&a_http, &["c"]);
 }
 
-/// Waits because start times count in seconds: of nodes that start in the same one, the first by name
-/// is the oldest.
+/// Waits for the next second. Start times have a resolution of one second, and ties are broken by name.
 fn wait_for_the_next_second() {
     let second = || SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     let now = second();
@@ -303,7 +301,7 @@ fn leader_that_was_stopped_does_nothing_more_when_it_goes_on_beside_its_successo
     wait_for_the_next_second();
     let mut second = Program::start(&program, "second", Some(&old.addr), &["--quorum", "2"]);
     wait_for_the_next_second();
-    // Of the nodes that stand by, the one that was started last takes over.
+    // The most recently started standby node takes over.
     let mut new = Program::start(&program, "new", Some(&old.addr), &["--quorum", "2"]);
     old.wait("working");
     new.wait("old leads");
@@ -311,12 +309,12 @@ fn leader_that_was_stopped_does_nothing_more_when_it_goes_on_beside_its_successo
     second.wait("old leads no more");
     second.wait("new leads");
     new.wait("working");
-    // Meanwhile its timer has expired several times, all of which it handles at once when it goes on.
+    // The old leader's timer expires several times during the pause. All ticks are handled on resume.
     thread::sleep(Duration::from_secs(5));
     while old.lines.try_recv().is_ok() {}
     old.process.signal(Signal::SIGCONT);
     let work = old.wait_for("working", Duration::from_secs(10));
-    assert!(work.is_err(), "it works beside the new leader: {:?}", old.read);
+    assert!(work.is_err(), "the old leader works concurrently with the new leader: {:?}", old.read);
     old.has_said("old (this node) leads no more");
     old.has_said("new leads");
     while new.lines.try_recv().is_ok() {}
@@ -341,7 +339,7 @@ fn leader_is_one_member_until_it_is_killed_or_leaves_and_none_without_a_majority
     abe.wait("working");
     abe.process.signal(Signal::SIGTERM);
     assert!(abe.end().success());
-    // Of the two that have not left one is dead, and one of two is no majority.
+    // One of the two remaining members is dead, so there is no majority.
     max.wait("abe leads no more");
     // A leave stops the job first. Until its leave message arrives, two of three are a majority.
     if max.wait_for("max (this node) leads", Duration::from_secs(1)).is_ok() {

@@ -1,8 +1,8 @@
-//! Two nodes in two processes that send each other messages and requests, while the connections
-//! between them stall, break in the middle of messages, close in one direction and are delayed, and
-//! while one process is stopped and killed. What was accepted, what the senders were told and what
-//! was handled has to fit together. Both processes print it (`src/bin/talker.rs`), and a proxy in
-//! this process (`src/faulty_proxy.rs`) causes the faults.
+//! Two processes exchange messages and requests while their connections stall, break mid-message, half-close
+//! and lag, and while one process is paused or killed.
+//!
+//! Both processes (`src/bin/talker.rs`) print accepted messages, reported outcomes and handled messages, and
+//! the test checks that these are consistent. A proxy (`src/faulty_proxy.rs`) injects the faults.
 
 use std::{
     cell::Cell,
@@ -20,8 +20,8 @@ use memberlist_full_tests::process::Process;
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
-/// The longest that a test waits for something, on a slow machine. Only the timeouts of links and of
-/// membership take a considerable part of it: 20 s at most.
+/// Timeout for each wait, allowing for a slow machine. The longest expected waits are link and membership
+/// timeouts of up to 20 s.
 const SOON: Duration = Duration::from_secs(120);
 
 /// One of the two processes.
@@ -59,27 +59,27 @@ fn name(node: usize) -> &'static str {
     ["ann", "bob"][node]
 }
 
-/// One message.
+/// The record of one message.
 #[derive(Debug, Default)]
 struct Entry {
     kind: String,
-    /// The node that sends it.
+    /// The index of the sender.
     by: usize,
-    /// The instance that it was sent to, unless it was refused.
+    /// The destination instance, unless the message was refused.
     to: Option<String>,
-    /// What its sender was told. There has to be exactly one outcome.
+    /// The outcomes reported to the sender. There must be exactly one.
     outcomes: Vec<String>,
     heard: usize,
 }
 
-/// What both processes have printed about messages, and the broken rules.
+/// The message events of both processes, and the invariant violations found in them.
 #[derive(Default)]
 struct Book {
     entries: BTreeMap<u64, Entry>,
-    /// The last message of each kind that an instance has handled from another one.
+    /// The last handled message by sender, receiver and kind.
     last: BTreeMap<(String, String, String), u64>,
     faults: Vec<String>,
-    /// Instances whose process was killed, with which messages that they had accepted may be lost.
+    /// Killed instances, which may have lost accepted messages.
     killed: Vec<String>,
     ended: usize,
 }
@@ -122,7 +122,7 @@ impl Book {
         }
     }
 
-    /// The broken rules, once no message is under way any more.
+    /// Returns the invariant violations. Call this only when no message is in flight.
     fn audit(&mut self) -> Vec<String> {
         let mut faults = std::mem::take(&mut self.faults);
         for (number, entry) in &self.entries {
@@ -160,7 +160,7 @@ struct Pair {
     /// All lines so far.
     read: Vec<(usize, Value)>,
     book: Book,
-    /// How many messages the processes were told to send.
+    /// The number of messages requested so far.
     numbers: u64,
     start: Instant,
 }
@@ -181,19 +181,20 @@ impl Pair {
     fn begin(&mut self, node: usize) {
         let from = self.read.len();
         self.nodes[node] = Some(Talker::start(node, &self.proxy, &self.sender));
-        let bound = self.wait(from, "it is bound", |at, line| at == node && line["event"] == "bound");
+        let bound = self.wait(from, "the node is bound", |at, line| at == node && line["event"] == "bound");
         self.proxy.lead(node, bound["addr"].as_str().unwrap().parse::<SocketAddr>().unwrap());
-        let started = self.wait(from, "it has started", |at, line| at == node && line["event"] == "started");
+        let started =
+            self.wait(from, "the node has started", |at, line| at == node && line["event"] == "started");
         self.ids[node] = started["id"].as_str().unwrap().to_owned();
     }
 
-    /// Has the second node join the first one, as often as it takes.
+    /// Joins the second node to the first, retrying until the join succeeds.
     fn join(&mut self) {
         let seed = self.proxy.door(0).to_string();
         loop {
             let at = self.read.len();
             self.order(1, &json!({"do": "join", "seed": seed}));
-            if self.wait(at, "it has tried", |_, line| line["event"] == "join")["ok"] == true {
+            if self.wait(at, "the join has finished", |_, line| line["event"] == "join")["ok"] == true {
                 break;
             }
         }
@@ -205,7 +206,7 @@ impl Pair {
         self.read_until("they know each other", |pair| pair.holds(0) && pair.holds(1));
     }
 
-    /// Reads lines until something is the case.
+    /// Reads lines until `done` returns true.
     fn read_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
         let deadline = Instant::now() + SOON;
         while !done(self) {
@@ -214,12 +215,12 @@ impl Pair {
                     self.book.note(&line.1);
                     self.read.push(line);
                 }
-                Err(_) => panic!("it does not come to that {what}; {}", self.story()),
+                Err(_) => panic!("timed out waiting until {what}; {}", self.story()),
             }
         }
     }
 
-    /// Whether a node has printed last that the present instance of the other one is alive.
+    /// Returns whether `node` last reported the current instance of its peer as alive.
     fn holds(&self, node: usize) -> bool {
         let other = self.ids[1 - node].as_str();
         let of_other =
@@ -228,11 +229,11 @@ impl Pair {
         last.is_some_and(|(_, line)| line["event"] == "joined")
     }
 
-    /// Kills a process. Its open messages get no outcome, since their sender is gone.
+    /// Kills a process. Its pending messages get no outcome.
     fn kill(&mut self, node: usize) {
         let from = self.read.len();
         self.talker(node).process.signal(Signal::SIGKILL);
-        self.wait(from, "it has ended", |at, line| at == node && line["event"] == "ended output");
+        self.wait(from, "the process has exited", |at, line| at == node && line["event"] == "ended output");
         self.nodes[node] = None;
         self.book.killed.push(self.ids[node].clone());
         for entry in
@@ -251,7 +252,7 @@ impl Pair {
         self.talker(node).order(order);
     }
 
-    /// Has a node send the other one messages of each lane, and requests among them.
+    /// Sends messages and requests on every lane from node `from` to its peer.
     fn talk(&mut self, from: usize, rounds: u64) {
         for _ in 0..rounds {
             let words =
@@ -262,7 +263,7 @@ impl Pair {
         }
     }
 
-    /// Has a node send messages of one kind. Returns the number of the first.
+    /// Sends messages of one kind, and returns the number of the first message.
     fn say(&mut self, from: usize, what: &str, lane: u64, count: u64, size: u64) -> u64 {
         let (first, to) = (self.numbers, name(1 - from));
         self.numbers += count;
@@ -274,15 +275,15 @@ impl Pair {
         first
     }
 
-    /// The same in both directions.
+    /// Sends messages and requests in both directions.
     fn both_talk(&mut self, rounds: u64) {
         self.talk(0, rounds);
         self.talk(1, rounds);
     }
 
-    /// Waits for a line, which may be any from number `from` on.
+    /// Waits for a matching line at index `from` or later.
     fn wait(&mut self, from: usize, what: &str, wanted: impl Fn(usize, &Value) -> bool) -> Value {
-        // Lines that were looked at are not looked at again.
+        // Check each line only once.
         let next = Cell::new(from);
         let found = |pair: &Self| {
             let new = pair.read[next.get()..].iter().position(|(node, line)| wanted(*node, line));
@@ -299,8 +300,8 @@ impl Pair {
         println!("{:>8.3} {what}: {:?}", self.start.elapsed().as_secs_f64(), self.book.counts());
     }
 
-    /// Empties the queues of the handlers with a last message of each kind in each direction, and
-    /// checks the rules.
+    /// Drains the handlers' queues with a final message of each kind in each direction, and checks the
+    /// invariants.
     fn fits(&mut self) {
         for from in 0..2 {
             for lane in 0..3 {
@@ -318,16 +319,16 @@ impl Pair {
         );
     }
 
-    /// Sends a message until it is accepted, and waits until it is handled. So are, then, all earlier
-    /// ones of its kind.
+    /// Retries a message until it is accepted, and waits until it is handled. All earlier messages of its
+    /// kind have then been handled too.
     fn last_word(&mut self, from: usize, what: &str, lane: u64) {
         let (at, deadline) = (self.read.len(), Instant::now() + SOON);
         loop {
-            assert!(Instant::now() < deadline, "no last word is taken; {}", self.story());
+            assert!(Instant::now() < deadline, "the final message was not accepted; {}", self.story());
             let number = self.say(from, what, lane, 1, 1);
             let of = |line: &Value, event: &str| line["event"] == event && line["number"] == number;
-            if self.wait(at, "a last word ends", |_, line| of(line, "ended"))["how"] == "ok" {
-                self.wait(at, "a last word is heard", |_, line| of(line, "heard"));
+            if self.wait(at, "the final message has an outcome", |_, line| of(line, "ended"))["how"] == "ok" {
+                self.wait(at, "the final message is handled", |_, line| of(line, "heard"));
                 return;
             }
         }
@@ -367,8 +368,7 @@ fn messages_arrive_once_and_in_order_whatever_breaks_the_streams() {
         ("no more answers", Strike::CloseAnswers),
     ];
     for (what, strike) in strikes {
-        // The fault comes in the middle of the messages, and again while they are repeated on a new
-        // connection.
+        // Inject the fault mid-transfer, and again during retransmission on the new connection.
         for _ in 0..2 {
             let before = pair.proxy.carried();
             pair.both_talk(3);
@@ -378,13 +378,12 @@ fn messages_arrive_once_and_in_order_whatever_breaks_the_streams() {
         pair.settle(what);
     }
 
-    // Messages that were handled and not acknowledged are sent again on the next connection, and not
-    // handled again.
+    // Handled but unacknowledged messages are retransmitted on the next connection, but not handled twice.
     pair.proxy.conditions(|conditions| conditions.late = Duration::from_millis(300));
     for _ in 0..3 {
         let (from, first) = (pair.read.len(), pair.numbers);
         pair.both_talk(1);
-        pair.wait(from, "some of it is heard", |_, line| {
+        pair.wait(from, "some messages are handled", |_, line| {
             line["event"] == "heard" && line["number"].as_u64() > Some(first + 5)
         });
         pair.proxy.strike(Strike::Reset);
@@ -410,7 +409,7 @@ fn process_that_was_stopped_goes_on_and_a_killed_one_starts_afresh() {
     pair.both_talk(1);
     pair.settle("calm");
 
-    // One process is stopped for a moment: messages to it wait in the system's buffers.
+    // During a short pause, messages to the process wait in the kernel's buffers.
     for _ in 0..3 {
         pair.both_talk(1);
         pair.talker(1).process.signal(Signal::SIGSTOP);
@@ -421,28 +420,30 @@ fn process_that_was_stopped_goes_on_and_a_killed_one_starts_afresh() {
         pair.settle("a moment's stop");
     }
 
-    // It is stopped until it is declared dead: the link to it ends, and the delivery of messages
-    // under way is unknown.
+    // Pause the process until it is declared dead. The link closes, and the outcome of in-flight messages is
+    // unknown.
     let from = pair.read.len();
     pair.both_talk(1);
     pair.talker(1).process.signal(Signal::SIGSTOP);
     let before = pair.proxy.carried();
     pair.talk(0, 2);
     pair.proxy.wait_carried(before + 50_000, SOON);
-    pair.wait(from, "it is dead", |at, line| at == 0 && line["event"] == "dead" && line["member"] == name(1));
+    pair.wait(from, "the peer is declared dead", |at, line| {
+        at == 0 && line["event"] == "dead" && line["member"] == name(1)
+    });
     let from = pair.read.len();
     pair.talker(1).process.signal(Signal::SIGCONT);
-    pair.wait(from, "it is back", |at, line| at == 0 && line["event"] == "joined");
+    pair.wait(from, "the peer has rejoined", |at, line| at == 0 && line["event"] == "joined");
     pair.settle("a long stop");
     pair.know();
     pair.fits();
 
-    // It is killed with many messages under way, and started again at the same address.
+    // Kill the process with many messages in flight, and restart it at the same address.
     let (before, old) = (pair.proxy.carried(), pair.ids[1].clone());
     pair.both_talk(20);
     pair.proxy.wait_carried(before + 100_000, SOON);
     pair.kill(1);
-    // More messages are sent to it before its end is detected.
+    // Send more messages before the crash is detected.
     pair.talk(0, 2);
     pair.begin(1);
     pair.join();

@@ -17,23 +17,23 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-/// The longest that a test waits for something.
+/// Timeout for each wait.
 const SOON: Duration = Duration::from_secs(60);
 
-/// How often a service is stopped.
+/// The number of times that a service is stopped.
 const STOPS: usize = 20;
 
 /// How long a service gets writes before it is stopped.
 const LOAD: Duration = Duration::from_millis(300);
 
-/// The time between two writes of each of the four writers.
+/// The delay between two writes of each of the four writers.
 const PAUSE: Duration = Duration::from_millis(2);
 
 struct Service {
     process: Process,
-    /// The address of its node.
+    /// The node's address.
     addr: String,
-    /// The address of its web server.
+    /// The web server's address.
     http: String,
 }
 
@@ -52,13 +52,13 @@ impl Service {
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let http = lines.find_map(|line| Some(line.ok()?.strip_prefix("serving http://")?.to_owned()));
         let http = http.unwrap_or_else(|| panic!("{name} ends before it serves"));
-        // It would block if its output were not read.
+        // Drain the output, so that the process does not block.
         thread::spawn(move || lines.for_each(drop));
         let own = members(&http).into_iter().find(|member| member["name"] == name).unwrap();
         Self { process: Process(child), addr: own["addr"].as_str().unwrap().to_owned(), http }
     }
 
-    /// Waits until it sees that many members alive.
+    /// Waits until the service sees `count` live members.
     fn wait_for_members(&self, count: usize) {
         wait(|| self.states().iter().filter(|(_, state)| state == "alive").count() == count);
     }
@@ -83,13 +83,13 @@ fn members(http_addr: &str) -> Vec<Value> {
 fn wait(mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + SOON;
     while !done() {
-        assert!(Instant::now() < deadline, "it does not come to that");
+        assert!(Instant::now() < deadline, "timed out waiting for the condition");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Writes one name after the other until the server does not answer any more, and returns those that
-/// it has acknowledged. Every other writer keeps its connection.
+/// Writes names until the server stops responding, and returns the acknowledged names. Every second writer
+/// uses keep-alive.
 fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
     let connect = || {
         let stream = TcpStream::connect(http).ok()?;
@@ -154,10 +154,10 @@ fn axum_service_on_plain_tokio_leaves_at_each_stop_and_loses_no_write() {
     assert!(ends[STOPS / 2] < Duration::from_secs(5), "{ends:?}");
 }
 
-/// Sends this process SIGTERM again and again until `done`, since the node begins to listen for it at
-/// an unknown time.
+/// Sends SIGTERM to this process repeatedly until `done` completes, because the time at which the node
+/// installs its signal handler is unknown.
 async fn terminate_until<T>(done: impl Future<Output = T>) -> T {
-    // With this the signal does not end the process.
+    // Install a handler, so that the signal does not terminate the process.
     let _listens = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate()).unwrap();
     let mut done = std::pin::pin!(done);
     loop {
@@ -184,6 +184,9 @@ fn shutdown_waits_no_longer_after_a_second_signal_or_the_nodes_end() {
         let node = start().await.unwrap();
         let ended = terminate_until(node.shutdown_on_signal(hour, || node.shutdown())).await;
         let error = ended.unwrap_err().to_string();
-        assert!(error.contains("stopped"), "it has stopped while requests were open: {error}");
+        assert!(
+            error.contains("stopped"),
+            "expected an error because the node stopped with open requests: {error}"
+        );
     });
 }

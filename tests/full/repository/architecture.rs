@@ -1,4 +1,4 @@
-//! The folders of `actors/src` import each other as ARCHITECTURE.md says.
+//! Checks that imports between the directories of `actors/src` follow ARCHITECTURE.md.
 
 use std::fs::read_to_string;
 
@@ -34,10 +34,10 @@ const ROWS: [&[&str]; 16] = [
 
 fn row(folder: &str) -> usize {
     let row = ROWS.iter().position(|row| row.contains(&folder));
-    row.unwrap_or_else(|| panic!("`{folder}` has no row here, nor in ARCHITECTURE.md"))
+    row.unwrap_or_else(|| panic!("`{folder}` is missing from ROWS; add it there and to ARCHITECTURE.md"))
 }
 
-/// The folders that a file names in `crate::..`, with the lines.
+/// Returns the directories that a file imports through `crate::..`, with line numbers.
 fn imports(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let code = text.split_once("#[cfg(test)]\nmod tests").map_or(text, |(code, _)| code);
     let lines = code.lines().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//"));
@@ -45,7 +45,7 @@ fn imports(text: &str) -> impl Iterator<Item = (usize, &str)> {
         line.match_indices("crate::").filter_map(move |(start, _)| {
             let rest = &line[start + "crate::".len()..];
             let end = rest.find(|c: char| !(c.is_alphanumeric() || c == '_')).unwrap_or(rest.len());
-            // What begins with a capital is re-exported by the library.
+            // Capitalized names are re-exports at the crate root.
             Some((at + 1, &rest[..end])).filter(|(_, name)| name.starts_with(char::is_lowercase))
         })
     })
@@ -57,7 +57,7 @@ fn no_folder_of_the_node_imports_from_its_own_row_or_one_above() {
     let mut wrong = Vec::new();
     let mut all = rust_files(&src);
     all.retain(|path| !path.ends_with("tests.rs"));
-    assert!(all.len() > 100, "the files are elsewhere");
+    assert!(all.len() > 100, "too few source files found");
     for file in all {
         let path = file.strip_prefix(&src).expect("a file of the node");
         let first = path.iter().next().expect("a name").to_string_lossy();
@@ -81,5 +81,5 @@ fn no_folder_of_the_node_imports_from_its_own_row_or_one_above() {
 fn the_rows_stand_in_the_architecture() {
     let rows: Vec<_> = ROWS.iter().map(|row| row.join("  ")).collect();
     let text = read_to_string(root().join("ARCHITECTURE.md")).expect("the architecture");
-    assert!(text.contains(&rows.join("\n")), "it does not say:\n{}", rows.join("\n"));
+    assert!(text.contains(&rows.join("\n")), "ARCHITECTURE.md does not contain:\n{}", rows.join("\n"));
 }

@@ -1,10 +1,10 @@
-//! The bugs that `planted/run` plants can still be planted.
+//! Checks that the patches of `planted/run` still apply.
 
 use std::fs;
 
 use memberlist_full_tests::sources::root;
 
-/// What a patch expects of one place of a file, and what it puts there.
+/// The text that a patch expects in a file, and its replacement.
 struct Hunk {
     file: String,
     before: String,
@@ -43,7 +43,7 @@ fn each_planted_bug_still_finds_its_place() {
         bugs += 1;
         let patch = fs::read_to_string(&path).expect("a patch");
         let name = path.display();
-        assert!(!patch.starts_with("---"), "{name}: the first line says what it is");
+        assert!(!patch.starts_with("---"), "{name}: the first line must describe the bug");
         let hunks = hunks(&patch);
         assert!(!hunks.is_empty(), "{name} changes nothing");
         for Hunk { file, before, after } in hunks {

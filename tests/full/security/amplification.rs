@@ -1,4 +1,4 @@
-//! Amplification: a node never sends more for a packet of an unknown peer than that peer has sent.
+//! Amplification attacks: a node never sends more bytes in response to an unknown peer than it received.
 
 use std::net::SocketAddr;
 
@@ -22,7 +22,7 @@ use super::generator::Cast;
 use super::lying_peer::hello;
 use super::streams::{at, framed, head, joiner, silent, source, start};
 
-/// A packet of these messages, or of as many of them as there is room for.
+/// Builds a packet from as many of the messages as fit.
 fn packet(envelope: &Envelope, messages: &[Message]) -> Bytes {
     let mut buf = vec![0; 65_000];
     let mut packer = Packer::new(envelope, &mut buf);
@@ -32,8 +32,8 @@ fn packet(envelope: &Envelope, messages: &[Message]) -> Bytes {
     packer.finish().expect("messages")
 }
 
-/// Messages of each kind that change nothing at their receiver. One that accepted an accusation or
-/// a newcomer would have to gossip about it.
+/// Returns messages of each kind that do not change the receiver's state. An accepted suspicion or join would
+/// trigger gossip.
 fn each_kind(from: &NodeId, here: &Member, peer: &Member) -> Vec<(&'static str, Message)> {
     let nobody = NodeId::new("nobody", 3);
     let of = |about: &NodeId| Cast { about: about.clone(), from: from.clone(), addr: peer.addr };
@@ -71,7 +71,7 @@ fn each_kind(from: &NodeId, here: &Member, peer: &Member) -> Vec<(&'static str, 
     ]
 }
 
-/// Labels, from none to the longest.
+/// Returns labels from empty to the maximum length.
 fn labels() -> [String; 4] {
     [0, 1, 20, 255].map(|len| "l".repeat(len))
 }
@@ -84,26 +84,27 @@ fn node_sends_an_unknown_peer_no_more_bytes_than_it_received() {
             let here = start(&world, "here", "10.0.0.1:7946", &label, silent()).await;
             // Long names and much metadata make answers long.
             let peer = start(&world, &"p".repeat(200), "10.0.0.2:7946", &label, silent()).await;
-            peer.join(&["10.0.0.1:7946"]).await.expect("it joins");
+            peer.join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
             for node in [&here, &peer] {
                 assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
-                node.set_meta(vec![7; 400].into()).await.expect("it fits");
-                node.set_ping_payload(vec![7; Ack::MAX_PAYLOAD].into()).expect("it fits");
+                node.set_meta(vec![7; 400].into()).await.expect("the value should be within the size limit");
+                node.set_ping_payload(vec![7; Ack::MAX_PAYLOAD].into())
+                    .expect("the value should be within the size limit");
             }
-            peer.join(&["10.0.0.1:7946"]).await.expect("and hears of the metadata");
+            peer.join(&["10.0.0.1:7946"]).await.expect("the second join should succeed");
             sleep(secs(30)).await;
             let (own, other) =
                 (here.view().local().clone(), here.view().get(peer.view().local().name()).cloned());
             let other = other.expect("a member");
             assert_eq!(other.meta.len(), 400);
 
-            let envelope = Envelope::new(&label).expect("short enough");
-            let stranger = world.network.bind(at("10.9.9.9:1")).await.expect("free");
+            let envelope = Envelope::new(&label).expect("a valid length");
+            let stranger = world.network.bind(at("10.9.9.9:1")).await.expect("the address should be free");
             let heard = || {
                 let mut buf = vec![0; 65_536];
                 std::iter::from_fn(|| stranger.try_recv(&mut buf).ok().map(|(len, _)| len)).sum::<usize>()
             };
-            // A sender with the shortest name, and one with the name and run of a member.
+            // Use a sender with the shortest name, and a sender that impersonates a member.
             let mut answered = std::collections::BTreeSet::new();
             for from in [NodeId::new("x", 1), other.id.clone()] {
                 let kinds = each_kind(&from, &own, &other);
@@ -121,11 +122,11 @@ fn node_sends_an_unknown_peer_no_more_bytes_than_it_received() {
                 ));
                 for (what, messages) in &datagrams {
                     let datagram = packet(&envelope, messages);
-                    // Now and then a node tells a member what it holds of it: those bytes count
-                    // against all packets that led to them.
+                    // A node occasionally sends a member its record of that member. These bytes count against
+                    // all packets that triggered them.
                     let (times, before) = (20, here.metrics());
                     for _ in 0..times {
-                        stranger.try_send(&datagram, own.addr).expect("it is taken");
+                        stranger.try_send(&datagram, own.addr).expect("the send should succeed");
                         sleep(ms(20)).await;
                         let answers = heard();
                         assert!(answers <= datagram.len(), "{what}: {answers} bytes for {}", datagram.len());
@@ -144,10 +145,14 @@ fn node_sends_an_unknown_peer_no_more_bytes_than_it_received() {
                 assert!(answered.contains(&format!("1 x {kind}")), "{kind} is not answered: {answered:?}");
             }
             let metrics = here.metrics();
-            // Only a label makes questions in one packet shorter than their answers.
+            // Batched requests are shorter than their responses only if there is a label.
             assert_eq!(metrics.dropped["too_much_asked"] > 0, label.len() >= 20);
             assert!(metrics.dropped["unknown_asker"] > 0);
-            assert_eq!(peer.metrics().messages_received["ping"], 0, "nobody is pinged for a stranger");
+            assert_eq!(
+                peer.metrics().messages_received["ping"],
+                0,
+                "no ping should be relayed for an unknown sender"
+            );
         });
     }
 }
@@ -159,10 +164,11 @@ fn member_gets_one_full_answer_per_datagram_and_pays_for_the_others() {
             let world = World::new(34, silent());
             let here = start(&world, "here", "10.0.0.1:7946", &label, silent()).await;
             let peer = start(&world, "peer", "10.0.0.2:7946", &label, silent()).await;
-            peer.join(&["10.0.0.1:7946"]).await.expect("it joins");
-            here.set_ping_payload(vec![7; Ack::MAX_PAYLOAD].into()).expect("it fits");
-            let envelope = Envelope::new(&label).expect("short enough");
-            let member = world.network.bind(at("10.0.0.3:7946")).await.expect("free");
+            peer.join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
+            here.set_ping_payload(vec![7; Ack::MAX_PAYLOAD].into())
+                .expect("the value should be within the size limit");
+            let envelope = Envelope::new(&label).expect("a valid length");
+            let member = world.network.bind(at("10.0.0.3:7946")).await.expect("the address should be free");
             let id = NodeId::new("m", 1);
             let joins = Message::Alive(Alive::of(&Member::new(
                 id.clone(),
@@ -170,7 +176,9 @@ fn member_gets_one_full_answer_per_datagram_and_pays_for_the_others() {
                 1,
                 std::time::Instant::now(),
             )));
-            member.try_send(&packet(&envelope, &[joins]), at("10.0.0.1:7946")).expect("it is taken");
+            member
+                .try_send(&packet(&envelope, &[joins]), at("10.0.0.1:7946"))
+                .expect("the send should succeed");
             sleep(secs(1)).await;
             assert_eq!(here.view().alive_count(), 3);
             let (own, other) = (here.view().local().clone(), peer.view().local().clone());
@@ -184,7 +192,7 @@ fn member_gets_one_full_answer_per_datagram_and_pays_for_the_others() {
             {
                 let datagram = packet(&envelope, &vec![message; MAX_PARTS]);
                 let before = here.metrics().bytes_sent;
-                member.try_send(&datagram, own.addr).expect("it is taken");
+                member.try_send(&datagram, own.addr).expect("the send should succeed");
                 sleep(secs(5)).await;
                 let sent = (here.metrics().bytes_sent - before) as usize;
                 assert!(sent <= datagram.len() + extra, "{what}: {sent} bytes for {}", datagram.len());
@@ -206,27 +214,29 @@ fn answers_are_rate_limited_for_unknown_peers_and_not_for_members() {
         let mut asking = Vec::new();
         for (i, name) in ["a member", "a stranger", "another one"].into_iter().enumerate() {
             let addr = SocketAddr::from(([10, 0, 0, 2 + i as u8], 7946));
-            let endpoint = world.network.bind(addr).await.expect("free");
+            let endpoint = world.network.bind(addr).await.expect("the address should be free");
             asking.push((NodeId::new(name, 1), endpoint));
         }
         let (id, member) = &asking[0];
         let joins = Member::new(id.clone(), at("10.0.0.2:7946"), 1, std::time::Instant::now());
         let joins = packet(&envelope, &[Message::Alive(Alive::of(&joins))]);
-        member.try_send(&joins, at("10.0.0.1:7946")).expect("it is taken");
+        member.try_send(&joins, at("10.0.0.1:7946")).expect("the send should succeed");
         sleep(secs(1)).await;
         let target = here.view().local().id.clone();
-        // For two seconds, a ping of each every 10 ms.
+        // Each sender pings every 10 ms for two seconds.
         let mut answers = [0; 3];
         for seq in 0..200 {
             for (answers, (from, endpoint)) in answers.iter_mut().zip(&asking) {
                 let ping = Message::Ping(Ping { seq, target: target.clone(), from: from.clone() });
-                endpoint.try_send(&packet(&envelope, &[ping]), at("10.0.0.1:7946")).expect("it is taken");
+                endpoint
+                    .try_send(&packet(&envelope, &[ping]), at("10.0.0.1:7946"))
+                    .expect("the send should succeed");
                 let mut buf = [0; 2048];
                 *answers += std::iter::from_fn(|| endpoint.try_recv(&mut buf).ok()).count();
             }
             sleep(ms(10)).await;
         }
-        // Up to a second's worth was saved up. The last answer is still on its way.
+        // The rate limiter allows a burst of one second. The last response is still in flight.
         assert!((199..=200).contains(&answers[0]), "{answers:?}");
         let strangers = answers[1] + answers[2];
         assert!((140..=151).contains(&strangers), "{answers:?}");
@@ -243,7 +253,7 @@ fn stream_answer_to_an_unknown_peer_is_no_longer_than_its_question() {
         let nobody = NodeId::new("x", 1);
         let ping = |target: &NodeId| {
             let ping = Message::Ping(Ping { seq: u32::MAX, target: target.clone(), from: nobody.clone() });
-            let ping = memberlist_protocol::wire::native::encoded(&ping, 2048).expect("short");
+            let ping = memberlist_protocol::wire::native::encoded(&ping, 2048).expect("a valid length");
             [head(StreamKind::Ping), framed(&ping)].concat()
         };
         let link = |to: &NodeId| {
@@ -275,11 +285,13 @@ fn stream_answer_to_an_unknown_peer_is_no_longer_than_its_question() {
         ];
         let stranger = source(&world, "10.9.9.9:0").await;
         for (what, said, is_answered) in cases {
-            let mut stream = stranger.dial(addr(0)).await.expect("it listens");
-            stream.write_all(&said).await.expect("it reads");
+            let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
+            stream.write_all(&said).await.expect("the write should succeed");
             stream.shutdown().await.expect("an end");
             let mut answer = Vec::new();
-            let _ = timeout(secs(60), stream.read_to_end(&mut answer)).await.expect("it ends");
+            let _ = timeout(secs(60), stream.read_to_end(&mut answer))
+                .await
+                .expect("timed out waiting for the end");
             assert!(answer.len() <= said.len(), "{what}: {} bytes for {}", answer.len(), said.len());
             assert_eq!(!answer.is_empty(), is_answered, "{what}");
         }

@@ -1,4 +1,4 @@
-//! The certificates of a node: the forms in which people save them, the names in them, and expiry.
+//! Node certificates: file formats, names and expiry.
 
 use std::error::Error;
 use std::time::SystemTime;
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 type Change = fn(&str) -> Vec<u8>;
 
-/// The forms in which people save a PEM, each with the change that leads to it.
+/// Common variations of PEM files, each with the function that produces it.
 const CHANGED: [(&str, Change); 13] = [
     ("as it is", |pem| pem.into()),
     ("CRLF", |pem| pem.replace('\n', "\r\n").into()),
@@ -35,7 +35,7 @@ const CHANGED: [(&str, Change); 13] = [
     }),
 ];
 
-/// The digits between BEGIN and END.
+/// Returns the base64 text between BEGIN and END.
 fn digits(pem: &str) -> String {
     pem.lines().filter(|line| !line.starts_with('-')).collect()
 }
@@ -50,7 +50,7 @@ fn shows_nothing(error: &TlsError, key: &str, what: &str) {
     }
     for part in digits(key).as_bytes().windows(6) {
         let numbers = part.iter().map(u8::to_string).collect::<Vec<_>>().join(",");
-        let text = std::str::from_utf8(part).expect("it is base64");
+        let text = std::str::from_utf8(part).expect("base64 should be ASCII");
         assert!(!told.contains(text) && !told.contains(&numbers), "{what}: {told}");
     }
 }
@@ -81,7 +81,7 @@ fn unusable_key_is_refused_by_its_form_and_no_error_shows_a_part_of_it() {
     let section = |label: &str, head: &str| {
         format!("-----BEGIN {label}-----\n{head}{}\n-----END {label}-----\n", digits(&key)).into_bytes()
     };
-    // The beginnings of what `openssl pkcs12 -export`, `pkcs8 -topk8` and `crl2pkcs7` write.
+    // The first bytes of the output of `openssl pkcs12 -export`, `pkcs8 -topk8` and `crl2pkcs7`.
     let pkcs12 =
         b"\x30\x82\x03\xFC\x02\x01\x03\x30\x82\x03\xB2\x06\x09\x2A\x86\x48\x86\xF7\x0D\x01\x07\x01".to_vec();
     let encrypted =
@@ -102,7 +102,7 @@ fn unusable_key_is_refused_by_its_form_and_no_error_shows_a_part_of_it() {
         shows_nothing(&error, &key, name);
     }
     for (bytes, form) in [(pkcs12, Unusable::Pkcs12), (pkcs7, Unusable::Pkcs7)] {
-        let error = Tls::from_pem(NAME, &certificate, &key, &bytes).expect_err("it is a container");
+        let error = Tls::from_pem(NAME, &certificate, &key, &bytes).expect_err("containers are unsupported");
         assert!(matches!(&error, TlsError::Unusable(_, is) if *is == form), "{error}");
     }
     // Arguments in the wrong order.
@@ -141,9 +141,9 @@ fn unusable_key_is_refused_by_its_form_and_no_error_shows_a_part_of_it() {
 
 const GOSSIP: &str = "gossip.shop.example";
 
-/// TLS settings that check certificates as rustls does, and no further.
+/// Returns TLS settings with only the certificate checks of rustls.
 fn lax(authority: &Authority, own: &Certified) -> Tls {
-    Tls::with_configs(GOSSIP, authority.client(Some(own)), authority.server(own)).expect("a good name")
+    Tls::with_configs(GOSSIP, authority.client(Some(own)), authority.server(own)).expect("a valid name")
 }
 
 #[test]
@@ -151,30 +151,34 @@ fn a_wildcard_certificate_is_refused_whichever_side_dials() {
     paused(async {
         let authority = Authority::new();
         let mut world = World::new(1, Config::lan());
-        // DNS names are compared without case and without a final dot, and further names do no harm.
+        // DNS name comparison ignores case and a trailing dot. Additional names are allowed.
         for (i, (named, names)) in
             [(GOSSIP, &[GOSSIP][..]), ("gossip.shop.example.", &["*.shop.example", "Gossip.Shop.EXAMPLE"])]
                 .into_iter()
                 .enumerate()
         {
             let tls =
-                authority.sign(names, |_| ()).trusting(named, &[&authority]).expect("a good certificate");
+                authority.sign(names, |_| ()).trusting(named, &[&authority]).expect("a valid certificate");
             world.add(world.builder(i).tls(tls)).await;
         }
         world.join_to(1, 0).await;
         world.join_to(0, 1).await;
 
         let web = authority.sign(&["*.shop.example"], |_| ());
-        let server = world.builder(2).tls(lax(&authority, &web)).start().await.expect("it starts");
+        let server =
+            world.builder(2).tls(lax(&authority, &web)).start().await.expect("the node should start");
         for (from, to) in [(&server, 0), (&world.nodes[0], 2)] {
             let joined = from.join(&[&seed(to)]).await;
             assert!(matches!(joined, Err(JoinError::Tls(..))), "to {to}: {joined:?}");
         }
         assert_eq!((server.view().alive_count(), world.nodes[0].view().alive_count()), (1, 2));
-        // The settings of its own node refuse it at once; and a wildcard is no name of a cluster.
-        let error = web.trusting(GOSSIP, &[&authority]).expect_err("the others would refuse it");
+        // A node rejects its own wildcard certificate immediately. A wildcard is also invalid as the
+        // cluster's name.
+        let error =
+            web.trusting(GOSSIP, &[&authority]).expect_err("a wildcard certificate should be rejected");
         assert!(matches!(error, TlsError::Own(_)) && error.to_string().contains("*.shop.example"), "{error}");
-        let error = web.trusting("*.shop.example", &[&authority]).expect_err("that is no name");
+        let error =
+            web.trusting("*.shop.example", &[&authority]).expect_err("a wildcard is not a valid name");
         assert!(matches!(error, TlsError::Name(_)), "{error}");
         server.shutdown().await;
     });
@@ -184,13 +188,15 @@ fn a_wildcard_certificate_is_refused_whichever_side_dials() {
 fn expired_or_expiring_certificate_is_warned_of_at_start_and_replacement() {
     Log::of(|log| async move {
         let authority = Authority::new();
-        let since_1970 = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is right");
+        let since_1970 = SystemTime::UNIX_EPOCH.elapsed().expect("the clock should be after 1970");
         let ends_in = |days: u64| {
             let time = secs(days * 24 * 3600 + 600);
             authority
                 .sign(&[NAME], |params| params.not_after = date_time_ymd(1970, 1, 1) + (since_1970 + time))
         };
-        let of = |own: Certified| own.trusting(NAME, &[&authority]).expect("that is for others to judge");
+        let of = |own: Certified| {
+            own.trusting(NAME, &[&authority]).expect("only peers should reject the certificate")
+        };
         let world = World::new(2, Config::lan());
         let own = |log: &Log| {
             log.with("TLS certificate warning").into_iter().map(|line| line.text).collect::<Vec<_>>()
@@ -203,8 +209,8 @@ fn expired_or_expiring_certificate_is_warned_of_at_start_and_replacement() {
         for (i, (certified, warning)) in cases.into_iter().enumerate() {
             log.clear();
             let tls = of(certified);
-            assert!(own(&log).is_empty(), "it is in no use yet");
-            let node = world.builder(i).tls(tls.clone()).start().await.expect("it starts");
+            assert!(own(&log).is_empty(), "an unused certificate should cause no warning");
+            let node = world.builder(i).tls(tls.clone()).start().await.expect("the node should start");
             assert!(matches!(&own(&log)[..], [line] if line.contains(warning)), "{:?}", own(&log));
             log.clear();
             tls.replace(&of(ends_in(300)));
@@ -224,17 +230,17 @@ fn expired_or_expiring_certificate_is_warned_of_at_start_and_replacement() {
 fn a_certificate_that_runs_out_while_its_node_runs_is_a_warning_then() {
     Log::of(|log| async move {
         let authority = Authority::new();
-        let end = SystemTime::UNIX_EPOCH.elapsed().expect("the clock is right") + secs(1);
+        let end = SystemTime::UNIX_EPOCH.elapsed().expect("the clock should be after 1970") + secs(1);
         let short = authority.sign(&[NAME], |params| params.not_after = date_time_ymd(1970, 1, 1) + end);
         let world = World::new(2, Config::lan());
-        let tls = short.trusting(NAME, &[&authority]).expect("it is good for a second");
-        let node = world.builder(0).tls(tls).start().await.expect("it starts");
+        let tls = short.trusting(NAME, &[&authority]).expect("the certificate should be valid for a second");
+        let node = world.builder(0).tls(tls).start().await.expect("the node should start");
         // The node runs in virtual time, certificates expire in real time.
         while log.with("expired 0 min ago").is_empty() {
             sleep(secs(3600)).await;
         }
         sleep(secs(3600)).await;
-        assert_eq!(log.with("expired").len(), 1, "the same words come once");
+        assert_eq!(log.with("expired").len(), 1, "the warning should be logged once");
         node.shutdown().await;
     });
 }

@@ -1,4 +1,5 @@
-//! Encryption, labels and compression of a whole cluster: who is let in, who is refused, and that both sides can read why.
+//! Encryption, labels and compression in a cluster: which nodes can join, and how both sides report a
+//! refusal.
 
 use actix_memberlist::{
     Cluster, ClusterBuilder, Config, EncryptionMode, JoinError, Key, Keyring, Refusal, UserBytes,
@@ -45,21 +46,25 @@ fn a_node_with_another_key_or_label_is_refused_and_both_sides_can_read_why() {
             (plain(6).label("other"), Refusal::Label, "label"),
         ];
         for (builder, why, reason) in cases {
-            let stranger = builder.start().await.expect("it starts");
+            let stranger = builder.start().await.expect("the node should start");
             let counted = |node: &Cluster| node.metrics().dropped[reason];
             let (here, there) = (counted(&world.nodes[0]), stranger.metrics().dropped["stream_refused"]);
-            assert_eq!(refused(stranger.join(&[&seed(0)]).await), why, "it came to us");
+            assert_eq!(refused(stranger.join(&[&seed(0)]).await), why, "the outsider dials the cluster");
             assert_eq!(counted(&world.nodes[0]), here + 1, "{reason}");
             assert_eq!(stranger.metrics().dropped["stream_refused"], there + 1);
-            // The other way round, and in datagrams.
+            // Test the opposite direction, and datagrams.
             let at = stranger.view().local().addr;
-            assert_eq!(refused(world.nodes[1].join(&[&at.to_string()]).await), why, "we came to it");
+            assert_eq!(
+                refused(world.nodes[1].join(&[&at.to_string()]).await),
+                why,
+                "the cluster dials the outsider"
+            );
             assert!(world.nodes[1].ping("stranger", at).await.is_err());
             assert!(stranger.ping("n000", addr(0)).await.is_err());
             assert_eq!(stranger.view().all().count(), 1);
             stranger.shutdown().await;
         }
-        assert_eq!(world.nodes[0].view().rev(), before, "nothing has changed");
+        assert_eq!(world.nodes[0].view().rev(), before, "the view should be unchanged");
         for hint in ["have the same keys", "gossip_verify_outgoing", "have the same label"] {
             assert!(!log.with(hint).is_empty(), "{hint}: {:?}", log.lines());
         }
@@ -71,26 +76,31 @@ fn a_node_with_another_key_or_label_is_refused_and_both_sides_can_read_why() {
 fn bytes_for_an_address_arrive_at_each_step_towards_encryption() {
     paused(async {
         let mut world = sealed(11, 2).await;
-        // This node has joined nobody.
+        // This node has not joined the cluster.
         world.add(with_key(&world, 2, 1)).await;
         let sender = &world.nodes[0];
         for (i, node) in world.nodes.iter().enumerate().skip(1) {
             let (heard, ear) = heard::<UserBytes>();
-            node.serve_bytes(ear.recipient()).expect("it runs").detach();
+            node.serve_bytes(ear.recipient()).expect("the node should be running").detach();
             let mut sent = Vec::new();
             for sealing in [EncryptionMode::Required, EncryptionMode::Outgoing, EncryptionMode::Off] {
                 node.set_sealing(sealing);
                 sender.set_sealing(sealing.max(EncryptionMode::Outgoing));
                 sent.push(Bytes::from(format!("{i} {sealing:?}")));
-                sender.send_to_address(addr(i), sent[sent.len() - 1].clone()).expect("it is taken");
-                world.wait_until(secs(5), |_| heard.borrow().len() == sent.len()).await.expect("it arrives");
+                sender
+                    .send_to_address(addr(i), sent[sent.len() - 1].clone())
+                    .expect("the send should succeed");
+                world
+                    .wait_until(secs(5), |_| heard.borrow().len() == sent.len())
+                    .await
+                    .expect("the message should arrive");
             }
             assert!(heard.borrow().iter().map(|message| &message.bytes).eq(&sent), "{sent:?}");
         }
         // A message to an address without a node is lost, and counted.
-        sender.send_to_address(addr(9), Bytes::from_static(b"x")).expect("it is taken");
+        sender.send_to_address(addr(9), Bytes::from_static(b"x")).expect("the send should succeed");
         let counted = |w: &World| w.nodes[0].metrics().dropped["nobody_there"] == 1;
-        world.wait_until(secs(5), counted).await.expect("it is counted");
+        world.wait_until(secs(5), counted).await.expect("the drop should be counted");
     });
 }
 
@@ -102,9 +112,9 @@ fn streams_are_compressed_where_it_pays() {
             let mut world = World::new(3, Config { compress_streams, ..Config::lan() });
             world.start(2).await;
             for node in &world.nodes {
-                node.set_meta(vec![7; 500].into()).await.expect("it fits");
+                node.set_meta(vec![7; 500].into()).await.expect("the value should be within the size limit");
             }
-            world.nodes[1].join(&[&seed(0)]).await.expect("it joins");
+            world.nodes[1].join(&[&seed(0)]).await.expect("the join should succeed");
             assert!(agree(&world, 2).await);
             sizes.push(world.nodes[1].metrics().stream_bytes_sent);
         }
@@ -122,12 +132,15 @@ fn compressed_messages_of_every_length_arrive() {
             }
             world.join_to(1, 0).await;
             let (_, ear) = heard::<UserBytes>();
-            world.nodes[0].serve_bytes(ear.recipient()).expect("the first").detach();
-            let peer = world.nodes[1].peers().into_iter().next().expect("it has joined");
+            world.nodes[0]
+                .serve_bytes(ear.recipient())
+                .expect("no handler should be registered yet")
+                .detach();
+            let peer = world.nodes[1].peers().into_iter().next().expect("the peer should have joined");
             for len in [17_000, 40_000, 64 << 10, 70_000, 1 << 20, 20 << 20] {
                 let text: Vec<u8> = (0..len).map(|i| b"a member, "[i % 10] ^ (i / 500) as u8 & 3).collect();
                 let before = world.nodes[1].metrics().stream_bytes_sent;
-                let sent = peer.send_bytes(text.into()).expect("there is room").await;
+                let sent = peer.send_bytes(text.into()).expect("the queue should have capacity").await;
                 assert!(sent.is_ok(), "{len}: {sent:?}");
                 assert!(world.nodes[1].metrics().stream_bytes_sent - before < len as u64 / 2);
             }
@@ -144,10 +157,10 @@ fn keys_are_added_from_many_threads_at_once_and_none_is_lost() {
             let ring = &ring;
             scope.spawn(move || {
                 for _ in 0..100 {
-                    ring.install(key(n)).expect("there is room");
-                    ring.use_key(&key(n)).expect("it is there");
+                    ring.install(key(n)).expect("the keyring should have capacity");
+                    ring.use_key(&key(n)).expect("the key should be installed");
                     assert!(ring.list().contains(&key(n)));
-                    ring.install(key(1)).expect("it is there already");
+                    ring.install(key(1)).expect("reinstalling a key should succeed");
                 }
             });
         }
@@ -166,7 +179,7 @@ fn plaintext_is_counted_until_none_comes_and_then_refused() {
             let metrics = world.nodes[i].metrics();
             metrics.packets_unsealed + metrics.streams_unsealed
         };
-        // Two nodes begin to encrypt, and count what still comes in plaintext.
+        // Two nodes start encrypting, and count the plaintext that they still receive.
         for node in &world.nodes[..2] {
             node.set_sealing(EncryptionMode::Outgoing);
         }
@@ -174,16 +187,19 @@ fn plaintext_is_counted_until_none_comes_and_then_refused() {
         let streams = || world.nodes[..2].iter().map(|n| n.metrics().streams_unsealed).sum::<u64>();
         let before = (unencrypted(0), streams());
         tokio::time::sleep(minute).await;
-        assert!(unencrypted(0) > before.0 && streams() > before.1, "the third is still to follow");
+        assert!(
+            unencrypted(0) > before.0 && streams() > before.1,
+            "the third node should still send plaintext"
+        );
         world.nodes[2].set_sealing(EncryptionMode::Outgoing);
         tokio::time::sleep(secs(1)).await;
         let before = [0, 1, 2].map(unencrypted);
         tokio::time::sleep(minute).await;
-        assert_eq!([0, 1, 2].map(unencrypted), before, "now it can be seen that all have");
+        assert_eq!([0, 1, 2].map(unencrypted), before, "no node should send plaintext");
         for node in &world.nodes {
             node.set_sealing(EncryptionMode::Required);
         }
-        let plain = world.builder(3).start().await.expect("it starts");
+        let plain = world.builder(3).start().await.expect("the node should start");
         assert_eq!(refused(plain.join(&[&seed(0)]).await), Refusal::Key);
         assert!(plain.ping("n000", addr(0)).await.is_err());
         let metrics = world.nodes[0].metrics();
@@ -200,9 +216,9 @@ fn a_keyring_that_several_nodes_share_changes_for_all_of_them() {
         for i in 0..2 {
             world.add(world.builder(i).keyring(ring.clone())).await;
         }
-        ring.install(key(2)).expect("there is room");
-        ring.use_key(&key(2)).expect("it is there");
-        world.nodes[1].join(&[&seed(0)]).await.expect("it joins");
+        ring.install(key(2)).expect("the keyring should have capacity");
+        ring.use_key(&key(2)).expect("the key should be installed");
+        world.nodes[1].join(&[&seed(0)]).await.expect("the join should succeed");
         assert!(agree(&world, 2).await);
     });
 }

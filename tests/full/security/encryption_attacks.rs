@@ -1,6 +1,6 @@
-//! Hostile bytes against a node with keys: from senders without a key and from senders with one.
+//! Malicious input to a node that uses encryption, from senders with and without the key.
 //!
-//! Chance begins at a fixed seed, so that a failure repeats; `HOSTILE_SEED` sets another one.
+//! The random seed is fixed, so that failures are reproducible. Set `HOSTILE_SEED` to override it.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::generator::{Cast, DATAGRAM_BUDGET, Dice};
 use super::sealed_cluster::{key, keys, with_key};
 
-/// Runs of the reader, of its peer, and of an outsider.
+/// Instance IDs of the reader, its peer and an outsider.
 const READER: u64 = 2;
 const PEER: u64 = 1;
 const OUTSIDER: u64 = 77;
@@ -37,7 +37,7 @@ fn guard(label: &str, n: u8) -> PacketCodec {
     guard_of(label, n, &Config::lan())
 }
 
-/// A message of each kind, and a broadcast of so many bytes.
+/// Returns a message of each kind, and a broadcast of `bytes` bytes.
 fn messages(about: &NodeId, bytes: usize) -> Vec<Message> {
     let cast = Cast { about: about.clone(), ..Cast::of("", "peer") };
     let mut messages = cast.each_kind();
@@ -54,7 +54,7 @@ fn body(messages: &[Message]) -> Vec<u8> {
     packer.finish().unwrap().to_vec()
 }
 
-/// Takes a datagram apart as a node does.
+/// Decodes a datagram as a node does.
 fn take(guard: &mut PacketCodec, datagram: &mut [u8]) -> Result<(), WireError> {
     for part in PacketMessages::of(guard.unwrap(READER, datagram, |_| {})?.body)? {
         codec::decode(part?)?;
@@ -110,10 +110,10 @@ fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
                 assert!(!reader.read(&spoilt));
             }
         }
-        assert!(reader.read(packet), "an honest one opens after all that");
-        assert!(!reader.read(packet), "and only once");
+        assert!(reader.read(packet), "a valid packet should still decrypt");
+        assert!(!reader.read(packet), "a replayed packet should be dropped");
     }
-    // Random bytes behind a right beginning, one byte more of it each time.
+    // Random bytes after valid prefixes of increasing length.
     for _ in 0..20_000 {
         let len = dice.below(300);
         let mut bytes = dice.bytes(len);
@@ -122,7 +122,7 @@ fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
         bytes[..known].copy_from_slice(&right[..known]);
         assert!(!reader.read(&bytes));
     }
-    // Packets under another key or label, for another node, from the node itself, and a repeated one.
+    // Packets with the wrong key, label or receiver, a reflected packet and a replayed packet.
     let good = body(&messages(&about, 60));
     for (packet, reason) in [
         (sealed(&mut guard("town", 9), PEER, Some(READER), &good), WireError::Sealed),
@@ -164,11 +164,11 @@ fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
     ] {
         assert!(reader.reasons.contains_key(&reason), "never dropped for {reason:?}: {:?}", reader.reasons);
     }
-    assert!(reader.guard.seals().senders() < 10, "those who did not open have left nothing behind");
+    assert!(reader.guard.seals().senders() < 10, "packets that fail to decrypt should leave no state");
 }
 
-/// A packet under an honest seal that says that its body is compressed, whatever that is. The flag is
-/// encrypted as well, so it has to be there before.
+/// Returns a validly encrypted packet with an arbitrary body that is flagged as compressed. The flag must be
+/// set before encryption.
 fn forged_compressed(peer: &mut PacketCodec, body: &[u8]) -> Vec<u8> {
     let mut packet = b"\xB1\xF4\x04town\x0D".to_vec();
     let head = packet.len();
@@ -189,7 +189,7 @@ fn unknown_instances_take_a_bounded_memory() {
     }
 }
 
-// A live node.
+// Tests against a running node.
 
 type Stream = Box<dyn Connection>;
 
@@ -198,7 +198,7 @@ struct Intruder {
     world: World,
     endpoint: std::sync::Arc<dyn Endpoint>,
     guard: PacketCodec,
-    /// The revision of the node's view at the beginning.
+    /// The initial revision of the node's view.
     rev: u64,
 }
 
@@ -234,11 +234,11 @@ impl Intruder {
         (stream, seals)
     }
 
-    /// What is answered until the node ends the stream, and how long that took.
+    /// Reads until the node closes the stream. Returns the response and the elapsed time.
     async fn end(&self, mut stream: Stream) -> (Vec<u8>, Duration) {
         let (start, mut answer) = (Instant::now(), Vec::new());
         let ended = timeout(secs(60), stream.read_to_end(&mut answer)).await;
-        assert!(ended.is_ok(), "the node keeps the stream");
+        assert!(ended.is_ok(), "the node did not close the stream");
         (answer, start.elapsed())
     }
 
@@ -263,7 +263,7 @@ impl Intruder {
         self.node().metrics().dropped[reason]
     }
 
-    /// The node is as it was, and no stream is left.
+    /// Asserts that the node's state is unchanged and that no stream remains open.
     async fn unharmed(&self) {
         sleep(secs(10)).await;
         let view = self.node().view();
@@ -357,7 +357,7 @@ fn compressed_blocks_with_false_lengths_end_their_encrypted_stream() {
             head(BLOCK as u32, BLOCK as u32 + 1),
             head(u32::MAX, u32::MAX),
             head(1 << 31, 0),
-            // Allowed as such, but what follows is no block.
+            // The header is valid, but the data is not a compressed block.
             [head(100, 1000), vec![0xEE; 100]].concat(),
         ];
         for (n, lie) in lies.iter().enumerate() {
@@ -404,7 +404,7 @@ fn a_key_command_is_followed_by_the_member_that_it_names_alone() {
             let order =
                 codec::encode_order(&AddressedCommand { from, to, order: RotationCommand::Install(key(5)) });
             let answer = intruder.send_encrypted(StreamKind::Order.byte(), order.len() as u32, &order).await;
-            assert!(!answer.is_empty(), "it says how things stand");
+            assert!(!answer.is_empty(), "the node should respond with its status");
             assert_eq!(keys(intruder.node()), expected);
         }
     });
@@ -444,7 +444,8 @@ fn peer_with_the_key_is_believed_under_any_name() {
             from: "nobody".into(),
             evidence: Evidence::Hearsay,
         });
-        // The first packet is encrypted for any receiver, but members encrypt accusations for one alone.
+        // The first packet is encrypted for any receiver, but members encrypt suspicions for a specific
+        // receiver.
         intruder.guard.wrap(OUTSIDER, None, &body(std::slice::from_ref(&accusation)), &mut out).unwrap();
         intruder.endpoint.try_send(&out, addr(0)).unwrap();
         sleep(ms(50)).await;
@@ -453,9 +454,9 @@ fn peer_with_the_key_is_believed_under_any_name() {
         intruder.guard.wrap(OUTSIDER, Some(local.run()), &body(&[accusation]), &mut out).unwrap();
         intruder.endpoint.try_send(&out, addr(0)).unwrap();
         let suspected = |w: &World| w.state(0, 1) == Some(MemberState::Suspect);
-        intruder.world.wait_until(secs(1), suspected).await.expect("as documented");
-        // The accused member refutes.
+        intruder.world.wait_until(secs(1), suspected).await.expect("a peer with the key should be trusted");
+        // The suspected member refutes.
         let alive = |w: &World| w.state(0, 1) == Some(MemberState::Alive);
-        intruder.world.wait_until(secs(20), alive).await.expect("it refutes");
+        intruder.world.wait_until(secs(20), alive).await.expect("the member should refute");
     });
 }

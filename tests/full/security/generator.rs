@@ -1,6 +1,7 @@
-//! A generator of malformed messages: random bytes, cut and changed ones, and extreme values in every field.
+//! A generator of malformed messages: random, truncated and corrupted bytes, and extreme values in every
+//! field.
 //!
-//! Chance begins at a fixed seed, so that a failure repeats; `HOSTILE_SEED` sets another one.
+//! The random seed is fixed, so that failures are reproducible. Set `HOSTILE_SEED` to override it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,15 +24,14 @@ use rand::{Rng, RngExt, SeedableRng};
 /// Largest payload of a UDP datagram over IPv4.
 pub(super) const MAX_DATAGRAM: usize = 65_507;
 
-/// What one datagram may make a node allocate in all, the messages in it included.
+/// Maximum total allocation for one datagram and its messages, in bytes.
 pub(super) const DATAGRAM_BUDGET: u64 = 256 << 10;
 
-/// Two labels without a byte in common at the same place.
+/// Two labels that differ at every byte position.
 pub(super) const LABEL: &str = "our town";
 pub(super) const OTHER_LABEL: &str = "elsewhere";
 
-/// The random numbers of a test, and its last input. A test that fails prints both, so that it
-/// can be repeated.
+/// A test's random number generator and its last input. A failing test prints the seed and the input.
 pub(super) struct Dice {
     pub(super) seed: u64,
     pub(super) rng: Xoshiro256PlusPlus,
@@ -44,7 +44,7 @@ impl Dice {
         Self { seed, rng: Xoshiro256PlusPlus::seed_from_u64(seed), case: Vec::new() }
     }
 
-    /// Keeps the next input for the message of a failure.
+    /// Records the next input for the failure message.
     pub(super) fn note(&mut self, case: &[u8]) {
         self.case.clear();
         self.case.extend_from_slice(case);
@@ -84,7 +84,7 @@ impl Drop for Dice {
     }
 }
 
-/// Numbers in place of a byte: every width that a number on the wire can have, as large as it can be.
+/// Replacements for a byte: the extreme values of every integer width on the wire.
 pub(super) const EXTREMES: [&[u8]; 9] = [
     &[0],
     &[127],
@@ -97,13 +97,13 @@ pub(super) const EXTREMES: [&[u8]; 9] = [
     &[254, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255, 255],
 ];
 
-/// `bytes` with each of [`EXTREMES`] in place of each byte.
+/// Returns copies of `bytes` with each byte in turn replaced by each of [`EXTREMES`].
 pub(super) fn extremes(bytes: &[u8]) -> impl Iterator<Item = Vec<u8>> {
     (0..bytes.len())
         .flat_map(move |at| EXTREMES.map(|number| [&bytes[..at], number, &bytes[at + 1..]].concat()))
 }
 
-/// The members that a made-up message names.
+/// The members that a generated message refers to.
 #[derive(Clone)]
 pub(super) struct Cast {
     pub(super) about: NodeId,
@@ -158,7 +158,7 @@ impl Cast {
         Message::User(UserBroadcast { origin: self.from.clone(), id, kind: "".into(), bytes: bytes.into() })
     }
 
-    /// One message of each kind.
+    /// Returns one message of each kind.
     pub(super) fn each_kind(&self) -> Vec<Message> {
         let messages = vec![
             self.ping(300),
@@ -177,11 +177,11 @@ impl Cast {
             Message::Wait(Wait { from: self.from.clone(), to: self.about.clone(), millis: 200 }),
         ];
         let kinds: BTreeSet<_> = messages.iter().map(Message::kind).collect();
-        assert_eq!(kinds.len(), Message::KINDS, "a kind of message is not tried");
+        assert_eq!(kinds.len(), Message::KINDS, "a message kind is not covered");
         messages
     }
 
-    /// One message of each kind, as long as it may be.
+    /// Returns one message of each kind at its maximum size.
     pub(super) fn each_kind_at_its_longest() -> Vec<Message> {
         let long = |c: &str| c.repeat(MAX_NAME);
         let cast = Self { addr: "[2001:db8::1]:65535".parse().unwrap(), ..Self::of(&long("a"), &long("b")) };
@@ -205,7 +205,7 @@ pub(super) fn written(message: &Message) -> Bytes {
     codec::encoded(message, usize::MAX).unwrap()
 }
 
-/// A packet of parts that need not be messages.
+/// Builds a packet from arbitrary parts.
 pub(super) fn packet_of(label: &str, parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let kind = Envelope::new(label).unwrap().open_stream(StreamKind::Ping);
     let mut packet = kind[..kind.len() - 1].to_vec();
@@ -221,8 +221,7 @@ pub(super) fn packet(label: &str, messages: &[Message]) -> Vec<u8> {
     packet_of(label, &messages.iter().map(written).collect::<Vec<_>>())
 }
 
-/// Packets within packets, by every way in: as the bytes of a user, as an ack's payload, as metadata,
-/// and as a part itself.
+/// Nests a packet in other packets: as user bytes, as an ack payload, as metadata and as a part.
 pub(super) fn nested(cast: &Cast, label: &str, inner: &[u8]) -> Vec<Vec<u8>> {
     let mut alive = cast.alive();
     alive.tags = PackedTags::default();
@@ -236,7 +235,7 @@ pub(super) fn nested(cast: &Cast, label: &str, inner: &[u8]) -> Vec<Vec<u8>> {
     ]
 }
 
-/// Reads a datagram as a node does, and keeps each message in it.
+/// Decodes a datagram as a node does, and collects its messages.
 pub(super) fn read(envelope: &Envelope, datagram: &[u8]) -> (Vec<Message>, Option<WireError>) {
     let mut messages = Vec::new();
     let mut all = || {
@@ -257,7 +256,7 @@ pub(super) fn addr(node: &Cluster) -> SocketAddr {
     node.view().local().addr
 }
 
-/// A stream's bytes: the envelope, the kind, a length and what it is the length of.
+/// Builds a stream from the envelope, the kind, a length prefix and a body.
 pub(super) fn stream_of(label: &str, kind: StreamKind, len: usize, body: &[u8]) -> Vec<u8> {
     let head = Envelope::new(label).unwrap().open_stream(kind);
     [&head[..], &u32::try_from(len).unwrap().to_le_bytes(), body].concat()

@@ -1,4 +1,4 @@
-//! Keys and labels after restarts and power cuts: a change is kept, and locks out no member that may come back.
+//! Key and label changes survive restarts and power failures, and lock out no member that may return.
 
 use std::time::Duration;
 use std::{fs, io};
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::sealed_cluster::{agree, key, keys, rotate};
 
-/// The two files that a node keeps: its keys, and what it needs to rejoin.
+/// A node's keyring file and rejoin file.
 #[derive(Clone)]
 struct Disk {
     keyring: MemoryStore,
@@ -39,13 +39,13 @@ impl Kept {
             kept.start(i, |builder| builder).await;
         }
         kept.world.meet().await;
-        // Long enough for each to note whom it knows.
+        // Wait until each node has written its rejoin file.
         sleep(PATIENCE).await;
         kept
     }
 
-    /// Starts a node, for the first time or anew, with the configuration that it had at first and these
-    /// changes. If it runs it is killed before.
+    /// Starts or restarts a node with its initial configuration plus `change`. Kills a running instance
+    /// first.
     async fn start(&mut self, i: usize, change: impl FnOnce(ClusterBuilder) -> ClusterBuilder) {
         self.starts += 1;
         if i < self.world.nodes.len() {
@@ -54,17 +54,17 @@ impl Kept {
         let builder = self.world.builder(i).key(key(1)).label("old").rng_seed(self.starts);
         let builder = builder.memory_keyring(&self.disks[i].keyring).memory_store(&self.disks[i].rejoin);
         self.world.add(change(builder)).await;
-        // It takes the place of its former instance, if there is one.
+        // Replace the previous instance, if any.
         if i + 1 < self.world.nodes.len() {
             self.world.nodes.swap_remove(i);
         }
     }
 
-    /// Kills a node, and waits until the first `n` hold it for dead.
+    /// Kills a node, and waits until the first `n` nodes declare it dead.
     async fn dies(&self, i: usize, n: usize) {
         self.world.kill(i).await;
         let dead = |w: &World| w.all_hold(0..n, i, MemberState::Dead);
-        self.world.wait_until(PATIENCE, dead).await.expect("it is dead");
+        self.world.wait_until(PATIENCE, dead).await.expect("the member should be dead");
     }
 
     /// Kills all nodes, resets their files to what they were before, and starts the nodes
@@ -110,7 +110,7 @@ fn labels(own: &str, accepted: &[&str]) -> (String, Vec<String>) {
 fn new_key_survives_restart_and_power_cut_and_the_old_one_opens_nothing() {
     Log::of(async |log| {
         let mut kept = Kept::cluster(1, 4).await;
-        kept.rotate(2, 2, PATIENCE).await.expect("all follow");
+        kept.rotate(2, 2, PATIENCE).await.expect("all members should apply the change");
         kept.start(3, |builder| builder).await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(2)]);
         let warned = log.with("instead of the configured key");
@@ -122,7 +122,8 @@ fn new_key_survives_restart_and_power_cut_and_the_old_one_opens_nothing() {
         kept.power_cut().await;
         kept.agree(4).await;
         assert!(kept.world.nodes.iter().all(|node| keys(node) == [key(2)]));
-        let thief = kept.world.builder(4).key(key(1)).label("old").start().await.expect("it starts");
+        let thief =
+            kept.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
         is_refused(&thief, "10.0.0.1").await;
         let shown = format!("{:?}", log.lines());
         assert!(!shown.contains("0101010101") && !shown.contains("AQEBAQ"), "{shown}");
@@ -141,14 +142,21 @@ fn a_wrong_key_of_the_first_start_gives_way_to_the_corrected_one() {
         is_refused(&kept.world.nodes[3], "10.0.0.1").await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(9)]);
         let tried = log.with("peer refused this node");
-        assert!(tried.last().expect("it was refused").text.contains(&key(8).id().to_string()), "{tried:?}");
+        assert!(
+            tried.last().expect("the refusal should be logged").text.contains(&key(8).id().to_string()),
+            "{tried:?}"
+        );
 
         kept.start(3, |builder| builder).await;
-        assert_eq!(keys(&kept.world.nodes[3]), [key(9)], "it may have come with a rotation");
-        kept.world.nodes[3].join(&["10.0.0.1"]).await.expect("the corrected one is tried");
+        assert_eq!(
+            keys(&kept.world.nodes[3]),
+            [key(9)],
+            "the stored key may come from a rotation and must be kept"
+        );
+        kept.world.nodes[3].join(&["10.0.0.1"]).await.expect("the corrected key should be tried");
         kept.agree(4).await;
-        assert_eq!(keys(&kept.world.nodes[3]), [key(1)], "the wrong one opens nothing any more");
-        let text = kept.disks[3].keyring.record().expect("it was saved");
+        assert_eq!(keys(&kept.world.nodes[3]), [key(1)], "the wrong key should be removed");
+        let text = kept.disks[3].keyring.record().expect("the file should have been saved");
         assert_eq!(Keys::decode(&text), Ok(Keys::new(key(1))));
     });
 }
@@ -157,17 +165,17 @@ fn a_wrong_key_of_the_first_start_gives_way_to_the_corrected_one() {
 fn node_that_missed_a_rotation_comes_back_with_the_new_key_configured() {
     paused(async {
         let mut kept = Kept::cluster(12, 4).await;
-        // Twice: the first time the key of the file was configured, the second time it came with a rotation.
+        // The stored key comes from the configuration in the first round, and from a rotation in the second.
         for new in [2, 4] {
             kept.dies(3, 3).await;
-            kept.world.nodes[0].force_leave("n003").await.expect("it is dead");
-            kept.rotate(0, new, PATIENCE).await.expect("the others follow");
+            kept.world.nodes[0].force_leave("n003").await.expect("the member should be dead");
+            kept.rotate(0, new, PATIENCE).await.expect("the remaining members should apply the change");
             kept.start(3, |builder| builder.seeds("10.0.0.1")).await;
             sleep(PATIENCE).await;
-            assert_eq!(kept.world.nodes[3].view().alive_count(), 1, "the old key does not help");
+            assert_eq!(kept.world.nodes[3].view().alive_count(), 1, "the old key should not allow a rejoin");
             kept.start(3, |builder| builder.key(key(new)).seeds("10.0.0.1")).await;
             kept.agree(4).await;
-            kept.rotate(1, new + 1, PATIENCE).await.expect("all are there");
+            kept.rotate(1, new + 1, PATIENCE).await.expect("all members should be alive");
             assert_eq!(keys(&kept.world.nodes[3]), [key(new + 1)]);
         }
     });
@@ -177,9 +185,10 @@ fn node_that_missed_a_rotation_comes_back_with_the_new_key_configured() {
 fn rotated_away_key_is_not_taken_from_the_configuration_again() {
     paused(async {
         let mut kept = Kept::cluster(13, 3).await;
-        kept.rotate(0, 2, PATIENCE).await.expect("all follow");
+        kept.rotate(0, 2, PATIENCE).await.expect("all members should apply the change");
         kept.power_cut().await;
-        let thief = kept.world.builder(9).key(key(1)).label("old").start().await.expect("it starts");
+        let thief =
+            kept.world.builder(9).key(key(1)).label("old").start().await.expect("the node should start");
         kept.world.network.partition(&[addr(2), addr(9)], &[0, 1].map(addr));
         kept.start(2, |builder| builder.seeds("10.0.0.10")).await;
         sleep(PATIENCE).await;
@@ -198,15 +207,15 @@ fn key_rotation_fails_at_a_member_that_cannot_save_its_keys() {
         disk.fail(Some(io::ErrorKind::StorageFull));
         let report = kept.rotate(0, 2, secs(5)).await.expect_err("a disk is full");
         assert_eq!((report.step, report.members, report.acknowledged), ("install", 3, 2));
-        let (id, why) = report.failed.iter().next().expect("one is named");
+        let (id, why) = report.failed.iter().next().expect("the report should name a member");
         assert!(id.name() == "n002" && why.contains("no storage space"), "{report}");
-        let ring = kept.world.nodes[2].keyring().expect("it has one");
+        let ring = kept.world.nodes[2].keyring().expect("the node should have a keyring");
         assert_eq!(ring.install(key(3)), Err(KeyError::NotKept(io::ErrorKind::StorageFull)));
         assert_eq!(ring.list(), [key(1)]);
         disk.fail(None);
-        kept.rotate(0, 2, PATIENCE).await.expect("there is room again");
+        kept.rotate(0, 2, PATIENCE).await.expect("the rotation should succeed after the disk recovers");
         for disk in &kept.disks {
-            let text = disk.keyring.record().expect("it was saved");
+            let text = disk.keyring.record().expect("the file should have been saved");
             assert_eq!(Keys::decode(&text), Ok(Keys::new(key(2))));
         }
     });
@@ -217,14 +226,14 @@ fn key_rotation_of_a_crashed_leader_goes_on_from_its_file() {
     paused(async {
         let mut kept = Kept::cluster(3, 4).await;
         kept.world.network.partition(&[addr(3)], &[0, 1, 2].map(addr));
-        let report = kept.rotate(0, 2, secs(3)).await.expect_err("one is away");
+        let report = kept.rotate(0, 2, secs(3)).await.expect_err("one member is unreachable");
         assert_eq!((report.step, report.failed.len()), ("install", 1), "{report}");
         kept.power_cut().await;
         assert_eq!(keys(&kept.world.nodes[0]), [key(1), key(2)]);
         kept.world.network.heal();
         kept.agree(4).await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(1)]);
-        kept.rotate(0, 2, PATIENCE).await.expect("the key may still be given to whoever lacks it");
+        kept.rotate(0, 2, PATIENCE).await.expect("the key should still be distributable");
         assert!(kept.world.nodes.iter().all(|node| keys(node) == [key(2)]));
     });
 }
@@ -235,30 +244,34 @@ fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
         let mut kept = Kept::cluster(4, 4).await;
         kept.dies(3, 3).await;
         let id = kept.world.nodes[3].view().local().id.clone();
-        let late = kept.world.builder(4).key(key(1)).label("old").start().await.expect("it starts");
-        late.join(&["10.0.0.2"]).await.expect("it joins");
+        let late =
+            kept.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
+        late.join(&["10.0.0.2"]).await.expect("the join should succeed");
         assert_eq!(late.ready(Until::Members(4), PATIENCE).await, Ok(true));
         sleep(PATIENCE).await;
-        assert!(late.view().get("n003").is_none(), "nobody has told it");
-        let ring = late.keyring().expect("it has one");
+        assert!(late.view().get("n003").is_none(), "the late node should not know the dead member");
+        let ring = late.keyring().expect("the node should have a keyring");
         let within = secs(3);
         for report in [
             ring.rotate_cluster(&late, key(2), within).await,
             late.relabel_cluster("new", within).await,
             late.seal_cluster(within).await,
         ] {
-            let report = report.expect_err("somebody may come back");
+            let report = report.expect_err("a dead member may return");
             assert!(["install", "hear", "use"].contains(&report.step), "{report}");
             assert_eq!((report.members, report.acknowledged), (5, 4), "{report}");
             assert_eq!(report.failed.keys().collect::<Vec<_>>(), [&id], "{report}");
         }
-        assert!(kept.world.nodes[..3].iter().all(|node| keys(node)[0] == key(1)), "nothing was taken away");
+        assert!(
+            kept.world.nodes[..3].iter().all(|node| keys(node)[0] == key(1)),
+            "the old key should remain primary"
+        );
 
-        // It does come back, with its old key.
+        // The dead member returns with its old key.
         kept.start(3, |builder| builder).await;
-        kept.world.nodes[3].join(&["10.0.0.1"]).await.expect("it is still understood");
+        kept.world.nodes[3].join(&["10.0.0.1"]).await.expect("the old key or label should still be accepted");
         kept.agree(4).await;
-        ring.rotate_cluster(&late, key(2), PATIENCE).await.expect("all are there");
+        ring.rotate_cluster(&late, key(2), PATIENCE).await.expect("all members should be alive");
         assert!(kept.world.nodes.iter().all(|node| keys(node) == [key(2)]));
     });
 }
@@ -268,14 +281,17 @@ fn force_leave_works_for_a_reported_member_that_the_node_never_met() {
     paused(async {
         let kept = Kept::cluster(5, 4).await;
         kept.dies(3, 3).await;
-        let late = kept.world.builder(4).key(key(1)).label("old").start().await.expect("it starts");
-        late.join(&["10.0.0.1"]).await.expect("it joins");
+        let late =
+            kept.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
+        late.join(&["10.0.0.1"]).await.expect("the join should succeed");
         assert_eq!(late.ready(Until::Members(4), PATIENCE).await, Ok(true));
         assert_eq!(late.force_leave("n003").await, Err(UpdateError::Unknown));
-        let ring = late.keyring().expect("it has one");
-        ring.rotate_cluster(&late, key(2), secs(2)).await.expect_err("it may come back");
-        late.force_leave("n003").await.expect("the report has named it");
-        ring.rotate_cluster(&late, key(2), PATIENCE).await.expect("it will not");
+        let ring = late.keyring().expect("the node should have a keyring");
+        ring.rotate_cluster(&late, key(2), secs(2)).await.expect_err("a dead member may return");
+        late.force_leave("n003").await.expect("a reported member should be removable");
+        ring.rotate_cluster(&late, key(2), PATIENCE)
+            .await
+            .expect("the rotation should succeed after the forced leave");
         assert!(kept.world.all_hold(0..3, 3, MemberState::Left));
         assert!(kept.world.nodes[..3].iter().all(|node| keys(node) == [key(2)]));
     });
@@ -290,16 +306,19 @@ fn member_that_left_is_expected_back_for_minutes_unless_forced_to_leave() {
             || leader.expected_back().iter().map(|member| member.name().to_owned()).collect::<Vec<_>>();
         for is_gone in [false, true] {
             kept.world.kill(2).await;
-            kept.world.nodes[3].leave(PATIENCE).await.expect("it runs");
+            kept.world.nodes[3].leave(PATIENCE).await.expect("the node should be running");
             kept.world.kill(3).await;
             let away =
                 |w: &World| w.all_hold(0..2, 2, MemberState::Dead) && w.all_hold(0..2, 3, MemberState::Left);
-            kept.world.wait_until(PATIENCE, away).await.expect("one is dead, one has left");
+            kept.world
+                .wait_until(PATIENCE, away)
+                .await
+                .expect("one member should be dead and one should have left");
             let mut names = expected();
             names.sort_unstable();
             assert_eq!(names, ["n002", "n003"]);
             if is_gone {
-                leader.force_leave("n003").await.expect("it has left");
+                leader.force_leave("n003").await.expect("the forced leave should succeed");
             } else {
                 sleep(secs(5 * 60)).await;
             }
@@ -317,11 +336,11 @@ fn member_that_left_is_expected_back_for_minutes_unless_forced_to_leave() {
 fn a_member_that_was_given_the_new_key_before_it_left_gets_in_with_it() {
     paused(async {
         let mut kept = Kept::cluster(10, 3).await;
-        let ring = kept.world.nodes[2].keyring().expect("it has one");
-        ring.install(key(2)).expect("there is room");
-        kept.world.nodes[2].leave(PATIENCE).await.expect("it runs");
+        let ring = kept.world.nodes[2].keyring().expect("the node should have a keyring");
+        ring.install(key(2)).expect("the keyring should have capacity");
+        kept.world.nodes[2].leave(PATIENCE).await.expect("the node should be running");
         kept.world.kill(2).await;
-        kept.rotate(0, 2, PATIENCE).await.expect("the others follow");
+        kept.rotate(0, 2, PATIENCE).await.expect("the remaining members should apply the change");
         kept.start(2, |builder| builder.seeds("10.0.0.1")).await;
         kept.agree(3).await;
         assert_eq!(keys(&kept.world.nodes[2])[0], key(2));
@@ -337,7 +356,7 @@ fn label_is_changed_by_restarts_in_three_steps_and_stays_changed() {
                 let accepted = accepted.iter().map(|label| (*label).to_owned());
                 kept.start(i, |builder| builder.label(own).accept_labels(accepted)).await;
                 kept.agree(4).await;
-                // Long enough for others to gossip about it.
+                // Wait for peers to gossip about the restart.
                 sleep(secs(5)).await;
             }
             assert_eq!(kept.labels(), vec![labels(own, &accepted); 4]);
@@ -349,14 +368,17 @@ fn label_is_changed_by_restarts_in_three_steps_and_stays_changed() {
 fn changed_label_survives_a_power_cut_until_the_configuration_changes() {
     Log::of(async |log| {
         let mut kept = Kept::cluster(7, 4).await;
-        kept.world.nodes[1].relabel_cluster("new", PATIENCE).await.expect("all follow");
+        kept.world.nodes[1]
+            .relabel_cluster("new", PATIENCE)
+            .await
+            .expect("all members should apply the change");
         kept.power_cut().await;
         assert_eq!(kept.labels(), vec![labels("new", &[]); 4]);
         kept.agree(4).await;
         let warned = log.with("update the label in the configuration");
         assert!(warned.len() == 4 && warned[0].fields.contains("label=new configured=old"), "{warned:?}");
 
-        // Some nodes get the new label in their configuration, one of them by a step of a change by restarts.
+        // Some nodes restart with the new label configured, one of them as a step of a rolling label change.
         kept.start(0, |builder| builder.label("new")).await;
         kept.start(1, |builder| builder.accept_labels(["new".to_owned()])).await;
         kept.agree(4).await;
@@ -373,14 +395,17 @@ fn a_change_of_the_label_that_a_power_cut_ends_in_the_middle_goes_on() {
         // The change was half done: two nodes send the new label.
         for (i, node) in kept.world.nodes.iter().enumerate() {
             let (own, other) = if i < 2 { ("new", "old") } else { ("old", "new") };
-            node.set_labels(own, &[other]).expect("it fits");
+            node.set_labels(own, &[other]).expect("the value should be within the size limit");
         }
         sleep(secs(1)).await;
         let before = kept.labels();
         kept.power_cut().await;
         assert_eq!(kept.labels(), before);
         kept.agree(4).await;
-        kept.world.nodes[3].relabel_cluster("new", PATIENCE).await.expect("all follow");
+        kept.world.nodes[3]
+            .relabel_cluster("new", PATIENCE)
+            .await
+            .expect("all members should apply the change");
         assert_eq!(kept.labels(), vec![labels("new", &[]); 4]);
     });
 }
@@ -391,10 +416,13 @@ fn a_key_file_is_readable_by_its_owner_alone_and_follows_a_key_rotation() {
         let dir = Directory::new();
         let file = dir.file("keyring");
         let (a, b) = (local("a").key(key(1)).keyring_file(&file), local("b").key(key(1)));
-        let (a, b) = (a.start().await.expect("it starts"), b.start().await.expect("it starts"));
-        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
-        let ring = b.keyring().expect("it has one");
-        ring.rotate_cluster(&b, key(2), PATIENCE).await.expect("both follow");
+        let (a, b) = (
+            a.start().await.expect("the node should start"),
+            b.start().await.expect("the node should start"),
+        );
+        b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
+        let ring = b.keyring().expect("the node should have a keyring");
+        ring.rotate_cluster(&b, key(2), PATIENCE).await.expect("both members should apply the change");
         a.shutdown().await;
         let text = fs::read_to_string(&file).expect("a file");
         assert_eq!(text, "[\n  \"AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=\"\n]\n");
@@ -403,7 +431,7 @@ fn a_key_file_is_readable_by_its_owner_alone_and_follows_a_key_rotation() {
             use std::os::unix::fs::PermissionsExt;
             assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o600);
         }
-        let a = local("a").keyring_file(&file).start().await.expect("it needs no other key");
+        let a = local("a").keyring_file(&file).start().await.expect("the keyring file should be sufficient");
         assert_eq!(keys(&a), [key(2)]);
         b.shutdown().await;
         a.shutdown().await;
@@ -446,16 +474,16 @@ fn key_file_that_others_can_read_is_used_and_then_closed_to_them() {
     let dir = Directory::new();
     let file =
         dir.write("keyring", "\u{feff}0202020202020202020202020202020202020202020202020202020202020202\r\n");
-    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("it is ours");
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).expect("the test should own the resource");
     real(async {
-        let node = local("a").key(key(1)).keyring_file(&file).start().await.expect("it starts");
+        let node = local("a").key(key(1)).keyring_file(&file).start().await.expect("the node should start");
         assert_eq!(keys(&node), [key(2)]);
         // The temporary file, which is written first, cannot be created.
         fs::create_dir(dir.file("keyring.new")).expect("a directory");
-        let ring = node.keyring().expect("it has one");
+        let ring = node.keyring().expect("the node should have a keyring");
         assert!(matches!(ring.install(key(3)), Err(KeyError::NotKept(_))));
         fs::remove_dir(dir.file("keyring.new")).expect("a directory");
-        ring.install(key(3)).expect("it can be written again");
+        ring.install(key(3)).expect("the file should be writable again");
         assert_eq!(fs::metadata(&file).expect("a file").permissions().mode() & 0o777, 0o600);
         node.shutdown().await;
     });

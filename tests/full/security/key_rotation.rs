@@ -5,10 +5,13 @@ use memberlist_tests::{World, addr, ms, paused, secs, seed};
 
 use super::sealed_cluster::{agree, key, keys, rotate, sealed, unsealed, with_key};
 
-/// Installs a key by hand at all nodes.
+/// Installs a key manually on all nodes.
 fn install(world: &World, n: u8) {
     for node in &world.nodes {
-        node.keyring().expect("it has one").install(key(n)).expect("there is room");
+        node.keyring()
+            .expect("the node should have a keyring")
+            .install(key(n))
+            .expect("the keyring should have capacity");
     }
 }
 
@@ -16,7 +19,7 @@ fn install(world: &World, n: u8) {
 fn a_running_cluster_changes_its_key() {
     paused(async {
         let world = sealed(4, 5).await;
-        let report = rotate(&world.nodes[2], 9, secs(20)).await.expect("all follow");
+        let report = rotate(&world.nodes[2], 9, secs(20)).await.expect("all members should apply the change");
         assert_eq!((report.step, report.members, report.acknowledged), ("remove", 5, 5));
         assert!(world.nodes.iter().all(|node| keys(node) == [key(9)]));
         assert!(agree(&world, 5).await);
@@ -28,7 +31,7 @@ fn two_changes_at_once_lock_nobody_out_and_can_be_repeated() {
     paused(async {
         let world = sealed(14, 5).await;
         let rotate = async |i: usize, to| rotate(&world.nodes[i], to, secs(20)).await;
-        // At the same moment, and one while the other one is at its second step.
+        // Start the second rotation simultaneously, and at various steps of the first.
         for pause in [0, 1, 2, 5, 20] {
             let later = async {
                 tokio::time::sleep(ms(pause)).await;
@@ -39,7 +42,7 @@ fn two_changes_at_once_lock_nobody_out_and_can_be_repeated() {
             assert!(agree(&world, 5).await, "{pause} ms: {}", world.disagreements(5));
             tokio::time::sleep(secs(61)).await;
             assert!(agree(&world, 5).await, "{pause} ms: {}", world.disagreements(5));
-            let again = rotate(2, 1).await.expect("all follow");
+            let again = rotate(2, 1).await.expect("all members should apply the change");
             assert_eq!(again.acknowledged, 5);
         }
     });
@@ -49,7 +52,10 @@ fn two_changes_at_once_lock_nobody_out_and_can_be_repeated() {
 fn a_running_cluster_changes_its_label() {
     paused(async {
         let world = sealed(5, 5).await;
-        let report = world.nodes[1].relabel_cluster("new", secs(20)).await.expect("all follow");
+        let report = world.nodes[1]
+            .relabel_cluster("new", secs(20))
+            .await
+            .expect("all members should apply the change");
         assert_eq!((report.step, report.members, report.acknowledged), ("hear only", 5, 5));
         assert!(world.nodes.iter().all(|node| node.labels() == ("new".to_owned(), vec![])));
         assert!(agree(&world, 5).await);
@@ -61,7 +67,8 @@ fn a_running_cluster_goes_from_plaintext_to_encryption() {
     paused(async {
         let world = unsealed(6, 5).await;
         assert_eq!(world.nodes[3].sealing(), EncryptionMode::Off);
-        let report = world.nodes[3].seal_cluster(secs(20)).await.expect("all follow");
+        let report =
+            world.nodes[3].seal_cluster(secs(20)).await.expect("all members should apply the change");
         assert_eq!((report.step, report.members, report.acknowledged), ("require seals", 5, 5));
         assert!(world.nodes.iter().all(|node| node.sealing() == EncryptionMode::Required));
         let plain = || world.nodes.iter().map(|node| node.metrics().packets_unsealed).sum::<u64>();
@@ -76,7 +83,7 @@ fn a_running_cluster_goes_from_plaintext_to_encryption() {
 fn a_newcomer_with_the_old_key_learns_the_new_one_while_both_are_accepted() {
     paused(async {
         let mut world = sealed(7, 3).await;
-        rotate(&world.nodes[0], 2, secs(20)).await.expect("all follow");
+        rotate(&world.nodes[0], 2, secs(20)).await.expect("all members should apply the change");
         // As if the old key had not been removed everywhere yet.
         install(&world, 1);
         world.add(with_key(&world, 3, 1)).await;
@@ -92,26 +99,30 @@ fn a_key_that_was_installed_by_hand_never_travels_under_another_one() {
     paused(async {
         let world = sealed(10, 3).await;
         install(&world, 2);
-        // A newcomer with the old key joins while both keys are accepted.
+        // A node with the old key joins while both keys are accepted.
         for used in [false, true] {
             if used {
                 for node in &world.nodes[..3] {
-                    node.keyring().expect("it has one").use_key(&key(2)).expect("it is there");
+                    node.keyring()
+                        .expect("the node should have a keyring")
+                        .use_key(&key(2))
+                        .expect("the key should be installed");
                 }
             }
             let i = 3 + usize::from(used);
-            let newcomer = with_key(&world, i, 1).start().await.expect("it starts");
-            newcomer.join(&[&seed(1)]).await.expect("it joins");
+            let newcomer = with_key(&world, i, 1).start().await.expect("the node should start");
+            newcomer.join(&[&seed(1)]).await.expect("the join should succeed");
             tokio::time::sleep(secs(5)).await;
             assert_eq!(keys(&newcomer), [key(1)]);
-            newcomer.leave(secs(5)).await.expect("it runs");
+            newcomer.leave(secs(5)).await.expect("the node should be running");
             newcomer.shutdown().await;
         }
         assert!(world.nodes.iter().all(|node| node.metrics().handed_over == 0));
-        let report = rotate(&world.nodes[0], 2, secs(20)).await.expect("all follow");
+        let report = rotate(&world.nodes[0], 2, secs(20)).await.expect("all members should apply the change");
         assert_eq!(report.acknowledged, 3);
         assert!(world.nodes.iter().all(|node| keys(node) == [key(2)]));
-        // Each was sent the requests to use the new key and to remove the old one, but none to install it.
+        // Each peer received the requests to use the new key and to remove the old key, but no install
+        // request.
         assert!(world.nodes[1..].iter().all(|node| node.metrics().orders == 2));
     });
 }
@@ -124,7 +135,7 @@ fn rotation_gives_no_key_installed_by_hand_to_a_member_without_it() {
         world.add(with_key(&world, 3, 1)).await;
         world.join_to(3, 1).await;
         assert!(agree(&world, 4).await, "{}", world.disagreements(4));
-        let report = rotate(&world.nodes[0], 2, secs(5)).await.expect_err("one does not have it");
+        let report = rotate(&world.nodes[0], 2, secs(5)).await.expect_err("one member lacks the key");
         assert_eq!((report.step, report.members, report.acknowledged), ("install", 4, 3));
         assert!(report.to_string().contains("installed manually"), "{report}");
         assert_eq!(keys(&world.nodes[3]), [key(1)]);
@@ -138,12 +149,12 @@ fn a_change_that_is_repeated_finds_that_it_has_been_made() {
         let (node, within) = (&world.nodes[1], secs(20));
         let changes = async {
             for _ in 0..2 {
-                rotate(node, 2, within).await.expect("all follow");
-                node.relabel_cluster("new", within).await.expect("all follow");
-                node.seal_cluster(within).await.expect("all follow");
+                rotate(node, 2, within).await.expect("all members should apply the change");
+                node.relabel_cluster("new", within).await.expect("all members should apply the change");
+                node.seal_cluster(within).await.expect("all members should apply the change");
             }
         };
-        // No node encrypts less in the meantime.
+        // No node may weaken its encryption mode during the repeat.
         let watch = async {
             for _ in 0_u64.. {
                 assert!(world.nodes.iter().all(|node| node.sealing() == EncryptionMode::Required));
@@ -164,7 +175,7 @@ fn a_step_that_one_member_cannot_follow_ends_the_change_with_its_name() {
     paused(async {
         let world = sealed(8, 4).await;
         world.network.partition(&[addr(3)], &[addr(0), addr(1), addr(2)]);
-        let report = rotate(&world.nodes[0], 9, secs(8)).await.expect_err("one is away");
+        let report = rotate(&world.nodes[0], 9, secs(8)).await.expect_err("one member is unreachable");
         assert_eq!((report.step, report.members, report.acknowledged), ("install", 4, 3));
         let names: Vec<_> = report.failed.keys().map(|id| id.name().to_owned()).collect();
         assert_eq!(names, [world.nodes[3].view().local().name()]);
@@ -182,14 +193,18 @@ fn member_restarted_during_a_rotation_step_is_taken_along() {
         let has_new = |node: &Cluster| keys(node).contains(&key(2));
         let restart = async {
             let both = |w: &World| has_new(&w.nodes[2]) && has_new(&w.nodes[3]);
-            world.wait_until(secs(5), both).await.expect("those in reach follow");
-            // The leader does not learn at once that one member is back without the new key.
+            world.wait_until(secs(5), both).await.expect("reachable members should apply the change");
+            // The leader does not learn immediately that a member has restarted without the new key.
             world.network.heal();
             world.network.partition(&[leader, late], &[other, anew]);
             world.kill(3).await;
-            world.nodes[3] = with_key(&world, 3, 1).rng_seed(1000).start().await.expect("it starts");
-            world.nodes[3].join(&[&other.to_string()]).await.expect("it joins");
-            world.wait_until(secs(5), |w| has_new(&w.nodes[1])).await.expect("it is in reach again");
+            world.nodes[3] =
+                with_key(&world, 3, 1).rng_seed(1000).start().await.expect("the node should start");
+            world.nodes[3].join(&[&other.to_string()]).await.expect("the join should succeed");
+            world
+                .wait_until(secs(5), |w| has_new(&w.nodes[1]))
+                .await
+                .expect("the member should be reachable again");
             tokio::time::sleep(secs(1)).await;
             world.network.heal();
         };

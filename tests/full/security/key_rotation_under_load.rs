@@ -1,4 +1,4 @@
-//! Rotation of keys, labels and encryption in a busy cluster, whose members come and go, and of which one is away.
+//! Rotation of keys, labels and encryption under load, with membership churn and one unreachable member.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -18,19 +18,19 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::sealed_cluster::{key, keys, rotate};
 
-/// Members that are there from the first to the last moment, and can always be reached.
+/// The number of members that are reachable throughout the test.
 const STEADY: usize = 10;
 
 /// The member that cannot be reached for a while.
 const AWAY: usize = 10;
 
-/// The member that is restarted again and again, without a leave message.
+/// The member that is restarted repeatedly, without a leave message.
 const RESTARTED: usize = 11;
 
-/// Members at the beginning.
+/// The initial number of members.
 const NODES: usize = 12;
 
-/// The first number of the nodes that join and leave.
+/// The first index of the nodes that join and leave.
 const GUESTS: usize = 20;
 
 /// The member that leads the rotation.
@@ -38,8 +38,8 @@ const LEADER: usize = 4;
 
 const PATIENCE: Duration = secs(60);
 
-/// Packets that steady members may drop for each newcomer, because it did not know the present key
-/// or label yet when it sent them, or they did not when they sent theirs: about one each.
+/// The number of packets that steady members may drop per joining node because of an outdated key or label.
+/// About one is expected in each direction.
 const PER_NEWCOMER: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ enum Change {
     Seals,
 }
 
-/// When the member is cut off: before the rotation, or once a node has applied the step of that number.
+/// When the member is partitioned: before the rotation, or after a node has applied the given step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum When {
     Before,
@@ -62,11 +62,11 @@ enum Absence {
     UntilDead,
 }
 
-/// Records which members are accused by whom, as one steady member sees it.
+/// Records the suspicions and deaths that one steady member observes.
 struct Judge {
     at: usize,
     verdicts: Rc<RefCell<Vec<String>>>,
-    /// Whether a member is cut off. Accusations by it and of it are expected then.
+    /// Whether a member is partitioned. Suspicions by and of that member are then expected.
     away: Rc<Cell<bool>>,
 }
 
@@ -84,10 +84,10 @@ impl Handler<MemberEvent> for Judge {
             _ => return,
         };
         let away = format!("n{AWAY:03}");
-        // Its accusations from that time arrive by push/pull as well.
+        // The partitioned member's suspicions also arrive by push/pull.
         let its_word = &*why.by == away.as_str() || why.evidence == Evidence::PushPull;
         let excused = self.away.get() && (member.name() == away || its_word);
-        // This member is killed on purpose, and comes back at once.
+        // This member is killed deliberately and restarts immediately.
         let gone = member.name() == format!("n{RESTARTED:03}");
         if !excused && !gone {
             self.verdicts.borrow_mut().push(format!("n{:03}: {event:?}", self.at));
@@ -98,16 +98,16 @@ impl Handler<MemberEvent> for Judge {
 struct Stage {
     world: World,
     change: Change,
-    /// Users' bytes that have arrived, and the actor that takes them.
+    /// The user bytes received so far.
     heard: Rc<RefCell<Vec<UserBytes>>>,
     ear: Recipient<UserBytes>,
     verdicts: Rc<RefCell<Vec<String>>>,
     away: Rc<Cell<bool>>,
-    /// Whether newcomers still join, with the key and label from the beginning.
+    /// Whether new nodes still join with the initial key and label.
     open: Cell<bool>,
     newcomers: Cell<u64>,
     restarted: RefCell<Option<Cluster>>,
-    /// When that member was started last.
+    /// The time of the last restart.
     restarted_at: Cell<Instant>,
     starts: Cell<u64>,
 }
@@ -139,38 +139,40 @@ impl Stage {
                 stage.world.nodes.push(node);
             }
         }
-        let restarted = stage.restarted.borrow().clone().expect("it runs");
+        let restarted = stage.restarted.borrow().clone().expect("the node should be running");
         let joins = stage.world.nodes[1..].iter().chain([&restarted]).map(|node| node.join(&["10.0.0.1"]));
         for joined in join_all(joins).await {
-            joined.expect("it joins");
+            joined.expect("the join should succeed");
         }
         for (at, node) in stage.world.nodes.iter().enumerate() {
             assert_eq!(node.ready(Until::Members(NODES), PATIENCE).await, Ok(true));
             let judge = Judge { at, verdicts: stage.verdicts.clone(), away: stage.away.clone() };
             if at < STEADY {
-                node.subscribe(judge.start().recipient(), Replay::None).expect("it runs").detach();
+                node.subscribe(judge.start().recipient(), Replay::None)
+                    .expect("the node should be running")
+                    .detach();
             }
         }
         stage
     }
 
-    /// A builder with the key and label from the beginning, for nodes that start later, too.
+    /// Returns a builder with the initial key and label, even for nodes that start later.
     fn builder(&self, i: usize) -> ClusterBuilder {
         self.starts.set(self.starts.get() + 1);
         let builder = self.world.builder(i).key(key(1)).label("old");
-        // Newcomers are sent a new key or label, but not that encryption is required by now.
+        // Joining nodes receive a new key or label, but do not learn that encryption is required.
         let required = self.world.nodes.iter().any(|node| node.sealing() == EncryptionMode::Required);
         let builder = if required { builder.config(Config::lan()) } else { builder };
         builder.rng_seed(self.starts.get() * 1000 + i as u64)
     }
 
     async fn start(&self, i: usize) -> Cluster {
-        let node = self.builder(i).start().await.expect("it starts");
-        node.serve_bytes(self.ear.clone()).expect("it runs").detach();
+        let node = self.builder(i).start().await.expect("the node should start");
+        node.serve_bytes(self.ear.clone()).expect("the node should be running").detach();
         node
     }
 
-    /// Sends messages and broadcasts between all steady members, without end.
+    /// Sends messages and broadcasts between all steady members indefinitely.
     async fn traffic(&self, sent: &RefCell<Vec<(usize, usize, Sent)>>) {
         for round in 0.. {
             let (from, to) = (round % STEADY, (round * 7 + 3) % (STEADY + 1));
@@ -187,7 +189,7 @@ impl Stage {
         }
     }
 
-    /// Lets nodes join and leave, and restarts one, all with the key and label from the beginning.
+    /// Adds, removes and restarts nodes, all with the initial key and label.
     async fn churn(&self) {
         for round in 0_usize.. {
             if !self.open.get() {
@@ -225,7 +227,7 @@ impl Stage {
         }
     }
 
-    /// How many steps of the rotation a node has applied.
+    /// Returns the number of rotation steps that a node has applied.
     fn steps_at(&self, i: usize) -> usize {
         let node = &self.world.nodes[i];
         match self.change {
@@ -248,8 +250,8 @@ impl Stage {
         }
     }
 
-    /// The names of the steps that can be seen at a node, in order, and the name of the first step
-    /// in a report.
+    /// Returns the names of the steps observable at a node, in order, and the name of the first step in a
+    /// report.
     fn steps(&self) -> (&'static [&'static str], &'static str) {
         match self.change {
             Change::Key => (&["install", "use", "remove"], "install"),
@@ -260,7 +262,7 @@ impl Stage {
 
     async fn until_dead(&self) {
         let dead = |w: &World| w.all_hold(0..STEADY, AWAY, MemberState::Dead);
-        self.world.wait_until(PATIENCE, dead).await.expect("it is dead to all");
+        self.world.wait_until(PATIENCE, dead).await.expect("all nodes should declare the member dead");
     }
 
     fn cut(&self) {
@@ -278,7 +280,7 @@ impl Stage {
         assert!(verdicts.is_empty(), "{}", verdicts[..verdicts.len().min(5)].join("\n"));
     }
 
-    /// How many packets steady members have dropped for their label or encryption, by reason.
+    /// Counts the packets that steady members dropped because of their label or encryption, by reason.
     fn lost(&self) -> BTreeMap<&'static str, u64> {
         let mut lost = BTreeMap::new();
         for node in &self.world.nodes[..STEADY] {
@@ -319,8 +321,8 @@ impl Stage {
             }
         };
         let (report, ()) = tokio::join!(self.roll(within), interrupted);
-        let report = report.expect_err("one cannot be reached");
-        // A member that was restarted a moment ago has had no time to answer.
+        let report = report.expect_err("one member is unreachable");
+        // A member that has just restarted has had no time to respond.
         let new = self.restarted_at.get().elapsed() < secs(1);
         let excused = |name: &str| name == "n004" || (new && name == format!("n{RESTARTED:03}"));
         let missing: Vec<_> = report.failed.keys().map(|id| id.name()).filter(|n| !excused(n)).collect();
@@ -330,17 +332,20 @@ impl Stage {
 
         if absence == Absence::UntilDead {
             self.until_dead().await;
-            let report = self.roll(secs(1)).await.expect_err("it is dead, and counts");
+            let report = self.roll(secs(1)).await.expect_err("a dead member should block the rotation");
             let why = report.failed.iter().find(|(id, _)| id.name() == away).map(|(_, why)| why.clone());
             assert!(why.as_ref().is_some_and(|why| why.starts_with("member is dead: ")), "{why:?}");
         }
         self.world.network.heal();
         if absence == Absence::UntilDead {
-            self.world.nodes[AWAY].join(&["10.0.0.1", "10.0.0.2"]).await.expect("it is still understood");
+            self.world.nodes[AWAY]
+                .join(&["10.0.0.1", "10.0.0.2"])
+                .await
+                .expect("the old key or label should still be accepted");
         }
         let whole = self.world.wait_until(PATIENCE, |_| self.whole()).await;
         assert!(whole.is_some(), "{}", self.world.disagreements(AWAY + 1));
-        // By then its accusations from that time have spread.
+        // Wait for the suspicions from the partition to spread.
         sleep(secs(10)).await;
         self.away.set(false);
         assert!(self.whole(), "{}", self.world.disagreements(AWAY + 1));
@@ -352,7 +357,7 @@ impl Stage {
             assert_eq!(self.steps_at(i), steps.len(), "n{i:03}");
         }
         self.open.set(false);
-        // A member that joined at the last moment has not kept the old key or label, either.
+        // A member that joined at the last moment must also drop the old key or label.
         let last = self.restarted.borrow().clone();
         if let Some(last) =
             last.filter(|last| self.world.nodes[LEADER].peer(&last.view().local().id).is_some())
@@ -364,7 +369,7 @@ impl Stage {
                 Change::Seals => assert_eq!(last.sealing(), EncryptionMode::Required),
             }
         }
-        // Long enough for suspicions to end, if there were any.
+        // Wait for any suspicions to expire.
         sleep(secs(40)).await;
         assert!(self.whole(), "{}", self.world.disagreements(AWAY + 1));
         self.verdict();
@@ -384,7 +389,7 @@ fn scenario(seed: u64, change: Change, when: When, absence: Absence) {
         let sent = sent.into_inner();
         assert!(sent.len() > 200, "{} were sent", sent.len());
         for (from, to, outcome) in sent {
-            let outcome = timeout(PATIENCE, outcome).await.expect("each has an outcome");
+            let outcome = timeout(PATIENCE, outcome).await.expect("each message should have an outcome");
             assert!(outcome.is_ok() || to == AWAY, "n{from:03} to n{to:03}: {outcome:?}");
         }
         assert!(stage.heard.borrow().len() > 3000, "{}", stage.heard.borrow().len());
@@ -396,7 +401,8 @@ fn scenario(seed: u64, change: Change, when: When, absence: Absence) {
     });
 }
 
-/// Changes a busy cluster while a member is away for a moment, and again while one is declared dead, from each moment.
+/// Runs a rotation under load, with a partition starting at each step. The partitioned member returns quickly
+/// in one run and is declared dead in another.
 fn with_one_away(change: Change, steps: usize) {
     let first = std::env::var("ROLLOUT_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(1_u64);
     for absence in [Absence::Brief, Absence::UntilDead] {

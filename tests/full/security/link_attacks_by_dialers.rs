@@ -1,5 +1,6 @@
-//! Attacks by a member that dials a link. For each: what the node holds for it is bounded and counted, it never reaches a
-//! handler, the connection ends where it has to, no actor panics, and an honest peer goes on being served.
+//! Attacks by a member that dials a link. The tests check that memory is bounded, drops are counted, invalid
+//! input reaches no handler, connections close when required, no actor panics, and an honest peer is still
+//! served.
 
 use std::ops::Range;
 use std::time::{Duration, Instant as StdInstant};
@@ -26,7 +27,7 @@ use super::lying_peer::{
 };
 use super::streams::framed;
 
-/// Frames that a dialer must not send over the main connection, each with the reason that counts it.
+/// Returns frames that are invalid on the main connection, each with its drop reason.
 fn nonsense(id: &NodeId, there: &NodeId) -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let message = note(0, 1);
     let spoilt = |at: usize, byte: u8| {
@@ -80,7 +81,7 @@ fn malformed_frames_end_their_connection_and_nothing_else() {
             assert_eq!(town.believed(), [""; 0], "{lie}");
             town.quiet().await;
         }
-        // A frame that ends with its connection.
+        // A frame that is truncated by the end of the connection.
         let before = town.dropped("truncated");
         let mut line = town.link(Carrier::Main).await;
         line.write(&note(0, 1)[..9]).await.unwrap();
@@ -102,7 +103,7 @@ fn unacceptable_message_is_refused_alone_and_a_repeated_one_dropped() {
             (tell(Lane::Ordered, 1, "nobody/1", b"x"), Some("no_handler")),
             (tell(Lane::Ordered, 2, Note::KIND, b"\xff\xff"), Some("undecodable")),
             (said(&broadcast, b"x"), Some("undecodable")),
-            // The first one once more, and all that came before.
+            // Replay messages that were already received.
             (note(0, 1), Some("replayed")),
             (note(0, 2), Some("replayed")),
             (tell(Lane::Ordered, 2, Note::KIND, &payload(&Note(3))), Some("replayed")),
@@ -176,12 +177,12 @@ fn malformed_hellos_are_refused_with_the_reason() {
             assert_eq!(told, [(hello.from.name().to_owned(), why)], "a hello {lie}");
             town.unharmed().await;
         }
-        // Frames that are no hello at all.
+        // Frames that are not a hello.
         let long = framed(&[1; 1025]);
         let lanes: Vec<u8> = [&codec::encode_hello(&good)[..], b"x"].concat();
         let many = {
             let mut bytes = codec::encode_hello(&with(&|h| h.longest_answer = 0));
-            // In front of two lanes and the two numbers about answers: how many lanes there are.
+            // The lane count precedes two lanes and two answer counters.
             let at = bytes.len() - 1 - 1 - 4 - 1;
             bytes.splice(at..at + 1, [253, 255, 255, 255, 255, 255, 255, 255, 255]);
             bytes
@@ -195,7 +196,7 @@ fn malformed_hellos_are_refused_with_the_reason() {
             let line = town.open(StreamKind::Link).await;
             town.is_cut_off(line, lie, &bytes, reason).await;
         }
-        // The connection that was there has not been disturbed by any of it.
+        // The original connection is unaffected.
         first_line.write(&note(1, 2)).await.unwrap();
         sleep(ms(50)).await;
         assert_eq!(town.believed(), ["note 1", "note 2"]);
@@ -239,7 +240,7 @@ fn a_million_messages_of_unknown_kinds_leave_no_trace_but_a_number() {
                     }
                 }
                 let all = |_: &World| town.dropped("no_handler") == MESSAGES;
-                town.world.wait_until(SOON, all).await.expect("each is counted");
+                town.world.wait_until(SOON, all).await.expect("each drop should be counted");
                 assert!(town.believed().is_empty());
                 assert!(log.lines().len() <= 20, "{} lines: {:?}", log.lines().len(), log.lines());
                 drop(line);
@@ -250,7 +251,7 @@ fn a_million_messages_of_unknown_kinds_leave_no_trace_but_a_number() {
     }
 }
 
-/// Messages of kinds that nobody serves, one after the other.
+/// Returns consecutive messages of kinds that have no handler.
 fn unknown(numbers: Range<u64>) -> Vec<u8> {
     numbers.flat_map(|number| tell(Lane::Ordered, number, &format!("nobody/{number}"), b"")).collect()
 }
@@ -267,8 +268,7 @@ fn a_peer_that_does_not_read_its_answers_is_not_read_without_end() {
             assert!(start.elapsed() < secs(60), "{number} messages");
         }
         let refused = town.dropped("no_handler");
-        // Refusals that the peer does not read: in the queue of the connection, on their way,
-        // and kept for later.
+        // Unread refusals are queued on the connection, in flight, or stored for later.
         assert!((10_000..60_000).contains(&refused), "{refused} of {number} messages");
         assert_eq!(town.dropped("stream_timeout"), before + 1);
         town.quiet().await;
@@ -308,7 +308,7 @@ fn payloads_that_nest_or_claim_lengths_without_end_are_refused() {
                 };
                 assert_eq!(frames::refused(refused).unwrap(), [(0, Receipt::Undecodable)], "{lie}");
                 assert_eq!(town.dropped("undecodable"), before + 1, "{lie}");
-                // The next one is read.
+                // The next valid message is handled.
                 let good = payload(&Plant(Tree::Branch(vec![Tree::Next(None), Tree::Leaf(vec![(); 9])])));
                 line.write(&tell(lane, 1, Plant::KIND, &good)).await.unwrap();
                 sleep(ms(50)).await;
@@ -323,7 +323,7 @@ fn payloads_that_nest_or_claim_lengths_without_end_are_refused() {
 #[test]
 fn a_slow_or_silent_dialer_is_given_up_and_counted() {
     in_both(|mut town| async move {
-        // A hello that does not come, or comes byte by byte.
+        // A hello that is missing or arrives byte by byte.
         let before = town.dropped("stream_timeout");
         let mut silent = town.open(StreamKind::Link).await;
         let took = silent.end().await;
@@ -341,7 +341,7 @@ fn a_slow_or_silent_dialer_is_given_up_and_counted() {
         assert_eq!(town.dropped("stream_timeout"), before + 2);
         town.quiet().await;
 
-        // Hello, and then nothing.
+        // A hello followed by silence.
         let mut line = town.link(Carrier::Main).await;
         let took = line.end().await;
         assert!((14..=21).contains(&took.as_secs()), "{took:?}");
@@ -350,14 +350,14 @@ fn a_slow_or_silent_dialer_is_given_up_and_counted() {
         let took = line.end().await;
         assert!(took <= secs(11), "{took:?}");
         assert_eq!(town.dropped("stream_timeout"), before + 4);
-        // A large message that never comes whole.
+        // A large message that is never completed.
         let mut line = town.link(Carrier::Bulk).await;
         line.write(&[&(10_u32 << 20).to_le_bytes()[..], &[1]].concat()).await.unwrap();
         let start = Instant::now();
         while start.elapsed() < secs(120) && line.write(&[1]).await.is_ok() {
             sleep(secs(1)).await;
         }
-        // It has the time that it takes at 256 KiB a second, and no more.
+        // The timeout corresponds to a transfer rate of 256 KiB/s.
         assert!((40..=42).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
         assert_eq!(town.dropped("stream_timeout"), before + 5);
         town.quiet().await;
@@ -375,7 +375,11 @@ fn replaced_connection_is_closed_at_once_however_fast_the_next_ones_come() {
             }
             sleep(ms(100)).await;
             town.unharmed().await;
-            assert_eq!(town.node().metrics().links_open, 2, "the last one, and the honest peer's");
+            assert_eq!(
+                town.node().metrics().links_open,
+                2,
+                "only the last link and the honest peer's link should be open"
+            );
             for line in &mut lines[..199] {
                 assert_eq!(line.end().await, Duration::ZERO);
             }
@@ -401,12 +405,12 @@ fn requests_whose_answers_are_never_read_hold_a_bounded_memory() {
         }
         town.serves().await;
         sleep(ms(100)).await;
-        // A MiB of them waits here, and some are on their way.
+        // The node buffers 1 MiB of responses, and a few more are in flight.
         let lost = town.dropped("answer_lost") - before;
-        assert!((480..500).contains(&lost), "{lost} answers of 500 have no room");
+        assert!((480..500).contains(&lost), "{lost} of 500 responses were dropped");
         town.unharmed().await;
-        // A peer that reads at last learns of each request, though of most only that the answer
-        // had no room.
+        // When the peer finally reads, it gets an outcome for each request. Most outcomes report a dropped
+        // response.
         let (mut whole, mut unfit) = (0, 0);
         while whole + unfit < 500 {
             match frames::read(&line.frame().await.unwrap()).unwrap() {
@@ -462,7 +466,7 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
             node.subscribe_links(desk.recipient()).unwrap().detach();
             (refused, book)
         };
-        // Node 1 holds node 0 for a member that has left, and node 0 does not know of it.
+        // Node 1 believes that node 0 has left, and node 0 is unaware of that.
         let (there, book) = refused_at(&town.world.nodes[1]);
         let lost = Link { loss: 1.0, ..Link::default() };
         for (from, to) in [(0, 1), (1, 0)] {
@@ -479,16 +483,16 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
         };
         town.endpoint.try_send(&packet("", &[WireMessage::Dead(left)]), addr(1)).unwrap();
         let gone = |w: &World| w.nodes[1].view().get("n000").unwrap().state == MemberState::Left;
-        town.world.wait_until(SOON, gone).await.expect("it is believed");
+        town.world.wait_until(SOON, gone).await.expect("the update should be applied");
         let peer = town.node().peer(&town.world.nodes[1].view().local().id).unwrap();
         let told = peer.send(&Note(1)).unwrap();
         sleep(ms(500)).await;
         assert_eq!(town.refused.borrow()[0], ("n001".to_owned(), Refusal::Removed));
         assert!(town.book.borrow().contains(&("n001".to_owned(), "removed".to_owned())));
         assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::Removed));
-        assert!(book.borrow().is_empty(), "nothing has come");
+        assert!(book.borrow().is_empty(), "no message should be delivered");
 
-        // Another node at that address, which has joined nobody.
+        // A different node, which is not a member, takes over the address.
         town.world.nodes[1].shutdown().await;
         let other = town.world.renamed(1, "other").start().await.unwrap();
         let (there, book) = refused_at(&other);
@@ -497,17 +501,20 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
         assert_eq!(town.refused.borrow()[0], ("n001".to_owned(), Refusal::NotMe));
         assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::NotMe));
 
-        // Node 0 learns of that node, which does not learn of node 0.
+        // Node 0 learns of the new node, but not vice versa.
         there.borrow_mut().clear();
         town.refused.borrow_mut().clear();
         let id = other.view().local().id.clone();
         let alive = Alive::of(&Member::new(id.clone(), addr(1), 1, StdInstant::now()));
         town.endpoint.try_send(&packet("", &[WireMessage::Alive(alive)]), addr(0)).unwrap();
-        town.world.wait_until(SOON, |w| w.nodes[0].peer(&id).is_some()).await.expect("it is believed");
+        town.world
+            .wait_until(SOON, |w| w.nodes[0].peer(&id).is_some())
+            .await
+            .expect("the update should be applied");
         let told = town.node().peer(&id).unwrap().send(&Note(1)).unwrap();
         assert!(timeout(secs(60), told).await.expect("an outcome").is_err());
         assert_eq!(town.refused.borrow()[0], ("other".to_owned(), Refusal::Stranger));
         assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::Stranger));
-        assert!(book.borrow().is_empty(), "nothing has come");
+        assert!(book.borrow().is_empty(), "no message should be delivered");
     });
 }

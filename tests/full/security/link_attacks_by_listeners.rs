@@ -1,4 +1,5 @@
-//! Attacks by a member that is dialled: false acknowledgements and answers settle no message, and its connection ends.
+//! Attacks by a member that accepts a link: invalid acknowledgements and responses complete no message, and
+//! close the connection.
 
 use actix_memberlist::{AskError, Cause, NotSent, Refusal, SendError};
 use bytes::Bytes;
@@ -24,8 +25,8 @@ fn answer(number: u64, lane: Lane, question: u64, payload: &[u8]) -> Vec<u8> {
     said(&Frame::Answer { number, lane, question, how: AnswerKind::Reply, payload: &[] }, payload)
 }
 
-/// Frames that a dialled peer must not send, each with the reason that counts it. One message and
-/// one request were sent, with the numbers 0 and 1 of the ordered lane.
+/// Returns frames that a dialled peer must not send, each with its drop reason. They assume that a message
+/// and a request were sent as numbers 0 and 1 of the ordered lane.
 fn denials() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let how = {
         let mut bytes = answer(0, Lane::Ordered, 1, b"");
@@ -69,12 +70,12 @@ fn false_answers_of_a_dialled_peer_settle_no_message_and_end_its_connection() {
         town.serves().await;
         for (lie, bytes, reason) in denials() {
             let peer = town.peer();
-            let told = peer.send(&Note(1)).expect("there is room");
+            let told = peer.send(&Note(1)).expect("the queue should have capacity");
             let asked = peer.ask(&Fetch(1), secs(200));
             let lying = async {
                 let (mut line, hello) = town.welcome().await;
                 assert_eq!(hello.lanes[1].first, hello.lanes[1].next);
-                // A ping, the note, the question.
+                // Read the ping, the note and the request.
                 let at = hello.lanes[1].next;
                 assert_eq!(at, 0);
                 for _ in 0..3 {
@@ -82,9 +83,9 @@ fn false_answers_of_a_dialled_peer_settle_no_message_and_end_its_connection() {
                 }
                 let took = town.is_cut_off(line, lie, &bytes, reason).await;
                 assert!(took <= secs(1), "{lie}: {took:?}");
-                assert_eq!(peer.status().queued, 2, "{lie} settles nothing");
-                // It is dialled again, and has forgotten the link: whether the messages were
-                // delivered is unknown.
+                assert_eq!(peer.status().queued, 2, "{lie} should complete no message");
+                // The node redials, and the peer has forgotten the link, so the outcome of the messages is
+                // unknown.
                 let (mut line, _) = town.greeted().await;
                 line.write(&welcomed(vec![received(Some(0)), received(None)])).await.unwrap();
                 sleep(ms(100)).await;
@@ -92,7 +93,7 @@ fn false_answers_of_a_dialled_peer_settle_no_message_and_end_its_connection() {
             let (told, asked, ()) = tokio::join!(told, asked, lying);
             let doubt = NotSent::Unknown(Cause::LinkLost);
             assert_eq!((told, asked), (Err(doubt), Err(AskError::NotSent(doubt))), "{lie}");
-            // The next case has a run of its own, so that its link begins anew.
+            // Use a new instance for the next case, so that it gets a new link.
             town.move_on().await;
             town.unharmed().await;
         }
@@ -108,8 +109,8 @@ fn a_dialled_peer_that_repeats_itself_settles_each_message_once() {
             let (mut line, _) = town.welcome().await;
             let busy = [0, 0, 0, 0, 0, 0, 0, 0, codec::encode_receipt(Receipt::Busy)];
             sleep(ms(10)).await;
-            // The message is acknowledged, and then reported as refused several times. A pong comes
-            // without a ping.
+            // The peer acknowledges the message, then reports it as refused several times, and sends an
+            // unsolicited pong.
             for bytes in [ack(1, &[]), ack(1, &busy), ack(1, &[]), said(&Frame::Pong(7), b"")] {
                 line.write(&bytes).await.unwrap();
             }
@@ -120,11 +121,11 @@ fn a_dialled_peer_that_repeats_itself_settles_each_message_once() {
                 let bytes = payload(&Some(Bytes::from(text)));
                 line.write(&answer(number, Lane::Ordered, 1, &bytes)).await.unwrap();
             }
-            // And one answer to a message that was no request.
+            // The peer also responds to a message that was not a request.
             line.write(&answer(2, Lane::Ordered, 0, b"four")).await.unwrap();
             sleep(ms(100)).await;
             assert_eq!(town.dropped("answer_unheard"), before + 3);
-            // An acknowledgement of less than before is an error.
+            // An acknowledgement that goes backwards is an error.
             let before = town.dropped("stream_refused");
             line.write(&ack(1, &[])).await.unwrap();
             line.end().await;
@@ -168,7 +169,7 @@ fn malformed_welcomes_are_refused_and_settle_no_message() {
                 let took = town.is_cut_off(line, lie, &bytes, reason).await;
                 assert!(took <= SOON, "{lie}: {took:?}");
                 assert_eq!(peer.status().queued, 1, "{lie}");
-                // The next connection is in order.
+                // The next connection is valid.
                 let (mut line, _) = town.welcome().await;
                 sleep(ms(10)).await;
                 line.write(&ack(1, &[])).await.unwrap();
@@ -191,7 +192,7 @@ fn long_answers_are_kept_while_they_are_awaited_and_no_longer() {
         let lying = async {
             let (mut line, _) = town.welcome().await;
             sleep(secs(7)).await;
-            // The request has timed out. Its answer is valid all the same, and the connection goes on.
+            // The request has timed out. The late response is still valid, and the connection stays open.
             for number in 0..3 {
                 let (lane, how) = (Lane::Ordered, AnswerKind::Reply);
                 let head = Frame::Answer { number, lane, question: 0, how, payload: &[] };
@@ -208,7 +209,7 @@ fn long_answers_are_kept_while_they_are_awaited_and_no_longer() {
         let (asked, line) = tokio::join!(asked, lying);
         assert_eq!(asked, Err(AskError::Timeout));
         assert_eq!(town.dropped("answer_unheard"), 3);
-        assert!(peer.status().active_since.is_some(), "the connection is as it was");
+        assert!(peer.status().active_since.is_some(), "the connection should stay open");
         drop(line);
         town.unharmed().await;
     });
@@ -226,7 +227,7 @@ fn dialled_peer_that_reads_nothing_fills_only_its_own_queue() {
                     let (mut line, hello) = town.greeted().await;
                     let _ = line.write(&welcome_to(&hello)).await;
                     let start = Instant::now();
-                    // It is given up and dialled again, as long as messages wait.
+                    // The node closes the connection and redials for as long as messages are pending.
                     while manner == "sends pongs for ever" || start.elapsed() < secs(70) {
                         sleep(secs(1)).await;
                         let mut byte = [0];
@@ -255,9 +256,9 @@ fn dialled_peer_that_reads_nothing_fills_only_its_own_queue() {
                     let status = peer.status();
                     assert!(status.queued_bytes <= 1 << 20, "{status:?}");
                 }
-                assert!(full > 100, "{full} times there was no room");
+                assert!(full > 100, "the queue was full {full} times");
                 let within = timeout(secs(90), futures_util::future::join_all(told));
-                for outcome in within.await.expect("each has an outcome") {
+                for outcome in within.await.expect("each message should have an outcome") {
                     assert!(matches!(outcome, Err(NotSent::Unknown(_) | NotSent::Never(_))), "{outcome:?}");
                 }
             };

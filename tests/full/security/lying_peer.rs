@@ -1,4 +1,4 @@
-//! A member that speaks the link protocol by hand, and lies, in a cluster with an honest member beside it.
+//! A malicious member with a hand-written link protocol, in a cluster with two honest nodes.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -35,7 +35,7 @@ use super::generator::header_of;
 use super::sealed_cluster::{key, with_key};
 use super::streams::framed;
 
-/// The run of the lying member.
+/// The instance ID of the malicious member.
 pub(super) const RUN: u64 = 77;
 
 pub(super) const SOON: Duration = secs(10);
@@ -50,7 +50,7 @@ impl PeerMessage for Note {
     const KIND: &'static str = "note/1";
 }
 
-/// A value that may hold itself, and lists of what takes no bytes.
+/// A recursive value that can also contain lists of zero-sized elements.
 #[derive(Serialize, Deserialize, Clone, Debug, PartialEq)]
 pub(super) enum Tree {
     Leaf(Vec<()>),
@@ -67,7 +67,7 @@ impl PeerMessage for Plant {
     const KIND: &'static str = "plant/1";
 }
 
-/// Asks for so many bytes.
+/// A request for a response of the given size in bytes.
 #[derive(Message, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[rtype(result = "Option<Bytes>")]
 pub(super) struct Fetch(pub(super) usize);
@@ -76,7 +76,7 @@ impl PeerMessage for Fetch {
     const KIND: &'static str = "fetch/1";
 }
 
-/// A body that is read to its end, or not at all.
+/// An upload whose body is either read completely or not at all.
 #[derive(Message, Serialize, Deserialize, Clone, Debug, PartialEq)]
 #[rtype(result = "u64")]
 pub(super) struct Store {
@@ -136,7 +136,7 @@ impl Handler<Upload<Store>> for Desk {
         let (book, from) = (self.book.clone(), m.from.name().to_owned());
         Box::pin(async move {
             if !m.head.read {
-                // It looks at the body only much later.
+                // Delay reading the body.
                 sleep(secs(300)).await;
             }
             let mut read = 0;
@@ -167,7 +167,7 @@ impl Handler<LinkEvent> for Desk {
     }
 }
 
-/// A stream between the lying member and the node, encrypted or not.
+/// A stream between the malicious member and the node, optionally encrypted.
 pub(super) struct Line {
     pub(super) stream: Box<dyn Connection>,
     pub(super) seals: Option<memberlist_protocol::wire::encryption::StreamSeals>,
@@ -175,7 +175,7 @@ pub(super) struct Line {
 }
 
 impl Line {
-    /// Bytes as they go over the stream.
+    /// Returns the bytes in their wire form, encrypted if the stream is encrypted.
     pub(super) fn sealed(&mut self, mut bytes: &[u8]) -> Vec<u8> {
         let Some(seals) = &mut self.seals else { return bytes.to_vec() };
         let mut out = Vec::new();
@@ -223,12 +223,12 @@ impl Line {
     pub(super) async fn end(&mut self) -> Duration {
         let (start, mut some) = (Instant::now(), vec![0; 4096]);
         let closed = async { while matches!(self.stream.read(&mut some).await, Ok(1..)) {} };
-        assert!(timeout(secs(180), closed).await.is_ok(), "the node keeps the connection");
+        assert!(timeout(secs(180), closed).await.is_ok(), "the node did not close the connection");
         start.elapsed()
     }
 }
 
-/// A frame and its payload.
+/// Encodes a frame and its payload.
 pub(super) fn said(frame: &Frame<'_>, payload: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     frames::begin(frame, payload.len(), &mut out);
@@ -236,24 +236,24 @@ pub(super) fn said(frame: &Frame<'_>, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// A welcome, and a reading of the clock, with which each connection begins.
+/// Encodes the welcome and the clock reading that start each connection.
 pub(super) fn welcomed(lanes: Vec<ReceivedRange>) -> Vec<u8> {
     let mut bytes = framed(&codec::encode_welcome(&Ok(Welcome { lanes, limits: Limits::of(&config()) })));
     ClockFrame::Now(5000).begin(0, &mut bytes);
     bytes
 }
 
-/// What a peer says that it has received of a lane: all before `next`, or that it does not know.
+/// Returns a lane's received range: all messages before `next`, or unknown.
 pub(super) fn received(next: Option<u64>) -> ReceivedRange {
     ReceivedRange { next, refused: Vec::new() }
 }
 
-/// A welcome that acknowledges what was acknowledged before, and no more.
+/// Encodes a welcome that acknowledges no new messages.
 pub(super) fn welcome_to(hello: &Hello) -> Vec<u8> {
     welcomed(hello.lanes.iter().map(|sent| received(Some(sent.first))).collect())
 }
 
-/// A valid hello of a link and of a connection with the same number.
+/// Returns a valid hello that uses `number` for both the link and the connection.
 pub(super) fn hello(from: NodeId, to: NodeId, carrier: Carrier, number: u64) -> Hello {
     Hello {
         from,
@@ -274,7 +274,7 @@ pub(super) fn payload(value: &impl Serialize) -> Vec<u8> {
     out
 }
 
-/// Two honest nodes, and a liar that both hold for a member.
+/// Two honest nodes and a malicious peer that both accept as a member.
 pub(super) struct Town {
     pub(super) world: World,
     pub(super) endpoint: Arc<dyn Endpoint>,
@@ -287,7 +287,7 @@ pub(super) struct Town {
     pub(super) incarnation: u32,
 }
 
-/// Settings without probes and push/pull, so that only the test's own messages are sent.
+/// Returns a configuration without probes and push/pull, so that only the test's messages are sent.
 pub(super) fn config() -> Config {
     Config {
         probe_interval: Duration::ZERO,
@@ -362,12 +362,12 @@ impl Town {
         line
     }
 
-    /// The next stream that the node has dialled, and its kind. Streams that it has already given
-    /// up are skipped.
+    /// Accepts the next stream that the node dials, and returns it with its kind. Skips streams that the node
+    /// has abandoned.
     pub(super) async fn accept(&mut self) -> (Line, StreamKind) {
         loop {
             let accepted = poll_fn(|cx| self.endpoint.poll_accept(cx));
-            let (stream, _) = timeout(secs(120), accepted).await.expect("it dials").unwrap();
+            let (stream, _) = timeout(secs(120), accepted).await.expect("the node should dial").unwrap();
             if let Ok(accepted) = self.agree(stream).await {
                 return accepted;
             }
@@ -376,7 +376,7 @@ impl Town {
 
     pub(super) async fn agree(&mut self, stream: Box<dyn Connection>) -> io::Result<(Line, StreamKind)> {
         let mut line = Line { stream, seals: None, opened: Vec::new() };
-        // The wire, and the flags.
+        // The wire version and the flags.
         line.read(2).await?;
         if self.guard.seals_out() {
             let opening = line.read(SEAL_HEAD).await?;
@@ -384,13 +384,13 @@ impl Town {
             let half = self.guard.seals().half(RUN);
             line.write(&framed(&half.to_bytes())).await?;
             line.seals = self.guard.seals().stream(b"", opening, half, StreamEnd::Accepted);
-            assert!(line.opened.is_empty(), "nothing comes before the answer");
+            assert!(line.opened.is_empty(), "no data should precede the response");
         }
         let kind = line.read(1).await?[0];
         Ok((line, StreamKind::of(kind).unwrap()))
     }
 
-    /// Accepts a link, with a welcome that acknowledges what was acknowledged before and no more.
+    /// Accepts a link with a welcome that acknowledges no new messages.
     pub(super) async fn welcome(&mut self) -> (Line, Hello) {
         let (mut line, hello) = self.greeted().await;
         line.write(&welcome_to(&hello)).await.unwrap();
@@ -407,7 +407,7 @@ impl Town {
         }
     }
 
-    /// A valid hello of a new link: nothing of the one before is known.
+    /// Returns a valid hello for a new link without previous state.
     pub(super) fn hello(&mut self, carrier: Carrier) -> Hello {
         self.connection += 1;
         hello(self.id.clone(), self.there(), carrier, self.connection)
@@ -432,8 +432,8 @@ impl Town {
         line
     }
 
-    /// Sends malformed bytes, for which the node has to end the stream and to count it by this reason.
-    /// Returns how long that takes.
+    /// Sends malformed bytes, and asserts that the node closes the stream and counts a drop for `reason`.
+    /// Returns the elapsed time.
     pub(super) async fn is_cut_off(&self, mut line: Line, lie: &str, bytes: &[u8], reason: &str) -> Duration {
         let before = self.dropped(reason);
         // The node may have closed the stream before all is written.
@@ -447,30 +447,30 @@ impl Town {
         self.node().metrics().dropped[reason]
     }
 
-    /// The lying member, as a peer of the node.
+    /// Returns the node's handle to the malicious member.
     pub(super) fn peer(&self) -> Peer {
-        self.node().peer(&self.id).expect("it is a member")
+        self.node().peer(&self.id).expect("the peer should be a member")
     }
 
-    /// The messages of the lying member that have reached a handler.
+    /// Returns the malicious member's messages that reached a handler.
     pub(super) fn believed(&self) -> Vec<String> {
         self.book.borrow().iter().filter(|(from, _)| from == "liar").map(|(_, what)| what.clone()).collect()
     }
 
-    /// An honest peer sends messages and a request, and each has its outcome.
+    /// Asserts that the node still serves the messages and requests of an honest peer.
     pub(super) async fn serves(&mut self) {
-        let peer = self.world.nodes[1].peer(&self.there()).expect("it is there");
+        let peer = self.world.nodes[1].peer(&self.there()).expect("the peer should be known");
         for _ in 0..3 {
             self.notes += 1;
-            let told = peer.send(&Note(self.notes)).expect("there is room");
-            assert_eq!(timeout(secs(1), told).await.expect("at once"), Ok(()));
+            let told = peer.send(&Note(self.notes)).expect("the queue should have capacity");
+            assert_eq!(timeout(secs(1), told).await.expect("timed out"), Ok(()));
         }
         let asked = peer.ask(&Fetch(100), secs(1)).await;
         assert_eq!(asked.unwrap().unwrap().len(), 100);
     }
 
-    /// The node is as it was: the honest peer is served, each of its notes has come once, nothing panicked, and no
-    /// more streams are open than before.
+    /// Asserts that the honest peer is served, each of its notes arrived once, nothing panicked, and no
+    /// streams leaked.
     pub(super) async fn unharmed(&mut self) {
         self.serves().await;
         sleep(ms(100)).await;
@@ -483,31 +483,31 @@ impl Town {
         assert_eq!(self.node().view().alive_count(), 3);
     }
 
-    /// No stream is left but the honest peer's link.
+    /// Asserts that only the honest peer's link remains open.
     pub(super) async fn quiet(&mut self) {
         self.unharmed().await;
         let metrics = self.node().metrics();
         assert_eq!((metrics.links_open, metrics.streams_open), (1, 0), "the honest peer's link");
     }
 
-    /// Gives the lying member a new run, and joins with it.
+    /// Rejoins the malicious member as a new instance.
     pub(super) async fn move_on(&mut self) {
         self.id = NodeId::new("liar", self.id.run() + 1);
         self.incarnation += 1;
         self.join().await;
         let known = |w: &World| w.nodes[0].view().get("liar").is_some_and(|m| m.id == self.id);
-        self.world.wait_until(SOON, known).await.expect("it is known");
+        self.world.wait_until(SOON, known).await.expect("the name should be known");
     }
 }
 
-/// Runs a test in a town without seals and in one with.
+/// Runs a test with and without encryption.
 pub(super) fn in_both<F: Future<Output = ()>>(test: impl Fn(Town) -> F) {
     for sealed in [false, true] {
         paused(async { test(Town::new(sealed).await).await });
     }
 }
 
-/// The same, and checks the most memory that is held at once.
+/// Runs a test with and without encryption, and checks that peak memory is at most `most` bytes.
 pub(super) fn in_both_within<F: Future<Output = ()>>(most: u64, test: impl Fn(Town) -> F) {
     let memory = measure(|| in_both(test));
     assert!(memory.bytes_max <= most, "{memory:?}");

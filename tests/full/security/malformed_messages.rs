@@ -1,4 +1,5 @@
-//! Malformed datagrams and streams against the decoders and the rules: no panic, and bounded memory.
+//! Malformed datagrams and streams cause no panic and use bounded memory in the decoders and the state
+//! machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,10 +28,10 @@ use super::generator::{
     read, stream_of, written,
 };
 
-/// What one stream may make a node hold beyond the bytes that it has sent.
+/// Maximum memory for one stream beyond the bytes received, in bytes.
 const STREAM_BUDGET: u64 = 1 << 20;
 
-/// As many messages as a datagram holds, one after the other from `messages`.
+/// Fills a datagram by cycling through `messages`.
 fn full_datagram(messages: &[Message]) -> Vec<u8> {
     let mut parts = Vec::new();
     let mut len = 3;
@@ -44,7 +45,7 @@ fn full_datagram(messages: &[Message]) -> Vec<u8> {
     packet_of("", &parts)
 }
 
-/// Reads datagrams under the budget of memory, and counts the messages and errors.
+/// Decodes datagrams, checks the memory budget, and counts messages and errors.
 struct Reader {
     dice: Dice,
     envelope: Envelope,
@@ -116,7 +117,7 @@ fn no_datagram_makes_a_decoder_panic_or_allocate_more_than_256_kib() {
         }
     }
     for message in &messages {
-        // Wrong numbers inside of a message whose length is right, and in the packet around it.
+        // Extreme values inside a message of the correct length, and in the enclosing packet.
         for bytes in extremes(&written(message)) {
             reader.read(&packet_of("", &[bytes]));
         }
@@ -128,7 +129,7 @@ fn no_datagram_makes_a_decoder_panic_or_allocate_more_than_256_kib() {
     while deep.len() < 60_000 {
         deep = packet("", &[cast.user(1, deep), messages[3].clone()]);
         reader.read(&deep);
-        // A packet that holds itself many times over.
+        // A deeply nested packet.
         let parts = vec![&deep[..]; (MAX_DATAGRAM / (deep.len() + 2)).min(MAX_PARTS)];
         reader.read(&packet_of("", &parts));
     }
@@ -143,7 +144,12 @@ fn no_datagram_makes_a_decoder_panic_or_allocate_more_than_256_kib() {
     }
 
     assert!(reader.datagrams > 60_000, "{}", reader.datagrams);
-    assert_eq!(reader.decoded.len(), Message::KINDS, "each kind was read: {:?}", reader.decoded);
+    assert_eq!(
+        reader.decoded.len(),
+        Message::KINDS,
+        "every message kind should be decoded: {:?}",
+        reader.decoded
+    );
     // The other errors come from streams and from encryption.
     let elsewhere = [
         WireError::TooLong,
@@ -156,11 +162,11 @@ fn no_datagram_makes_a_decoder_panic_or_allocate_more_than_256_kib() {
     for error in WireError::ALL.into_iter().filter(|error| !elsewhere.contains(error)) {
         assert!(reader.reasons.contains_key(&error), "never dropped for {error:?}: {:?}", reader.reasons);
     }
-    // Should this fall to nothing, the allocations are no longer counted.
+    // Guards against a broken allocation counter.
     assert!(reader.most > 32 << 10, "{}", reader.most);
 }
 
-/// A state as a peer sends it.
+/// Encodes a push/pull state.
 fn state(header: &StateHeader, members: usize, user: &[u8]) -> Bytes {
     let remembered = |i| {
         let alive = Cast::of(&format!("member-{i}"), "nobody").alive();
@@ -171,7 +177,7 @@ fn state(header: &StateHeader, members: usize, user: &[u8]) -> Bytes {
     State::encode(header.clone(), members.into_iter(), user)
 }
 
-/// Reads a state to its last member, under the budget of memory. The bytes themselves are there already.
+/// Decodes a whole state and checks the memory budget, which excludes the input bytes.
 fn take_in(dice: &mut Dice, bytes: Vec<u8>) -> Option<usize> {
     dice.note(&bytes);
     let bytes = Bytes::from(bytes);
@@ -210,7 +216,7 @@ fn no_stream_makes_a_decoder_panic_or_hold_more_than_1_mib_beyond_its_bytes() {
     ]);
     for chunk in &chunks {
         for cut in 0..chunk.len() {
-            assert_eq!(take_in(&mut dice, chunk[..cut].to_vec()), None, "a state that is cut at {cut}");
+            assert_eq!(take_in(&mut dice, chunk[..cut].to_vec()), None, "a state truncated at {cut}");
             let _ = codec::decode(&chunk[..cut]);
         }
         for bytes in extremes(chunk) {
@@ -222,7 +228,7 @@ fn no_stream_makes_a_decoder_panic_or_hold_more_than_1_mib_beyond_its_bytes() {
             let _ = codec::decode(&spoilt);
             take_in(&mut dice, spoilt);
         }
-        // A state in a state: as its user's bytes, and in place of its members.
+        // A state nested in the user bytes and in the member list of another state.
         take_in(&mut dice, state(&header, 2, chunk).to_vec());
         take_in(&mut dice, [&state(&header, 0, b"")[..], chunk].concat());
     }
@@ -231,7 +237,7 @@ fn no_stream_makes_a_decoder_panic_or_hold_more_than_1_mib_beyond_its_bytes() {
         let bytes = dice.bytes(len);
         take_in(&mut dice, bytes);
     }
-    // Claims that no byte backs, and states as large as they come, whole and spoilt.
+    // Lengths without matching data, and states of maximum size, both intact and corrupted.
     for (members, user_len) in [(u32::MAX, 0), (0, u32::MAX), (u32::MAX, u32::MAX), (1 << 20, 1 << 20)] {
         let mut lie = Vec::new();
         codec::encode_reply(&Ok(StateHeader { members, user_len, ..header.clone() }), &mut lie);

@@ -1,5 +1,5 @@
-//! Malformed and useless traffic against live nodes: the member table stays as it is, each drop is counted by its reason, and
-//! the nodes go on answering.
+//! Malformed and useless traffic against running nodes: the member table is unchanged, each drop is counted
+//! by reason, and the nodes keep responding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
@@ -29,7 +29,7 @@ use super::generator::{
     stream_of, written,
 };
 
-/// The events that a subscriber has been sent so far.
+/// Returns the events that a subscriber has received so far.
 fn told(events: &mut (impl Stream<Item = MemberEvent> + Unpin)) -> Vec<MemberEvent> {
     std::iter::from_fn(|| events.next().now_or_never().flatten()).collect()
 }
@@ -40,7 +40,7 @@ async fn start(name: &str, config: Config) -> Cluster {
     node.start().await.unwrap()
 }
 
-/// Two nodes that have joined each other and have no gossip left to send.
+/// Starts two joined nodes and waits until their gossip queues are empty.
 async fn pair() -> (Cluster, Cluster) {
     pair_with(Config::local()).await
 }
@@ -60,7 +60,7 @@ fn id(node: &Cluster) -> NodeId {
     node.view().local().id.clone()
 }
 
-/// Everything that a node holds of its members.
+/// Returns a node's complete member table.
 fn table(node: &Cluster) -> BTreeMap<String, String> {
     let row = |m: &Member| format!("{:?}", (m.id.run(), m.incarnation, m.state, m.addr, &m.tags, &m.meta));
     node.view().all().map(|m| (m.name().to_owned(), row(m))).collect()
@@ -72,7 +72,7 @@ fn assert_unharmed(node: &Cluster) {
     assert_eq!((metrics.dropped["panicked"], metrics.stalls), (0, 0));
 }
 
-/// A peer with a socket, which is no member.
+/// A sender with a socket that is not a member.
 struct Stranger {
     socket: UdpSocket,
     node: SocketAddr,
@@ -97,9 +97,8 @@ impl Stranger {
         self.socket.recv(&mut buf).ok().map(|len| buf[..len].to_vec())
     }
 
-    /// All answers to what was sent before. An indirect ping of this member takes the way of the
-    /// slowest answers, so its nack comes after them. It is sent twice, since one actor may have to
-    /// ask another one.
+    /// Collects the responses to all earlier datagrams. An indirect ping of `member` takes the slowest path,
+    /// so its nack marks the end. The ping is sent twice, because one actor may need to query another.
     fn all_answers(&mut self, member: &Member) -> Vec<Vec<u8>> {
         let cast = Cast { about: member.id.clone(), from: NodeId::new("a stranger", 1), addr: member.addr };
         let (envelope, mut answers, mut rounds) = (Envelope::new(LABEL).unwrap(), Vec::new(), 0);
@@ -107,7 +106,7 @@ impl Stranger {
             self.pings += 1;
             let last = [Message::Nack(Nack { seq: self.pings })];
             self.send(&packet(LABEL, &[cast.indirect_ping(self.pings)]));
-            // Beyond so many answers in a second the node has none for strangers.
+            // The node rate-limits responses to unknown senders.
             while let Some(answer) = self.answer() {
                 if read(&envelope, &answer).0 != last {
                     answers.push(answer);
@@ -120,10 +119,10 @@ impl Stranger {
                 break;
             }
         }
-        panic!("the node answers no request any more");
+        panic!("the node stopped responding to requests");
     }
 
-    /// Pings until the answer is there: then the node has read whatever was sent before.
+    /// Pings until an ack arrives, which proves that the node has read all earlier datagrams.
     fn catch_up(&mut self) -> Duration {
         let (envelope, start) = (Envelope::new(LABEL).unwrap(), Instant::now());
         for _ in 0..50 {
@@ -139,10 +138,10 @@ impl Stranger {
                 }
             }
         }
-        panic!("the node answers no ping any more");
+        panic!("the node stopped responding to pings");
     }
 
-    /// Sends many datagrams, none faster than the node reads.
+    /// Sends datagrams no faster than the node reads them.
     fn send_all(&mut self, dice: &mut Dice, datagrams: impl IntoIterator<Item = Vec<u8>>) -> usize {
         let mut sent = 0;
         for datagram in datagrams {
@@ -157,11 +156,11 @@ impl Stranger {
         sent
     }
 
-    /// Opens a stream, sends this, closes its own half, and reads what comes until the node closes its half.
+    /// Sends `bytes` on a new stream, half-closes it, and reads until EOF.
     fn stream(&self, bytes: &[u8]) -> Vec<u8> {
         let mut stream = TcpStream::connect(self.node).unwrap();
         stream.set_read_timeout(Some(secs(5))).unwrap();
-        // The node may close before all is written: that is its right.
+        // The node may close the stream before the write completes.
         let _ = stream.write_all(bytes);
         let _ = stream.shutdown(Shutdown::Write);
         let mut answer = Vec::new();
@@ -172,7 +171,7 @@ impl Stranger {
     }
 }
 
-/// One datagram for each reason to drop one.
+/// Returns one datagram for each drop reason.
 fn one_for_each_reason() -> Vec<Vec<u8>> {
     let nack = packet(LABEL, &[Message::Nack(Nack { seq: 7 })]);
     let flags_at = 3 + LABEL.len();
@@ -205,13 +204,13 @@ fn one_for_each_reason() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Messages that any stranger can write and that must change nothing, with the members' real names and runs.
+/// Returns messages that use the members' real names and instance IDs, but must change nothing.
 fn useless(about: &Member, other: &Member) -> Vec<Message> {
     let real = Cast { about: about.id.clone(), from: other.id.clone(), addr: about.addr };
     let own = Alive::of(about);
     let elsewhere = |addr: &str| Alive { addr: addr.parse().unwrap(), ..Cast::of("nobody", "x").alive() };
     vec![
-        // Old, or of an incarnation that nobody can have.
+        // Stale or impossible incarnations.
         real.suspect(about.incarnation - 1),
         real.dead(about.incarnation - 1),
         real.suspect(u32::MAX),
@@ -219,7 +218,7 @@ fn useless(about: &Member, other: &Member) -> Vec<Message> {
         Message::Alive(own.clone()),
         Message::Alive(Alive { incarnation: about.incarnation - 1, meta: "old".into(), ..own.clone() }),
         Message::Alive(Alive { incarnation: u32::MAX, versions: no_versions(), ..own.clone() }),
-        // Of nobody.
+        // Unknown members.
         Cast::of("nobody", "north-tower").suspect(1),
         Cast::of("nobody", "nobody").dead(1),
         Message::Alive(Alive { incarnation: 0, ..Cast::of("nobody", "x").alive() }),
@@ -227,9 +226,9 @@ fn useless(about: &Member, other: &Member) -> Vec<Message> {
         Message::Alive(elsewhere("0.0.0.0:9")),
         Message::Alive(elsewhere("127.0.0.1:0")),
         Message::Alive(elsewhere("255.255.255.255:9")),
-        // A member's name, at another place: the member keeps it.
+        // A member's name at a different address. The member keeps its name.
         Message::Alive(Alive { addr: RIVAL.parse().unwrap(), id: NodeId::new(about.name(), 3), ..own }),
-        // Questions and answers of others.
+        // Requests and responses for other nodes.
         Cast::of("nobody", "south-tower").ping(1),
         Cast::of("nobody", "south-tower").indirect_ping(1),
         Message::Ack(Ack { seq: 12, payload: vec![1; MAX_META].into(), digest: None }),
@@ -244,12 +243,12 @@ fn no_versions() -> Versions {
     Versions { protocol: nobody, delegate: nobody }
 }
 
-/// Messages of each kind about `about` that remain without effect, even when one or two bytes are changed:
+/// Returns messages of each kind about `about` that have no effect, even if one or two bytes are corrupted:
 ///
-/// - The run differs from the real ones in each of its eight bytes, so accusations and pings are about another
-///   run. (A dead message about the node itself makes it say once more that it runs, which is no change.)
-/// - An alive message has all six bytes of its versions zero, as has its metadata before them: it takes three
-///   changes to make sound versions of that.
+/// - The instance ID differs from the real IDs in all eight bytes, so suspicions and pings refer to another
+///   instance. (A dead message about the node itself only makes it repeat its alive message.)
+/// - In an alive message, the six version bytes and the preceding metadata are zero. Valid versions require
+///   three changes.
 fn inert(about: &NodeId, runs: [u64; 2]) -> Vec<Message> {
     let bytes = runs.map(u64::to_le_bytes);
     let other = |i: usize| (0..=255).find(|b| bytes.iter().all(|run| run[i] != *b)).unwrap();
@@ -277,8 +276,8 @@ async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
     let mut stranger = Stranger::of(&north);
     let mut datagrams = 0;
 
-    // Without the label no message may have an effect, even if it is valid otherwise. No change of
-    // a few bytes makes one label of the other.
+    // With the wrong label, even valid messages must have no effect. Corrupting a few bytes cannot produce
+    // the right label.
     let real = Cast { about: id(&south), from: id(&north), addr: addr(&south) };
     let newcomer = Cast { addr: "127.0.0.1:9".parse().unwrap(), ..Cast::of("mallory", "mallory") };
     let foreign: Vec<_> = [&real, &newcomer].iter().flat_map(|cast| cast.each_kind()).collect();
@@ -290,8 +289,8 @@ async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
     }
     datagrams += stranger.send_all(&mut dice, wrong_label);
 
-    // With the label: noise, messages of each kind that stay without effect when spoilt, cut or with numbers
-    // replaced, true accusations nested where nobody may look for them, and what is known or nobody's.
+    // With the right label: noise, inert messages (corrupted, truncated or with extreme values), valid
+    // suspicions nested in opaque payloads, and stale or irrelevant updates.
     let runs = [about.id.run(), other.id.run()];
     for member in [&about, &other] {
         for message in inert(&member.id, runs) {
@@ -304,7 +303,7 @@ async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
         }
     }
     let accusation = packet(LABEL, &[real.suspect(about.incarnation), real.dead(about.incarnation)]);
-    // The alive message around one of them is that of a rival.
+    // One of the enclosing alive messages causes a name conflict.
     let hidden =
         Cast { about: NodeId::new("north-tower", 1), from: id(&north), addr: RIVAL.parse().unwrap() };
     datagrams += stranger.send_all(&mut dice, nested(&hidden, LABEL, &accusation));
@@ -331,20 +330,20 @@ async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
     let streams = hostile_streams(&mut dice, &stranger, &north, &south);
     assert!(streams > 300, "{streams}");
 
-    // Each reason was met, and nothing else has come of it.
+    // Check that every drop reason occurred, and that nothing else changed.
     let metrics = north.metrics();
-    // A node without a key opens no seals: see encryption_attacks.rs and replay_attacks.rs.
+    // A node without a key decrypts nothing. See encryption_attacks.rs and replay_attacks.rs.
     let of_seals = [WireError::Seal, WireError::Replayed, WireError::Reflected, WireError::Unaddressed];
     let met = |e: &WireError| metrics.dropped[e.name()] > 0;
     let never: Vec<_> = WireError::ALL.iter().filter(|e| !of_seals.contains(e) && !met(e)).collect();
-    assert!(never.is_empty(), "never met: {never:?} of {:?}", metrics.dropped);
+    assert!(never.is_empty(), "drop reasons not covered: {never:?} of {:?}", metrics.dropped);
     for reason in ["stale", "unknown_member", "other_run", "incarnation_step", "address", "versions"] {
-        assert!(metrics.dropped[reason] > 0, "never met: {reason}");
+        assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
     }
     for reason in ["not_for_me", "unknown_sequence", "unknown_target", "stream_timeout"] {
-        assert!(metrics.dropped[reason] > 0, "never met: {reason}");
+        assert!(metrics.dropped[reason] > 0, "drop reason not covered: {reason}");
     }
-    // Time for effects that come late.
+    // Wait for delayed effects.
     tokio::time::sleep(ms(1500)).await;
     assert_eq!(nodes.map(table), before);
     for (node, events) in nodes.iter().zip(&mut events) {
@@ -372,7 +371,7 @@ fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south:
     use StreamKind::{Ping, PushPull};
     let mallory = NodeId::new("mallory", 666);
     let runs = [id(north).run(), id(south).run()];
-    // A state as good as any, but its one member is nobody's: see `inert`.
+    // A well-formed state whose only member is invalid. See `inert`.
     let mut alive = Cast::of("mallory", "x").alive();
     alive.tags = PackedTags::default();
     alive.meta = vec![0; 12].into();
@@ -384,7 +383,7 @@ fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south:
     };
     let good = inert_state(&mallory);
     let whole = |kind, body: &[u8]| stream_of(LABEL, kind, body.len(), body);
-    // Accusations against everybody, by somebody who is not the first member of his own state.
+    // A state that accuses all members, from a sender that is not the first member of that state.
     let accused: Vec<_> =
         north.view().all().map(|m| Remembered { alive: Alive::of(m), state: MemberState::Dead }).collect();
     let slander = |header: StateHeader| State::encode(header, accused.clone().into_iter(), &[]);
@@ -417,7 +416,7 @@ fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south:
         whole(Ping, &good),
         whole(Ping, &written(&Message::Nack(Nack { seq: 7 }))),
         whole(Ping, &ping_of("somebody else")),
-        // The right name, another run.
+        // The right name with the wrong instance ID.
         whole(Ping, &ping_of("north-tower")),
     ];
     let honest = whole(PushPull, &good);
@@ -435,15 +434,15 @@ fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south:
     for bytes in &silent {
         dice.note(bytes);
         let answer = stranger.stream(bytes);
-        // Nothing, or that the label or the key is another one.
+        // The response is empty, or reports a label or key mismatch.
         let barrier =
             [StreamRejection::Label, StreamRejection::Key].iter().any(|barrier| answer == barrier.answer());
         assert!(answer.is_empty() || barrier && answer.len() <= bytes.len(), "{bytes:02x?}: {answer:02x?}");
     }
 
-    // Answered, or not, and without effect in any case.
+    // These streams may get a response, but have no effect.
     let mut others = vec![
-        // A sender whose versions this node does not speak.
+        // A sender with unsupported protocol versions.
         whole(PushPull, &slander(StateHeader { versions: too_new, ..header_of(id(north)) })),
         honest.clone(),
         [&honest[..], &honest[..]].concat(),
@@ -483,12 +482,12 @@ async fn flood_of_useless_messages_neither_fills_a_node_nor_silences_it() {
 
     let (about, other) = (south.view().local().clone(), north.view().local().clone());
     let mut messages = [useless(&about, &other), useless(&other, &about)].concat();
-    // Rivals would be told to the subscribers; pings of the node itself are answered.
+    // Exclude name conflicts, which are reported to subscribers, and pings of the node, which get an ack.
     messages.retain(|m| !matches!(m, Message::Alive(alive) if alive.addr == RIVAL.parse().unwrap()));
     messages.push(Cast { about: id(&north), ..Cast::of("", "south-tower") }.ping(1));
     let mut datagrams: Vec<_> =
         messages.iter().map(|message| packet(LABEL, std::slice::from_ref(message))).collect();
-    // Some are packed as full as they can be: they fill an inbox faster than its actor empties it.
+    // Full datagrams fill an inbox faster than its actor drains it.
     datagrams.extend([packet(LABEL, &vec![messages[7].clone(); 200]), packet(LABEL, &messages)]);
 
     let socket = stranger.socket.try_clone().unwrap();
@@ -513,7 +512,7 @@ async fn flood_of_useless_messages_neither_fills_a_node_nor_silences_it() {
     let answered = stranger.catch_up();
     assert!(answered < secs(1), "{answered:?} for an answer after a flood of {took:?}");
 
-    // Three probe intervals: had an answer been missed, the peer would have said so by then.
+    // Within three probe intervals, the peer would report any missed ack.
     tokio::time::sleep(3 * Config::local().probe_interval).await;
     for (node, events) in nodes.iter().zip(&mut events) {
         assert_unharmed(node);
@@ -524,7 +523,7 @@ async fn flood_of_useless_messages_neither_fills_a_node_nor_silences_it() {
     let metrics = north.metrics();
     assert!(metrics.packets_received > 1000, "the flood did not arrive: {}", metrics.packets_received);
     assert!(metrics.dropped["inbox_news"] > 0, "no inbox was ever full");
-    assert_eq!(metrics.dropped["inbox_control"], 0, "control found no room");
+    assert_eq!(metrics.dropped["inbox_control"], 0, "control messages were dropped");
     let idle = |inbox: &InboxMetrics| inbox.waiting <= 2;
     assert!(metrics.inboxes.values().all(idle), "{:?}", metrics.inboxes);
     assert_eq!(metrics.broadcasts_queued, 0);
@@ -535,7 +534,7 @@ async fn flood_of_useless_messages_neither_fills_a_node_nor_silences_it() {
 
 #[actix::test]
 async fn no_answer_to_a_datagram_of_an_unknown_peer_is_larger_than_it() {
-    // Without probes broadcasts go by gossip, which travels along with answers to members.
+    // With probes disabled, broadcasts stay queued for gossip and are piggybacked on responses to members.
     let (north, south) = pair_with(Config { probe_interval: Duration::ZERO, ..Config::local() }).await;
     let mut stranger = Stranger::of(&north);
     let here = stranger.socket.local_addr().unwrap();
@@ -545,7 +544,7 @@ async fn no_answer_to_a_datagram_of_an_unknown_peer_is_larger_than_it() {
         node.set_ping_payload(vec![7; Ack::MAX_PAYLOAD].into()).unwrap();
     }
 
-    // A sender with the shortest name, and one with the name and run of a member.
+    // Use a sender with the shortest name, and a sender that impersonates a member.
     let mut questions = Vec::new();
     for from in [name("x", 1), peer.id.clone()] {
         for about in [&own, &peer] {
@@ -553,11 +552,11 @@ async fn no_answer_to_a_datagram_of_an_unknown_peer_is_larger_than_it() {
             let mut messages = cast.each_kind();
             messages.extend([1, u32::MAX].map(|seq| cast.ping(seq)));
             messages.extend([1, u32::MAX].map(|seq| cast.indirect_ping(seq)));
-            // A ping of any run gets no longer answer than one of the right run.
+            // A ping for any instance gets no longer response than a ping for the right instance.
             let anybody = Cast { about: name(about.name(), NodeId::ANY_RUN), ..cast.clone() };
             messages.extend([1, u32::MAX].map(|seq| anybody.ping(seq)));
-            // True news is not answered. What is answered is old news, a name that is taken, and
-            // another run of the node itself.
+            // Fresh updates get no response. Stale updates, name conflicts and other instances of the node
+            // do.
             let alive = Alive::of(about);
             messages.retain(|m| !matches!(m, Message::Alive(_) | Message::Suspect(_) | Message::Dead(_)));
             messages.push(Message::Alive(Alive { incarnation: 0, ..alive.clone() }));
@@ -579,7 +578,7 @@ async fn no_answer_to_a_datagram_of_an_unknown_peer_is_larger_than_it() {
     let mut datagrams: Vec<_> = questions.iter().map(|m| packet(LABEL, std::slice::from_ref(m))).collect();
     datagrams.push(packet(LABEL, &vec![cast.ping(1); MAX_PARTS]));
 
-    // There is always gossip that could travel with an answer.
+    // Keep gossip queued that could be piggybacked on a response.
     let news = || {
         for _ in 0..50 {
             let _ = north.broadcast_bytes(Broadcast::new(vec![7; 700]));
@@ -590,7 +589,7 @@ async fn no_answer_to_a_datagram_of_an_unknown_peer_is_larger_than_it() {
         news();
         stranger.send(datagram);
         let answers = stranger.all_answers(&peer);
-        assert!(north.metrics().broadcasts_queued > 0, "there was nothing to travel along");
+        assert!(north.metrics().broadcasts_queued > 0, "no gossip was queued for piggybacking");
         let len: usize = answers.iter().map(Vec::len).sum();
         let (asked, _) = read(&Envelope::new(LABEL).unwrap(), datagram);
         assert!(len <= datagram.len(), "{len} bytes for {}: {asked:?}", datagram.len());
@@ -607,7 +606,7 @@ async fn no_answer_to_a_datagram_of_an_unknown_peer_is_larger_than_it() {
     for datagram in &datagrams {
         ask(datagram);
     }
-    // A member that has stopped: whoever pings it for others gets no answer.
+    // An indirect ping of a stopped member gets no ack.
     south.shutdown().await;
     let cast = Cast { about: peer.id.clone(), from: name("x", 1), addr: peer.addr };
     let nack = ask(&packet(LABEL, &[cast.indirect_ping(1)]));

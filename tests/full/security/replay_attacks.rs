@@ -1,5 +1,5 @@
-//! Replay attacks: all traffic of an encrypted cluster is recorded and played again, to the same nodes, to others, after
-//! restarts, from elsewhere, backwards and with flipped bits. Nothing comes of it.
+//! Replay attacks on an encrypted cluster have no effect. Recorded traffic is replayed to the original and to
+//! other nodes, after restarts, from other addresses, in reverse order and with flipped bits.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,16 +20,16 @@ use tokio::time::{sleep, timeout};
 
 use super::sealed_cluster::{key, with_key};
 
-/// Members that are alive at the end. One more has died.
+/// The number of surviving members.
 const NODES: usize = 5;
 
-/// The one that dies.
+/// The index of the member that dies.
 const VICTIM: usize = 5;
 
 /// The bytes that [`Cluster::send_to_address`] has sent to any node at an address.
 const TO_ANYBODY: &[u8] = b"to whoever is there";
 
-/// Datagrams that are replayed at once, fewer than a node's queue holds.
+/// The number of datagrams per batch, which is below the capacity of a node's queue.
 const AT_ONCE: usize = 200;
 
 /// The reasons for which replayed datagrams and streams are dropped.
@@ -52,12 +52,12 @@ const REASONS: [&str; 16] = [
     "stream_timeout",
 ];
 
-/// The address of the attacker, who is no member.
+/// Returns the address of the attacker, which is not a member.
 fn outsider() -> SocketAddr {
     SocketAddr::from(([10, 9, 9, 1], 7946))
 }
 
-/// A node, with the bytes and events that have reached its users.
+/// A node, with the bytes and events delivered to its application.
 struct Seat {
     node: Cluster,
     bytes: Rc<RefCell<Vec<UserBytes>>>,
@@ -66,15 +66,15 @@ struct Seat {
 
 impl Seat {
     async fn at(builder: ClusterBuilder) -> Self {
-        let node = builder.start().await.expect("it starts");
+        let node = builder.start().await.expect("the node should start");
         let (bytes, ear) = heard::<UserBytes>();
-        node.serve_bytes(ear.recipient()).expect("it runs").detach();
+        node.serve_bytes(ear.recipient()).expect("the node should be running").detach();
         let (events, ear) = heard::<MemberEvent>();
-        node.subscribe(ear.recipient(), Replay::None).expect("it runs").detach();
+        node.subscribe(ear.recipient(), Replay::None).expect("the node should be running").detach();
         Self { node, bytes, events }
     }
 
-    /// The state of a node that replayed traffic must not change.
+    /// Returns the node state that replayed traffic must not change.
     fn stands(&self) -> String {
         let (view, metrics) = (self.node.view(), self.node.metrics());
         let members: Vec<_> = view
@@ -82,7 +82,8 @@ impl Seat {
             .map(|m| (m.id.clone(), m.state, m.incarnation, m.addr, m.meta.clone(), m.tags.clone()))
             .collect();
         let bytes: Vec<_> = self.bytes.borrow().iter().map(|m| m.bytes.len()).collect();
-        let keys: Vec<_> = self.node.keyring().expect("it has one").list().iter().map(Key::id).collect();
+        let keys: Vec<_> =
+            self.node.keyring().expect("the node should have a keyring").list().iter().map(Key::id).collect();
         format!(
             "{} {members:?} events {:?} bytes {bytes:?} health {} {keys:?} {:?} {:?} orders {} {} refuted {}",
             view.rev(),
@@ -104,13 +105,13 @@ struct Stage {
     attacker: std::sync::Arc<dyn Endpoint>,
 }
 
-/// A builder of a node with this label and key: of the attacked cluster or of another one.
+/// Returns a builder with the given label and key.
 fn builder(world: &World, i: usize, label: &str, n: u8) -> ClusterBuilder {
     with_key(world, i, n).label(label)
 }
 
 impl Stage {
-    /// A cluster in which messages of each kind have been sent.
+    /// Starts a cluster and generates messages of every kind.
     async fn set(seed: u64) -> Self {
         let config = Config {
             push_pull_interval: secs(3),
@@ -127,11 +128,11 @@ impl Stage {
             let builder = builder(&stage.world, i, "ours", 1).meta(Bytes::from(format!("meta of {i}")));
             stage.seats.push(Seat::at(builder).await);
             if i > 0 {
-                stage.seats[i].node.join(&["10.0.0.1"]).await.expect("it joins");
+                stage.seats[i].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
             }
         }
         let whole = |_: &World| stage.seats.iter().all(|seat| seat.node.view().alive_count() == NODES + 1);
-        stage.world.wait_until(secs(30), whole).await.expect("it forms");
+        stage.world.wait_until(secs(30), whole).await.expect("the cluster should form");
         stage.live().await;
         stage
     }
@@ -141,7 +142,7 @@ impl Stage {
     }
 
     async fn until_whole(&self) {
-        self.world.wait_until(secs(60), |_| self.whole()).await.expect("all are there again");
+        self.world.wait_until(secs(60), |_| self.whole()).await.expect("all members should rejoin");
     }
 
     async fn live(&self) {
@@ -151,23 +152,26 @@ impl Stage {
         network.partition(&[addr(2)], &others);
         let suspected =
             |_: &World| seats[0].node.view().get("n002").is_some_and(|m| m.state == MemberState::Suspect);
-        self.world.wait_until(secs(20), suspected).await.expect("it is suspected");
+        self.world.wait_until(secs(20), suspected).await.expect("the member should be suspected");
         network.heal();
         let six = |_: &World| seats.iter().all(|seat| seat.node.view().alive_count() == NODES + 1);
-        self.world.wait_until(secs(60), six).await.expect("it is refuted");
-        // Users' messages of each kind.
+        self.world.wait_until(secs(60), six).await.expect("the suspicion should be refuted");
+        // User messages of each kind.
         let id = |i: usize| seats[i].node.view().local().id.clone();
         for (i, Seat { node, .. }) in seats[..NODES].iter().enumerate() {
             let to = (i + 1) % NODES;
-            let peer = node.peer(&id(to)).expect("it is there");
-            peer.cast_bytes(Bytes::from(format!("cast by {i}"))).expect("it is taken");
-            let sent = peer.send_bytes(Bytes::from(format!("sent by {i}"))).expect("it is taken");
-            sent.await.expect("it arrives");
-            node.send_to_address(addr(to), Bytes::from_static(TO_ANYBODY)).expect("it is taken");
-            node.broadcast_bytes(Broadcast::new(format!("broadcast by {i}"))).expect("it is taken");
-            node.broadcast_bytes(Broadcast::new(vec![7; 50_000])).expect("it is taken");
-            node.set_meta(Bytes::from(format!("other meta of {i}"))).await.expect("it fits");
-            node.ping(&format!("n{to:03}"), addr(to)).await.expect("it answers");
+            let peer = node.peer(&id(to)).expect("the peer should be known");
+            peer.cast_bytes(Bytes::from(format!("cast by {i}"))).expect("the send should succeed");
+            let sent = peer.send_bytes(Bytes::from(format!("sent by {i}"))).expect("the send should succeed");
+            sent.await.expect("the message should arrive");
+            node.send_to_address(addr(to), Bytes::from_static(TO_ANYBODY)).expect("the send should succeed");
+            node.broadcast_bytes(Broadcast::new(format!("broadcast by {i}")))
+                .expect("the send should succeed");
+            node.broadcast_bytes(Broadcast::new(vec![7; 50_000])).expect("the send should succeed");
+            node.set_meta(Bytes::from(format!("other meta of {i}")))
+                .await
+                .expect("the value should be within the size limit");
+            node.ping(&format!("n{to:03}"), addr(to)).await.expect("the node should respond");
         }
         // A death.
         seats[VICTIM].node.shutdown().await;
@@ -176,20 +180,20 @@ impl Stage {
                 .iter()
                 .all(|seat| seat.node.view().get("n005").is_some_and(|m| m.state == MemberState::Dead))
         };
-        self.world.wait_until(secs(60), dead).await.expect("it is dead");
+        self.world.wait_until(secs(60), dead).await.expect("the member should be dead");
         let forced = seats[0].node.force_leave("n005").await;
-        forced.expect("it is dead");
+        forced.expect("the member should be dead");
         sleep(secs(10)).await;
-        // Rotation requests of each kind, there and back.
+        // Rotation requests of each kind, followed by a rotation back.
         let leader = &seats[1].node;
-        let ring = leader.keyring().expect("it has one");
+        let ring = leader.keyring().expect("the node should have a keyring");
         for n in [2, 1] {
-            ring.rotate_cluster(leader, key(n), secs(30)).await.expect("all follow");
+            ring.rotate_cluster(leader, key(n), secs(30)).await.expect("all members should apply the change");
         }
         for label in ["others", "ours"] {
-            leader.relabel_cluster(label, secs(30)).await.expect("all follow");
+            leader.relabel_cluster(label, secs(30)).await.expect("all members should apply the change");
         }
-        leader.seal_cluster(secs(30)).await.expect("all follow");
+        leader.seal_cluster(secs(30)).await.expect("all members should apply the change");
         sleep(secs(20)).await;
         self.until_whole().await;
     }
@@ -214,12 +218,13 @@ impl Stage {
         since.filter(|(_, n)| *n > 0).collect()
     }
 
-    /// Plays datagrams, each of which is dropped for a reason.
+    /// Replays datagrams, and asserts that all are dropped.
     async fn play(&self, what: &str, datagrams: impl IntoIterator<Item = (SocketAddr, SocketAddr, Vec<u8>)>) {
         self.play_late(what, datagrams, 0).await;
     }
 
-    /// The same, where up to `late` datagrams were lost before: these are accepted, and change nothing.
+    /// Like `play`, but allows up to `late` datagrams to be accepted because their originals were lost. They
+    /// must change nothing.
     async fn play_late(
         &self,
         what: &str,
@@ -232,27 +237,27 @@ impl Stage {
         let start = received();
         let mut played = 0;
         for (from, to, bytes) in datagrams {
-            self.world.network.forge(&bytes, from, to).expect("it is taken");
+            self.world.network.forge(&bytes, from, to).expect("the send should succeed");
             played += 1;
             if played % AT_ONCE == 0 {
                 sleep(ms(50)).await;
             }
         }
-        // Long enough for an accusation to be refuted, and for gossip.
+        // Wait for any refutations and gossip.
         sleep(secs(5)).await;
-        assert!(played > 0, "{what}: nothing was played");
+        assert!(played > 0, "{what}: nothing was replayed");
         assert!(received() - start >= played as u64, "{what}: not all arrived");
         let counted = self.dropped_since(&before);
         println!("{what}: {played} datagrams, dropped {counted:?}");
         let opened = played as u64 - counted.values().sum::<u64>();
-        assert!(opened <= late, "{what}: {opened} of {played} were let in, {counted:?}");
+        assert!(opened <= late, "{what}: {opened} of {played} were accepted, {counted:?}");
         assert_eq!(self.stand(), stood, "{what}");
     }
 
-    /// Dials `to`, says these bytes at once, and listens until the other side ends it.
+    /// Dials `to`, sends `bytes`, and reads until the peer closes the stream.
     async fn say(&self, to: SocketAddr, bytes: &[u8]) {
         let dialled = self.attacker.dial(to).await;
-        let mut stream = dialled.expect("somebody is there");
+        let mut stream = dialled.expect("the node should be listening");
         let _ = stream.write_all(bytes).await;
         let _ = stream.shutdown().await;
         let _ = timeout(secs(30), stream.read_to_end(&mut Vec::new())).await;
@@ -273,7 +278,7 @@ impl Stage {
     }
 }
 
-/// Datagrams of the nodes that are still there.
+/// Returns the recorded datagrams of the surviving nodes.
 fn datagrams(tap: &Tap) -> Vec<TappedDatagram> {
     let there: Vec<_> = (0..=VICTIM).map(addr).collect();
     let recorded: Vec<_> =
@@ -289,7 +294,7 @@ fn streams(tap: &Tap) -> Vec<TappedStream> {
     recorded
 }
 
-/// The address of the next node that is alive.
+/// Returns the address of the next live node.
 fn beside(to: SocketAddr) -> SocketAddr {
     let at = (0..=VICTIM).position(|i| addr(i) == to).unwrap_or_default();
     addr((at + 1) % NODES)
@@ -306,7 +311,7 @@ fn flipped(bytes: &[u8], n: usize) -> Vec<u8> {
     bytes
 }
 
-/// Whether a packet is encrypted for any receiver, by its flags.
+/// Returns whether a packet's flags mark it as encrypted for any receiver.
 fn is_for_anybody(packet: &[u8]) -> bool {
     let flags = if packet[1] == 244 { packet[3 + usize::from(packet[2])] } else { packet[1] };
     flags & 9 == 1
@@ -325,7 +330,7 @@ fn replayed_packets_change_nothing_wherever_they_are_sent() {
             stage.play("backwards, from elsewhere", elsewhere).await;
             let spoilt = to_living().enumerate().map(|(n, d)| (d.from, d.to, flipped(&d.bytes, n)));
             stage.play("with a bit flipped", spoilt).await;
-            // A packet for one node opens at no other.
+            // A packet encrypted for one node fails to decrypt on any other.
             let for_one = || recorded.iter().filter(|d| !is_for_anybody(&d.bytes));
             stage.play("to others", for_one().map(|d| (d.from, beside(d.to), d.bytes.to_vec()))).await;
             let back = recorded.iter().filter(|d| there(d.from));
@@ -345,7 +350,7 @@ fn replayed_packets_are_dropped_by_a_restarted_node() {
         let recorded = datagrams(&stage.tap);
         stage.seats[3].node.shutdown().await;
         stage.seats[3] = Seat::at(builder(&stage.world, 3, "ours", 1).rng_seed(99)).await;
-        stage.seats[3].node.join(&["10.0.0.1"]).await.expect("it joins");
+        stage.seats[3].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
         sleep(secs(30)).await;
         stage.until_whole().await;
         let for_one = recorded.iter().filter(|d| d.to == addr(3) && !is_for_anybody(&d.bytes));
@@ -366,10 +371,14 @@ fn a_recorded_ping_is_answered_once_elsewhere_and_changes_nothing() {
             recorded.iter().filter(|d| is_for_anybody(&d.bytes) && there(d.to)).cloned().collect();
         assert!(for_anybody.len() >= NODES, "{}", for_anybody.len());
         let stood = stage.stand();
-        // Twice: the second time each of them is known there as well.
+        // In the second round, the new receiver has also seen each packet.
         for _ in 0..2 {
             for d in &for_anybody {
-                stage.world.network.forge(&d.bytes, outsider(), beside(d.to)).expect("it is taken");
+                stage
+                    .world
+                    .network
+                    .forge(&d.bytes, outsider(), beside(d.to))
+                    .expect("the send should succeed");
             }
             sleep(secs(5)).await;
         }
@@ -387,7 +396,7 @@ fn replayed_streams_change_nothing_wherever_they_are_sent() {
         stage.say_all("to others", recorded.iter().map(|s| (beside(s.to), dialled(s)))).await;
         let back = recorded.iter().filter(|s| there(s.from));
         stage.say_all("reflected", back.map(|s| (s.from, dialled(s)))).await;
-        // A record's length is no part of what is sealed in clear, so a flipped one may only wait for more.
+        // A flipped bit in a record's length may only make the node wait for more data.
         let spoilt = recorded.iter().enumerate().map(|(n, s)| (s.to, flipped(&dialled(s), n)));
         stage.say_all("with a bit flipped", spoilt).await;
         let answers = recorded.iter().filter(|s| !s.of(false).is_empty());
@@ -409,18 +418,18 @@ fn replayed_answer_in_place_of_a_dead_member_opens_for_nobody() {
             .take(50)
             .collect();
         assert!(answers.len() > 20);
-        let place = stage.world.network.bind(addr(VICTIM)).await.expect("it is free");
+        let place = stage.world.network.bind(addr(VICTIM)).await.expect("the address should be free");
         for answer in answers {
             let answering = async {
                 let (mut stream, _) =
-                    std::future::poll_fn(|cx| place.poll_accept(cx)).await.expect("it works");
+                    std::future::poll_fn(|cx| place.poll_accept(cx)).await.expect("accept should succeed");
                 let _ = stream.write_all(&answer).await;
                 let _ = timeout(secs(20), stream.read_to_end(&mut Vec::new())).await;
             };
             let at = addr(VICTIM).to_string();
             let seeds = [at.as_str()];
             let (joined, ()) = tokio::join!(stage.seats[0].node.join(&seeds), answering);
-            let error = joined.expect_err("it does not open");
+            let error = joined.expect_err("decryption should fail");
             assert!(!matches!(error, JoinError::Timeout), "{error:?}");
         }
         sleep(secs(5)).await;
@@ -438,10 +447,10 @@ fn neighbours_with_the_same_key_or_the_same_label_change_nothing() {
                 others.push(Seat::at(builder(&stage.world, i, label, n)).await);
             }
             for other in &others[1..] {
-                other.node.join(&[&addr(first).to_string()]).await.expect("it joins");
-                other.node.broadcast_bytes(Broadcast::new("to all")).expect("it is taken");
-                // A ping is encrypted for any receiver, so no run keeps it from opening elsewhere.
-                other.node.ping(&format!("n{first:03}"), addr(first)).await.expect("it answers");
+                other.node.join(&[&addr(first).to_string()]).await.expect("the join should succeed");
+                other.node.broadcast_bytes(Broadcast::new("to all")).expect("the send should succeed");
+                // A ping is encrypted for any receiver, so no instance ID prevents its decryption elsewhere.
+                other.node.ping(&format!("n{first:03}"), addr(first)).await.expect("the node should respond");
             }
             sleep(secs(20)).await;
             let theirs: Vec<_> = (first..first + 3).map(addr).collect();
@@ -453,7 +462,8 @@ fn neighbours_with_the_same_key_or_the_same_label_change_nothing() {
             stage.play(label, packets.iter().map(|d| (d.from, at(d), d.bytes.to_vec()))).await;
             assert!(stage.dropped()[reason] >= before + packets.len() as u64);
             if reason == "label" {
-                // And with our label written over theirs, which was sealed in.
+                // Also overwrite the foreign label with this cluster's label. The original label is
+                // authenticated.
                 let relabelled = |d: &TappedDatagram| {
                     let mut bytes = d.bytes.to_vec();
                     bytes[3..7].copy_from_slice(b"ours");

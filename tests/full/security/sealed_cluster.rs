@@ -1,4 +1,4 @@
-//! Clusters under a key, for tests of encryption and of key rotation.
+//! Encrypted clusters for the encryption and key rotation tests.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use actix_memberlist::{Cluster, ClusterBuilder, Config, Key, MemberState, Rollou
 use memberlist_tests::{World, secs};
 
 pub(super) fn key(n: u8) -> Key {
-    Key::from_bytes(&[n; 32]).expect("long enough")
+    Key::from_bytes(&[n; 32]).expect("a valid key length")
 }
 
-/// A builder of node `i` with key `n`. The nodes of [`sealed`] have key 1.
+/// Returns a builder for node `i` with key `n`. The nodes of [`sealed`] have key 1.
 pub(super) fn with_key(world: &World, i: usize, n: u8) -> ClusterBuilder {
     world.builder(i).key(key(n))
 }
@@ -18,7 +18,7 @@ pub(super) async fn sealed(seed: u64, n: usize) -> World {
     cluster(seed, n, Config::lan()).await
 }
 
-/// A cluster whose nodes have a key, but do not encrypt yet.
+/// Starts a cluster whose nodes have a key, but do not encrypt yet.
 pub(super) async fn unsealed(seed: u64, n: usize) -> World {
     let config = Config { gossip_verify_incoming: false, gossip_verify_outgoing: false, ..Config::lan() };
     cluster(seed, n, config).await
@@ -37,12 +37,12 @@ pub(super) async fn agree(world: &World, n: usize) -> bool {
     world.wait_until(secs(60), |w| (0..n).all(|i| w.all_hold(0..n, i, MemberState::Alive))).await.is_some()
 }
 
-/// The keys of a node, the one in use first.
+/// Returns a node's keys, primary key first.
 pub(super) fn keys(node: &Cluster) -> Vec<Key> {
-    node.keyring().expect("it has one").list()
+    node.keyring().expect("the node should have a keyring").list()
 }
 
-/// Has a node rotate its cluster to key `n`.
+/// Rotates the cluster to key `n`, led by `node`.
 pub(super) async fn rotate(node: &Cluster, n: u8, within: Duration) -> Result<Rollout, Rollout> {
-    node.keyring().expect("it has one").rotate_cluster(node, key(n), within).await
+    node.keyring().expect("the node should have a keyring").rotate_cluster(node, key(n), within).await
 }

@@ -1,5 +1,5 @@
-//! Limits of streams: how many of them, how much memory and how much time one unknown peer can hold,
-//! and that others are served meanwhile.
+//! Limits on the streams, memory and time that an unknown peer can consume, while other peers are still
+//! served.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ fn source_that_holds_many_streams_keeps_no_other_from_being_served() {
         world.start(1).await;
         sleep(secs(10)).await;
         let hostile = source(&world, "10.9.9.9:1").await;
-        // Silent streams without end: as soon as one is closed there is another.
+        // Open idle streams continuously, replacing each closed stream.
         for _ in 0..300 {
             let hostile = hostile.clone();
             Arbiter::current().spawn(async move {
@@ -37,7 +37,7 @@ fn source_that_holds_many_streams_keeps_no_other_from_being_served() {
         assert!((max - 2..=max + 1).contains(&metrics.streams_open), "{} are open", metrics.streams_open);
         assert!(metrics.dropped["too_many_streams_of_source"] > 1000, "{:?}", metrics.dropped);
         let asked = Instant::now();
-        world.nodes[2].join(&["10.0.0.1:7946"]).await.expect("it joins");
+        world.nodes[2].join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
         assert!(asked.elapsed() <= ms(20), "the joiner had to wait for {:?}", asked.elapsed());
         // Push/pull and probes between members go on as before.
         sleep(secs(60)).await;
@@ -63,7 +63,7 @@ fn sixty_nodes_behind_one_address_all_join_at_once() {
         let joins: Vec<_> = joiners.iter().map(|node| node.join(&["10.0.0.1:7946"])).collect();
         let start = Instant::now();
         for joined in futures_util::future::join_all(joins).await {
-            joined.expect("it joins at the first attempt");
+            joined.expect("the first join attempt should succeed");
         }
         assert!(start.elapsed() < secs(2), "{:?}", start.elapsed());
         assert_eq!(world.nodes[0].ready(Until::Members(61), secs(5)).await, Ok(true));
@@ -84,34 +84,35 @@ fn source_does_not_hold_all_the_memory_for_incoming_streams() {
         for _ in 0..10 {
             let (hostile, claim) = (hostile.clone(), claim.clone());
             Arbiter::current().spawn(async move {
-                let mut stream = hostile.dial(addr(0)).await.expect("it listens");
+                let mut stream = hostile.dial(addr(0)).await.expect("the node should be listening");
                 let _ = stream.write_all(&claim).await;
                 let _ = stream.read(&mut [0; 8]).await;
             });
         }
         sleep(secs(1)).await;
         let asked = Instant::now();
-        world.nodes[2].join(&["10.0.0.1:7946"]).await.expect("it joins");
+        world.nodes[2].join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
         assert!(asked.elapsed() <= ms(20), "the joiner had to wait for {:?}", asked.elapsed());
         // A long message needs that memory, too.
         let (asked, to) = (Instant::now(), world.nodes[0].view().local().id.clone());
-        let sent = world.nodes[1].peer(&to).expect("it is there").send_bytes(vec![7; 500_000].into());
-        let answer = sent.expect("it is taken").await;
-        assert_eq!(answer, Err(NotSent::Never(Cause::NoHandler)), "it was heard");
+        let sent =
+            world.nodes[1].peer(&to).expect("the peer should be known").send_bytes(vec![7; 500_000].into());
+        let answer = sent.expect("the send should succeed").await;
+        assert_eq!(answer, Err(NotSent::Never(Cause::NoHandler)), "the message should reach the peer");
         assert!(asked.elapsed() <= ms(100), "the sender had to wait for {:?}", asked.elapsed());
     });
 }
 
-/// Sends `first` at once, reads the answer if `reads`, and then sends `rest` byte by byte, each just
-/// within the limit of a phase. Returns how long the node kept the stream after `first` or the answer.
+/// Sends `first`, reads the response if `reads` is set, and then sends `rest` byte by byte, each just within
+/// the phase timeout. Returns how long the stream stayed open after `first` or the response.
 async fn drip(world: &World, first: &[u8], reads: bool, rest: &[u8]) -> Duration {
     let limit = Config::lan().tcp_timeout;
     let stranger = source(world, "10.9.9.9:0").await;
-    let mut stream = stranger.dial(addr(0)).await.expect("it listens");
-    stream.write_all(first).await.expect("it reads");
+    let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
+    stream.write_all(first).await.expect("the write should succeed");
     if reads {
-        let mut answer = vec![0; stream.read_u32_le().await.expect("it answers") as usize];
-        stream.read_exact(&mut answer).await.expect("it answers");
+        let mut answer = vec![0; stream.read_u32_le().await.expect("the node should respond") as usize];
+        stream.read_exact(&mut answer).await.expect("the node should respond");
     }
     let start = Instant::now();
     for byte in rest {
@@ -121,7 +122,7 @@ async fn drip(world: &World, first: &[u8], reads: bool, rest: &[u8]) -> Duration
         }
         let _ = stream.write_all(&[*byte]).await;
     }
-    panic!("it has heard all {} bytes, in {:?}", rest.len(), start.elapsed());
+    panic!("the node read all {} bytes, in {:?}", rest.len(), start.elapsed());
 }
 
 #[test]
@@ -153,7 +154,7 @@ fn slowly_sent_bytes_hold_no_phase_of_a_stream_beyond_its_limit() {
         ];
         for (i, (phase, first, reads, rest)) in cases.into_iter().enumerate() {
             let took = drip(&world, first, reads, rest).await;
-            assert!(took <= limit + ms(20), "{phase} was waited for {took:?}");
+            assert!(took <= limit + ms(20), "{phase} timed out after {took:?}");
             sleep(ms(100)).await;
             let metrics = world.nodes[0].metrics();
             assert_eq!(metrics.streams_open, 0, "{phase}");
@@ -172,18 +173,18 @@ fn peer_that_does_not_read_its_answer_is_given_up_in_time() {
         // Enough members that their state fills all buffers on the way.
         let said = [head(StreamKind::PushPull), framed(&joiner(5000))].concat();
         let mut held = Vec::new();
-        let mut sent = stranger.dial(addr(0)).await.expect("it listens");
-        sent.write_all(&said).await.expect("it reads");
-        let mut answer = vec![0; sent.read_u32_le().await.expect("it answers") as usize];
-        sent.read_exact(&mut answer).await.expect("it answers");
-        sent.write_all(&[0; 4]).await.expect("it listens");
+        let mut sent = stranger.dial(addr(0)).await.expect("the node should be listening");
+        sent.write_all(&said).await.expect("the write should succeed");
+        let mut answer = vec![0; sent.read_u32_le().await.expect("the node should respond") as usize];
+        sent.read_exact(&mut answer).await.expect("the node should respond");
+        sent.write_all(&[0; 4]).await.expect("the node should be listening");
         sleep(secs(1)).await;
         assert!(world.nodes[0].view().all().count() > 4000);
         for _ in 0..3 {
-            let mut stream = stranger.dial(addr(0)).await.expect("it listens");
+            let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
             // This joiner sends nothing more, so the node waits only until its answer is read.
             let said = [head(StreamKind::PushPull), framed(&state_of(1, false))].concat();
-            stream.write_all(&said).await.expect("it reads");
+            stream.write_all(&said).await.expect("the write should succeed");
             held.push(stream);
         }
         sleep(secs(1)).await;
@@ -195,7 +196,7 @@ fn peer_that_does_not_read_its_answer_is_given_up_in_time() {
     });
 }
 
-/// Streams that a node has given up.
+/// Returns the number of streams that a node has dropped.
 fn ended(node: &Cluster) -> u64 {
     node.metrics().dropped.iter().filter(|(reason, _)| reason.starts_with("stream_")).map(|(_, n)| n).sum()
 }
@@ -203,7 +204,7 @@ fn ended(node: &Cluster) -> u64 {
 #[test]
 fn silent_streams_do_not_keep_others_out() {
     const STREAMS: usize = 600;
-    // All come from one address here: that each has its limit is another matter.
+    // All streams come from one address, so raise the per-source limit.
     let config =
         Config { max_streams: 64, max_streams_per_source: STREAMS, tcp_timeout: secs(2), ..Config::lan() };
     paused(async {
@@ -230,7 +231,8 @@ fn silent_streams_do_not_keep_others_out() {
             most
         };
         let (took, most) = tokio::join!(join, sample);
-        // Half of them; one more may be the joiner's own. The others are for what the node itself begins.
+        // Incoming streams get half of the limit, plus possibly the joiner's stream. The rest is reserved for
+        // outgoing streams.
         assert!((32..=33).contains(&most), "{most} streams open at once");
         assert_eq!(ended(&node), STREAMS as u64);
         assert!(took <= config.tcp_timeout + ms(100), "the joiner had to wait for {took:?}");

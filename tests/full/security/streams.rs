@@ -1,4 +1,4 @@
-//! Streams that a peer without a node begins by hand, for tests of limits.
+//! Hand-written streams for the tests of stream limits.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use rand::{Rng, SeedableRng};
 
 use super::generator::header_of;
 
-/// A node that sends nothing of its own accord.
+/// Returns a configuration in which a node initiates no traffic.
 pub(super) fn silent() -> Config {
     Config { udp_buffer_size: 1400, ..memberlist_tests::silent() }
 }
@@ -26,9 +26,9 @@ pub(super) fn at(text: &str) -> SocketAddr {
     text.parse().expect("an address")
 }
 
-/// An endpoint from which a test opens streams by hand.
+/// Binds an endpoint from which a test opens raw streams.
 pub(super) async fn source(world: &World, addr: &str) -> Arc<dyn Endpoint> {
-    world.network.bind(at(addr)).await.expect("free")
+    world.network.bind(at(addr)).await.expect("the address should be free")
 }
 
 pub(super) fn head(kind: StreamKind) -> Vec<u8> {
@@ -36,15 +36,16 @@ pub(super) fn head(kind: StreamKind) -> Vec<u8> {
 }
 
 pub(super) fn framed(body: &[u8]) -> Vec<u8> {
-    [&u32::try_from(body.len()).expect("short").to_le_bytes()[..], body].concat()
+    [&u32::try_from(body.len()).expect("a valid length").to_le_bytes()[..], body].concat()
 }
 
-/// The push/pull state of a joiner with this many members, which may still refuse after the answer.
+/// Encodes the push/pull state of a tentative joiner with `members` members.
 pub(super) fn joiner(members: usize) -> Bytes {
     state_of(members, true)
 }
 
-/// The same; only a `tentative` joiner may still refuse after the answer.
+/// Encodes a push/pull state with `members` members. A `tentative` joiner may still refuse after the
+/// response.
 pub(super) fn state_of(members: usize, tentative: bool) -> Bytes {
     let header = StateHeader { tentative, ..header_of(NodeId::new("stranger", 1)) };
     let now = std::time::Instant::now();
@@ -52,7 +53,7 @@ pub(super) fn state_of(members: usize, tentative: bool) -> Bytes {
         let name = if i == 0 { "stranger".to_owned() } else { format!("made-up-{i}") };
         let at = SocketAddr::from(([10, 5, (i / 250) as u8, (i % 250) as u8], 9));
         let mut member = Member::new(NodeId::new(name, 1), at, 1, now);
-        // Random bytes, which no compression shortens.
+        // Random bytes are incompressible.
         let mut meta = [0; 100];
         Xoshiro256PlusPlus::seed_from_u64(i as u64).fill_bytes(&mut meta);
         member.meta = Bytes::copy_from_slice(&meta).into();
@@ -65,5 +66,5 @@ pub(super) fn state_of(members: usize, tentative: bool) -> Bytes {
 
 pub(super) async fn start(world: &World, name: &str, bind: &str, label: &str, config: Config) -> Cluster {
     let node = world.renamed(0, name).config(config).bind(at(bind)).label(label);
-    node.rng_seed(name.bytes().map(u64::from).sum()).start().await.expect("a node starts")
+    node.rng_seed(name.bytes().map(u64::from).sum()).start().await.expect("the node should start")
 }

@@ -1,5 +1,5 @@
-//! Streams under TLS: who is let in, who is refused and that both sides can read why, and how a
-//! running cluster is taken to TLS.
+//! TLS for streams: which nodes can join, how both sides report a refusal, and how a running cluster migrates
+//! to TLS.
 
 use std::io;
 use std::time::Duration;
@@ -42,7 +42,10 @@ fn cluster_under_tls_works_like_any_other_and_sends_nothing_in_the_clear() {
         }
         let uploaded = to.upload(&Store, pieces(300, 64 << 10)).await;
         assert_eq!(uploaded, Ok((3 * 300 * (64 << 10), true)));
-        to.send_bytes(vec![5; 5 << 20].into()).expect("there is room").await.expect_err("nobody hears bytes");
+        to.send_bytes(vec![5; 5 << 20].into())
+            .expect("the queue should have capacity")
+            .await
+            .expect_err("no handler for bytes is registered");
         // Long enough for periodic push/pull, and for idle links to close.
         sleep(secs(150)).await;
         for node in &world.nodes {
@@ -52,19 +55,25 @@ fn cluster_under_tls_works_like_any_other_and_sends_nothing_in_the_clear() {
         let streams = tap.streams();
         assert!(streams.len() > 5, "{}", streams.len());
         for stream in streams {
-            assert_eq!((stream.of(true)[0], stream.of(false)[0]), (0x16, 0x16), "a hello on both sides");
+            assert_eq!(
+                (stream.of(true)[0], stream.of(false)[0]),
+                (0x16, 0x16),
+                "both sides should start with a TLS handshake"
+            );
         }
         assert!(tap.datagrams().iter().all(|datagram| datagram.bytes[0] == 0xB1));
     });
 }
 
-/// Settings without a valid certificate, each with the reasons that count it at their node and
-/// at the cluster's.
+/// Returns TLS settings without a valid certificate, each with the drop reasons on that node and on the
+/// cluster's node.
 fn strangers(ours: &Authority, theirs: &Authority) -> Vec<(&'static str, Tls, &'static str, &'static str)> {
-    let bad = |certified: Certified| certified.trusting(NAME, &[ours]).expect("that is for others to judge");
+    let bad = |certified: Certified| {
+        certified.trusting(NAME, &[ours]).expect("only peers should reject the certificate")
+    };
     let other_cluster = ours.sign(&["other.internal"], |_| ());
     let configs = |own: &Certified| {
-        Tls::with_configs(NAME, ours.client(Some(own)), ours.server(own)).expect("a good name")
+        Tls::with_configs(NAME, ours.client(Some(own)), ours.server(own)).expect("a valid name")
     };
     let trusts_both = theirs.sign(&[NAME], |_| ()).trusting(NAME, &[ours, theirs]);
     let other_name = other_cluster.trusting("other.internal", &[ours]);
@@ -74,15 +83,15 @@ fn strangers(ours: &Authority, theirs: &Authority) -> Vec<(&'static str, Tls, &'
         ("early", bad(ours.early()), "tls_alert", "tls_certificate"),
         (
             "of another authority, which trusts both",
-            trusts_both.expect("good where both are trusted"),
+            trusts_both.expect("valid if both authorities are trusted"),
             "tls_alert",
             "tls_certificate",
         ),
         ("of another authority", theirs.tls(), "tls_certificate", "tls_alert"),
         ("of another cluster, which asks for less", configs(&other_cluster), "tls_alert", "tls_certificate"),
-        ("of another cluster", other_name.expect("good there"), "tls_certificate", "tls_alert"),
+        ("of another cluster", other_name.expect("valid for its own name"), "tls_certificate", "tls_alert"),
         ("for servers alone", configs(&ours.of_server()), "tls_alert", "tls_certificate"),
-        ("none", without_own.expect("a good name"), "tls_alert", "tls_certificate"),
+        ("none", without_own.expect("a valid name"), "tls_alert", "tls_certificate"),
     ]
 }
 
@@ -93,21 +102,21 @@ fn node_without_a_valid_certificate_is_refused_and_both_sides_log_why() {
         let world = cluster(2, &ours, 2).await;
         let before = world.nodes[0].view().rev();
         for (i, (who, tls, there, here)) in strangers(&ours, &theirs).into_iter().enumerate() {
-            let stranger = world.builder(i + 2).tls(tls).start().await.expect("it starts");
+            let stranger = world.builder(i + 2).tls(tls).start().await.expect("the node should start");
             let counted = dropped(&world.nodes[0], here);
             log.clear();
             let joined = stranger.join(&["10.0.0.1:7946"]).await;
             assert!(matches!(joined, Err(JoinError::Tls(at, _)) if at == addr(0)), "{who}: {joined:?}");
-            println!("{who}: {}", joined.expect_err("it is an error"));
+            println!("{who}: {}", joined.expect_err("the join should fail"));
             assert_eq!(faults(&stranger), [(there, 1)], "{who}");
             let heard = |_: &World| dropped(&world.nodes[0], here) == counted + 1;
             assert!(world.wait_until(SOON, heard).await.is_some(), "{who}: {:?}", faults(&world.nodes[0]));
             assert!(log.with("stream closed: ").len() <= 2, "{who}");
             stranger.shutdown().await;
-            // Each kind of line is said once a minute.
+            // Each kind of log line is limited to one per minute.
             sleep(secs(61)).await;
         }
-        assert_eq!(world.nodes[0].view().rev(), before, "nobody has heard of any of them");
+        assert_eq!(world.nodes[0].view().rev(), before, "the view should be unchanged");
     });
 }
 
@@ -117,9 +126,9 @@ fn a_dialled_node_without_a_valid_certificate_learns_nothing() {
         let (ours, theirs) = (Authority::new(), Authority::new());
         let world = cluster(3, &ours, 1).await;
         for (i, (who, tls, ..)) in strangers(&ours, &theirs).into_iter().enumerate() {
-            let stranger = world.builder(i + 2).tls(tls).start().await.expect("it starts");
+            let stranger = world.builder(i + 2).tls(tls).start().await.expect("the node should start");
             let joined = world.nodes[0].join(&[&addr(i + 2).to_string()]).await;
-            // These show a valid certificate when they are dialled: only their own dials are refused.
+            // These nodes have a valid server certificate, so only their outgoing connections are refused.
             if ["for servers alone", "none"].contains(&who) {
                 assert!(joined.is_ok(), "{who}: {joined:?}");
             } else {
@@ -138,8 +147,9 @@ fn nodes_with_and_without_tls_do_not_meet_and_both_sides_log_why() {
         for (i, keyed) in [(0, false), (2, true)] {
             let world = World::new(4, Config::lan());
             let with = |b: ClusterBuilder| if keyed { b.key(key(7)) } else { b };
-            let tls = with(world.builder(i)).tls(authority.tls()).start().await.expect("it starts");
-            let plain = with(world.builder(i + 1)).start().await.expect("it starts");
+            let tls =
+                with(world.builder(i)).tls(authority.tls()).start().await.expect("the node should start");
+            let plain = with(world.builder(i + 1)).start().await.expect("the node should start");
             log.clear();
             let joined = tls.join(&[&addr(i + 1).to_string()]).await;
             assert!(
@@ -152,7 +162,7 @@ fn nodes_with_and_without_tls_do_not_meet_and_both_sides_log_why() {
                 (log.with("does not use TLS, but").len(), log.with("unexpected TLS traffic").len()),
                 (1, 1)
             );
-            // The line of the first kind is said once a minute.
+            // The first log line is limited to one per minute.
             sleep(secs(61)).await;
             log.clear();
             let joined = plain.join(&[&addr(i).to_string()]).await;
@@ -175,10 +185,13 @@ fn a_peer_without_tls_gets_an_alert_however_much_it_sends_first() {
     paused(async {
         let world = cluster(14, &Authority::new(), 1).await;
         let stranger = source(&world, "10.9.9.9:1").await;
-        let mut stream = stranger.dial(addr(0)).await.expect("it listens");
-        stream.write_all(&[0xB1; 500_000]).await.expect("it is taken");
+        let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
+        stream.write_all(&[0xB1; 500_000]).await.expect("the send should succeed");
         let mut answer = Vec::new();
-        timeout(SOON, stream.read_to_end(&mut answer)).await.expect("it ends").expect("and not by a reset");
+        timeout(SOON, stream.read_to_end(&mut answer))
+            .await
+            .expect("timed out waiting for the end")
+            .expect("the stream should close without a reset");
         assert!(matches!(answer[..], [0x15, 3, _, 0, 2, 2, _]), "{answer:02x?}");
         assert_eq!(faults(&world.nodes[0]), [("no_tls", 1)]);
     });
@@ -198,27 +211,28 @@ fn new_certificates_are_used_by_streams_that_begin_from_then_on() {
         let ask =
             async |from: usize, n| peer(&world.nodes[from], &world.nodes[1]).ask(&Double(n), secs(5)).await;
         assert_eq!(ask(0, 1).await, Ok(2));
-        // Too early: only one trusts the new authority. The link that is open stays.
+        // Replace a certificate before the peers trust the new authority. The open link is unaffected.
         tls[1].replace(&new.tls());
         assert_eq!(ask(0, 2).await, Ok(4));
         world.network.reset_streams(addr(0), addr(1));
         assert!(ask(0, 3).await.is_err());
-        // As it should be done: all trust both, all have new certificates, all trust the new one alone.
+        // The correct order: trust both authorities, replace all certificates, then trust only the new
+        // authority.
         let of = |by: &Authority, trusted: &[&Authority]| {
-            by.sign(&[NAME], |_| ()).trusting(NAME, trusted).expect("a good certificate")
+            by.sign(&[NAME], |_| ()).trusting(NAME, trusted).expect("a valid certificate")
         };
         for (by, trusted) in [(&old, &[&old, &new][..]), (&new, &[&old, &new]), (&new, &[&new])] {
             for (i, tls) in tls.iter().enumerate() {
                 tls.replace(&of(by, trusted));
                 world.network.reset_streams(addr(0), addr(1));
                 let answered = async { while ask(0, 3).await.is_err() {} };
-                // The first step is complete with the last node. Before that some may not trust each other.
+                // Until the last node completes the first step, some nodes may not trust each other.
                 if i == 2 || !std::ptr::eq(by, &old) {
-                    timeout(SOON, answered).await.expect("neighbouring steps understand each other");
+                    timeout(SOON, answered).await.expect("adjacent steps should be compatible");
                 }
             }
         }
-        let late = world.builder(3).tls(old.tls()).start().await.expect("it starts");
+        let late = world.builder(3).tls(old.tls()).start().await.expect("the node should start");
         assert!(matches!(late.join(&["10.0.0.1:7946"]).await, Err(JoinError::Tls(..))));
         late.shutdown().await;
     });
@@ -234,10 +248,10 @@ fn keys_change_over_tls_and_members_that_cannot_be_reached_are_reported() {
             world.add(with_key(&world, i, 7).tls(tls.clone())).await;
         }
         world.meet().await;
-        rotate(&world.nodes[0], 8, secs(30)).await.expect("all follow");
+        rotate(&world.nodes[0], 8, secs(30)).await.expect("all members should apply the change");
         tls[2].replace(&other.tls());
         let report =
-            rotate(&world.nodes[0], 9, secs(30)).await.expect_err("one cannot be reached").to_string();
+            rotate(&world.nodes[0], 9, secs(30)).await.expect_err("one member is unreachable").to_string();
         assert!(report.contains("n002"), "{report}");
         assert!(dropped(&world.nodes[0], "tls_certificate") > 0);
     });
@@ -264,7 +278,7 @@ fn pings_over_streams_are_answered_under_tls() {
     });
 }
 
-/// Breaks all connections between the first three nodes, and lets each of them ask both others.
+/// Resets all connections between the first three nodes, and sends requests between each pair.
 async fn all_can_talk(world: &World, step: &str) {
     for (a, b) in [(0, 1), (0, 2), (1, 2)] {
         world.network.reset_streams(addr(a), addr(b));
@@ -292,9 +306,10 @@ fn a_running_cluster_goes_to_tls_in_three_steps_and_all_can_talk_meanwhile() {
             tls.set_use(TlsUse::Heard);
             world.nodes[i].shutdown().await;
             let (with, seed) = (tls.clone(), 1000 + i as u64);
-            world.nodes[i] = world.builder(i).rng_seed(seed).tls(with).start().await.expect("it starts");
+            world.nodes[i] =
+                world.builder(i).rng_seed(seed).tls(with).start().await.expect("the node should start");
             serve(&world.nodes[i]);
-            world.nodes[i].join(&[&addr((i + 1) % 3).to_string()]).await.expect("it joins");
+            world.nodes[i].join(&[&addr((i + 1) % 3).to_string()]).await.expect("the join should succeed");
             let all = |w: &World| {
                 let runs: Vec<_> = w.nodes.iter().map(|node| node.view().local().id.clone()).collect();
                 w.nodes.iter().all(|node| {
@@ -308,12 +323,12 @@ fn a_running_cluster_goes_to_tls_in_three_steps_and_all_can_talk_meanwhile() {
         for how in [TlsUse::Spoken, TlsUse::Required] {
             for (i, tls) in tls.iter().enumerate() {
                 tls.set_use(how);
-                // What is replaced meanwhile does not change that.
+                // Replacing the certificates does not change the TLS mode.
                 tls.replace(&authority.tls());
                 all_can_talk(&world, &format!("{how:?} at {i}")).await;
             }
             if how == TlsUse::Spoken {
-                let plain = world.builder(3).start().await.expect("it starts");
+                let plain = world.builder(3).start().await.expect("the node should start");
                 assert!(plain.join(&["10.0.0.1:7946"]).await.is_ok());
                 assert!(plain.leave(SOON).await.is_ok());
                 plain.shutdown().await;
@@ -322,7 +337,7 @@ fn a_running_cluster_goes_to_tls_in_three_steps_and_all_can_talk_meanwhile() {
         }
         let streams = tap.streams();
         assert!(streams.len() > 10 && streams.iter().all(|stream| stream.of(true)[0] == 0x16));
-        let late = world.builder(4).start().await.expect("it starts");
+        let late = world.builder(4).start().await.expect("the node should start");
         assert!(matches!(late.join(&["10.0.0.1:7946"]).await, Err(JoinError::Tls(..))));
         for faults in world.nodes.iter().map(faults) {
             assert!(faults.iter().all(|(reason, _)| ["no_tls", "tls_cut"].contains(reason)), "{faults:?}");
@@ -339,11 +354,19 @@ fn tls_alone_lets_no_node_start_off_loopback_and_the_error_says_why() {
             let builder = Cluster::builder("a").bind(addr(0)).network(network.clone()).tls(authority.tls());
             builder.arbiter(actix::Arbiter::current()).without_watchdog()
         };
-        let Err(StartError::Config(error)) = builder().start().await else { panic!("it has started") };
+        let Err(StartError::Config(error)) = builder().start().await else {
+            panic!("the node should not start")
+        };
         let text = error.to_string();
         assert!(text.contains("TLS protects only streams; datagrams require a key"), "{text}");
-        builder().key(key(7)).start().await.expect("with a key it starts").shutdown().await;
-        builder().plaintext().start().await.expect("with leave it starts").shutdown().await;
+        builder().key(key(7)).start().await.expect("the node should start with a key").shutdown().await;
+        builder()
+            .plaintext()
+            .start()
+            .await
+            .expect("the node should start if explicitly allowed")
+            .shutdown()
+            .await;
     });
 }
 
@@ -370,7 +393,7 @@ fn settings_that_nobody_would_accept_are_an_error_at_once() {
         let error = useless.trusting(NAME, &[&ours]).expect_err(who);
         assert!(matches!(error, TlsError::Own(_)), "{who}: {error}");
     }
-    let tls = good.trusting(NAME, &[&ours]).expect("all is well");
+    let tls = good.trusting(NAME, &[&ours]).expect("the settings should be valid");
     assert!(format!("{tls:?}").len() < 200, "{tls:?}");
 }
 

@@ -1,4 +1,4 @@
-//! Clusters whose streams are under TLS, with an authority made for each test.
+//! TLS clusters with a new certificate authority for each test.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -70,21 +70,21 @@ pub(super) fn serve(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
     let desk = Desk::default();
     let heard = desk.heard.clone();
     let desk = desk.start();
-    node.serve::<Double>(desk.clone().recipient()).expect("it runs").detach();
-    node.serve_upload::<Store>(desk.recipient()).expect("it runs").detach();
+    node.serve::<Double>(desk.clone().recipient()).expect("the node should be running").detach();
+    node.serve_upload::<Store>(desk.recipient()).expect("the node should be running").detach();
     heard
 }
 
 pub(super) fn peer(from: &Cluster, to: &Cluster) -> Peer {
-    from.peer(&to.view().local().id).expect("it is there")
+    from.peer(&to.view().local().id).expect("the peer should be known")
 }
 
-/// A node of a world, under TLS.
+/// Adds a node that uses TLS.
 pub(super) async fn start(world: &mut World, tls: &Tls) {
     world.add(world.builder(world.nodes.len()).tls(tls.clone())).await;
 }
 
-/// A world of nodes that have joined each other under TLS.
+/// Starts a cluster of `n` nodes that use TLS.
 pub(super) async fn cluster(seed: u64, authority: &Authority, n: usize) -> World {
     let mut world = World::new(seed, Config::lan());
     for _ in 0..n {
@@ -98,7 +98,7 @@ pub(super) fn dropped(node: &Cluster, reason: &str) -> u64 {
     node.metrics().dropped[reason]
 }
 
-/// How many streams a node has dropped because of TLS, by reason.
+/// Counts the streams that a node dropped because of TLS, by reason.
 pub(super) fn faults(node: &Cluster) -> Vec<(&'static str, u64)> {
     REASONS.map(|reason| (reason, dropped(node, reason))).into_iter().filter(|(_, n)| *n > 0).collect()
 }

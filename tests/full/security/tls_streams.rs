@@ -1,4 +1,4 @@
-//! TLS streams that stall, break, are cut or carry garbage.
+//! TLS streams that stall, break, are truncated or carry garbage.
 
 use std::sync::Arc;
 
@@ -20,11 +20,11 @@ use tokio_rustls::client::TlsStream;
 use super::streams::source;
 use super::tls_cluster::{Double, SOON, cluster, dropped, faults, peer, serve, start};
 
-/// A client of TLS that is no node.
+/// Connects as a plain TLS client.
 async fn connect(stranger: &dyn Endpoint, client: ClientConfig) -> TlsStream<Box<dyn Connection>> {
-    let raw = stranger.dial(addr(0)).await.expect("it listens");
+    let raw = stranger.dial(addr(0)).await.expect("the node should be listening");
     let name = ServerName::try_from(NAME).expect("a name");
-    TlsConnector::from(Arc::new(client)).connect(name, raw).await.expect("it is let in")
+    TlsConnector::from(Arc::new(client)).connect(name, raw).await.expect("the handshake should succeed")
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn stalled_or_trickling_handshake_times_out_like_any_silent_stream() {
         let world = cluster(5, &authority, 1).await;
         let node = &world.nodes[0];
         let stranger = source(&world, "10.9.9.9:1").await;
-        // A valid hello, and how it is sent: at once but for the last byte, or byte by byte.
+        // Send a valid ClientHello either without its last byte, or byte by byte.
         let tap = Tap::default();
         world.network.tap(tap.clone());
         let own = authority.sign(&[NAME], |_| ());
@@ -43,7 +43,7 @@ fn stalled_or_trickling_handshake_times_out_like_any_silent_stream() {
         assert!(hello[0] == 0x16 && hello.len() > 100);
         for (sent, pause) in [(0, 0), (1, 0), (hello.len() - 1, 0), (hello.len(), 0), (hello.len() - 1, 1)] {
             let (start, before) = (Instant::now(), dropped(node, "stream_timeout"));
-            let mut stream = stranger.dial(addr(0)).await.expect("it listens");
+            let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
             let saying = async {
                 for byte in &hello[..sent] {
                     if stream.write_all(&[*byte]).await.is_err() {
@@ -51,20 +51,20 @@ fn stalled_or_trickling_handshake_times_out_like_any_silent_stream() {
                     }
                     sleep(secs(pause)).await;
                 }
-                // Until the node has had enough.
+                // Read until the node closes the stream.
                 let mut answer = Vec::new();
                 let _ = stream.read_to_end(&mut answer).await;
             };
-            timeout(SOON, saying).await.expect("it is dropped");
+            timeout(SOON, saying).await.expect("the node should drop the stream");
             assert!(start.elapsed() < secs(12), "{sent} {pause}: {:?}", start.elapsed());
             assert_eq!(dropped(node, "stream_timeout"), before + 1, "{sent} {pause}");
         }
         assert_eq!(node.metrics().streams_open, 0);
-        // Many silent streams do not keep others out.
+        // Many idle streams do not block other peers.
         let many: Vec<_> = futures_util::future::join_all((0..100).map(|_| stranger.dial(addr(0)))).await;
         let mut world = world;
         start(&mut world, &authority.tls()).await;
-        world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("it joins");
+        world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
         drop(many);
     });
 }
@@ -74,7 +74,7 @@ fn a_dial_of_a_peer_that_accepts_and_stays_silent_times_out() {
     paused(async {
         let authority = Authority::new();
         let world = cluster(6, &authority, 1).await;
-        let mute = world.network.bind(addr(9)).await.expect("free");
+        let mute = world.network.bind(addr(9)).await.expect("the address should be free");
         let start = Instant::now();
         let joined = world.nodes[0].join(&[&seed(9)]).await;
         assert_eq!(joined.err(), Some(JoinError::NoneReached(vec![(seed(9), JoinError::Timeout)])));
@@ -99,12 +99,12 @@ fn a_cut_stream_is_told_from_one_that_has_ended() {
         .enumerate()
         {
             let mut stream = connect(&*stranger, authority.client(Some(&own))).await;
-            stream.write_all(said).await.expect("it is taken");
-            stream.flush().await.expect("it is taken");
+            stream.write_all(said).await.expect("the send should succeed");
+            stream.flush().await.expect("the send should succeed");
             sleep(secs(1)).await;
             let before = dropped(node, reason);
             if farewell {
-                stream.shutdown().await.expect("it is taken");
+                stream.shutdown().await.expect("the send should succeed");
             }
             drop(stream);
             let counted = |_: &World| dropped(node, reason) == before + 1;
@@ -120,7 +120,8 @@ fn garbage_behind_a_good_handshake_breaks_that_stream_alone() {
         let world = cluster(8, &authority, 2).await;
         let (stranger, own) = (source(&world, "10.9.9.9:1").await, authority.sign(&[NAME], |_| ()));
         let garbage: [&[u8]; 6] = [
-            // No record; one that does not open; a hello in the clear; one that is too long; an alert; noise.
+            // The cases are an invalid record, an undecryptable record, a plaintext hello, an oversized
+            // record, an alert and noise.
             &[0xB1; 40],
             &[0x17, 3, 3, 0, 20, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20],
             &[0x16, 3, 3, 0, 4, 0, 0, 0, 0],
@@ -130,10 +131,10 @@ fn garbage_behind_a_good_handshake_breaks_that_stream_alone() {
         ];
         for (i, bytes) in garbage.into_iter().enumerate() {
             let mut stream = connect(&*stranger, authority.client(Some(&own))).await;
-            // The handshake is over at the other end too.
+            // Wait for the node to complete the handshake.
             sleep(secs(1)).await;
             let before = dropped(&world.nodes[0], "tls_broken");
-            stream.get_mut().0.write_all(bytes).await.expect("it is taken");
+            stream.get_mut().0.write_all(bytes).await.expect("the send should succeed");
             let counted = |_: &World| dropped(&world.nodes[0], "tls_broken") == before + 1;
             assert!(world.wait_until(SOON, counted).await.is_some(), "{i}: {:?}", faults(&world.nodes[0]));
         }
@@ -151,8 +152,8 @@ fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
         let tap = Tap::default();
         world.network.tap(tap.clone());
         let mut whole = connect(&*stranger, authority.client(Some(&own))).await;
-        whole.write_all(b"\xB1\0\x02").await.expect("it is taken");
-        whole.shutdown().await.expect("it is taken");
+        whole.write_all(b"\xB1\0\x02").await.expect("the send should succeed");
+        whole.shutdown().await.expect("the send should succeed");
         sleep(secs(1)).await;
         let said = tap.streams()[0].of(true);
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(11);
@@ -170,15 +171,15 @@ fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
                     bytes.splice(at..at, more);
                 }
             }
-            let mut stream = stranger.dial(addr(0)).await.expect("it listens");
+            let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
             let _ = stream.write_all(&bytes).await;
             let _ = stream.shutdown().await;
             let mut answer = Vec::new();
             let answered = timeout(SOON, stream.read_to_end(&mut answer)).await;
             assert!(answered.is_ok(), "the stream was left open for {bytes:02x?}");
         }
-        // A hello that never ends, in records as long as they may be.
-        let mut stream = stranger.dial(addr(0)).await.expect("it listens");
+        // An endless ClientHello in records of maximum size.
+        let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
         let record = [&[0x16, 3, 1, 0x40, 0][..], &[1, 0xFF, 0xFF, 0xFF], &[0; 0x4000 - 4]].concat();
         let mut sent = 0;
         let endless = async {
@@ -186,9 +187,8 @@ fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
                 sent += record.len();
             }
         };
-        timeout(SOON, endless).await.expect("it is dropped");
-        // The node reads 64 KiB of it, discards 1 MiB while it sends its alert, and one window is
-        // on its way.
+        timeout(SOON, endless).await.expect("the node should drop the stream");
+        // The node reads 64 KiB and discards 1 MiB while it sends its alert. One more window is in flight.
         assert!(sent < 1_300_000, "{sent} bytes were taken");
 
         let node = &world.nodes[0];
@@ -197,7 +197,7 @@ fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
             assert!(dropped(node, reason) > 5, "{:?}", faults(node));
         }
         start(&mut world, &authority.tls()).await;
-        world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("it joins");
+        world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
     });
 }
 
@@ -210,14 +210,14 @@ fn links_that_break_go_on_under_tls_and_nothing_is_lost_or_said_twice() {
         let to = peer(&world.nodes[0], &world.nodes[1]);
         let mut fates = Vec::new();
         for n in 0..2000 {
-            fates.push(to.send(&Double(n)).expect("there is room"));
+            fates.push(to.send(&Double(n)).expect("the queue should have capacity"));
             sleep(ms(7)).await;
             if n % 100 == 50 {
                 world.network.reset_streams(addr(0), addr(1));
             }
         }
         for fate in fates {
-            assert_eq!(timeout(SOON, fate).await.expect("in time"), Ok(()));
+            assert_eq!(timeout(SOON, fate).await.expect("timed out"), Ok(()));
         }
         assert_eq!(*heard.borrow(), (0..2000).collect::<Vec<_>>());
         assert!(world.nodes[0].metrics().links_up >= 5, "{}", world.nodes[0].metrics().links_up);
@@ -234,16 +234,16 @@ fn silent_stream_times_out_alike_where_plain_streams_are_accepted_too() {
         let stranger = source(&world, "10.9.9.9:1").await;
         for said in [&b""[..], b"\xB1", b"\x16", b"\x16\x03\x01"] {
             let before = dropped(&world.nodes[0], "stream_timeout");
-            let mut stream = stranger.dial(addr(0)).await.expect("it listens");
-            stream.write_all(said).await.expect("it is taken");
+            let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
+            stream.write_all(said).await.expect("the send should succeed");
             let mut answer = Vec::new();
             let ended = timeout(SOON, stream.read_to_end(&mut answer)).await;
-            ended.expect("it is dropped").expect("with an end");
+            ended.expect("the node should drop the stream").expect("the stream should close cleanly");
             assert!(answer.is_empty(), "{said:?}");
             assert_eq!(dropped(&world.nodes[0], "stream_timeout"), before + 1, "{said:?}");
         }
-        // A stream that closes without a byte was only a check whether the port is open.
-        drop(stranger.dial(addr(0)).await.expect("it listens"));
+        // A stream that closes without data is treated as a port check.
+        drop(stranger.dial(addr(0)).await.expect("the node should be listening"));
         sleep(SOON).await;
         assert_eq!(dropped(&world.nodes[0], "truncated"), 0);
     });

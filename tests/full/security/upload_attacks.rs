@@ -1,4 +1,4 @@
-//! Attacks by a member through uploads: they hold little memory and end in time, and others can upload meanwhile.
+//! Malicious uploads by a member use little memory, time out, and do not block other uploads.
 
 use actix_memberlist::PeerMessage;
 use bytes::Bytes;
@@ -44,7 +44,10 @@ fn uploads_that_lie_hold_little_and_end() {
             line.write(&first).await.unwrap();
             assert_eq!(line.frame().await.unwrap(), [codec::encode_receipt(receipt)]);
             line.end().await;
-            assert!(line.write(&framed(&[7; 60_000]).repeat(4)).await.is_err(), "nobody reads that");
+            assert!(
+                line.write(&framed(&[7; 60_000]).repeat(4)).await.is_err(),
+                "the node should not read the body"
+            );
             assert_eq!(town.dropped(reason), before + 1);
         }
         town.quiet().await;
@@ -63,15 +66,15 @@ fn uploads_that_lie_hold_little_and_end() {
         let took = town.is_cut_off(line, "an upload that stops", &framed(b"some"), "stream_timeout").await;
         assert!(took <= secs(61), "{took:?}");
         sleep(ms(10)).await;
-        assert_eq!(town.believed(), ["cut"; 3], "each handler knows that its body was cut off");
-        // An endless upload to a handler that does not read: it can fill the window and no more.
+        assert_eq!(town.believed(), ["cut"; 3], "each handler should see a truncated body");
+        // An endless upload to a handler that does not read can fill only the window.
         let (mut line, _) = begin(&mut town, false).await;
         let mut written = 0;
         let piece = framed(&[7; 65_000]);
         while timeout(secs(1), line.write(&piece)).await.is_ok() {
             written += piece.len();
         }
-        assert!(written < 600_000, "{written} bytes are on their way");
+        assert!(written < 600_000, "{written} bytes are in flight");
         town.serves().await;
         drop(line);
         sleep(secs(400)).await;
@@ -84,14 +87,18 @@ fn one_peer_does_not_take_all_of_a_handlers_uploads() {
     in_both(|mut town| async move {
         let mut lines = Vec::new();
         loop {
-            // One address has so many streams at once, and the others wait.
+            // Streams beyond the per-source limit wait.
             let Ok((line, receipt)) = timeout(secs(5), begin(&mut town, true)).await else {
                 break;
             };
             assert_eq!(receipt, Receipt::Taken);
             lines.push(line);
         }
-        assert_eq!(lines.len(), config().max_streams_per_source, "half of what one handler is given");
+        assert_eq!(
+            lines.len(),
+            config().max_streams_per_source,
+            "one peer should get half of a handler's upload capacity"
+        );
         let peer = town.world.nodes[1].peer(&town.there()).unwrap();
         let body = futures_util::stream::iter([Ok(Bytes::from_static(b"honest"))]);
         assert_eq!(peer.upload(&Store { read: true }, body).await, Ok(6));

@@ -1,5 +1,5 @@
-//! Handlers that block their thread for seconds, in real time: they delay nobody else, and are warned
-//! of.
+//! Handlers that block their thread for seconds cause a warning and delay nothing else. These tests run in
+//! real time.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 use tracing_subscriber::Layer;
 use tracing_subscriber::filter::filter_fn;
 
-/// Blocks its thread at the first message, and reports when that is over.
+/// Blocks its thread on the first message, and reports when it has finished.
 struct Blocker {
     time: Duration,
     done: mpsc::UnboundedSender<&'static str>,
@@ -33,7 +33,7 @@ impl Blocker {
     fn block(&mut self, by: &'static str) {
         if !std::mem::replace(&mut self.blocked, true) {
             std::thread::sleep(self.time);
-            self.done.send(by).expect("the test waits");
+            self.done.send(by).expect("the receiver should be alive");
         }
     }
 }
@@ -64,32 +64,32 @@ fn handler_that_blocks_its_thread_for_ten_seconds_delays_nobody_else() {
         let (here, there) = (started(local("here")).await, started(local("there")).await);
         let mut accused = [events(&here, Replay::None), events(&there, Replay::None)];
         let mut witness = events(&here, Replay::None);
-        there.join(&[&here.view().local().addr.to_string()]).await.expect("a node joins");
+        there.join(&[&here.view().local().addr.to_string()]).await.expect("the join should succeed");
         assert_eq!(here.ready(Until::Members(2), secs(5)).await, Ok(true));
 
         let (done, mut blocked) = mpsc::unbounded_channel();
         let blocker = || Blocker::on_its_own_thread(BLOCKED, &done);
-        here.subscribe(blocker().recipient(), Replay::None).expect("it runs").detach();
-        here.serve_bytes(blocker().recipient()).expect("it runs").detach();
+        here.subscribe(blocker().recipient(), Replay::None).expect("the node should be running").detach();
+        here.serve_bytes(blocker().recipient()).expect("the node should be running").detach();
         let mut heard = user_bytes(&here);
 
         let (begin, mut rounds, mut returned) = (std::time::Instant::now(), 0, Vec::new());
         while returned.len() < 2 {
             rounds += 1;
             let text = Bytes::from(format!("round {rounds}"));
-            there.set_meta(text.clone()).await.expect("it runs");
-            there.broadcast_bytes(Broadcast::new(text.clone())).expect("it runs");
+            there.set_meta(text.clone()).await.expect("the node should be running");
+            there.broadcast_bytes(Broadcast::new(text.clone())).expect("the node should be running");
             let seen = async {
                 while !matches!(witness.next().await, Some(MemberEvent::Updated { member, .. }) if member.meta == text)
                 {}
                 while heard.recv().await.is_none_or(|message| message.bytes != text) {}
             };
-            timeout(secs(1), seen).await.expect("the others hear at once what is new");
+            timeout(secs(1), seen).await.expect("peers should receive the update promptly");
             assert_eq!((here.health(), there.health()), (0, 0), "after {:?}", begin.elapsed());
             returned.extend(blocked.try_recv().ok());
         }
         assert!(begin.elapsed() >= BLOCKED && rounds > 20, "{rounds} rounds in {:?}", begin.elapsed());
-        assert!(here.metrics().messages_sent["ack"] >= 8, "it was probed all the time");
+        assert!(here.metrics().messages_sent["ack"] >= 8, "the node should answer probes throughout");
         for events in &mut accused {
             while let Some(event) = events.next().now_or_never() {
                 assert!(!matches!(event, Some(MemberEvent::Suspected { .. })), "{event:?}");
@@ -100,7 +100,7 @@ fn handler_that_blocks_its_thread_for_ten_seconds_delays_nobody_else() {
     });
 }
 
-/// Work that takes so many seconds, and blocks its thread for that time or does not.
+/// Work that lasts the given number of seconds, and blocks its thread if `BLOCKS` is set.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Work<const BLOCKS: bool>(u64);
@@ -128,7 +128,7 @@ impl<const BLOCKS: bool> Handler<Work<BLOCKS>> for Worker {
 
 #[test]
 fn handler_that_blocks_its_thread_is_a_warning_and_a_slow_one_is_none() {
-    // The log lines come from other threads than that of the test.
+    // The log lines come from other threads.
     let log = Log::default();
     // Other tests in this process measure their allocations, so their log lines must not be stored.
     let about_handlers = filter_fn(|line| line.target().starts_with("actix_memberlist::handlers"));
@@ -137,10 +137,10 @@ fn handler_that_blocks_its_thread_is_a_warning_and_a_slow_one_is_none() {
     System::new().block_on(async {
         let node = started(local("blocked")).await;
         let apart = || Worker::start_in_arbiter(&Arbiter::new().handle(), |_| Worker);
-        node.serve::<Work<true>>(apart().recipient()).expect("it runs").detach();
-        node.serve::<Work<false>>(apart().recipient()).expect("it runs").detach();
+        node.serve::<Work<true>>(apart().recipient()).expect("the node should be running").detach();
+        node.serve::<Work<false>>(apart().recipient()).expect("the node should be running").detach();
         let peer = node.loopback();
-        // The thread of a handler is known from its first answer on.
+        // The node learns a handler's thread from its first response.
         for takes in [0, 8] {
             let (blocks, long) = (Work::<true>(takes), Work::<false>(takes));
             let asked = tokio::join!(peer.ask(&blocks, secs(20)), peer.ask(&long, secs(20)));

@@ -1,4 +1,4 @@
-//! Seeds given by name: DNS on loopback, and a resolver of the test's own in virtual time.
+//! Seeds given by name, with a DNS server on loopback or a custom resolver in virtual time.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
@@ -25,7 +25,7 @@ fn a_name_that_resolves_only_later_is_joined_once_it_does() {
         let a = started(local("a")).await;
         let b = started(using(&dns, "b").seeds(FromDns::new(format!("late.example.:{}", port(&a))))).await;
         let asked = || dns.asked().iter().filter(|asked| asked.name == "late.example.").count();
-        // Two queries for each address family: it was told that there is no such name, and has asked again.
+        // Expect two queries per address family, because the node retries after NXDOMAIN.
         wait_until("it asks again", || asked() >= 4).await;
         assert_eq!(b.view().alive_count(), 1);
         dns.host("late.example.", &[V4]);
@@ -41,7 +41,7 @@ fn dns_name_that_moves_is_resolved_anew_whatever_its_time_to_live() {
         let resolver = DnsResolver::with_servers(&[dns.addr()]);
         for ip in [[127, 0, 0, 1], [127, 0, 0, 2], [127, 0, 0, 1]].map(IpAddr::from) {
             dns.host("moves.example.", &[ip]);
-            let found = resolver.resolve("moves.example.", 7).await.expect("it is known");
+            let found = resolver.resolve("moves.example.", 7).await.expect("the name should be known");
             assert_eq!(found, [SocketAddr::new(ip, 7)]);
         }
     });
@@ -52,16 +52,17 @@ fn an_answer_that_udp_cuts_off_is_asked_for_over_tcp() {
     real(async {
         let dns = DnsServer::start();
         let a = started(local("a")).await;
-        // Nobody listens at the others.
+        // Nothing listens on the other addresses.
         let addrs: Vec<IpAddr> = (0..60).map(|i| [127, 0, 1, i].into()).chain([V4]).collect();
         dns.host("many.example.", &addrs);
         let found = DnsResolver::with_servers(&[dns.addr()]).resolve("many.example.", 1).await;
-        assert_eq!(found.expect("it is known").len(), 61);
+        assert_eq!(found.expect("the name should be known").len(), 61);
         let tcp: Vec<bool> =
             dns.asked().into_iter().filter(|a| a.kind == RecordType::A).map(|a| a.tcp).collect();
         assert_eq!(tcp, [false, true]);
         let b = started(using(&dns, "b")).await;
-        let joined = b.join(&[&format!("many.example.:{}", port(&a))]).await.expect("one of them answers");
+        let joined =
+            b.join(&[&format!("many.example.:{}", port(&a))]).await.expect("one address should respond");
         assert_eq!(joined.reached, [a.view().local().id.clone()]);
     });
 }
@@ -94,9 +95,9 @@ fn name_with_both_address_families_is_joined_through_either() {
         let joined = b.join(&[&format!("both.example:{}", port(&a))]).await.expect("IPv4 answers");
         assert_eq!(joined.reached.len(), 1);
         let both = DnsResolver::with_servers(&[dns.addr()]).resolve("both.example", 1).await;
-        assert_eq!(both.expect("it is known").len(), 2);
+        assert_eq!(both.expect("the name should be known").len(), 2);
 
-        // And the other way round, where there is IPv6.
+        // Test the opposite case if IPv6 is available.
         if TcpListener::bind((V6, 0)).is_ok() {
             let six = |name| using(&dns, name).bind((V6, 0).into());
             let (c, d) = (started(six("c")).await, started(six("d")).await);
@@ -112,7 +113,7 @@ fn an_unanswered_query_for_one_address_family_does_not_hold_up_the_other() {
         let a = started(local("a")).await;
         dns.host("half.example.", &[V4]);
         dns.mute("half.example.", RecordType::AAAA);
-        // A join that waited for the second family would fail after the 1.5 s that a name has here.
+        // A join that waited for the second address family would hit the 1.5 s lookup timeout.
         let b = started(using(&dns, "b")).await;
         let joined = b.join(&[&format!("half.example.:{}", port(&a))]).await;
         assert_eq!(joined.map(|joined| joined.reached.len()), Ok(1));
@@ -128,25 +129,26 @@ fn silent_dns_server_fails_its_seed_by_name_and_delays_no_other() {
         }
         let (a, b) = (started(local("a")).await, started(using(&dns, "b")).await);
         let start = Instant::now();
-        let error = b.join(&["hangs.example:1"]).await.expect_err("nobody answers");
+        let error = b.join(&["hangs.example:1"]).await.expect_err("the DNS server does not respond");
         let took = start.elapsed();
         assert!(matches!(&error, JoinError::Resolve(text) if text.contains("hangs.example")), "{error}");
         // The limit is 2 s; the rest is for a busy machine.
         assert!(took < secs(10), "{took:?}");
         let own = format!("127.0.0.1:{}", port(&a));
-        let joined = b.join(&["hangs.example:1", &own]).await.expect("a answers");
+        let joined = b.join(&["hangs.example:1", &own]).await.expect("node a should respond");
         assert!(matches!(&joined.failed[..], [(seed, JoinError::Resolve(_))] if seed == "hangs.example:1"));
 
-        // Without any server a join fails at once.
+        // Without a DNS server, a join fails immediately.
         drop(dns);
         let none = started(local("c").resolver(DnsResolver::with_servers(&[]))).await;
-        let error = none.join(&["x.example:1", "y.example:1"]).await.expect_err("nobody can be asked");
+        let error =
+            none.join(&["x.example:1", "y.example:1"]).await.expect_err("no DNS server is configured");
         let text = error.to_string();
         assert!(text.contains("x.example:1: cannot") && text.contains("y.example:1: cannot"), "{text}");
     });
 }
 
-/// A server that knows the name, one that does not, and one that never answers.
+/// Starts three servers: one resolves the name, one returns NXDOMAIN, and one never responds.
 fn three_servers(name: &str) -> [DnsServer; 3] {
     let [knows, denies, silent] = [(); 3].map(|()| DnsServer::start());
     knows.host(name, &[V4]);
@@ -163,8 +165,11 @@ fn first_of_several_dns_servers_decides() {
         let found = DnsResolver::with_servers(&[knows.addr(), denies.addr()]);
         let none = DnsResolver::with_servers(&[denies.addr(), knows.addr()]);
         for _ in 0..20 {
-            assert_eq!(found.resolve("db.example.", 7).await.expect("the first knows it"), [(V4, 7).into()]);
-            let error = none.resolve("db.example.", 7).await.expect_err("the first says no");
+            assert_eq!(
+                found.resolve("db.example.", 7).await.expect("the first server should resolve the name"),
+                [(V4, 7).into()]
+            );
+            let error = none.resolve("db.example.", 7).await.expect_err("the first server returns NXDOMAIN");
             assert_eq!(error.kind(), io::ErrorKind::NotFound);
         }
     });
@@ -177,7 +182,7 @@ fn a_dns_server_that_is_silent_or_gone_leaves_the_next_one_time_to_answer() {
         let gone = SocketAddr::new(V4, dead_port());
         let a = started(local("a")).await;
         let seed = format!("db.example.:{}", port(&a));
-        // A name has 1.5 s here.
+        // The lookup timeout is 1.5 s.
         for (i, servers) in [
             vec![silent.addr(), knows.addr()],
             vec![silent.addr(), silent.addr(), knows.addr()],
@@ -190,11 +195,11 @@ fn a_dns_server_that_is_silent_or_gone_leaves_the_next_one_time_to_answer() {
             let joined = b.join(&[&seed]).await;
             assert_eq!(joined.map(|joined| joined.reached.len()), Ok(1), "{servers:?}");
         }
-        // The second server's denial counts, though the first one is silent.
+        // The second server's NXDOMAIN is used, although the first server does not respond.
         let start = Instant::now();
         let none = DnsResolver::with_servers(&[silent.addr(), denies.addr()]).resolve("db.example.", 7).await;
-        assert_eq!(none.expect_err("it is not known").kind(), io::ErrorKind::NotFound);
-        assert!(start.elapsed() >= ms(900), "the first was given up after {:?}", start.elapsed());
+        assert_eq!(none.expect_err("the name does not exist").kind(), io::ErrorKind::NotFound);
+        assert!(start.elapsed() >= ms(900), "the first server timed out after {:?}", start.elapsed());
     });
 }
 
@@ -211,7 +216,7 @@ fn system_resolver_finds_hosts_and_names_the_feature_for_services() {
     real(async {
         let (a, b) = (started(local("a")).await, started(local("b").resolver(SystemResolver)).await);
         b.join(&[&format!("localhost:{}", port(&a))]).await.expect("localhost is this host");
-        let error = b.join(&["_gossip._tcp.example"]).await.expect_err("it is a service");
+        let error = b.join(&["_gossip._tcp.example"]).await.expect_err("SRV lookups are unsupported");
         assert!(error.to_string().contains("feature `dns`"), "{error}");
     });
 }

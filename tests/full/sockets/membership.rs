@@ -18,11 +18,11 @@ use tokio::time::{sleep, timeout};
 
 const SOON: Duration = secs(10);
 
-/// An address that is free for datagrams and streams just now.
+/// Returns an address that is currently free for both UDP and TCP.
 fn free_port() -> SocketAddr {
     loop {
         let tcp = TcpListener::bind(("127.0.0.1", 0)).expect("there is a free port");
-        let addr = tcp.local_addr().expect("it is bound");
+        let addr = tcp.local_addr().expect("the socket should be bound");
         if UdpSocket::bind(addr).is_ok() {
             return addr;
         }
@@ -39,17 +39,17 @@ fn start_at_a_half_taken_address_binds_nothing() {
             other => panic!("{other:?}"),
         };
         let at = free_port();
-        let datagrams = UdpSocket::bind(at).expect("it is free");
+        let datagrams = UdpSocket::bind(at).expect("the address should be free");
         busy(local("n").bind(at).start().await, at);
-        let streams = TcpListener::bind(at).expect("the node has given it back");
+        let streams = TcpListener::bind(at).expect("the node should release the port");
         drop(datagrams);
         busy(local("n").bind(at).start().await, at);
-        drop(UdpSocket::bind(at).expect("the node has given it back"));
+        drop(UdpSocket::bind(at).expect("the node should release the port"));
         drop(streams);
-        let node = local("n").bind(at).start().await.expect("all of it is free");
+        let node = local("n").bind(at).start().await.expect("the address should be free");
         busy(local("other").bind(at).start().await, at);
         node.shutdown().await;
-        let again = local("n").bind(at).start().await.expect("a shutdown gives it back at once");
+        let again = local("n").bind(at).start().await.expect("shutdown should release the port");
         again.shutdown().await;
     });
 }
@@ -57,14 +57,17 @@ fn start_at_a_half_taken_address_binds_nothing() {
 #[test]
 fn a_node_outlives_the_system_in_which_it_was_started_and_can_still_leave() {
     let (a, b) = actix::System::new().block_on(async {
-        let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
-        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
-        // As a web server does it on SIGTERM.
+        let (a, b) = (
+            local("a").start().await.expect("the node should start"),
+            local("b").start().await.expect("the node should start"),
+        );
+        b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
+        // Stop the system, as a web server does on SIGTERM.
         actix::System::current().stop();
         (a, b)
     });
     actix::System::new().block_on(async {
-        assert!(b.leave(secs(10)).await.expect("it runs").announced);
+        assert!(b.leave(secs(10)).await.expect("the node should be running").announced);
         let has_left = |view: &View| view.get("b").is_some_and(|b| b.state == MemberState::Left);
         assert_eq!(a.ready(has_left, secs(10)).await, Ok(true));
         b.shutdown().await;
@@ -78,29 +81,34 @@ fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
         for ip in [[127, 0, 0, 1].into(), std::net::IpAddr::V6(Ipv6Addr::LOCALHOST)] {
             let start = async |name: &str| {
                 let bind = SocketAddr::new(ip, 0);
-                Cluster::builder(name).config(Config::local()).bind(bind).start().await.expect("it starts")
+                Cluster::builder(name)
+                    .config(Config::local())
+                    .bind(bind)
+                    .start()
+                    .await
+                    .expect("the node should start")
             };
             let (a, b) = (start("a").await, start("b").await);
             let at = a.view().local().addr;
             assert_eq!(at.ip(), ip);
             assert!(std::net::UdpSocket::bind(at).is_err() && std::net::TcpListener::bind(at).is_err());
-            b.join(&[&at.to_string()]).await.expect("it joins");
+            b.join(&[&at.to_string()]).await.expect("the join should succeed");
             assert_eq!(a.ready(Until::Members(2), SOON).await, Ok(true));
             b.shutdown().await;
             a.shutdown().await;
-            assert!(std::net::UdpSocket::bind(at).is_ok(), "the port is free again");
+            assert!(std::net::UdpSocket::bind(at).is_ok(), "the port should be released");
         }
     });
 }
 
-/// Has the next read of a datagram take a second and a half.
+/// Makes the next datagram read block for 1.5 s.
 #[derive(Clone)]
 struct Sticky(Arc<AtomicBool>);
 
 impl Alteration for Sticky {
     fn before_recv(&self) -> io::Result<()> {
         if self.0.swap(false, Relaxed) {
-            // The point of it: a call that should not block does.
+            // Block deliberately in a call that must not block.
             std::thread::sleep(ms(1500));
         }
         Ok(())
@@ -117,29 +125,28 @@ fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
             .config(config.clone())
             .bind(bind)
             .network(Altered(SystemNetwork, Sticky(stick.clone())));
-        let a = a.start().await.expect("it starts");
-        let b = Cluster::builder("b").config(config).bind(bind).start().await.expect("it starts");
-        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
+        let a = a.start().await.expect("the node should start");
+        let b = Cluster::builder("b").config(config).bind(bind).start().await.expect("the node should start");
+        b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
         let mut told = node_events(&a);
         stick.store(true, Relaxed);
-        // Other handlers may seem to hang as well, on a machine that is slow enough.
+        // On a slow machine, other handlers may also appear stalled.
         let since = loop {
             if let NodeEvent::Stalled { actor: "Transport", since } =
-                timeout(SOON, told.recv()).await.expect("in time").expect("the node runs")
+                timeout(SOON, told.recv()).await.expect("timed out").expect("the node should be running")
             {
                 break since;
             }
         };
         assert!(since >= ms(300));
         assert!(a.metrics().stalls >= 1);
-        // The first probe after it has a longer timeout. Its answer restores the health score
-        // within a moment.
+        // The first probe after the stall has a longer timeout. Its ack quickly restores the health score.
         let doubted = async {
             while a.metrics().degraded_probes == 0 {
                 sleep(ms(5)).await;
             }
         };
-        timeout(SOON, doubted).await.expect("health falls");
+        timeout(SOON, doubted).await.expect("the health score should degrade");
         a.shutdown().await;
         b.shutdown().await;
     });

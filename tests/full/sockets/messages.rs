@@ -25,11 +25,13 @@ fn refused_messages_are_each_reported_however_many_are_read_at_once() {
         let node = |name| started(local(name).config(config.clone()));
         let (one, other) = (node("one").await, node("other").await);
         let there = other.view().local().clone();
-        one.join(&[&there.addr.to_string()]).await.expect("it is there");
-        let peer = one.peer(&there.id).expect("it is there");
-        let all: Vec<_> = (0..MANY).map(|_| peer.send_bytes(Bytes::new()).expect("there is room")).collect();
+        one.join(&[&there.addr.to_string()]).await.expect("the join should succeed");
+        let peer = one.peer(&there.id).expect("the peer should be known");
+        let all: Vec<_> = (0..MANY)
+            .map(|_| peer.send_bytes(Bytes::new()).expect("the queue should have capacity"))
+            .collect();
         for sent in all {
-            let outcome = timeout(SOON, sent).await.expect("in time");
+            let outcome = timeout(SOON, sent).await.expect("timed out");
             assert_eq!(outcome, Err(NotSent::Never(Cause::NoHandler)));
         }
         assert_eq!(peer.status().dropped, MANY as u64);

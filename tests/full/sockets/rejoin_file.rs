@@ -1,5 +1,4 @@
-//! The rejoin file: what is in it, when it is written, and that a node does its work whatever is
-//! wrong with the file or with its disk.
+//! The rejoin file: its contents, when it is written, and that file or disk failures do not disrupt the node.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,17 +20,18 @@ use tokio::time::{Instant, sleep};
 /// The name of a rejoin file.
 const FILE: &str = "n000.rejoin";
 
-/// The files in a directory.
+/// Lists the files in a directory.
 fn files(dir: &Directory) -> Vec<String> {
     let entries = fs::read_dir(dir.path()).expect("a directory");
     entries.map(|entry| entry.expect("an entry").file_name().to_string_lossy().into_owned()).collect()
 }
 
 fn kept(store: &MemoryStore) -> Snapshot {
-    Snapshot::decode(&store.record().expect("it was saved")).expect("it is whole")
+    Snapshot::decode(&store.record().expect("the file should have been saved"))
+        .expect("the record should decode")
 }
 
-/// Two nodes that know each other, of which the first keeps its rejoin file in memory.
+/// Starts two joined nodes. The first node has an in-memory rejoin file.
 async fn pair() -> (World, MemoryStore) {
     let store = MemoryStore::new();
     (pair_with(Config::lan(), &store).await, store)
@@ -59,9 +59,9 @@ fn node_rejoins_by_its_file_as_a_new_instance_of_higher_incarnation() {
         let node = local("n000").config(config).rejoin_file(dir.file(FILE)).seeds([seed]).rng_seed(7);
         let node = started(node).await;
         assert_eq!(node.ready(Until::Members(2), PATIENCE).await, Ok(true));
-        node.set_meta("new".into()).await.expect("it runs");
+        node.set_meta("new".into()).await.expect("the node should be running");
         let before = node.view().local().clone();
-        // A slow disk may take longer than a node that ends waits for it.
+        // A slow write may outlast the node's shutdown timeout.
         wait_until("it is written", || {
             let record = fs::read(dir.file(FILE)).ok().and_then(|bytes| Snapshot::decode(&bytes).ok());
             record.is_some_and(|record| record.incarnation == before.incarnation && record.peers.len() == 1)
@@ -76,7 +76,7 @@ fn node_rejoins_by_its_file_as_a_new_instance_of_higher_incarnation() {
             assert_eq!(mode & 0o777, 0o600);
         }
 
-        // Even with the same random seed it is another run.
+        // The instance ID differs even with the same random seed.
         let node = started(local("n000").rejoin_file(dir.file(FILE)).rng_seed(7)).await;
         let after = node.view().local().clone();
         assert!(after.incarnation > before.incarnation);
@@ -97,12 +97,12 @@ fn rejoin_file_is_written_once_an_interval_at_most_and_only_on_change() {
         let (world, store) = pair().await;
         sleep(secs(30)).await;
         let saves = store.saves();
-        assert!((2..=3).contains(&saves), "{saves}: itself alone, and then its company");
+        assert!((2..=3).contains(&saves), "{saves} saves; expected one at startup and one after the join");
         assert_eq!(kept(&store).peers.iter().map(|p| p.addr).collect::<Vec<_>>(), [addr(1)]);
         sleep(secs(1800)).await;
-        assert_eq!(store.saves(), saves, "nothing has changed");
+        assert_eq!(store.saves(), saves, "an unchanged state should not be saved");
         for i in 0..100 {
-            world.nodes[0].set_meta(format!("{i}").into()).await.expect("it runs");
+            world.nodes[0].set_meta(format!("{i}").into()).await.expect("the node should be running");
             sleep(ms(200)).await;
         }
         sleep(secs(10)).await;
@@ -111,7 +111,7 @@ fn rejoin_file_is_written_once_an_interval_at_most_and_only_on_change() {
         assert_eq!(kept(&store).incarnation, last, "the last state wins");
         let saves = store.saves();
         sleep(secs(3700)).await;
-        assert_eq!(store.saves(), saves + 1, "after an hour its age is brought up to date");
+        assert_eq!(store.saves(), saves + 1, "the timestamp should be refreshed after an hour");
         assert_eq!(world.nodes[0].metrics().rejoin_saves, store.saves());
     });
 }
@@ -129,9 +129,12 @@ fn rejoin_file_with_an_interval_of_zero_is_written_at_the_end_alone() {
     });
 }
 
-/// Waits until a node holds another one for dead.
+/// Waits until node `seen_by` declares node `i` dead.
 async fn dies(world: &World, i: usize, seen_by: usize) {
-    world.wait_until(PATIENCE, |w| w.state(seen_by, i) == Some(MemberState::Dead)).await.expect("it is dead");
+    world
+        .wait_until(PATIENCE, |w| w.state(seen_by, i) == Some(MemberState::Dead))
+        .await
+        .expect("the member should be dead");
 }
 
 #[test]
@@ -144,11 +147,14 @@ fn last_member_is_ready_after_a_crash_until_another_cluster_refuses_it() {
         assert!(world.nodes[0].join_state().is_ready());
         world.kill(0).await;
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
-        assert!(!world.nodes[0].join_state().is_ready(), "the other one may be there");
+        assert!(
+            !world.nodes[0].join_state().is_ready(),
+            "the node should be ready while its peer is unreachable"
+        );
         let ready = |w: &World| w.nodes[0].join_state().is_ready();
         assert!(world.wait_until(secs(20), ready).await.is_some(), "{}", world.nodes[0].join_state());
 
-        // It goes on looking for members, and finds a cluster to which it does not belong any more.
+        // The node keeps looking for members, and finds a cluster that refuses it.
         world.nodes[1] = started(world.builder(1).label("new")).await;
         sleep(secs(30)).await;
         assert!(!ready(&world), "{}", world.nodes[0].join_state());
@@ -170,22 +176,22 @@ fn a_member_of_the_last_run_is_declared_gone_and_not_looked_for_any_more() {
         world.kill(0).await;
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
         assert_eq!(world.nodes[0].ready(Until::Members(2), PATIENCE).await, Ok(true));
-        assert!(world.nodes[0].view().get("n002").is_none(), "nobody has told it");
+        assert!(world.nodes[0].view().get("n002").is_none(), "the node should not know the member");
 
-        // The other member knows it, and learns that it has left.
-        assert!(world.nodes[0].force_leave("n009").await.is_err(), "nobody has that name");
-        world.nodes[0].force_leave("n002").await.expect("it is in the file");
+        // The peer knows the member, and learns that it has left.
+        assert!(world.nodes[0].force_leave("n009").await.is_err(), "an unknown name should be an error");
+        world.nodes[0].force_leave("n002").await.expect("the member should be in the rejoin file");
         let left = |w: &World| w.state(1, 2) == Some(MemberState::Left);
-        world.wait_until(secs(10), left).await.expect("it hears of it");
+        world.wait_until(secs(10), left).await.expect("the peer should receive the update");
         assert_eq!(names(&store), ["n001"]);
 
-        // Now no other member is there that could know it.
+        // No peer remains that could know the member.
         world.kill(1).await;
         dies(&world, 1, 0).await;
         world.kill(0).await;
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
         sleep(secs(5)).await;
-        world.nodes[0].force_leave("n001").await.expect("it is in the file");
+        world.nodes[0].force_leave("n001").await.expect("the member should be in the rejoin file");
         sleep(secs(15)).await;
         assert!(names(&store).is_empty());
         let alone = JoinState::Alone { failed: Vec::new(), was_joined: true };
@@ -198,7 +204,7 @@ fn a_node_that_left_restarts_above_its_old_incarnation_and_looks_for_nobody() {
     paused(async {
         let (world, store) = pair().await;
         sleep(secs(10)).await;
-        world.nodes[0].leave(secs(5)).await.expect("it runs");
+        world.nodes[0].leave(secs(5)).await.expect("the node should be running");
         let before = world.nodes[0].view().local().clone();
         world.kill(0).await;
         assert!(kept(&store).left && kept(&store).peers.is_empty());
@@ -209,7 +215,7 @@ fn a_node_that_left_restarts_above_its_old_incarnation_and_looks_for_nobody() {
         assert_ne!(after.id, before.id);
         sleep(secs(20)).await;
         assert_eq!(node.metrics().discoveries, 0);
-        node.join(&[&addr(1).to_string()]).await.expect("it is told to");
+        node.join(&[&addr(1).to_string()]).await.expect("an explicit join should succeed");
         sleep(secs(10)).await;
         assert!(!kept(&store).left);
         assert_eq!(kept(&store).peers.len(), 1);
@@ -221,9 +227,9 @@ fn damaged_rejoin_file_is_warned_of_ignored_and_written_anew() {
     Log::of(async |log| {
         let (world, store) = pair().await;
         world.kill(0).await;
-        let good = store.record().expect("it was saved");
+        let good = store.record().expect("the file should have been saved");
         let torn = (0..good.len()).map(|n| good[..n].to_vec());
-        // Beyond what tells that this is a rejoin file at all.
+        // Skip the header that identifies a rejoin file.
         let flipped = (25 * 8..good.len() * 8).step_by(7).map(|bit| {
             let mut flipped = good.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -250,7 +256,7 @@ fn rejoin_file_of_another_node_or_program_is_left_as_it_is() {
         let (world, store) = (World::new(1, Config::lan()), MemoryStore::new());
         let mine = started(world.builder(0).label("shop").memory_store(&store)).await;
         mine.shutdown().await;
-        let record = store.record().expect("it was saved");
+        let record = store.record().expect("the file should have been saved");
         let text = b"root:x:0:0:root:/root:/bin/sh\n".to_vec();
         let strange = [
             (world.builder(0).label("bank"), record.clone(), "has the cluster label"),
@@ -288,8 +294,8 @@ fn rejoin_file_of_a_former_label_is_replaced_once_the_node_has_joined() {
         let right = started(world.builder(0).label("shop").memory_store(&store)).await;
         assert_eq!(log.with("until this node has joined peers under its configured label").len(), 1);
         sleep(secs(60)).await;
-        assert_eq!(kept(&store).label, "shpo", "it may be another node's");
-        right.join(&[&addr(1).to_string()]).await.expect("it joins");
+        assert_eq!(kept(&store).label, "shpo", "the file may belong to another node and must be kept");
+        right.join(&[&addr(1).to_string()]).await.expect("the join should succeed");
         sleep(secs(10)).await;
         assert_eq!((kept(&store).label.as_str(), kept(&store).peers.len()), ("shop", 1));
         other.shutdown().await;
@@ -313,7 +319,7 @@ fn a_file_that_is_too_old_gives_its_incarnation_and_no_members() {
             assert_eq!(log.with("rejoin file is too old").len(), stale);
             assert_eq!(failures(&node), stale as u64);
             node.shutdown().await;
-            assert_eq!(kept(&store).peers.len(), 1 - stale, "who is not tried is not kept");
+            assert_eq!(kept(&store).peers.len(), 1 - stale, "stale members should not be saved again");
         }
     });
 }
@@ -323,7 +329,7 @@ fn full_disk_is_reported_now_and_then_and_used_again_when_there_is_room() {
     Log::of(async |log| {
         let (world, store) = pair().await;
         store.fail(Some(io::ErrorKind::StorageFull));
-        world.nodes[0].set_meta("new".into()).await.expect("it runs");
+        world.nodes[0].set_meta("new".into()).await.expect("the node should be running");
         sleep(secs(600)).await;
         let node = &world.nodes[0];
         let failed = failures(node);
@@ -365,7 +371,7 @@ fn a_disk_that_takes_a_minute_delays_a_start_by_a_second_and_nothing_else() {
         assert!(start.elapsed() < secs(3), "{:?}", start.elapsed());
         assert_eq!(log.with("timed out after 1s").len(), 1);
         for _ in 0..100 {
-            let rtt = world.nodes[1].ping("n000", addr(0)).await.expect("it answers");
+            let rtt = world.nodes[1].ping("n000", addr(0)).await.expect("the node should respond");
             assert!(rtt < ms(20), "{rtt:?}");
             sleep(secs(1)).await;
         }
@@ -377,10 +383,10 @@ fn a_disk_that_takes_a_minute_delays_a_start_by_a_second_and_nothing_else() {
     });
 }
 
-/// A store that blocks where it is told to, until it is let go.
+/// A store that blocks in `load` or `save` until it is released.
 struct Blocked {
     load: bool,
-    /// Is told when a load begins.
+    /// Signals the start of a load.
     begun: mpsc::Sender<()>,
     let_go: mpsc::Receiver<()>,
     saved: Arc<AtomicU64>,
@@ -417,13 +423,13 @@ fn blocked_store_delays_neither_start_nor_answers_nor_end_of_its_node() {
             let node = started(local("n000").store(store)).await;
             let other = started(local("n001").seeds([node.view().local().addr.to_string()])).await;
             assert_eq!(other.ready(Until::Members(2), PATIENCE).await, Ok(true));
-            other.ping("n000", node.view().local().addr).await.expect("it answers");
+            other.ping("n000", node.view().local().addr).await.expect("the node should respond");
             node.shutdown().await;
             other.shutdown().await;
             assert!(start.elapsed() < PATIENCE);
             assert_eq!(saved.load(SeqCst), 0);
             drop(release);
-            // What waited is written when the disk comes back: the last state is the one that stays.
+            // The pending write completes when the disk recovers, and stores the latest state.
             wait_until("the writes that waited", || saved.load(SeqCst) >= 1).await;
         });
     }
@@ -435,8 +441,7 @@ fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
         let (release, let_go) = mpsc::channel();
         let saved = Arc::new(AtomicU64::new(0));
         let world = World::new(1, Config::lan());
-        // The node has started without its old record: the thread is still loading that, and the
-        // first write waits.
+        // The node has started without its old record. The load is still running, so the first write waits.
         let (begin, begun) = mpsc::channel();
         let store = Blocked { load: true, begun: begin, let_go, saved: saved.clone() };
         let node = started(world.builder(0).store(store)).await;
@@ -449,7 +454,7 @@ fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
         while saved.load(SeqCst) == 0 && start.elapsed() < PATIENCE {
             std::thread::yield_now();
         }
-        assert_eq!(saved.load(SeqCst), 1, "it is written when the disk comes back");
+        assert_eq!(saved.load(SeqCst), 1, "the write should complete when the disk recovers");
         assert!(log.with("cannot write").is_empty(), "{:#?}", log.lines());
         assert_eq!(log.with("shutting down while the rejoin file is still being written").len(), 1);
     });
@@ -465,9 +470,10 @@ fn a_file_in_a_directory_that_may_be_written_to_but_not_read_is_written() {
     // Root may read every directory, so this thread becomes another user.
     let nobody = Uid::from_raw(65_534);
     if geteuid().is_root() {
-        chown(dir.path(), Some(nobody), None).expect("root may");
+        chown(dir.path(), Some(nobody), None).expect("root should be able to chown");
     }
-    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o300)).expect("it is ours");
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o300))
+        .expect("the test should own the resource");
     let before = geteuid();
     if before.is_root() {
         setfsuid(nobody);
@@ -477,10 +483,11 @@ fn a_file_in_a_directory_that_may_be_written_to_but_not_read_is_written() {
     if before.is_root() {
         setfsuid(before);
     }
-    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).expect("it is ours");
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700))
+        .expect("the test should own the resource");
     assert!(!readable);
     assert!(saved.is_ok(), "{saved:?}");
-    assert_eq!(fs::read(dir.file(FILE)).expect("it is there"), b"record");
+    assert_eq!(fs::read(dir.file(FILE)).expect("the file should exist"), b"record");
 }
 
 /// A store that panics at each call.
@@ -514,7 +521,7 @@ fn a_store_that_panics_is_asked_again_and_harms_nobody() {
     });
 }
 
-/// Starts a node with that file, which must not harm it.
+/// Starts a node with the given rejoin file, and asserts that the node works.
 async fn survives(file: &Path, at: SocketAddr) {
     let config = Config { rejoin_interval: ms(100), ..Config::local() };
     let node = started(local("n000").config(config).bind(at).rejoin_file(file)).await;
@@ -534,7 +541,7 @@ fn node_runs_though_the_path_of_its_rejoin_file_leads_nowhere() {
         }
         let mut names = files(&dir);
         names.sort();
-        assert_eq!(names, ["dir", "file"], "nothing was left beside them");
+        assert_eq!(names, ["dir", "file"], "no temporary file should remain");
     });
 }
 
@@ -542,13 +549,13 @@ fn node_runs_though_the_path_of_its_rejoin_file_leads_nowhere() {
 fn rejoin_file_is_replaced_as_a_whole_and_no_link_beside_it_followed() {
     let dir = Directory::new();
     let mut store = FileStore::new(dir.file(FILE));
-    assert_eq!(store.load().expect("there is none"), None);
+    assert_eq!(store.load().expect("the item does not exist"), None);
     store.save(b"first").expect("a file");
-    // A crash may leave this.
+    // A crash may leave a partial temporary file.
     dir.write("n000.rejoin.new", "half of the sec");
-    assert_eq!(store.load().expect("it is there").as_deref(), Some(&b"first"[..]));
+    assert_eq!(store.load().expect("the file should exist").as_deref(), Some(&b"first"[..]));
     store.save(b"second").expect("a file");
-    assert_eq!(store.load().expect("it is there").as_deref(), Some(&b"second"[..]));
+    assert_eq!(store.load().expect("the file should exist").as_deref(), Some(&b"second"[..]));
     #[cfg(unix)]
     {
         let victim = dir.write("victim", "precious");
@@ -558,7 +565,7 @@ fn rejoin_file_is_replaced_as_a_whole_and_no_link_beside_it_followed() {
         assert!(FileStore::new("/dev/null").load().is_err(), "no regular file");
     }
     dir.write(FILE, vec![b'x'; 10 << 20]);
-    assert!(store.load().expect("it is there").is_some_and(|record| record.len() < 1 << 20));
+    assert!(store.load().expect("the file should exist").is_some_and(|record| record.len() < 1 << 20));
 }
 
 #[cfg(unix)]
@@ -570,6 +577,6 @@ fn file_store_refuses_and_keeps_what_is_no_regular_file() {
     let _socket = UnixListener::bind(dir.file(FILE)).expect("a socket is made");
     let mut store = FileStore::new(dir.file(FILE));
     assert!(store.load().is_err());
-    assert_eq!(store.save(b"a record").expect_err("it is refused").to_string(), "not a regular file");
-    assert!(std::fs::metadata(dir.file(FILE)).expect("it is there").file_type().is_socket());
+    assert_eq!(store.save(b"a record").expect_err("the save should fail").to_string(), "not a regular file");
+    assert!(std::fs::metadata(dir.file(FILE)).expect("the file should exist").file_type().is_socket());
 }

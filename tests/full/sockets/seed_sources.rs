@@ -1,4 +1,4 @@
-//! Sources of seeds that a node asks for as long as it runs: lists, files, commands.
+//! Seed sources that a node queries periodically: lists, files and commands.
 
 use std::future::{pending, ready};
 use std::sync::atomic::AtomicUsize;
@@ -29,7 +29,7 @@ async fn with_sources(seed: u64, config: Config, n: usize) -> World {
     world
 }
 
-/// Waits until each node sees all.
+/// Waits until every node sees all members.
 async fn meet(world: &World) {
     let n = world.nodes.len();
     let whole = |world: &World| world.nodes.iter().all(|node| node.view().alive_count() == n);
@@ -50,7 +50,7 @@ fn nodes_that_know_a_list_find_each_other_in_whatever_order_they_start() {
             world.trace.hash()
         })
     };
-    assert_eq!(run(1), run(1), "chance has come in from outside");
+    assert_eq!(run(1), run(1), "the run should be deterministic");
     assert_ne!(run(1), run(2));
 }
 
@@ -63,9 +63,9 @@ fn members_are_not_joined_again_and_a_node_that_has_left_looks_for_nobody() {
         sleep(secs(600)).await;
         assert_eq!(world.network.stats().dials, before);
         let looked = world.nodes[0].metrics().discoveries - looks;
-        assert!((16..=27).contains(&looked), "{looked} looks in 600 s, one each 30 s or so");
+        assert!((16..=27).contains(&looked), "{looked} queries in 600 s; expected about one per 30 s");
 
-        world.nodes[0].leave(secs(1)).await.expect("it runs");
+        world.nodes[0].leave(secs(1)).await.expect("the node should be running");
         sleep(secs(1)).await;
         let looks = world.nodes[0].metrics().discoveries;
         sleep(secs(600)).await;
@@ -81,13 +81,13 @@ fn discovery_with_an_interval_of_zero_runs_only_while_a_node_is_alone() {
         world.add(world.builder(0).seeds(list([1]))).await;
         sleep(secs(60)).await;
         let looks = || world.nodes[0].metrics().discoveries;
-        assert!((7..=11).contains(&looks()), "{} looks of a node alone for a minute", looks());
+        assert!((7..=11).contains(&looks()), "{} queries in one minute alone", looks());
         let one = started(world.builder(1)).await;
         assert_eq!(world.nodes[0].ready(Until::Members(2), secs(15)).await, Ok(true));
         let before = looks();
         sleep(secs(600)).await;
         assert_eq!(looks(), before);
-        // The other one dies: it is alone again.
+        // After its peer dies, the node is alone again.
         one.shutdown().await;
         sleep(secs(120)).await;
         assert!(looks() > before);
@@ -101,7 +101,7 @@ fn two_halves_that_gave_each_other_up_meet_again_through_their_seeds() {
         world.network.partition(&[addr(0), addr(1)], &[addr(2), addr(3)]);
         let apart = |world: &World| world.all_hold(0..2, 3, MemberState::Dead);
         assert!(world.wait_until(secs(120), apart).await.is_some());
-        // Longer than the dead get gossip.
+        // Wait until gossip to dead members has stopped.
         sleep(secs(300)).await;
         world.network.heal();
         meet(&world).await;
@@ -125,7 +125,7 @@ fn seed_list_beyond_its_limit_is_cut_and_the_rest_counted() {
     });
 }
 
-/// What a node with these seeds logs within two minutes about being its own seed.
+/// Returns the lines that a node with these seeds logs in two minutes about being its own seed.
 fn said_of_oneself(seeds: &'static [usize]) -> Vec<(Level, String)> {
     Log::of(async |log| {
         let mut world = World::new(12, Config::lan());
@@ -141,10 +141,12 @@ fn said_of_oneself(seeds: &'static [usize]) -> Vec<(Level, String)> {
 
 #[test]
 fn node_among_its_own_seeds_is_warned_of_once_if_no_other_seed_works() {
-    let [(Level::WARN, only)] = &said_of_oneself(&[0, 0])[..] else { panic!("not once") };
+    let [(Level::WARN, only)] = &said_of_oneself(&[0, 0])[..] else { panic!("expected exactly one warning") };
     assert!(only.contains("all seeds point to") && only.contains("addr=10.0.0.1:7946"), "{only}");
     assert_eq!(said_of_oneself(&[0, 1, 9]), []);
-    let [(Level::WARN, beside)] = &said_of_oneself(&[8, 0, 9])[..] else { panic!("not once") };
+    let [(Level::WARN, beside)] = &said_of_oneself(&[8, 0, 9])[..] else {
+        panic!("expected exactly one warning")
+    };
     assert!(beside.contains("10.0.0.1:7946: the seed is this node itself; 10.0.0.9:7946"), "{beside}");
 }
 
@@ -153,7 +155,7 @@ fn a_node_that_is_left_alone_says_so_once_and_for_whom_it_looks() {
     Log::of(async |log| {
         let world = with_sources(13, Config::lan(), 3).await;
         assert_eq!(log.with("alone: ").len(), 0);
-        world.nodes[1].leave(secs(5)).await.expect("it runs");
+        world.nodes[1].leave(secs(5)).await.expect("the node should be running");
         world.kill(1).await;
         world.kill(2).await;
         sleep(secs(300)).await;
@@ -165,7 +167,7 @@ fn a_node_that_is_left_alone_says_so_once_and_for_whom_it_looks() {
     });
 }
 
-/// A source that panics, hangs or blocks, and reports the end of each answer and its own.
+/// A source that panics, hangs or blocks. It reports when each query ends and when it is dropped.
 struct Odd {
     asked: Arc<AtomicUsize>,
     does: Does,
@@ -175,7 +177,7 @@ struct Odd {
 enum Does {
     Panic,
     Hang,
-    /// Until something is sent.
+    /// Blocks until a message arrives.
     Block(mpsc::Receiver<()>),
 }
 
@@ -221,7 +223,7 @@ fn sources_that_panic_hang_or_block_disturb_neither_the_node_nor_each_other() {
         let asked: [Arc<AtomicUsize>; 3] = Default::default();
         let (ended, ends) = mpsc::channel();
         let (release, block) = mpsc::channel();
-        // It is asked again after the half second that an answer may take.
+        // Each query times out after 500 ms and is retried.
         let config = Config { join_timeout: ms(500), discover_interval: ms(100), ..Config::local() };
         let mut builder = local("b").config(config);
         for (does, asked) in [Does::Panic, Does::Hang, Does::Block(block)].into_iter().zip(&asked) {
@@ -229,33 +231,33 @@ fn sources_that_panic_hang_or_block_disturb_neither_the_node_nor_each_other() {
         }
         drop(ended);
         let b = started(builder.seeds(list_of(&a))).await;
-        // The blocked thread does not keep it from joining, from being joined, and from living on.
+        // The blocked thread does not prevent the node from joining, being joined or running.
         assert_eq!(b.ready(Until::Members(2), PATIENCE).await, Ok(true));
         let c = started(local("c")).await;
-        c.join(&[&b.view().local().addr.to_string()]).await.expect("b answers");
+        c.join(&[&b.view().local().addr.to_string()]).await.expect("node b should respond");
         let times = || asked.each_ref().map(|asked| asked.load(SeqCst));
         wait_until("they are asked again", || times()[0] >= 3 && times()[1] >= 3).await;
-        assert_eq!(times()[2], 1, "one question at a time");
+        assert_eq!(times()[2], 1, "a blocked source should not be queried again");
         assert!(b.metrics().discoveries_failed >= 4);
         assert_eq!(b.metrics().restarts.values().sum::<u64>(), 0);
         let why = b.why("a").map(|why| format!("{why:?}"));
         assert_eq!((b.view().alive_count(), why), (3, None));
 
-        // Two sources end with the node. The one that blocks does not keep the node from ending.
-        timeout(PATIENCE, b.shutdown()).await.expect("it does not wait for a thread that blocks");
+        // Two sources are dropped with the node. The blocked source does not prevent shutdown.
+        timeout(PATIENCE, b.shutdown()).await.expect("shutdown should not wait for a blocked thread");
         let mut sources = 0;
         while sources < 2 {
             if ends.recv_timeout(PATIENCE).expect("an end") == "source" {
                 sources += 1;
             }
         }
-        release.send(()).expect("it still waits");
+        release.send(()).expect("the receiver should be alive");
         while sources < 3 {
             if ends.recv_timeout(PATIENCE).expect("the last end") == "source" {
                 sources += 1;
             }
         }
-        // No answer is left running, either: all their ends of the channel are gone.
+        // No query is still running, because all senders of the channel are dropped.
         while ends.recv_timeout(PATIENCE).is_ok() {}
         assert_eq!(ends.recv_timeout(PATIENCE), Err(mpsc::RecvTimeoutError::Disconnected));
     });
@@ -274,16 +276,16 @@ fn a_file_is_read_anew_each_time_and_need_not_be_there_at_first() {
         let b = started(local("b").seeds(FromFile::new(&path))).await;
         wait_until("it has looked twice in vain", || b.metrics().discoveries_failed >= 2).await;
         let text = format!("# the others\n\n{} # a\n", list_of(&a)[0]);
-        // Moved into place, as a file is that others read.
-        std::fs::write(path.with_extension("new"), text).expect("there is room");
+        // Rename the file into place, so that readers see no partial write.
+        std::fs::write(path.with_extension("new"), text).expect("the write should succeed");
         std::fs::rename(path.with_extension("new"), &path).expect("the same directory");
         assert_eq!(b.ready(Until::Members(2), PATIENCE).await, Ok(true));
 
-        let missing = FromFile::new(dir.file("none")).seeds().await.expect_err("it is not there");
+        let missing = FromFile::new(dir.file("none")).seeds().await.expect_err("the file does not exist");
         assert!(missing.to_string().contains("none: "), "{missing}");
         let folder = FromFile::new(dir.path()).seeds().await.expect_err("no file");
         assert!(folder.to_string().contains("not a regular file"), "{folder}");
-        std::fs::write(&path, vec![b'#'; (1 << 20) + 1]).expect("there is room");
+        std::fs::write(&path, vec![b'#'; (1 << 20) + 1]).expect("the write should succeed");
         let large = FromFile::new(&path).seeds().await.expect_err("too large");
         assert!(large.to_string().contains("too large (max 1048576 bytes)"), "{large}");
     });
@@ -304,7 +306,7 @@ mod commands {
         FromCommand::new("sh").arg("-c").arg(script)
     }
 
-    /// The process whose number a command has written there.
+    /// Returns the process ID that a command wrote to `path`.
     async fn pid_in(path: &PathBuf) -> Pid {
         let read = || std::fs::read_to_string(path).unwrap_or_default().trim().parse().ok();
         wait_until("the command runs", || read().is_some()).await;
@@ -328,15 +330,18 @@ mod commands {
     #[test]
     fn a_command_that_fails_or_says_too_much_is_an_error_with_its_reason() {
         real(async {
-            let failed = sh("echo x; echo no luck >&2; exit 3").seeds().await.expect_err("it fails");
+            let failed =
+                sh("echo x; echo no luck >&2; exit 3").seeds().await.expect_err("the command should fail");
             let text = failed.to_string();
             assert!(text.starts_with("sh: ") && text.contains('3') && text.contains("no luck"), "{text}");
-            let long = sh("while :; do echo 10.0.0.1:7946; done").seeds().await.expect_err("it never ends");
+            let long =
+                sh("while :; do echo 10.0.0.1:7946; done").seeds().await.expect_err("the output is endless");
             assert!(long.to_string().contains("too large (max 524288 bytes)"), "{long}");
             let loud =
                 sh("while :; do echo no >&2; done").within(ms(300)).seeds().await.expect_err("too long");
             assert_eq!(loud.kind(), io::ErrorKind::TimedOut);
-            let none = FromCommand::new("no such program").seeds().await.expect_err("there is none");
+            let none =
+                FromCommand::new("no such program").seeds().await.expect_err("the item does not exist");
             assert_eq!(none.kind(), io::ErrorKind::NotFound);
         });
     }
@@ -347,7 +352,7 @@ mod commands {
             let dir = Directory::new();
             let (one, other) = (dir.file("one"), dir.file("other"));
             let hang = |path: &PathBuf| sh(&format!("echo $$ > {}; exec sleep 1000", path.display()));
-            let late = hang(&one).within(ms(500)).seeds().await.expect_err("it hangs");
+            let late = hang(&one).within(ms(500)).seeds().await.expect_err("the command should time out");
             assert!(late.to_string().contains("timed out after 500ms"), "{late}");
             assert!(!lives(pid_in(&one).await));
 

@@ -1,5 +1,5 @@
-//! A node that is used from other threads of a program: workers of a web server, threads without a
-//! runtime or with another executor; and an actix system that stops.
+//! Using a node from web server workers, threads without a runtime and other executors, and while the actix
+//! system stops.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, mpsc};
@@ -64,12 +64,12 @@ impl Handler<Upload<Answered>> for Desk {
 /// Serves all types of messages.
 fn serve(node: &Cluster) {
     let desk = Desk.start();
-    node.serve::<Answered>(desk.clone().recipient()).expect("it runs").detach();
-    node.serve::<Unanswered>(desk.clone().recipient()).expect("it runs").detach();
-    node.serve_upload::<Answered>(desk.recipient()).expect("it runs").detach();
+    node.serve::<Answered>(desk.clone().recipient()).expect("the node should be running").detach();
+    node.serve::<Unanswered>(desk.clone().recipient()).expect("the node should be running").detach();
+    node.serve_upload::<Answered>(desk.recipient()).expect("the node should be running").detach();
 }
 
-/// Two nodes, the first of which may have an arbiter of the program, and the second one as its peer.
+/// Starts two nodes, the first optionally on `arbiter`. Also returns the first node's handle to the second.
 async fn pair(arbiter: Option<Arbiter>) -> (Cluster, Cluster, Peer) {
     let one = match arbiter {
         Some(arbiter) => local("one").arbiter(arbiter.handle()),
@@ -77,9 +77,9 @@ async fn pair(arbiter: Option<Arbiter>) -> (Cluster, Cluster, Peer) {
     };
     let (one, other) = (started(one).await, started(local("other")).await);
     let there = other.view().local().clone();
-    one.join(&[&there.addr.to_string()]).await.expect("it is there");
+    one.join(&[&there.addr.to_string()]).await.expect("the join should succeed");
     serve(&other);
-    let peer = one.peer(&there.id).expect("it is there");
+    let peer = one.peer(&there.id).expect("the peer should be known");
     (one, other, peer)
 }
 
@@ -97,16 +97,16 @@ fn cluster_handle_is_used_by_eight_workers_at_once() {
                 for i in 0..200 {
                     let question = Answered(n * 1000 + i);
                     assert_eq!(peer.ask(&question, SOON).await, Ok(question.0 + 1));
-                    let sent = peer.send_wait(&question).await.expect("it is there");
+                    let sent = peer.send_wait(&question).await.expect("the peer should respond");
                     assert_eq!(sent.await, Ok(()));
                     assert_eq!(cluster.view().alive_count(), 2);
                     assert_eq!(cluster.peers().len(), 1);
                 }
-                done.send(()).expect("the test waits");
+                done.send(()).expect("the receiver should be alive");
             });
         }
         for end in ended {
-            timeout(SOON, end).await.expect("in time").expect("each worker ends without a panic");
+            timeout(SOON, end).await.expect("timed out").expect("each worker ends without a panic");
         }
         assert_eq!(other.metrics().lanes["ordered"].received, u64::from(WORKERS) * 400);
         for node in [one, other] {
@@ -128,21 +128,22 @@ fn stopped_while_asking(own_arbiter: bool) -> Vec<Result<(), AskError>> {
         let asker = std::thread::spawn(move || {
             let questions = (0..20).map(|_| peer.ask(&Unanswered, secs(600)));
             let started = Instant::now();
-            tell.send(block_on(futures_util::future::join_all(questions))).expect("somebody waits");
+            tell.send(block_on(futures_util::future::join_all(questions)))
+                .expect("the receiver should be alive");
             assert!(started.elapsed() < SOON * 2);
         });
-        // Until the requests have arrived.
+        // Wait until the requests have arrived.
         let deadline = Instant::now() + SOON;
         while other.metrics().lanes["ordered"].received < 20 {
-            assert!(Instant::now() < deadline, "the questions arrive");
+            assert!(Instant::now() < deadline, "the requests should arrive");
             sleep(ms(5)).await;
         }
         System::current().stop();
         drop(one);
         asker
     });
-    let all = told.recv_timeout(SOON * 2).expect("no question waits for ever");
-    asker.join().expect("it ends");
+    let all = told.recv_timeout(SOON * 2).expect("every request should complete");
+    asker.join().expect("timed out waiting for the end");
     all
 }
 
@@ -176,9 +177,9 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// Waits for an event of which `wanted` is true.
+/// Waits for an event that matches `wanted`.
 async fn until(mut events: impl Stream<Item = MemberEvent> + Unpin, wanted: impl Fn(&MemberEvent) -> bool) {
-    while !wanted(&events.next().await.expect("the node runs")) {}
+    while !wanted(&events.next().await.expect("the node should be running")) {}
 }
 
 #[test]
@@ -190,18 +191,18 @@ fn cluster_handle_works_on_a_thread_without_a_runtime() {
         thread::spawn(move || {
             assert!(tokio::runtime::Handle::try_current().is_err() && System::try_current().is_none());
             let mut told = events(&there, Replay::Snapshot);
-            let joined = block_on(here.join(&[&there.view().local().addr.to_string()])).expect("it joins");
+            let joined = block_on(here.join(&[&there.view().local().addr.to_string()])).expect("the join should succeed");
             assert_eq!(joined.reached, [there.view().local().id.clone()]);
             assert_eq!(block_on(there.ready(Until::Members(2), secs(5))), Ok(true));
-            block_on(here.set_meta("from a thread".into())).expect("it runs");
+            block_on(here.set_meta("from a thread".into())).expect("the node should be running");
             let updated = |e: &MemberEvent| matches!(e, MemberEvent::Updated { member, .. } if member.meta == "from a thread");
             block_on(until(&mut told, updated));
-            here.broadcast_bytes(Broadcast::new("from a thread")).map(block_on).expect("it runs").expect("it spreads");
+            here.broadcast_bytes(Broadcast::new("from a thread")).map(block_on).expect("the node should be running").expect("the broadcast should be sent");
             assert!(block_on(here.leave(secs(5))).is_ok_and(|report| report.announced));
             block_on(until(&mut told, |e| matches!(e, MemberEvent::Left { .. })));
             block_on(here.shutdown());
             assert_eq!(block_on(here.set_meta("late".into())), Err(UpdateError::Stopped));
-            done.send(()).expect("the test waits");
+            done.send(()).expect("the receiver should be alive");
         });
         timeout(secs(20), ended).await.expect("no call hangs").expect("the thread has not panicked");
         b.shutdown().await;
@@ -219,43 +220,65 @@ impl SharedValue for Highest {
     }
 }
 
-/// Makes every call of a cluster handle that waits, with one other node that has the handlers.
+/// Calls every async method of a cluster handle. The node `other` serves the messages.
 async fn all_calls(other: Cluster) {
-    let (key, highest) = (Key::from_bytes(&[7; 32]).expect("long enough"), Shared::<Highest>::default());
+    let (key, highest) =
+        (Key::from_bytes(&[7; 32]).expect("a valid key length"), Shared::<Highest>::default());
     let node = started(local("caller").key(key).share_value(&highest)).await;
     let seed = other.view().local().addr;
-    node.join(&[&seed.to_string()]).await.expect("it joins");
-    node.join_seeds([seed.to_string()]).await.expect("it joins");
+    node.join(&[&seed.to_string()]).await.expect("the join should succeed");
+    node.join_seeds([seed.to_string()]).await.expect("the join should succeed");
     assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
     assert_eq!(node.ready(Until::Settled { quiet: ms(1) }, secs(5)).await, Ok(true));
     let mut events = node.events(Replay::Snapshot);
     assert!(events.next().await.is_some());
-    node.set_meta("meta".into()).await.expect("it runs");
-    node.set_tags(BTreeMap::new()).await.expect("it runs");
-    node.ping("other", seed).await.expect("it is there");
+    node.set_meta("meta".into()).await.expect("the node should be running");
+    node.set_tags(BTreeMap::new()).await.expect("the node should be running");
+    node.ping("other", seed).await.expect("the peer should respond");
     assert_eq!(node.force_leave("nobody").await, Err(UpdateError::Unknown));
-    highest.merge(Highest(3)).expect("there is room");
+    highest.merge(Highest(3)).expect("the value should be within the limit");
 
-    let peer = node.peers().pop().expect("it is there");
-    peer.ping().await.expect("it is there");
+    let peer = node.peers().pop().expect("the peer should be known");
+    peer.ping().await.expect("the peer should respond");
     assert_eq!(peer.ask(&Answered(1), secs(5)).await, Ok(2));
     assert_eq!(peer.ask(&Unanswered, ms(20)).await, Err(AskError::Timeout));
-    peer.send(&Unanswered).expect("there is room").await.expect("it is served");
-    peer.send_wait(&Unanswered).await.expect("there is room").await.expect("it is served");
-    peer.send_bytes("bytes".into()).expect("there is room").await.expect_err("nobody serves them");
-    peer.recipient::<Unanswered>().expect("it runs").send(Unanswered).await.expect("it is passed on");
+    peer.send(&Unanswered)
+        .expect("the queue should have capacity")
+        .await
+        .expect("the message should have a handler");
+    peer.send_wait(&Unanswered)
+        .await
+        .expect("the queue should have capacity")
+        .await
+        .expect("the message should have a handler");
+    peer.send_bytes("bytes".into())
+        .expect("the queue should have capacity")
+        .await
+        .expect_err("no handler is registered");
+    peer.recipient::<Unanswered>()
+        .expect("the node should be running")
+        .send(Unanswered)
+        .await
+        .expect("the message should be forwarded");
     let body = futures_util::stream::iter([Ok("a".into()), Ok("b".into())]);
     assert_eq!(peer.upload(&Answered(1), body).await, Ok(3));
     let answers: Vec<_> = node.ask_all(Select::Others, &Answered(2), secs(5)).collect().await;
     assert_eq!(answers, [(peer.id().clone(), Ok(3))]);
     let late: Vec<_> = node.ask_all(Select::Others, &Unanswered, ms(20)).collect().await;
     assert_eq!(late, [(peer.id().clone(), Err(AskError::Timeout))]);
-    node.broadcast(&Unanswered).expect("there is room").await.expect("it spreads");
+    node.broadcast(&Unanswered)
+        .expect("the queue should have capacity")
+        .await
+        .expect("the broadcast should be sent");
 
-    let new = Key::from_bytes(&[8; 32]).expect("long enough");
-    node.keyring().expect("it has one").rotate_cluster(&node, new, secs(20)).await.expect("all follow");
-    node.seal_cluster(secs(20)).await.expect("all do");
-    node.relabel_cluster("shop", secs(20)).await.expect("all follow");
+    let new = Key::from_bytes(&[8; 32]).expect("a valid key length");
+    node.keyring()
+        .expect("the node should have a keyring")
+        .rotate_cluster(&node, new, secs(20))
+        .await
+        .expect("all members should apply the change");
+    node.seal_cluster(secs(20)).await.expect("all members should apply the change");
+    node.relabel_cluster("shop", secs(20)).await.expect("all members should apply the change");
     assert!(node.leave(secs(5)).await.is_ok_and(|report| report.announced));
     node.shutdown().await;
 }
@@ -263,7 +286,7 @@ async fn all_calls(other: Cluster) {
 #[test]
 fn calls_that_wait_work_under_any_executor() {
     System::new().block_on(async {
-        let key = Key::from_bytes(&[7; 32]).expect("long enough");
+        let key = Key::from_bytes(&[7; 32]).expect("a valid key length");
         // A thread without a runtime, and one whose runtime has no timers.
         for has_runtime in [false, true] {
             let other = started(local("other").key(key.clone())).await;
@@ -276,16 +299,16 @@ fn calls_that_wait_work_under_any_executor() {
                 } else {
                     block_on(calls);
                 }
-                done.send(()).expect("it is waited for");
+                done.send(()).expect("the receiver should be alive");
             });
-            assert!(ended.await.is_ok(), "it has panicked, with a runtime: {has_runtime}");
+            assert!(ended.await.is_ok(), "the thread panicked (has_runtime: {has_runtime})");
             other.shutdown().await;
         }
     });
 }
 
-/// A message that blocks the node's own thread while it is read there, until `GO_ON` allows it to go
-/// on. It cannot be read if that does not happen within 10 s.
+/// A message whose deserialization blocks the node's thread until `GO_ON` releases it. Deserialization fails
+/// after 10 s.
 #[derive(Message, PeerMessage, Serialize)]
 #[rtype(result = "()")]
 struct Halt;
@@ -311,17 +334,17 @@ impl Handler<Halt> for Desk {
 fn request_times_out_while_the_thread_of_the_node_is_blocked() {
     System::new().block_on(async {
         let (a, b) = (started(local("a")).await, started(local("b")).await);
-        a.serve::<Halt>(Desk.start().recipient()).expect("it runs").detach();
-        b.join(&[&a.view().local().addr.to_string()]).await.expect("it joins");
+        a.serve::<Halt>(Desk.start().recipient()).expect("the node should be running").detach();
+        b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
         assert_eq!(a.ready(Until::Members(2), secs(5)).await, Ok(true));
         let (go_on, halted) = mpsc::channel();
         *GO_ON.lock().expect("no panic") = Some(halted);
-        let told = b.peers()[0].send(&Halt).expect("there is room");
+        let told = b.peers()[0].send(&Halt).expect("the queue should have capacity");
         while GO_ON.lock().expect("no panic").is_some() {
             sleep(ms(1)).await;
         }
         assert_eq!(a.peers()[0].ask(&Answered(1), ms(20)).await, Err(AskError::Timeout));
-        go_on.send(()).expect("it waits for that");
+        go_on.send(()).expect("the receiver should be alive");
         assert_eq!(told.await, Ok(()));
         a.shutdown().await;
         b.shutdown().await;

@@ -1,4 +1,4 @@
-//! A cluster of the example `agent` in processes of their own. Each prints its events as JSON lines, which tests wait for.
+//! A cluster of `agent` example processes. Each agent prints its events as JSON lines, which tests wait for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -17,20 +17,20 @@ use crate::process::Process;
 /// misses come by push/pull, every 15 s.
 pub const NEWS: Duration = Duration::from_secs(60);
 
-/// Time for a crash to be known everywhere with the settings for one host: 2 x 8 probe intervals of 1 s, a
-/// suspicion of at most 18 s, 4 rounds of gossip; and the same again for a machine that is slow.
+/// Timeout for all nodes to detect a crash with the `local` preset: 2 x 8 probe intervals of 1 s, a suspicion
+/// of at most 18 s and 4 gossip rounds, doubled for slow machines.
 pub const CRASH: Duration = Duration::from_secs(70);
 
-/// Time in which a broadcast reaches all nodes that it does reach: ten rounds of gossip.
+/// Time for a broadcast to finish spreading (ten gossip rounds).
 const ROUNDS: Duration = Duration::from_secs(1);
 
 struct Agent {
     process: Process,
-    /// The address at which it listens.
+    /// The agent's listen address.
     addr: String,
 }
 
-/// Agents by their numbers, and all lines that they have printed, in the order in which these came.
+/// The running agents by number, and their output in order of arrival.
 pub struct Agents {
     running: BTreeMap<usize, Agent>,
     lines: Receiver<(usize, Value)>,
@@ -46,12 +46,12 @@ impl Default for Agents {
 }
 
 impl Agents {
-    /// Starts an agent with the settings for one host, which joins through another one, and waits
-    /// until it listens. With the number of an agent that has ended it restarts that node.
+    /// Starts an agent with the `local` preset that joins through `seed`, and waits until it listens. Reusing
+    /// the number of an exited agent restarts that node.
     ///
     /// # Panics
     ///
-    /// If it does not start.
+    /// Panics if the agent does not start.
     pub fn start(&mut self, number: usize, program: &Path, seed: Option<usize>, more: &[&str]) {
         let from = self.now();
         let mut command = Command::new(program);
@@ -69,50 +69,58 @@ impl Agents {
         let started = |line: &Value| line["event"] == "started";
         self.wait(&format!("{} has started", name(number)), from, [number], NEWS, started);
         let line = self.read[from..].iter().find(|(agent, line)| *agent == number && started(line));
-        let addr = line.and_then(|(_, line)| line["addr"].as_str()).expect("it says where").to_owned();
-        self.running.get_mut(&number).expect("it runs").addr = addr;
+        let addr = line
+            .and_then(|(_, line)| line["addr"].as_str())
+            .expect("the agent should print its address")
+            .to_owned();
+        self.running.get_mut(&number).expect("the process should run").addr = addr;
     }
 
     /// Sends a signal to an agent.
     ///
     /// # Panics
     ///
-    /// If it does not run.
+    /// Panics if the agent is not running.
     pub fn signal(&self, number: usize, signal: Signal) {
         self.running[&number].process.signal(signal);
     }
 
-    /// Waits until an agent has ended by itself or by a signal.
+    /// Waits for an agent to exit.
     ///
     /// # Panics
     ///
-    /// If it does not run.
+    /// Panics if the agent is not running.
     pub fn end(&mut self, number: usize) -> ExitStatus {
-        self.running.remove(&number).expect("it runs").process.wait().expect("it is ours")
+        self.running
+            .remove(&number)
+            .expect("the process should run")
+            .process
+            .wait()
+            .expect("the test should own the resource")
     }
 
-    /// Writes a line to an agent.
+    /// Writes a line to an agent's standard input.
     ///
     /// # Panics
     ///
-    /// If it does not run.
+    /// Panics if the agent is not running.
     pub fn tell(&mut self, number: usize, line: &str) {
-        let agent = self.running.get_mut(&number).expect("it runs");
-        writeln!(agent.process.input(), "{line}").expect("it reads");
+        let agent = self.running.get_mut(&number).expect("the process should run");
+        writeln!(agent.process.input(), "{line}").expect("the write should succeed");
     }
 
-    /// The lines of this kind that agents have printed, beginning at line `from` of all.
+    /// Returns the printed events of this kind, starting at line `from` of the combined output.
     pub fn said(&mut self, from: usize, event: &str) -> Vec<(usize, Value)> {
         self.now();
         self.read[from..].iter().filter(|(_, line)| line["event"] == event).cloned().collect()
     }
 
-    /// Lets an agent broadcast a line until each agent of `to` has received it: one broadcast
-    /// reaches most, not all.
+    /// Repeats a broadcast until each agent in `to` has received it, because a single broadcast may miss some
+    /// nodes.
     ///
     /// # Panics
     ///
-    /// If one does not receive it.
+    /// Panics if an agent does not receive the broadcast in time.
     pub fn broadcast(&mut self, speaker: usize, text: &str, to: impl IntoIterator<Item = usize>) {
         let (from, deadline) = (self.now(), Instant::now() + NEWS);
         let heard = |line: &Value| {
@@ -120,17 +128,22 @@ impl Agents {
         };
         let mut deaf: Vec<_> = to.into_iter().collect();
         while !deaf.is_empty() {
-            assert!(Instant::now() < deadline, "{deaf:?} did not hear {}", name(speaker));
+            assert!(
+                Instant::now() < deadline,
+                "{deaf:?} did not receive the broadcast from {}",
+                name(speaker)
+            );
             self.tell(speaker, text);
             deaf = self.missing(from, deaf, ROUNDS, heard).into_iter().collect();
         }
     }
 
-    /// Waits for a line of each agent of `who` for which `wanted` holds, beginning at line `from` of all.
+    /// Waits until each agent in `who` prints a line that matches `wanted`, starting at line `from` of the
+    /// combined output.
     ///
     /// # Panics
     ///
-    /// If the time is over.
+    /// Panics on timeout.
     pub fn wait(
         &mut self,
         what: &str,
@@ -148,7 +161,7 @@ impl Agents {
     ///
     /// # Panics
     ///
-    /// If the time is over.
+    /// Panics on timeout.
     pub fn wait_quietly(
         &mut self,
         what: &str,
@@ -163,7 +176,7 @@ impl Agents {
         assert!(missing.is_empty(), "{missing:?} did not see that {what}; since then:\n{}", since.join("\n"));
     }
 
-    /// The agents of `who` that have not printed such a line when the time is over.
+    /// Returns the agents in `who` that print no matching line before the timeout.
     fn missing(
         &mut self,
         from: usize,
@@ -188,18 +201,18 @@ impl Agents {
         missing
     }
 
-    /// The number of lines so far, which is the position of the next one.
+    /// Returns the number of lines so far, which is the index of the next line.
     pub fn now(&mut self) -> usize {
         self.read.extend(self.lines.try_iter());
         self.read.len()
     }
 
-    /// Lets all running agents leave and end. Returns the events of this kind: each agent, and the
-    /// member.
+    /// Stops all running agents gracefully. Returns the reporting agent and the member of each event of this
+    /// kind.
     ///
     /// # Panics
     ///
-    /// If one ends with an error.
+    /// Panics if an agent exits with an error.
     pub fn leave(mut self, kind: &str) -> Vec<(usize, String)> {
         let running: Vec<_> = self.running.keys().copied().collect();
         for number in &running {
@@ -208,7 +221,7 @@ impl Agents {
         for number in running {
             assert_eq!(self.end(number).code(), Some(0), "{}", name(number));
         }
-        // The threads that read end with the processes, and the channel with them.
+        // The channel closes when the processes exit and their reader threads end.
         drop(self.sender);
         self.read.extend(self.lines.iter());
         let of_kind = self.read.iter().filter(|(_, line)| line["event"] == kind);
@@ -218,18 +231,18 @@ impl Agents {
     }
 }
 
-/// The name of the node of an agent.
+/// Returns an agent's node name.
 pub fn name(number: usize) -> String {
     format!("agent-{number}")
 }
 
-/// An event of one of these kinds, about this agent.
+/// Returns a predicate for events of these kinds about agent `number`.
 pub fn about(number: usize, kinds: &'static [&'static str]) -> impl Fn(&Value) -> bool {
     let name = name(number);
     move |line| kinds.iter().any(|kind| line["event"] == *kind) && line["member"] == *name
 }
 
-/// All agents of `who` but one.
+/// Returns the agents in `who` except `than`.
 pub fn others(who: impl IntoIterator<Item = usize>, than: usize) -> Vec<usize> {
     who.into_iter().filter(|agent| *agent != than).collect()
 }

@@ -16,21 +16,20 @@ use tokio::sync::oneshot;
 
 use memberlist_tests::loopback::sockets;
 
-/// The most bytes of an answer over UDP. A longer one is truncated, and has to be requested over TCP.
+/// Maximum size of a UDP response, in bytes. Longer responses are truncated and must be requested over TCP.
 const MAX_UDP: usize = 512;
 
-/// How long an answer may be cached, in seconds. Tests notice a resolver that does so, since their
-/// records change.
+/// The TTL of records, in seconds. Tests change records, so a long TTL exposes resolvers that cache.
 const TTL: u32 = 3600;
 
 /// A query that the server has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// The name, in lower case and with the last dot.
+    /// The name, in lower case with a trailing dot.
     pub name: String,
     /// `A`, `AAAA` or `SRV`.
     pub kind: RecordType,
-    /// Whether it came over TCP rather than UDP.
+    /// Whether the query arrived over TCP.
     pub tcp: bool,
 }
 
@@ -41,7 +40,7 @@ struct Zone {
     asked: Vec<Asked>,
 }
 
-/// A server that runs until it is dropped. Names are given with their last dot.
+/// A server that runs until it is dropped. Names must have a trailing dot.
 pub struct DnsServer {
     addr: SocketAddr,
     zone: Arc<Mutex<Zone>>,
@@ -50,7 +49,7 @@ pub struct DnsServer {
 }
 
 impl DnsServer {
-    /// Starts a server that knows no name.
+    /// Starts a server without records.
     pub fn start() -> Self {
         let (addr, udp, tcp) = sockets();
         let zone: Arc<Mutex<Zone>> = Arc::default();
@@ -71,12 +70,12 @@ impl DnsServer {
         Self { addr, zone, stop: Some(stop), thread: Some(thread) }
     }
 
-    /// The address at which it listens.
+    /// Returns the listen address.
     pub fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Sets the addresses of a host, in place of earlier ones.
+    /// Replaces the addresses of a host.
     pub fn host(&self, name: &str, addrs: &[IpAddr]) {
         let (v4, v6): (Vec<IpAddr>, Vec<IpAddr>) = addrs.iter().partition(|addr| addr.is_ipv4());
         for (kind, addrs) in [(RecordType::A, v4), (RecordType::AAAA, v6)] {
@@ -96,12 +95,12 @@ impl DnsServer {
         lock(&self.zone).records.insert((name.to_owned(), kind), records);
     }
 
-    /// Leaves this query without an answer from now on.
+    /// Stops responding to this query.
     pub fn mute(&self, name: &str, kind: RecordType) {
         lock(&self.zone).mute.insert((name.to_owned(), kind));
     }
 
-    /// All queries so far.
+    /// Returns all queries received so far.
     pub fn asked(&self) -> Vec<Asked> {
         lock(&self.zone).asked.clone()
     }

@@ -1,11 +1,13 @@
-//! A network with faults between two processes. Each node advertises the address of its door in
-//! this proxy, which carries datagrams and streams, holds them back, breaks them in the middle, and
-//! delays them.
+//! A fault-injecting proxy between two processes. Each node advertises its proxy address ("door"). The proxy
+//! forwards datagrams and streams, and can stall, break or delay streams.
 //!
 //! ```text
-//! node 0 ──► doors[1] ═══► node 1        traffic to node 1 goes to its door, and reaches node 1 from the door of
-//! node 0 ◄═══ doors[0] ◄── node 1        node 0, since datagrams of a member have to come from its address
+//! node 0 ──► doors[1] ═══► node 1
+//! node 0 ◄═══ doors[0] ◄── node 1
 //! ```
+//!
+//! Node 1 receives datagrams from the door of node 0, because a member's datagrams must come from its
+//! advertised address.
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
@@ -22,31 +24,31 @@ use tokio::time::sleep;
 
 use memberlist_tests::loopback::sockets;
 
-/// Probe intervals of a suspicion between two processes, which may both have to wait for a processor.
+/// The suspicion timeout in probe intervals. It allows for both processes waiting for a CPU.
 pub const SUSPICION: u32 = 5;
 
-/// The most bytes that are carried at once. A longer message is always carried in pieces.
+/// Maximum number of bytes forwarded in one chunk. Longer messages are always split.
 const PIECE: usize = 1000;
 
-/// The present state of the network.
+/// The current network conditions.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conditions {
-    /// Whether streams carry nothing.
+    /// Whether streams are stalled.
     pub stalled: bool,
     /// The delay of bytes from the accepting side of a stream to the dialling one.
     pub late: Duration,
 }
 
-/// A fault of all streams that are open.
+/// A fault that is applied to all open streams.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Strike {
-    /// They are reset on both sides.
+    /// Resets both sides.
     Reset,
-    /// They end after so many more bytes, counted both ways.
+    /// Closes the stream after this many more bytes, counted in both directions.
     Truncate(u64),
-    /// The direction from the dialling side ends, and the other one does not.
+    /// Closes only the direction from the dialler.
     CloseWords,
-    /// The direction to the dialling side ends, and the other one does not.
+    /// Closes only the direction to the dialler.
     CloseAnswers,
 }
 
@@ -56,22 +58,22 @@ struct Shared {
     nodes: Mutex<[Option<SocketAddr>; 2]>,
     conditions: watch::Sender<Conditions>,
     strikes: broadcast::Sender<Strike>,
-    /// Bytes that streams have carried.
+    /// The number of stream bytes forwarded.
     carried: AtomicU64,
-    /// Pieces that wait because streams are stalled.
+    /// The number of chunks held back by a stall.
     held: AtomicU64,
 }
 
-/// The network between two nodes. It ends with the process.
+/// The proxy between two nodes. It runs until the process exits.
 #[derive(Clone)]
 pub struct Proxy(Arc<Shared>);
 
 impl Proxy {
-    /// Opens both doors, and carries what comes on a thread of its own.
+    /// Binds both proxy addresses, and forwards traffic on a dedicated thread.
     ///
     /// # Panics
     ///
-    /// If there are no two ports.
+    /// Panics if two ports cannot be bound.
     pub fn open() -> Self {
         let (sender, opened) = std::sync::mpsc::channel();
         thread::spawn(move || {
@@ -100,12 +102,12 @@ impl Proxy {
         opened.recv().expect("the proxy opens")
     }
 
-    /// The address that a node has to advertise.
+    /// Returns the address that a node must advertise.
     pub fn door(&self, node: usize) -> SocketAddr {
         self.0.doors[node]
     }
 
-    /// Sets the address of the node behind a door.
+    /// Sets the address to which a node's traffic is forwarded.
     pub fn lead(&self, node: usize, to: SocketAddr) {
         self.0.nodes.lock().unwrap_or_else(PoisonError::into_inner)[node] = Some(to);
     }
@@ -120,25 +122,25 @@ impl Proxy {
         let _ = self.0.strikes.send(strike);
     }
 
-    /// Bytes that streams have carried so far.
+    /// Returns the number of stream bytes forwarded so far.
     pub fn carried(&self) -> u64 {
         self.0.carried.load(Relaxed)
     }
 
-    /// Waits until streams have carried so many bytes in all.
+    /// Waits until a total of `bytes` stream bytes has been forwarded.
     ///
     /// # Panics
     ///
-    /// If that takes longer than `within`.
+    /// Panics if that takes longer than `within`.
     pub fn wait_carried(&self, bytes: u64, within: Duration) {
         wait(within, || self.carried() >= bytes, || format!("{} of {bytes} bytes", self.carried()));
     }
 
-    /// Waits until a stalled stream holds something back.
+    /// Waits until a stalled stream holds data back.
     ///
     /// # Panics
     ///
-    /// If that takes longer than `within`.
+    /// Panics if that takes longer than `within`.
     pub fn wait_held(&self, within: Duration) {
         wait(within, || self.0.held.load(Relaxed) > 0, || "nothing is held".to_owned());
     }
@@ -147,7 +149,7 @@ impl Proxy {
 fn wait(within: Duration, done: impl Fn() -> bool, why: impl Fn() -> String) {
     let deadline = Instant::now() + within;
     while !done() {
-        assert!(Instant::now() < deadline, "the proxy waits for too long: {}", why());
+        assert!(Instant::now() < deadline, "timed out waiting for the proxy: {}", why());
         thread::sleep(Duration::from_millis(2));
     }
 }
@@ -171,11 +173,11 @@ impl Shared {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)[node]
     }
 
-    /// Carries the datagrams to one node.
+    /// Forwards datagrams to one node.
     async fn datagrams(&self, sockets: [&UdpSocket; 2], node: usize) {
         let mut buf = vec![0; 65_536];
         loop {
-            // The socket reports an error if the node of an earlier datagram is gone. That one is
+            // The socket reports an error if the receiver of an earlier datagram is gone. That datagram is
             // lost.
             let Ok((len, _)) = sockets[node].recv_from(&mut buf).await else { continue };
             if let Some(to) = self.node(node) {
@@ -184,7 +186,7 @@ impl Shared {
         }
     }
 
-    /// Carries the streams to one node.
+    /// Forwards streams to one node.
     #[allow(clippy::disallowed_methods, reason = "no node of the library runs here")]
     async fn streams(self: &Arc<Self>, door: &TcpListener, node: usize) {
         loop {
@@ -235,7 +237,7 @@ impl Shared {
         }
     }
 
-    /// Carries one direction of a stream to its end.
+    /// Forwards one direction of a stream until EOF.
     async fn carry(
         &self,
         mut from: ReadHalf<'_>,
@@ -278,7 +280,7 @@ impl Shared {
     }
 }
 
-/// A piece that waits. It is counted until this is dropped.
+/// A guard that counts a held chunk until it is dropped.
 struct Held<'a>(&'a AtomicU64);
 
 impl<'a> Held<'a> {

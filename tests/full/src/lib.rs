@@ -10,7 +10,7 @@ pub mod process;
 pub mod programs;
 pub mod sources;
 
-/// Compiles and runs the program in the README, and below those of the other documents.
+/// Runs the README's code as doctests. The items below do the same for the other documents.
 #[cfg(doctest)]
 #[doc = include_str!("../../../README.md")]
 pub struct Readme;

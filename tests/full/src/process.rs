@@ -1,4 +1,4 @@
-//! Child processes of tests, whose output is read line by line, and requests to the web servers in them.
+//! Child processes with line-based output, and a minimal HTTP client.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -13,48 +13,48 @@ use nix::{
     unistd::Pid,
 };
 
-/// A process that is killed when this is dropped, if it still runs.
+/// A process that is killed on drop.
 pub struct Process(pub Child);
 
 impl Process {
-    /// Starts a command whose output does not matter.
+    /// Starts a command and ignores its output.
     ///
     /// # Panics
     ///
-    /// If there is no such program.
+    /// Panics if the program cannot be started.
     pub fn start(command: &mut Command) -> Self {
         Self::reading(command.stderr(Stdio::null()), |_| true)
     }
 
-    /// Starts a command, and calls `line` for each line of its output, until that returns false.
+    /// Starts a command, and calls `line` for each output line until `line` returns false.
     ///
     /// # Panics
     ///
-    /// If there is no such program.
+    /// Panics if the program cannot be started.
     pub fn reading(command: &mut Command, line: impl FnMut(String) -> bool + Send + 'static) -> Self {
         let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = piped.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
-        read_lines(child.stdout.take().expect("it is piped"), line);
+        read_lines(child.stdout.take().expect("the stream should be piped"), line);
         Self(child)
     }
 
-    /// Its standard input.
+    /// Returns the standard input of the process.
     ///
     /// # Panics
     ///
-    /// If that is not piped.
+    /// Panics if standard input is not piped.
     pub fn input(&mut self) -> &mut ChildStdin {
-        self.stdin.as_mut().expect("it is piped")
+        self.stdin.as_mut().expect("the stream should be piped")
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Panics
     ///
-    /// If it has ended, and was waited for.
+    /// Panics if the process has exited and been reaped.
     #[cfg(unix)]
     pub fn signal(&self, signal: Signal) {
-        kill(Pid::from_raw(self.id().try_into().expect("an id")), signal).expect("it runs");
+        kill(Pid::from_raw(self.id().try_into().expect("an id")), signal).expect("the process should run");
     }
 }
 

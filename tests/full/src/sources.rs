@@ -3,19 +3,19 @@
 use std::fs::read_dir;
 use std::path::{Path, PathBuf};
 
-/// The root of the repository.
+/// Returns the root of the repository.
 pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// All Rust sources below a folder.
+/// Returns all Rust source files below a directory.
 ///
 /// # Panics
 ///
-/// If there is no such folder.
+/// Panics if the directory cannot be read.
 pub fn rust_files(folder: &Path) -> Vec<PathBuf> {
     let mut all = Vec::new();
-    for entry in read_dir(folder).expect("a folder") {
+    for entry in read_dir(folder).expect("a directory") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             all.extend(rust_files(&path));

@@ -15,7 +15,8 @@ use nix::sys::signal::Signal;
 
 pub const KEY: &str = "8f1c5be2a97d4e0b6c3f2a1d9e8b7c60";
 
-/// Each identity has a name and a disk. Identities take turns at these many IP addresses, as pods do.
+/// The number of IP addresses, which are reused as they are for pods. Each identity has its own name and
+/// disk.
 const HOSTS: usize = 6;
 
 /// Both ports are below the range of ephemeral ports, so they stay free while a replica restarts.

@@ -1,4 +1,4 @@
-//! Clients that check every response against what they have been promised. None of them retries.
+//! Clients that check every response against the service's guarantees. They never retry.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;

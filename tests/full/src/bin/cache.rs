@@ -1,5 +1,5 @@
-//! A web service for the tests in `processes/examples.rs`, with a cache on each node: a write invalidates the copies of the others, and a
-//! miss asks them for theirs.
+//! A web service with a cache on each node, for the tests in `processes/examples.rs`. A write invalidates the
+//! copies on peers, and a miss queries the peers.
 //!
 //! ```text
 //! cargo run -p memberlist-full-tests --bin cache -- --name a --bind 127.0.0.1:7001 --http 127.0.0.1:8001
@@ -9,18 +9,17 @@
 //! curl localhost:8001/peers
 //! ```
 //!
-//! **What it does not promise.** The invalidation goes to the others by gossip. Each gets it at
-//! most once, nearly always within a second, and not for sure: a node that is cut off at that
-//! moment never gets it. Until then a node goes on serving the old value, and gives it to those who
-//! ask. Two writes of one key on two nodes at the same time may leave either value, another one on
-//! each node, or none. So each value has an age from its write on, which goes along with each copy;
-//! it is served for `--keep SECONDS` at most, whichever invalidations were missed. After that, and
-//! when the node that has it stops, it is gone. This is a cache: in front of a database, a miss
-//! would read that, and the invalidation would carry the row's version, so that the newer value
-//! wins.
+//! **What it does not promise.** Invalidations spread by gossip. Each peer receives an invalidation at most
+//! once, usually within a second, but a partitioned node never receives it. Until then, a node serves the old
+//! value to clients and peers. Concurrent writes of one key may leave either value, different values on
+//! different nodes, or no value.
 //!
-//! A miss asks everybody, which is right for a few nodes. With many, ask those whose turn the key
-//! is: `View::rank` numbers the members.
+//! To bound staleness, each copy carries the age of its value, and is served for at most `--keep SECONDS`
+//! after the write. A value is also lost when the node that holds it stops. In front of a database, a miss
+//! would read the database, and invalidations would carry the row version so that the newer value wins.
+//!
+//! A miss queries all peers, which suits small clusters. In a large cluster, query only the owners of the
+//! key, using `View::rank` to number the members.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -40,18 +39,18 @@ use common::options::Options;
 
 type Error = Box<dyn std::error::Error>;
 
-/// How many values a node keeps, and the most bytes of a value and of a key.
+/// Maximum number of values per node, and maximum sizes of a value and a key in bytes.
 const ITEMS: usize = 1000;
 const ITEM: usize = 64 << 10;
 const KEY: usize = 200;
 
-/// The time limit for the answers of the others to a miss.
+/// Timeout for peers to respond after a miss.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// The time limit for the leave message.
+/// Timeout for leaving the cluster.
 const LEAVE: Duration = Duration::from_secs(5);
 
-/// Broadcast after a write: copies of this value are old.
+/// Broadcast after a write to invalidate copies of the value.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "cache.invalidate/1")]
@@ -59,7 +58,7 @@ struct Invalidate {
     key: String,
 }
 
-/// Sent to all after a miss: the question for a copy of this value.
+/// A request for a copy of a value, sent to all peers after a miss.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Item>")]
 #[peer_message(kind = "cache.lookup/1")]
@@ -67,15 +66,14 @@ struct Lookup {
     key: String,
 }
 
-/// A value, and how much longer it may be served. This is a span of time, since clocks differ.
+/// A value and its remaining lifetime. The lifetime is a duration, because clocks differ.
 #[derive(Clone, Serialize, Deserialize)]
 struct Item {
     value: Bytes,
     left: Duration,
 }
 
-/// The actor with the values of this node. It serves the HTTP requests here, and the questions of
-/// other nodes.
+/// The actor that stores this node's values. It serves HTTP handlers and peers.
 struct Cache {
     /// How long a value is served after it was written.
     keep: Duration,
@@ -123,7 +121,7 @@ impl Handler<Lookup> for Cache {
     }
 }
 
-/// From an HTTP request: the value here, and the number of changes so far.
+/// A local request for a value and the current change count.
 #[derive(Message)]
 #[rtype(result = "(Option<Item>, u64)")]
 struct Read(String);
@@ -135,7 +133,7 @@ impl Handler<Read> for Cache {
     }
 }
 
-/// From an HTTP request: a new value.
+/// A local request to store a new value.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Write(String, Bytes);
@@ -149,8 +147,7 @@ impl Handler<Write> for Cache {
     }
 }
 
-/// From an HTTP request: a copy of another node's value, with the number of changes before it was
-/// requested.
+/// A local request to store a peer's copy, with the change count from before the copy was requested.
 #[derive(Message)]
 #[rtype(result = "()")]
 struct Fill(String, Item, u64);
@@ -166,7 +163,7 @@ impl Handler<Fill> for Cache {
     }
 }
 
-/// Reads a value from this node, or else from the first one that has it.
+/// Reads a value locally, or from the first peer that has it.
 #[get("/item/{key}")]
 async fn read(
     key: web::Path<String>,
@@ -190,7 +187,7 @@ async fn read(
     HttpResponse::NotFound().insert_header(("x-cache", "miss")).finish()
 }
 
-/// Writes a value on this node, and invalidates the copies of the others.
+/// Writes a value locally, and invalidates the copies on peers.
 #[put("/item/{key}")]
 async fn write(
     key: web::Path<String>,
@@ -211,7 +208,7 @@ async fn write(
     }
 }
 
-/// The other members, with the state of the links to them.
+/// Lists the peers and the state of their links.
 #[get("/peers")]
 async fn peers(node: web::Data<Cluster>) -> impl Responder {
     let mut peers = node.peers();
@@ -256,7 +253,7 @@ async fn serve(options: Options, http: SocketAddr, keep: u32) -> Result<(), Erro
         node.serve::<Lookup>(cache.clone().recipient())?,
     );
 
-    // Each worker, a thread of its own, has the same node.
+    // All worker threads share one node.
     let (cluster, items) = (web::Data::new(node.clone()), web::Data::new(cache));
     let app = move || {
         let app = App::new().app_data(cluster.clone()).app_data(items.clone());
@@ -269,8 +266,7 @@ async fn serve(options: Options, http: SocketAddr, keep: u32) -> Result<(), Erro
     for addr in server.addrs() {
         println!("{} serves http://{addr}", options.name);
     }
-    // The server ends on SIGTERM, once all requests have their answers. Only then does the node
-    // leave.
+    // On SIGTERM, the server finishes its open requests before the node leaves.
     server.run().await?;
     println!("{} leaves", options.name);
     node.leave(LEAVE).await?;

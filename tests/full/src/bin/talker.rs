@@ -1,4 +1,4 @@
-//! `talker NAME ADVERTISED`: a node that reads commands, each a line of JSON, and prints the results.
+//! `talker NAME ADVERTISED`: a node that reads commands as JSON lines and prints the results.
 //!
 //! ```text
 //! {"do":"join","seed":"127.0.0.1:4000"}
@@ -6,10 +6,9 @@
 //! {"do":"ask","to":"b","lane":1,"first":100,"count":10,"size":2000}
 //! ```
 //!
-//! Messages have the numbers from `first` on. Each is `taken`, with the instance that it is for,
-//! and has `ended` with one outcome; a message that is refused has only ended. `heard` is printed
-//! while the handler runs, so that it is not lost when the process is killed. The node ends with
-//! its input.
+//! Messages are numbered from `first`. An accepted message prints `taken` with its destination instance, and
+//! later `ended` with its outcome. A refused message prints only `ended`. The handler prints `heard` while it
+//! runs, so that the line is not lost if the process is killed. The node exits when standard input closes.
 
 use std::io::{BufRead, Write};
 use std::net::SocketAddr;
@@ -107,8 +106,7 @@ impl Handler<MemberEvent> for Eye {
     }
 }
 
-/// The system's network, which also prints the address that is bound. That is not the one that is
-/// advertised.
+/// Wraps the system network to print the bound address, which differs from the advertised address.
 struct Known;
 
 impl Network for Known {
