@@ -1,14 +1,14 @@
-//! One node in a process of its own: a cluster to play with, on one host or several. To run one for
-//! real take the program [`memberlist`](../admin/README.md).
+//! Runs one node per process, for experimenting with a cluster on one or more hosts. In production, use the
+//! [`memberlist`](../admin/README.md) CLI instead.
 //!
 //! ```text
 //! cargo run --example agent -- --name a
 //! cargo run --example agent -- --name b --bind 127.0.0.1:0 --join localhost:7946
 //! ```
 //!
-//! It prints its address, then each event as it comes and the list of members every 30 s. A line on
-//! standard input is broadcast to all; the end of the input means nothing. SIGTERM or SIGINT makes
-//! it leave and stop; a second one stops it at once. `--help` lists the options.
+//! The agent prints its address, every event, and the member list every 30 s. Each line on standard input is
+//! broadcast to all members. End of input is ignored. SIGTERM or SIGINT makes the agent leave gracefully, and
+//! a second signal stops it immediately. `--help` lists the options.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -28,20 +28,20 @@ mod printer;
 use common::signals::StopSignals;
 use common::terminal::read_lines;
 use options::{Options, Seeds};
-use printer::{Out, Printer, list};
+use printer::{Output, Printer, list};
 
 type Error = Box<dyn std::error::Error>;
 
-/// Time from one list of members to the next.
-const LIST_EVERY: Duration = Duration::from_secs(30);
+/// Interval between two printouts of the member list.
+const LIST_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Pause before a join that failed is tried again.
-const JOIN_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before a failed join is retried.
+const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The time limit for the leave message.
-const LEAVE: Duration = Duration::from_secs(5);
+/// Timeout for the leave message.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The exit status that shells use for a program ended by an interrupt.
+/// The conventional exit status of a process terminated by SIGINT.
 const INTERRUPTED: i32 = 130;
 
 #[actix::main]
@@ -63,10 +63,10 @@ async fn main() -> ExitCode {
 
 async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Error> {
     let mut signals = StopSignals::listen()?;
-    let out = Out { json: options.json };
+    let out = Output { json: options.json };
     let node = builder.start().await?;
     let (name, addr) = (node.view().local().name().to_owned(), node.view().local().addr.to_string());
-    out.say(
+    out.emit(
         &format!("{name} listens on {addr}"),
         || json!({ "event": "started", "name": name, "addr": addr }),
     );
@@ -82,7 +82,7 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     let seeds: Vec<_> = options.join.into_iter().flat_map(|Seeds(seeds)| seeds).collect();
     let mut joined = seeds.is_empty();
     let mut joining = std::pin::pin!(join(&node, &seeds, out));
-    let mut lists = interval_at(tokio::time::Instant::now() + LIST_EVERY, LIST_EVERY);
+    let mut lists = interval_at(tokio::time::Instant::now() + LIST_INTERVAL, LIST_INTERVAL);
     let mut lines = if options.observe { mpsc::channel(1).1 } else { read_lines(<[u8]>::to_vec)? };
     loop {
         tokio::select! {
@@ -95,8 +95,8 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     }
 
     let leave = async {
-        if !node.leave(LEAVE).await.is_ok_and(|report| report.announced) {
-            out.say("the farewell reached nobody", || json!({ "event": "not_announced" }));
+        if !node.leave(LEAVE_TIMEOUT).await.is_ok_and(|report| report.announced) {
+            out.emit("the leave message reached no peer", || json!({ "event": "not_announced" }));
         }
         node.shutdown().await;
     };
@@ -106,25 +106,27 @@ async fn run(builder: ClusterBuilder, options: Options) -> Result<ExitCode, Erro
     }
 }
 
-/// Joins through the seeds, for as long as it takes.
-async fn join(node: &Cluster, seeds: &[Seed], out: Out) {
+/// Joins through the seeds, retrying until the join succeeds.
+async fn join(node: &Cluster, seeds: &[Seed], out: Output) {
+    let seeds: Vec<_> = seeds.iter().map(Seed::to_string).collect();
+    let seeds: Vec<_> = seeds.iter().map(String::as_str).collect();
     loop {
-        let failed = match node.join_seeds(seeds.to_vec()).await {
+        let failed = match node.join(&seeds).await {
             Ok(joined) => {
                 let reached: Vec<_> = joined.reached.iter().map(|id| id.name()).collect();
-                out.say(&joined.to_string(), || json!({ "event": "reached", "members": reached }));
+                out.emit(&joined.to_string(), || json!({ "event": "reached", "members": reached }));
                 return;
             }
             Err(failed) => failed.to_string(),
         };
-        out.say(&format!("cannot join: {failed}"), || json!({ "event": "join_failed", "why": failed }));
-        sleep(JOIN_PAUSE).await;
+        out.emit(&format!("cannot join: {failed}"), || json!({ "event": "join_failed", "why": failed }));
+        sleep(JOIN_RETRY_DELAY).await;
     }
 }
 
-fn broadcast(node: &Cluster, line: Vec<u8>, out: Out) {
+fn broadcast(node: &Cluster, line: Vec<u8>, out: Output) {
     if let Err(error) = node.broadcast_bytes(Broadcast::new(line)) {
         let why = error.to_string();
-        out.say(&format!("cannot broadcast: {why}"), || json!({ "event": "not_broadcast", "why": why }));
+        out.emit(&format!("cannot broadcast: {why}"), || json!({ "event": "not_broadcast", "why": why }));
     }
 }

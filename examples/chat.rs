@@ -1,17 +1,16 @@
-//! A chat between terminals: messages of the program's own types, to all and to one.
+//! A terminal chat that broadcasts typed messages and sends them to individual members.
 //!
 //! ```text
 //! cargo run --example chat -- --name ann --bind 127.0.0.1:7001
 //! cargo run --example chat -- --name bob --bind 127.0.0.1:7002 --join 127.0.0.1:7001
 //! ```
 //!
-//! A line goes to all. `/who` lists the members, `/tell NAME text` sends a line to one member,
-//! `/quit` or the end of the input leaves. With `--key`, the same for all (`openssl rand -hex 32`
-//! makes one), nobody else can read or join.
+//! Each input line is broadcast to all members. `/who` lists the members, `/tell NAME text` sends a line to
+//! one member, and `/quit` or end of input leaves the cluster. To keep outsiders from reading or joining,
+//! pass the same `--key` to every node (generate a key with `openssl rand -hex 32`).
 //!
-//! Lines for all go by gossip: each member gets them at most once, nearly always soon, and not for
-//! sure. A line for one member goes over a connection, and its sender learns whether it was
-//! delivered.
+//! Broadcasts use gossip: delivery is at most once and usually fast, but not guaranteed. A direct message
+//! uses a connection, and the sender learns whether it was delivered.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -27,10 +26,10 @@ use common::terminal::{printable, read_lines, text};
 
 type Error = Box<dyn std::error::Error>;
 
-/// The time limit for the last broadcast, and for the leave message after it.
-const LEAVE: Duration = Duration::from_secs(5);
+/// Timeout for the last broadcast to spread, and then for the leave message.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A line for all members.
+/// A line broadcast to all members.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "chat.say/1")]
@@ -38,7 +37,7 @@ struct Say {
     text: String,
 }
 
-/// A line for one member.
+/// A line sent to one member.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "chat.tell/1")]
@@ -46,7 +45,7 @@ struct Tell {
     text: String,
 }
 
-/// Prints the lines that this node gets, and who joins and leaves.
+/// Prints received lines and membership changes.
 struct Screen {
     own: String,
 }
@@ -85,23 +84,23 @@ impl Handler<MemberEvent> for Screen {
     }
 }
 
-/// A line to one member that is on its way.
+/// A direct message whose delivery is pending.
 #[derive(Message)]
 #[rtype(result = "()")]
-struct Telling {
+struct PendingDelivery {
     to: String,
-    fate: Sent,
+    delivery: Sent,
 }
 
-impl Handler<Telling> for Screen {
+impl Handler<PendingDelivery> for Screen {
     type Result = ();
-    fn handle(&mut self, m: Telling, ctx: &mut Context<Self>) {
-        // The actor goes on while the delivery is not known yet.
-        let told = m.fate.into_actor(self).map(move |fate, _, _| match fate {
+    fn handle(&mut self, m: PendingDelivery, ctx: &mut Context<Self>) {
+        // The actor keeps handling messages while the delivery is pending.
+        let report = m.delivery.into_actor(self).map(move |delivery, _, _| match delivery {
             Ok(()) => println!("* {} has it", m.to),
             Err(error) => println!("* to {}: {error}", m.to),
         });
-        ctx.spawn(told);
+        ctx.spawn(report);
     }
 }
 
@@ -140,19 +139,19 @@ async fn chat(options: Options) -> Result<(), Error> {
             Some(_) => spread = say(&node, line).or(spread),
         }
     }
-    // Gossip sends each line several times, since packets get lost. So the node stays until the
-    // last one has spread.
+    // Gossip retransmits each line several times to tolerate packet loss, so wait until the last line has
+    // spread before leaving.
     if let Some(spread) = spread {
-        let _ = timeout(LEAVE, spread).await;
+        let _ = timeout(LEAVE_TIMEOUT, spread).await;
     }
-    node.leave(LEAVE).await?;
+    node.leave(LEAVE_TIMEOUT).await?;
     node.shutdown().await;
     Ok(())
 }
 
 fn say(node: &Cluster, text: String) -> Option<Spread> {
     let said = node.broadcast(&Say { text });
-    said.inspect_err(|error| println!("* not said: {error}")).ok()
+    said.inspect_err(|error| println!("* not sent: {error}")).ok()
 }
 
 fn tell(node: &Cluster, screen: &Addr<Screen>, line: &str) {
@@ -167,7 +166,7 @@ fn tell(node: &Cluster, screen: &Addr<Screen>, line: &str) {
         return;
     };
     match peer.send(&Tell { text: text.trim().into() }) {
-        Ok(fate) => screen.do_send(Telling { to: name.into(), fate }),
+        Ok(delivery) => screen.do_send(PendingDelivery { to: name.into(), delivery }),
         Err(error) => println!("* to {name}: {error}"),
     }
 }
@@ -178,11 +177,11 @@ fn who(node: &Cluster) {
     members.sort_by_key(|member| member.name());
     for member in members {
         let (name, addr) = (member.name(), member.addr);
-        // There is a link once a line was sent to that member.
+        // The round-trip time is known once a direct message has opened a link to the member.
         let rtt = node.peer(&member.id).and_then(|peer| peer.status().rtt);
         match (rtt, member.state) {
             _ if member.id == view.local().id => println!("* {name} {addr}: you"),
-            (_, MemberState::Suspect) => println!("* {name} {addr}: does not answer"),
+            (_, MemberState::Suspect) => println!("* {name} {addr}: not responding"),
             (Some(rtt), _) => println!("* {name} {addr}: {rtt:.1?} away"),
             (None, _) => println!("* {name} {addr}"),
         }

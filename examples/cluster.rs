@@ -1,19 +1,19 @@
-//! The life of a cluster in one process: it forms, spreads an update, detects a crash, and sees a
-//! node leave.
+//! Runs a whole cluster in one process: the nodes join, spread an update, detect a crash, and observe a
+//! graceful leave.
 //!
 //! ```text
 //! cargo run --example cluster -- --nodes 5 --profile local
 //! ```
 //!
-//! With `--key` (`openssl rand -hex 32` makes one) all packets are encrypted. With it or `--label`
-//! a node without them tries to join, and must be refused.
+//! With `--key`, all packets are encrypted (generate a key with `openssl rand -hex 32`). With `--key` or
+//! `--label`, an extra node without them tries to join and must be refused.
 //!
-//! All nodes are actors in one actix system and use loopback. The output says when something was
-//! first seen, and when all had seen it, in milliseconds since the step began. With `--json` each
-//! event of each node is one JSON object a line, and the last line is a summary. The exit code is 0
-//! only when everything was seen in time.
+//! All nodes run in one actix system and communicate over loopback. The output shows when the first node and
+//! the last node observed each change, in milliseconds since the start of the step. With `--json`, every
+//! event is printed as one JSON object per line, followed by a summary. The exit code is 0 only if every
+//! change was observed before its timeout.
 
-#![allow(clippy::disallowed_methods, reason = "a panic in a task of this program is seen when it is awaited")]
+#![allow(clippy::disallowed_methods, reason = "this example does not need supervised tasks")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,11 +36,11 @@ use common::access::Access;
 
 type Error = Box<dyn std::error::Error>;
 
-/// Up to this many nodes have a thread each, and lines of their own in the output.
-const FEW: usize = 16;
+/// In clusters up to this size, each node has its own thread and its own output lines.
+const SMALL_CLUSTER: usize = 16;
 
-/// The time limit for the leave message.
-const LEAVE: Duration = Duration::from_secs(5);
+/// Timeout for the leave message.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const USAGE: &str = "cluster [--nodes N (default 5)] [--profile local|lan|wan (default local)] \
                      [--key KEY] [--label NAME] [--rejoin-file PATH] [--keyring-file PATH] [--json]";
@@ -82,7 +82,9 @@ fn options() -> Result<Options, lexopt::Error> {
         }
     }
     if options.nodes < 3 {
-        return Err(format!("--nodes is {}: it takes 3 to see one crash and one leave", options.nodes).into());
+        return Err(
+            format!("--nodes must be at least 3 to show a crash and a leave, got {}", options.nodes).into()
+        );
     }
     Ok(options)
 }
@@ -91,7 +93,7 @@ fn options() -> Result<Options, lexopt::Error> {
 async fn main() -> ExitCode {
     common::logs("error");
     let options = common::or_usage(options(), USAGE);
-    match play(&options).await {
+    match run_scenario(&options).await {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
@@ -101,48 +103,48 @@ async fn main() -> ExitCode {
     }
 }
 
-/// The four steps.
-async fn play(options: &Options) -> Result<bool, Error> {
+/// Runs the scenario, and returns whether every step finished in time.
+async fn run_scenario(options: &Options) -> Result<bool, Error> {
     let (config, last) = (&options.config, options.nodes - 1);
-    // News that gossip has not spread comes with a push/pull.
-    let news = config.join_timeout + 2 * config.push_pull_pace(options.nodes);
-    let mut stage = Stage::set(options).await?;
+    // An update that gossip misses arrives with the next push/pull.
+    let spread_timeout = config.join_timeout + 2 * config.push_pull_pace(options.nodes);
+    let mut scenario = Scenario::start(options).await?;
 
-    stage.begin("join", format!("{} join through n0", range(1, last)), news);
-    let everybody = stage.names.clone();
-    stage.join();
-    let joined = stage.until("joined", &everybody).await;
+    scenario.begin("join", format!("{} join through n0", range(1, last)), spread_timeout);
+    let everybody = scenario.names.clone();
+    scenario.join();
+    let joined = scenario.until("joined", &everybody).await;
 
     if options.access.key.is_some() || !options.access.label.is_empty() {
-        stage.begin("stranger", "somebody without key and label tries to join".into(), config.join_timeout);
-        stage.refuse_a_stranger(options).await?;
+        scenario.begin("stranger", "a node without key and label tries to join".into(), config.join_timeout);
+        scenario.check_outsider_is_refused(options).await?;
     }
 
-    stage.begin("update", "n1 changes its metadata".into(), news);
-    stage.nodes[1].set_meta("second edition".into()).await?;
-    stage.until("updated", &[name(1)]).await;
+    scenario.begin("update", "n1 changes its metadata".into(), spread_timeout);
+    scenario.nodes[1].set_meta("second edition".into()).await?;
+    scenario.until("updated", &[name(1)]).await;
 
     let victim = last;
-    stage.begin("crash", format!("n{victim} is killed, without a word to the others"), crash_limit(options));
-    stage.running.remove(&victim);
-    stage.nodes[victim].shutdown().await;
-    let crash = stage.until("dead", &[name(victim)]).await;
-    stage.tell_why(victim);
+    scenario.begin("crash", format!("n{victim} crashes without notifying its peers"), crash_timeout(options));
+    scenario.running.remove(&victim);
+    scenario.nodes[victim].shutdown().await;
+    let crash = scenario.until("dead", &[name(victim)]).await;
+    scenario.print_suspicions(victim);
 
     let leaver = last - 1;
-    stage.begin("leave", format!("n{leaver} leaves, and stops"), news);
-    stage.running.remove(&leaver);
-    stage.nodes[leaver].leave(LEAVE).await?;
-    stage.nodes[leaver].shutdown().await;
-    let left = stage.until("left", &[name(leaver)]).await;
+    scenario.begin("leave", format!("n{leaver} leaves and stops"), spread_timeout);
+    scenario.running.remove(&leaver);
+    scenario.nodes[leaver].leave(LEAVE_TIMEOUT).await?;
+    scenario.nodes[leaver].shutdown().await;
+    let left = scenario.until("left", &[name(leaver)]).await;
 
-    Ok(stage.close(joined, crash, left).await)
+    Ok(scenario.close(joined, crash, left).await)
 }
 
-/// The time limit until all nodes know of a crash: each survivor probes each member at least once
-/// in `2N - 1` intervals, the probe takes one, and then come the longest suspicion and some rounds
-/// of gossip.
-fn crash_limit(Options { nodes, config, .. }: &Options) -> Duration {
+/// Returns the timeout for all nodes to detect a crash. Each survivor probes every member at least once in
+/// `2N - 1` intervals, and the probe takes one more interval. The maximum suspicion timeout and a few gossip
+/// rounds follow.
+fn crash_timeout(Options { nodes, config, .. }: &Options) -> Duration {
     let rounds = u32::try_from(2 * nodes).unwrap_or(u32::MAX);
     config.probe_interval * rounds + Bounds::new(config, *nodes).max + 4 * config.gossip_interval
 }
@@ -151,7 +153,7 @@ fn name(node: usize) -> String {
     format!("n{node}")
 }
 
-/// Prints a line on standard output. The program ends if that is closed.
+/// Prints a line to standard output, and exits if standard output is closed.
 fn print(line: impl Display) {
     if writeln!(std::io::stdout(), "{line}").is_err() {
         std::process::exit(1);
@@ -162,8 +164,8 @@ fn range(first: usize, last: usize) -> String {
     if last - first == 1 { format!("n{first} and n{last}") } else { format!("n{first} to n{last}") }
 }
 
-/// Records the events of one node, and when they came.
-struct Eye {
+/// Forwards one node's events with their arrival times.
+struct Observer {
     node: usize,
     seen: mpsc::UnboundedSender<Seen>,
 }
@@ -174,33 +176,33 @@ struct Seen {
     event: MemberEvent,
 }
 
-impl Actor for Eye {
+impl Actor for Observer {
     type Context = Context<Self>;
 }
 
-impl Handler<MemberEvent> for Eye {
+impl Handler<MemberEvent> for Observer {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
         let _ = self.seen.send(Seen { node: self.node, at: Instant::now(), event });
     }
 }
 
-/// A change of a member, which several nodes see.
+/// A change to one member that several nodes observe.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Fact {
+struct Change {
     kind: &'static str,
     member: String,
-    /// The accuser of a suspicion: one by a second accuser is another fact.
+    /// The node that raised a suspicion. Suspicions from different nodes are separate changes.
     by: String,
 }
 
-struct Sightings {
+struct Observations {
     nodes: BTreeSet<usize>,
     first: Instant,
     last: Instant,
 }
 
-/// When the first node, and when all nodes, had seen something, since the step began.
+/// The time from the start of a step until the first node, and until all nodes, observed a change.
 #[derive(Clone, Copy, Default)]
 struct Times {
     first: Option<Duration>,
@@ -215,58 +217,59 @@ struct Step {
     times: Times,
 }
 
-/// The nodes, and the events so far.
-struct Stage {
+/// The nodes and the events observed so far.
+struct Scenario {
     nodes: Vec<Cluster>,
     names: Vec<String>,
     running: BTreeSet<usize>,
     seen: mpsc::UnboundedReceiver<Seen>,
-    facts: BTreeMap<Fact, Sightings>,
+    changes: BTreeMap<Change, Observations>,
     steps: Vec<Step>,
     json: bool,
     _subscriptions: Vec<Subscription>,
 }
 
-impl Stage {
+impl Scenario {
     /// Starts the nodes, each with a subscriber to its events.
-    async fn set(options: &Options) -> Result<Self, Error> {
+    async fn start(options: &Options) -> Result<Self, Error> {
         let n = options.nodes;
-        // Each node has two sockets, the files of its thread, and now and then both ends of a
-        // stream.
+        // Each node needs two sockets, its thread's file descriptors, and occasionally both ends of a stream.
         let files = 12 * n as u64 + 100;
         if rlimit::increase_nofile_limit(files).is_ok_and(|limit| limit < files) {
-            eprintln!("fewer than {files} files may be open: raise the limit (ulimit -Hn)");
+            eprintln!("the open file limit is below {files}; raise it (ulimit -Hn)");
         }
         let cores = std::thread::available_parallelism().map_or(1, Into::into);
-        let shared: Vec<Arbiter> = (0..if n > FEW { cores } else { 0 }).map(|_| Arbiter::new()).collect();
+        let shared: Vec<Arbiter> =
+            (0..if n > SMALL_CLUSTER { cores } else { 0 }).map(|_| Arbiter::new()).collect();
         let (sender, seen) = mpsc::unbounded_channel();
         let (mut nodes, mut subscriptions) = (Vec::new(), Vec::new());
         for i in 0..n {
             let mut builder =
-                Cluster::builder(name(i)).config(options.config.clone()).bind(([127, 0, 0, 1], 0).into());
+                Cluster::builder(name(i)).config(options.config.clone()).bind_addr("127.0.0.1:0");
             builder = options.access.remember(options.access.grant(builder), &format!(".{}", name(i)));
-            if n > FEW {
+            if n > SMALL_CLUSTER {
                 builder = builder.arbiter(shared[i % cores].handle());
             }
             let node = builder.start().await?;
-            let eye = Eye { node: i, seen: sender.clone() }.start();
-            subscriptions.push(node.subscribe(eye.recipient(), Replay::None)?);
+            let observer = Observer { node: i, seen: sender.clone() }.start();
+            subscriptions.push(node.subscribe(observer.recipient(), Replay::None)?);
             nodes.push(node);
         }
-        let threads = if n > FEW { cores } else { n };
-        let stage = Self {
+        let threads = if n > SMALL_CLUSTER { cores } else { n };
+        let scenario = Self {
             nodes,
             names: (0..n).map(name).collect(),
             running: (0..n).collect(),
             seen,
-            facts: BTreeMap::new(),
+            changes: BTreeMap::new(),
             steps: Vec::new(),
             json: options.json,
             _subscriptions: subscriptions,
         };
-        stage.text(format_args!("{n} nodes on loopback, on {threads} threads, profile {}", options.profile));
-        stage.object(json!({ "event": "started", "nodes": n, "profile": options.profile }));
-        Ok(stage)
+        scenario
+            .text(format_args!("{n} nodes on loopback, on {threads} threads, profile {}", options.profile));
+        scenario.object(json!({ "event": "started", "nodes": n, "profile": options.profile }));
+        Ok(scenario)
     }
 
     /// Prints a line of text, unless the output is JSON.
@@ -276,23 +279,23 @@ impl Stage {
         }
     }
 
-    /// Prints a line of JSON, if that is wanted.
+    /// Prints a JSON line if the output is JSON.
     fn object(&self, object: Value) {
         if self.json {
             print(object);
         }
     }
 
-    /// Prints a line of text with its time.
-    fn say(&self, at: Duration, text: &str) {
+    /// Prints a line of text with a timestamp.
+    fn print_timed(&self, at: Duration, text: &str) {
         self.text(format_args!("{:>9.1} ms  {text}", ms(at)));
     }
 
-    /// Prints a row of a table, unless it has so many that those in the middle are left out.
+    /// Prints a table row. The middle rows of a long table are omitted.
     fn row(&self, place: usize, rows: usize, text: impl Display) {
-        match rows.checked_sub(FEW) {
-            Some(more) if more > 0 && (FEW / 2..FEW / 2 + more).contains(&place) => {
-                if place == FEW / 2 {
+        match rows.checked_sub(SMALL_CLUSTER) {
+            Some(more) if more > 0 && (SMALL_CLUSTER / 2..SMALL_CLUSTER / 2 + more).contains(&place) => {
+                if place == SMALL_CLUSTER / 2 {
                     self.text(format_args!("   ({more} more)"));
                 }
             }
@@ -303,7 +306,7 @@ impl Stage {
     fn begin(&mut self, name: &'static str, what: String, limit: Duration) {
         self.text(format_args!("\n{}. {what}", self.steps.len() + 1));
         self.object(json!({ "event": "step", "step": name, "what": what, "limit_ms": ms(limit) }));
-        self.facts.clear();
+        self.changes.clear();
         self.steps.push(Step { name, what, start: Instant::now(), limit, times: Times::default() });
     }
 
@@ -311,7 +314,7 @@ impl Stage {
         &self.steps[self.steps.len() - 1]
     }
 
-    /// All nodes join through the first, at once.
+    /// Joins all nodes concurrently through the first node.
     fn join(&self) {
         let seed = self.nodes[0].view().local().addr.to_string();
         for node in &self.nodes[1..] {
@@ -324,12 +327,11 @@ impl Stage {
         }
     }
 
-    /// A node without the key and the label tries to join. It has to be refused, and nothing may
-    /// change.
-    async fn refuse_a_stranger(&mut self, options: &Options) -> Result<(), Error> {
+    /// Checks that a node without the key and label is refused, and that the membership does not change.
+    async fn check_outsider_is_refused(&mut self, options: &Options) -> Result<(), Error> {
         let before = self.nodes[0].view().rev();
         let stranger = Cluster::builder("stranger").config(options.config.clone());
-        let stranger = stranger.bind(([127, 0, 0, 1], 0).into()).start().await?;
+        let stranger = stranger.bind_addr("127.0.0.1:0").start().await?;
         let seed = self.nodes[0].view().local().addr.to_string();
         let joined = stranger.join(&[&seed]).await;
         let at = self.step().start.elapsed();
@@ -337,65 +339,70 @@ impl Stage {
         let unknown = self.nodes.iter().all(|node| node.view().get("stranger").is_none());
         match joined {
             Err(JoinError::Refused(why)) if unknown && self.nodes[0].view().rev() == before => {
-                self.say(at, &format!("n0 refuses the stranger: {why}"));
+                self.print_timed(at, &format!("n0 refuses the node: {why}"));
                 self.object(json!({ "event": "refused", "why": why.to_string() }));
                 let times = Times { first: Some(at), all: Some(at) };
                 if let Some(step) = self.steps.last_mut() {
                     step.times = times;
                 }
             }
-            other => self.say(at, &format!("the stranger was not refused: {other:?}")),
+            other => self.print_timed(at, &format!("the node was not refused: {other:?}")),
         }
         Ok(())
     }
 
-    /// Prints events until each running node has seen each of `members` become `kind`, or the time
-    /// is up.
+    /// Prints events until every running node has observed a `kind` event for each of `members`, or the step
+    /// times out.
     async fn until(&mut self, kind: &'static str, members: &[String]) -> Times {
         let (start, limit) = (self.step().start, self.step().limit);
-        while !members.iter().all(|member| self.sightings(kind, member) == self.watchers(member)) {
+        while !members
+            .iter()
+            .all(|member| self.observation_count(kind, member) == self.expected_observers(member))
+        {
             let left = (start + limit).saturating_duration_since(Instant::now());
             match actix::clock::timeout(left, self.seen.recv()).await {
                 Ok(Some(seen)) => self.note(seen),
                 _ => break,
             }
         }
-        let wanted = |fact: &Fact| fact.kind == kind && members.contains(&fact.member);
-        let seen = || self.facts.iter().filter(|(fact, _)| wanted(fact)).map(|(_, seen)| seen);
-        let missing: usize =
-            members.iter().map(|member| self.watchers(member) - self.sightings(kind, member)).sum();
+        let wanted = |change: &Change| change.kind == kind && members.contains(&change.member);
+        let seen = || self.changes.iter().filter(|(change, _)| wanted(change)).map(|(_, seen)| seen);
+        let missing: usize = members
+            .iter()
+            .map(|member| self.expected_observers(member) - self.observation_count(kind, member))
+            .sum();
         let times = Times {
             first: seen().map(|seen| seen.first - start).min(),
             all: seen().map(|seen| seen.last - start).max().filter(|_| missing == 0),
         };
         match times.all {
-            Some(all) if self.is_crowd(kind) => self.say(all, "seen by all"),
+            Some(all) if self.is_too_numerous(kind) => self.print_timed(all, "seen by all"),
             Some(_) => {}
-            None => self.say(limit, &format!("time is up, and {missing} sightings are missing")),
+            None => self.print_timed(limit, &format!("timed out with {missing} observations missing")),
         }
         let step = self.steps.len() - 1;
         self.steps[step].times = times;
         times
     }
 
-    /// Whether there are too many events of this kind to print each.
-    fn is_crowd(&self, kind: &str) -> bool {
-        kind == "joined" && self.nodes.len() > FEW
+    /// Returns whether events of this kind are too numerous to print individually.
+    fn is_too_numerous(&self, kind: &str) -> bool {
+        kind == "joined" && self.nodes.len() > SMALL_CLUSTER
     }
 
-    /// How many nodes are to see the events of a member.
-    fn watchers(&self, member: &str) -> usize {
+    /// Returns how many nodes are expected to observe a member's events.
+    fn expected_observers(&self, member: &str) -> usize {
         let runs = self.running.iter().any(|node| self.names[*node] == member);
         self.running.len() - usize::from(runs)
     }
 
-    /// How many nodes have seen that a member became `kind`.
-    fn sightings(&self, kind: &'static str, member: &str) -> usize {
-        let fact = Fact { kind, member: member.to_owned(), by: String::new() };
-        self.facts.get(&fact).map_or(0, |seen| seen.nodes.len())
+    /// Returns how many nodes have observed a `kind` event for a member.
+    fn observation_count(&self, kind: &'static str, member: &str) -> usize {
+        let change = Change { kind, member: member.to_owned(), by: String::new() };
+        self.changes.get(&change).map_or(0, |seen| seen.nodes.len())
     }
 
-    /// Handles an event of a node.
+    /// Records an event from one node.
     fn note(&mut self, seen: Seen) {
         if !self.running.contains(&seen.node) {
             return;
@@ -407,7 +414,7 @@ impl Stage {
             "event": kind, "ms": since, "node": name(seen.node), "member": member, "detail": event.to_string(),
         }));
         let mut by = String::new();
-        let (news, detail) = match event {
+        let (summary, detail) = match event {
             MemberEvent::Suspected { why, .. } => {
                 by = why.by.to_string();
                 (format!("{by} suspects {member}"), format!(" ({})", why.evidence))
@@ -417,10 +424,10 @@ impl Stage {
             MemberEvent::Snapshot(view) => return self.catch_up(seen.node, seen.at, view),
             _ => (event.to_string(), String::new()),
         };
-        self.sighted(Fact { kind, member, by }, &news, &detail, seen.node, seen.at);
+        self.record_observation(Change { kind, member, by }, &summary, &detail, seen.node, seen.at);
     }
 
-    /// Handles a snapshot, which replaces events that came too fast.
+    /// Handles a snapshot, which replaces events when a subscriber falls behind.
     fn catch_up(&mut self, node: usize, when: Instant, view: &View) {
         for member in view.all() {
             let kind = match member.state {
@@ -430,38 +437,44 @@ impl Stage {
             };
             let updated = (!member.meta.is_empty()).then_some("updated");
             for kind in [Some(kind), updated].into_iter().flatten() {
-                let fact = Fact { kind, member: member.name().into(), by: String::new() };
-                self.sighted(fact, &format!("{} {kind}", member.name()), "", node, when);
+                let change = Change { kind, member: member.name().into(), by: String::new() };
+                self.record_observation(change, &format!("{} {kind}", member.name()), "", node, when);
             }
         }
     }
 
-    /// Counts that a node has seen something. Prints a line for the first node, and when all have
-    /// seen it.
-    fn sighted(&mut self, fact: Fact, news: &str, detail: &str, node: usize, when: Instant) {
-        if self.names[node] == fact.member {
+    /// Records that a node observed a change. Prints a line for the first observer and for the last.
+    fn record_observation(
+        &mut self,
+        change: Change,
+        summary: &str,
+        detail: &str,
+        node: usize,
+        when: Instant,
+    ) {
+        if self.names[node] == change.member {
             return;
         }
-        let (expected, start) = (self.watchers(&fact.member), self.step().start);
-        let crowd = self.is_crowd(fact.kind);
-        let new = Sightings { nodes: BTreeSet::new(), first: when, last: when };
-        let seen = self.facts.entry(fact).or_insert(new);
+        let (expected, start) = (self.expected_observers(&change.member), self.step().start);
+        let too_numerous = self.is_too_numerous(change.kind);
+        let new = Observations { nodes: BTreeSet::new(), first: when, last: when };
+        let seen = self.changes.entry(change).or_insert(new);
         seen.last = when;
         let (again, count) = (!seen.nodes.insert(node), seen.nodes.len());
-        if again || crowd {
+        if again || too_numerous {
             return;
         }
         let since = when.saturating_duration_since(start);
         if count == 1 {
-            self.say(since, &format!("{news}{detail}, first seen by {}", name(node)));
+            self.print_timed(since, &format!("{summary}{detail}, first seen by {}", name(node)));
         }
         if count == expected && expected > 1 {
-            self.say(since, &format!("{news}, seen by all {expected}"));
+            self.print_timed(since, &format!("{summary}, seen by all {expected}"));
         }
     }
 
-    /// Prints why and when each survivor has declared a member dead, by its own clock.
-    fn tell_why(&self, victim: usize) {
+    /// Prints why and when each survivor declared the member dead, according to the survivor's own records.
+    fn print_suspicions(&self, victim: usize) {
         let start = self.step().start;
         let mut known = Vec::new();
         for node in &self.running {
@@ -474,7 +487,7 @@ impl Stage {
             known.push((when.saturating_duration_since(start), *node, accusation));
         }
         known.sort_by_key(|(when, node, _)| (*when, *node));
-        self.text(format_args!("\n   {:<6} {:>11} {:>11}   why", "node", "heard", "held dead"));
+        self.text(format_args!("\n   {:<6} {:>11} {:>11}   why", "node", "heard", "dead"));
         for (place, (when, node, why)) in known.iter().enumerate() {
             let (heard, when) = (ms(why.at.saturating_duration_since(start)), ms(*when));
             let (node, by, evidence) = (name(*node), &*why.by, why.evidence.to_string());
@@ -487,7 +500,7 @@ impl Stage {
         }
     }
 
-    /// Prints the final tables, and stops all nodes.
+    /// Prints the final tables and stops all nodes. Returns whether every step finished in time.
     async fn close(self, joined: Times, crash: Times, left: Times) -> bool {
         self.table_of_steps();
         self.table_of_nodes();
@@ -495,7 +508,7 @@ impl Stage {
             node.shutdown().await;
         }
         let ok = self.steps.iter().all(|step| step.times.all.is_some());
-        self.text(if ok { "\nAll was seen in time." } else { "\nNot all was seen in time." });
+        self.text(if ok { "\nAll steps finished in time." } else { "\nSome steps timed out." });
         self.object(json!({
             "event": "summary", "nodes": self.nodes.len(), "joined_ms": joined.all.map(ms),
             "crash_first_ms": crash.first.map(ms), "crash_all_ms": crash.all.map(ms),
@@ -523,7 +536,7 @@ impl Stage {
     fn table_of_nodes(&self) {
         self.text(format_args!(
             "\n{:<6} {:<21} {:<9} {:>6} {:>8} {:>8} {:>8}",
-            "node", "address", "n0 says", "health", "sent", "received", "restarts"
+            "node", "address", "n0's view", "health", "sent", "received", "restarts"
         ));
         let view = self.nodes[0].view();
         for (place, (node, name)) in self.nodes.iter().zip(&self.names).enumerate() {
@@ -547,7 +560,7 @@ impl Stage {
     }
 }
 
-/// Milliseconds, rounded to a tenth.
+/// Converts a duration to milliseconds, rounded to one decimal place.
 fn ms(time: Duration) -> f64 {
     (time.as_secs_f64() * 10_000.0).round() / 10.0
 }

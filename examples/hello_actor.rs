@@ -1,4 +1,4 @@
-//! A plain actix app in which a node is one more actor: `cargo run --example hello_actor`.
+//! A plain actix application that uses a node as an ordinary actor: `cargo run --example hello_actor`.
 
 use std::error::Error;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use actix_memberlist::{
 };
 use tokio::sync::oneshot;
 
-/// An actor of the program, which prints the events of the members.
+/// An application actor that prints membership events.
 struct Greeter {
     bob: Addr<Node>,
     done: Option<oneshot::Sender<()>>,
@@ -39,8 +39,7 @@ impl Handler<MemberEvent> for Greeter {
 
 #[actix::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let start =
-        |name| Cluster::builder(name).config(Config::local()).bind(([127, 0, 0, 1], 0).into()).start();
+    let start = |name| Cluster::builder(name).config(Config::local()).bind_addr("127.0.0.1:0").start();
     let (a, b) = (start("ann").await?, start("bob").await?);
     let (ann, bob) = (a.addr(), b.addr());
 

@@ -1,4 +1,4 @@
-//! Leader election: one member leads, and another one takes over when it is gone.
+//! Best-effort leader election: one member is the leader, and a standby takes over when it fails.
 //!
 //! ```text
 //! cargo run --example leader --features services -- --name a --bind 127.0.0.1:7001
@@ -6,18 +6,19 @@
 //! cargo run --example leader --features services -- --name c --bind 127.0.0.1:7003 --join 127.0.0.1:7001
 //! ```
 //!
-//! Then kill the one that leads.
+//! Then kill the leader.
 //!
-//! `Services::while_claimed` runs the leader's job on the node that has the name, while the others
-//! stand by. **What this does not promise:** there can be two leaders for a moment while news
-//! travels, and during a partition one on each side. With `--majority` a side without more than
-//! half of the members has no leader, once the partition is noticed. This is good enough if two
-//! leaders at once only cost some work done twice: to sweep, to warm up, to report. If two at once
-//! do harm, use a lock service with fencing (etcd, ZooKeeper, a row in the database), or check each
-//! write.
+//! `Services::while_claimed` runs the job as a cluster singleton on the node that holds the name, while the
+//! other nodes stand by.
 //!
-//! `--quorum N` has the leader work only while it sees so many members, and `--stable-after
-//! SECONDS` begin so long after it has the name.
+//! **This does not guarantee a single leader.** Two leaders can exist briefly while updates propagate, and
+//! each side of a partition can have its own leader. With `--majority`, a side without a majority of the
+//! members has no leader once the partition is detected. This is sufficient if a second leader only
+//! duplicates work, such as cleanup, cache warming or reporting. If two leaders would cause harm, use a lock
+//! service with fencing (etcd, ZooKeeper, a database row), or validate each write.
+//!
+//! With `--quorum N`, the leader works only while at least N members are alive. With
+//! `--stable-after SECONDS`, it waits that long after acquiring the name before it starts.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -35,20 +36,20 @@ type Error = Box<dyn std::error::Error>;
 /// The name that the leader claims.
 const LEADER: &str = "leader";
 
-/// The time limit for the leave message.
-const LEAVE: Duration = Duration::from_secs(5);
+/// Timeout for the leave message.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time between two pieces of work.
-const WORK: Duration = Duration::from_secs(1);
+/// Interval between two runs of the work.
+const WORK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The conditions under which a node leads.
+/// The conditions under which the leader works.
 struct Conditions {
     majority: bool,
     quorum: usize,
     stable_after: Duration,
 }
 
-/// Prints who leads.
+/// Prints leader changes.
 struct Screen(Cluster);
 
 impl Actor for Screen {
@@ -60,17 +61,17 @@ impl Handler<ServiceEvent> for Screen {
     fn handle(&mut self, event: ServiceEvent, _: &mut Context<Self>) {
         match event {
             ServiceEvent::Snapshot(all) => {
-                all.iter().for_each(|leader| println!("{} leads", self.called(leader.node())));
+                all.iter().for_each(|leader| println!("{} leads", self.display_name(leader.node())));
             }
-            ServiceEvent::Up(leader) => println!("{} leads", self.called(leader.node())),
-            ServiceEvent::Down(leader, _) => println!("{} leads no more", self.called(leader.node())),
+            ServiceEvent::Up(leader) => println!("{} leads", self.display_name(leader.node())),
+            ServiceEvent::Down(leader, _) => println!("{} leads no more", self.display_name(leader.node())),
             _ => {}
         }
     }
 }
 
 impl Screen {
-    fn called(&self, id: &NodeId) -> String {
+    fn display_name(&self, id: &NodeId) -> String {
         let own = *id == self.0.view().local().id;
         format!("{}{}", id.name(), if own { " (this node)" } else { "" })
     }
@@ -103,26 +104,26 @@ async fn lead(options: Options, conditions: Conditions) -> Result<(), Error> {
         sleep(conditions.stable_after).await;
         loop {
             work(&node, conditions.quorum);
-            sleep(WORK).await;
+            sleep(WORK_INTERVAL).await;
         }
     };
     let leading = async {
         match services.while_claimed(LEADER, job).await {
-            // The node has stopped: the program ends a moment later.
+            // The node has stopped, so the other branch of the `select!` is about to finish.
             Err(RegisterError::Stopped(_)) => std::future::pending().await,
             ended => ended,
         }
     };
     tokio::select! {
         ended = leading => ended?,
-        left = node.shutdown_on_signal(LEAVE, async || {}) => {
+        left = node.shutdown_on_signal(LEAVE_TIMEOUT, async || {}) => {
             left?;
         }
     }
     Ok(())
 }
 
-/// The work that one node does for all.
+/// Performs the leader's work if enough members are alive.
 fn work(node: &Cluster, quorum: usize) {
     match node.view().count(MemberState::Alive) {
         alive if alive < quorum => println!("no work: {alive} of {quorum} members that are needed"),

@@ -1,14 +1,14 @@
-//! A chat with rooms, each of which is a topic, and with notices of who comes and goes.
+//! A chat with presence notifications, in which each room is a topic.
 //!
 //! ```text
 //! cargo run --example rooms --features services -- --name ann --bind 127.0.0.1:7001
 //! cargo run --example rooms --features services -- --name bob --bind 127.0.0.1:7002 --join 127.0.0.1:7001
 //! ```
 //!
-//! Everybody begins in the room `lobby`. A line goes to those in the room, `/join ROOM` enters
-//! another one, `/who` lists who is here, `/quit` or the end of the input leaves. Messages come
-//! once and in order, and the number of lost ones is printed. Those who come later see the last
-//! messages of the users who are still there.
+//! Every user starts in the room `lobby`. Each input line is published to the current room. `/join ROOM`
+//! switches rooms, `/who` lists the users in the room, and `/quit` or end of input leaves the cluster.
+//! Messages arrive in order and without duplicates, and the number of missed messages is printed. Users who
+//! join later receive the recent messages of the users who are still present.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use common::terminal::{printable, read_lines, text};
 
 type Error = Box<dyn std::error::Error>;
 
-/// A line for a room.
+/// A line published to a room.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "rooms.say/1")]
@@ -32,7 +32,7 @@ struct Say {
     text: String,
 }
 
-/// Prints the messages of a room, and who comes and goes.
+/// Prints a room's messages and presence changes.
 struct Screen;
 
 impl Actor for Screen {
@@ -47,7 +47,7 @@ impl Handler<TopicEvent<Say>> for Screen {
                 let earlier = if say.is_kept() { "earlier, " } else { "" };
                 println!("{earlier}{}: {}", printable(&say.by), printable(&say.text));
             }
-            TopicEvent::Missed(count) => println!("* you have missed {count}"),
+            TopicEvent::Missed(count) => println!("* missed messages: {count}"),
         }
     }
 }
@@ -61,14 +61,14 @@ impl Handler<ServiceEvent> for Screen {
             }
             ServiceEvent::Up(entry) => println!("* {} is here", printable(entry.label())),
             ServiceEvent::Down(entry, why) => println!("* {} is gone: {why:?}", printable(entry.label())),
-            ServiceEvent::Unreachable(entry) => println!("* {} is out of reach", printable(entry.label())),
+            ServiceEvent::Unreachable(entry) => println!("* {} is unreachable", printable(entry.label())),
             ServiceEvent::Reachable(entry) => println!("* {} is back", printable(entry.label())),
             _ => {}
         }
     }
 }
 
-/// The user's place in a room, which ends when this is dropped.
+/// The user's presence in a room. Dropping it leaves the room.
 struct Room {
     topic: Topic<Say>,
     _here: Registration,
@@ -105,7 +105,7 @@ async fn chat(options: Options) -> Result<(), Error> {
             ("/quit", _) => break,
             ("/who", _) => {
                 for entry in room.topic.presence() {
-                    let state = if entry.is_unreachable() { ", out of reach" } else { "" };
+                    let state = if entry.is_unreachable() { ", unreachable" } else { "" };
                     println!("* {} on {}{state}", printable(entry.label()), entry.node().name());
                 }
             }
@@ -116,7 +116,7 @@ async fn chat(options: Options) -> Result<(), Error> {
             _ => {
                 let say = Say { by: options.name.clone(), text: line };
                 for (node, why) in room.topic.publish(&say)?.await.missed {
-                    println!("* {} has not got it: {why}", node.name());
+                    println!("* not delivered to {}: {why}", node.name());
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! A pool of workers over several processes. When one is killed, its work is done by another.
+//! A worker pool across several processes. When a process is killed, another worker takes over its jobs.
 //!
 //! ```text
 //! cargo run --example work --features services -- --name a --bind 127.0.0.1:7001
@@ -6,10 +6,10 @@
 //! cargo run --example work --features services -- --name c --bind 127.0.0.1:7003 --join 127.0.0.1:7001 --jobs 100
 //! ```
 //!
-//! Each process has a worker. Of the processes with `--jobs`, one hands out jobs, eight at a time,
-//! to the workers with the least to do, prints the results, and ends. When it ends or is killed,
-//! the next one begins. A job whose worker does not answer is given to another worker: so a job may
-//! be done twice, but none is lost.
+//! Each process runs a worker. One of the processes started with `--jobs` acts as the dispatcher: it sends
+//! jobs to the least loaded workers, eight at a time, prints the results and exits. When the dispatcher exits
+//! or is killed, the next such process takes over. If a worker does not respond, its job is retried on
+//! another worker, so every job runs at least once.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -25,8 +25,8 @@ use common::options::Options;
 
 type Error = Box<dyn std::error::Error>;
 
-/// The time limit for one job.
-const WITHIN: Duration = Duration::from_secs(2);
+/// Timeout for one job.
+const JOB_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request for the sum of the digits of the factorial of a number.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -34,7 +34,7 @@ const WITHIN: Duration = Duration::from_secs(2);
 #[peer_message(kind = "work.job/1")]
 struct Job(u64);
 
-/// An actor that does jobs, one after the other.
+/// An actor that runs jobs one at a time.
 struct Worker(String);
 
 impl Actor for Worker {
@@ -71,13 +71,13 @@ fn digits_of_factorial(n: u64) -> u64 {
     digits.iter().sum()
 }
 
-/// Has any worker do a job, and repeats it with another one if there is no answer.
-async fn done(services: &Services, job: Job) -> (u64, String, u64) {
+/// Runs a job on the least loaded worker, retrying until a worker responds.
+async fn run_job(services: &Services, job: Job) -> (u64, String, u64) {
     loop {
         if let Ok(worker) = services.find_by::<Job>("worker", Choice::LeastLoaded) {
-            match worker.ask(&job, WITHIN).await {
+            match worker.ask(&job, JOB_TIMEOUT).await {
                 Ok((by, sum)) => return (job.0, by, sum),
-                Err(error) => println!("* job {} again: {error}", job.0),
+                Err(error) => println!("* retrying job {}: {error}", job.0),
             }
         }
         // This node may not know yet that the worker is gone.
@@ -108,13 +108,13 @@ async fn work(options: Options, jobs: u64) -> Result<(), Error> {
         node.shutdown_on_signal(Duration::from_secs(5), || async {}).await?;
         return Ok(());
     }
-    let hand_out = async || {
-        let mut results = stream::iter(1..=jobs).map(|n| done(&services, Job(n))).buffer_unordered(8);
+    let dispatch = async || {
+        let mut results = stream::iter(1..=jobs).map(|n| run_job(&services, Job(n))).buffer_unordered(8);
         while let Some((n, by, sum)) = results.next().await {
-            println!("{n}! has the sum of digits {sum}, says {by}");
+            println!("{n}! has the digit sum {sum}, says {by}");
         }
     };
-    services.while_claimed("foreman", hand_out).await?;
+    services.while_claimed("foreman", dispatch).await?;
     drop(worker);
     node.leave(Duration::from_secs(5)).await?;
     node.shutdown().await;

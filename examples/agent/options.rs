@@ -1,4 +1,4 @@
-//! The options of the agent.
+//! The agent's command-line options.
 
 use std::path::PathBuf;
 
@@ -7,75 +7,75 @@ use actix_memberlist::discover::{FromDns, FromFile};
 use actix_memberlist::{BindAddr, Cluster, ClusterBuilder, Seed, Wire};
 use clap::Parser;
 
-/// Run a node of a cluster until it is told to leave
+/// Run a cluster node until it receives SIGTERM or SIGINT
 #[derive(Parser)]
 #[command(args_override_self = true)]
 pub(crate) struct Options {
-    /// The node's name, which no other member has
+    /// Node name, unique within the cluster
     #[arg(long)]
     name: String,
-    /// Where it listens, over UDP and TCP
+    /// Address to listen on, for UDP and TCP
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7946")]
     bind: BindAddr,
-    /// Where the others find it, if that is another address
+    /// Address that peers connect to, if it differs from the bind address
     #[arg(long, value_name = "ADDR")]
     advertise: Option<BindAddr>,
-    /// Members to join: addresses, hosts or services, separated by commas
+    /// Comma-separated seeds to join: addresses, host names or SRV names
     #[arg(long, value_name = "SEED", value_parser = |text: &str| Seed::list(text).map(Seeds))]
     pub(crate) join: Vec<Seeds>,
-    /// A file with seeds, which is read as long as the node runs
+    /// File of seeds, re-read while the node runs
     #[arg(long, value_name = "PATH")]
     seeds_file: Vec<PathBuf>,
-    /// A name whose addresses are seeds
+    /// DNS name that resolves to seeds
     #[arg(long, value_name = "NAME")]
     seeds_dns: Vec<String>,
-    /// The network for which timings are made: lan, wan or local [default: lan]
+    /// Timing preset: lan, wan or local [default: lan]
     #[arg(long)]
     profile: Option<Preset>,
-    /// The settings of the cluster, in TOML
+    /// Cluster configuration file, in TOML
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// native, or hashicorp in a cluster of Serf, Consul or Alertmanager
+    /// Wire format: native, or hashicorp to join Serf, Consul or Alertmanager
     #[arg(long)]
     wire: Option<Wire>,
-    /// A tag that the others see
+    /// Tag to publish to peers
     #[arg(long, value_name = "NAME=VALUE", value_parser = common::tag)]
     tag: Vec<(String, String)>,
-    /// The file with the cluster's key
+    /// File that contains the cluster's encryption key
     #[arg(long, value_name = "PATH", conflicts_with = "key")]
     key_file: Option<PathBuf>,
-    /// The key as it is, which all users of the host can see
+    /// Encryption key (visible to all users of this host; prefer --key-file)
     #[arg(long)]
     key: Option<String>,
-    /// What only the members of this cluster have in common
+    /// Cluster label. Nodes with different labels ignore each other
     #[arg(long, default_value = "")]
     label: String,
-    /// Another label that is accepted
+    /// Additional label to accept
     #[arg(long, value_name = "LABEL")]
     accept_label: Vec<String>,
-    /// The file by which the node finds the others again after a restart
+    /// File that stores known peers, for rejoining after a restart
     #[arg(long, value_name = "PATH")]
     rejoin_file: Option<PathBuf>,
-    /// The file in which it keeps its keys over a restart
+    /// File that stores the keyring across restarts
     #[arg(long, value_name = "PATH")]
     keyring_file: Option<PathBuf>,
-    /// Listen outside of this host without a key
+    /// Allow listening on a non-loopback address without encryption
     #[arg(long)]
     plaintext: bool,
-    /// Print the members after each event, and broadcast nothing
+    /// Print the members after each event, and do not broadcast
     #[arg(long)]
     pub(crate) observe: bool,
-    /// Print one JSON object a line
+    /// Print one JSON object per line
     #[arg(long)]
     pub(crate) json: bool,
 }
 
-/// The seeds of one option.
+/// The seeds of one `--join` option.
 #[derive(Clone)]
 pub(crate) struct Seeds(pub(crate) Vec<Seed>);
 
 impl Options {
-    /// A node with these options.
+    /// Returns a node builder configured with these options.
     pub(crate) fn builder(&self) -> Result<ClusterBuilder, Box<dyn std::error::Error>> {
         let mut config = common::settings(self.config.as_deref(), self.profile)?;
         config.wire = self.wire.unwrap_or(config.wire);

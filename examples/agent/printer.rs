@@ -1,4 +1,4 @@
-//! The output of the agent: lines for people, or JSON for programs.
+//! The agent's output, as text or JSON.
 
 use std::io::Write;
 
@@ -9,25 +9,25 @@ use tokio::sync::mpsc;
 
 /// Standard output, as text or as JSON.
 #[derive(Clone, Copy)]
-pub(crate) struct Out {
+pub(crate) struct Output {
     pub(crate) json: bool,
 }
 
-impl Out {
-    pub(crate) fn say(self, text: &str, object: impl FnOnce() -> Value) {
+impl Output {
+    pub(crate) fn emit(self, text: &str, object: impl FnOnce() -> Value) {
         let line = if self.json { object().to_string() } else { text.to_owned() };
         let mut stdout = std::io::stdout().lock();
-        // A disk that is full, or a reader that has gone, is no reason to end a member.
+        // A full disk or a closed pipe must not stop the node.
         let _ = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
     }
 }
 
-/// Prints the events of this node, and the messages that it gets.
+/// Prints this node's events and the messages that it receives.
 pub(crate) struct Printer {
-    pub(crate) out: Out,
+    pub(crate) out: Output,
     /// Notified when the node has given up.
     pub(crate) gave_up: mpsc::Sender<()>,
-    /// The node whose members are listed after each event, if wanted.
+    /// If set, this node's members are listed after each event.
     pub(crate) watched: Option<Cluster>,
 }
 
@@ -38,7 +38,7 @@ impl Actor for Printer {
 impl Handler<MemberEvent> for Printer {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
-        self.out.say(&event.to_string(), || {
+        self.out.emit(&event.to_string(), || {
             let mut line = json!(event);
             line["member"] = line["member"]["name"].as_str().unwrap_or_default().into();
             line["detail"] = detail(&event).into();
@@ -53,9 +53,9 @@ impl Handler<MemberEvent> for Printer {
 impl Handler<NodeEvent> for Printer {
     type Result = ();
     fn handle(&mut self, event: NodeEvent, _: &mut Context<Self>) {
-        self.out.say(&event.to_string(), || {
+        self.out.emit(&event.to_string(), || {
             let mut line = json!(event);
-            // Programs expect the names without underscores.
+            // Consumers of the JSON output expect event names without underscores.
             line["event"] = event.kind().replace('_', "").into();
             line["detail"] = event.to_string().into();
             if let NodeEvent::Oldest { member: Some(member) } = &event {
@@ -77,7 +77,7 @@ impl Handler<UserBytes> for Printer {
             Sender::Address(addr) => addr.to_string(),
         };
         let text = String::from_utf8_lossy(&message.bytes);
-        self.out.say(
+        self.out.emit(
             &format!("{from} broadcasts {text:?}"),
             || json!({ "event": "broadcast", "from": from, "text": text }),
         );
@@ -85,7 +85,7 @@ impl Handler<UserBytes> for Printer {
 }
 
 /// Prints the members.
-pub(crate) fn list(node: &Cluster, out: Out) {
+pub(crate) fn list(node: &Cluster, out: Output) {
     let view = node.view();
     let mut members: Vec<_> = view.all().collect();
     members.sort_by(|a, b| a.name().cmp(b.name()));
@@ -93,10 +93,10 @@ pub(crate) fn list(node: &Cluster, out: Out) {
     for member in &members {
         text += &format!("\n  {:<20} {:<24} {}", member.name(), member.addr.to_string(), member.state);
     }
-    out.say(&text, || json!({ "event": "members", "health": node.health(), "members": members }));
+    out.emit(&text, || json!({ "event": "members", "health": node.health(), "members": members }));
 }
 
-/// The details of an event, in the form that programs expect: `by n3, confirmed by n5, ..`.
+/// Formats the `detail` field of an event, such as `by n3, confirmed by n5, ..`.
 fn detail(event: &MemberEvent) -> String {
     match event {
         MemberEvent::Snapshot(view) => format!("{} members", view.alive_count()),

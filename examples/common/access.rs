@@ -1,10 +1,10 @@
-//! Options for the key and the labels, and for what a node keeps over a restart.
+//! Options for the encryption key, the labels and the files that persist across restarts.
 
 use std::ffi::OsString;
 
 use actix_memberlist::{ClusterBuilder, Key};
 
-/// The values of these options. All nodes of a cluster have the same key and label.
+/// The access and persistence options. All nodes of a cluster must have the same key and label.
 #[derive(Default)]
 pub struct Access {
     /// `--key`
@@ -20,13 +20,13 @@ pub struct Access {
 }
 
 impl Access {
-    /// Sets the key, in any form that the library reads.
+    /// Parses and sets the key, in any format that the library accepts.
     pub fn set_key(&mut self, key: OsString) -> Result<(), lexopt::Error> {
         self.key = Some(super::value("key", key, str::parse)?);
         Ok(())
     }
 
-    /// Sets the key and the labels of a node.
+    /// Applies the key and the labels to a builder.
     pub fn grant(&self, builder: ClusterBuilder) -> ClusterBuilder {
         let builder = builder.label(self.label.as_str()).accept_labels(self.accepted.clone());
         match &self.key {
@@ -35,8 +35,8 @@ impl Access {
         }
     }
 
-    /// Sets the files that a node keeps over a restart. Nodes of one program have a file each:
-    /// `part` is added to the name.
+    /// Applies the rejoin file and the keyring file to a builder. `part` is appended to each path, so that
+    /// nodes in one process use separate files.
     pub fn remember(&self, builder: ClusterBuilder, part: &str) -> ClusterBuilder {
         let builder = match &self.rejoin_file {
             Some(path) => builder.rejoin_file(format!("{path}{part}")),

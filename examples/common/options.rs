@@ -1,4 +1,4 @@
-//! The options of a program that is one node of a cluster.
+//! Command-line options for examples that run a single node.
 
 use std::net::Ipv4Addr;
 
@@ -8,7 +8,7 @@ use lexopt::prelude::*;
 use super::access::Access;
 use super::value;
 
-/// The values of these options.
+/// The options common to single-node examples.
 pub struct Options {
     /// `--name`
     pub name: String,
@@ -16,7 +16,7 @@ pub struct Options {
     pub bind: BindAddr,
     /// `--join`
     pub seeds: Vec<Seed>,
-    /// The settings of `--profile`.
+    /// The configuration selected by `--profile`.
     pub config: Config,
     /// `--key` and `--label`
     pub access: Access,
@@ -26,9 +26,8 @@ impl Options {
     const USAGE: &str = "--name NAME [--bind ADDR (default 127.0.0.1:7946)] [--join SEED[,SEED..]].. \
                          [--profile lan|wan|local (default local)] [--key KEY] [--label NAME]";
 
-    /// Reads the command line. Further options are passed to `other`, which returns whether it
-    /// knows them. If the line is wrong, or asks for help, this prints `usage` and ends the
-    /// program.
+    /// Parses the command line. Unknown options are passed to `other`, which returns whether it recognized
+    /// them. On an error or `--help`, prints `usage` and exits.
     pub fn read(
         usage: &str,
         other: impl FnMut(&str, &mut lexopt::Parser) -> Result<bool, lexopt::Error>,
@@ -62,22 +61,22 @@ impl Options {
                     std::process::exit(0);
                 }
                 option if other(option, &mut args)? => {}
-                option => return Err(format!("there is no option --{option}").into()),
+                option => return Err(format!("unknown option --{option}").into()),
             }
         }
         if options.name.is_empty() {
-            return Err("--name is missing: each node of a cluster has one of its own".into());
+            return Err("--name is required and must be unique within the cluster".into());
         }
         Ok(options)
     }
 
-    /// A node with these options.
+    /// Returns a node builder configured with these options, without the seeds.
     pub fn builder(&self) -> ClusterBuilder {
         let builder = Cluster::builder(&self.name).config(self.config.clone()).bind_addr(self.bind.clone());
         self.access.grant(builder)
     }
 
-    /// The same for a node that may start before its seeds: it looks for them as long as it runs.
+    /// Returns a builder for a node that keeps retrying its seeds, so that it may start before them.
     pub fn searching(&self) -> ClusterBuilder {
         match self.seeds.as_slice() {
             [] => self.builder(),
@@ -85,11 +84,12 @@ impl Options {
         }
     }
 
-    /// Joins the others through the seeds, if there are any.
+    /// Joins the cluster through the seeds, if there are any.
     pub async fn join(&self, node: &Cluster) -> Result<(), actix_memberlist::JoinError> {
         if self.seeds.is_empty() {
             return Ok(());
         }
-        node.join_seeds(self.seeds.clone()).await.map(drop)
+        let seeds: Vec<_> = self.seeds.iter().map(Seed::to_string).collect();
+        node.join(&seeds.iter().map(String::as_str).collect::<Vec<_>>()).await.map(drop)
     }
 }

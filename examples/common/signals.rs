@@ -14,7 +14,7 @@ pub struct StopSignals {
 }
 
 impl StopSignals {
-    /// Starts listening. From then on, these signals no longer terminate the process.
+    /// Starts listening. After this call, the signals do not terminate the process.
     pub fn listen() -> io::Result<Self> {
         Ok(Self {
             #[cfg(unix)]
