@@ -244,7 +244,7 @@ fn node_bound_to_all_addresses_is_known_by_one_of_its_host() {
 
         let nowhere = start(host(&["127.0.0.1", "169.254.0.1"])).await;
         let Err(StartError::Config(error)) = nowhere else { panic!("it starts") };
-        assert!(error.field == "advertise" && error.limit.contains(".advertise(..)"), "{error}");
+        assert!(error.field == "advertise" && error.limit.contains(".advertise_addr(..)"), "{error}");
     });
 }
 

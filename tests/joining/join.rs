@@ -51,7 +51,7 @@ fn unreachable_seed_without_a_port_is_reported_with_the_port_tried() {
         let node =
             world.builder(1).bind(SocketAddr::new(addr(1).ip(), 8000)).start().await.expect("it starts");
         let told = node.join(&["10.0.0.1"]).await.expect_err("nobody has that port").to_string();
-        assert!(told.contains("10.0.0.1:8000") && told.ends_with("should it be 7946?"), "{told}");
+        assert!(told.contains("10.0.0.1:8000") && told.ends_with("(did you mean 7946?)"), "{told}");
         let told = node.join(&["10.0.0.1:8000"]).await.expect_err("nobody has that port").to_string();
         assert!(!told.contains("7946"), "{told}");
     });
@@ -228,6 +228,6 @@ fn a_bad_seed_is_named_and_the_good_ones_count() {
         else {
             panic!("{:?}", joined.failed)
         };
-        assert!(seed.len() <= 300 && reason.contains("port 0"));
+        assert!(seed.len() <= 300 && reason.contains("port must not be 0"));
     });
 }

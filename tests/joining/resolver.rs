@@ -115,7 +115,7 @@ fn a_join_that_is_dropped_leaves_no_name_behind_that_is_being_resolved() {
         let start = Instant::now();
         let error = node.join(&seeds).await.expect_err("nobody answers").to_string();
         assert!(start.elapsed() <= Config::lan().join_timeout + ms(10), "{:?}", start.elapsed());
-        assert!(error.contains("hangs: cannot resolve hangs: no answer within 7.5s"), "{error}");
+        assert!(error.contains("hangs: cannot resolve hangs: timed out after 7.5s"), "{error}");
         assert_eq!(names.running.load(SeqCst), 0);
     });
 }

@@ -236,7 +236,7 @@ impl Campaign {
                     pages.borrow_mut().ended(number, Outcome::Unanswered);
                 }
                 // The request was handled, and there was no room for its answer.
-                Ok(Err(AskError::Reply(why))) if why.contains("wait to be read") => {
+                Ok(Err(AskError::Reply(why))) if why.contains("too many unread answers") => {
                     pages.borrow_mut().ended(number, Outcome::Unanswered);
                 }
                 Ok(Err(error)) => pages.borrow_mut().faults.push(format!("{number}: {error}")),

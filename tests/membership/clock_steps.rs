@@ -6,7 +6,7 @@ use memberlist_tests::wall_clock::WallClock;
 use memberlist_tests::{World, secs, seed};
 use tokio::time::sleep;
 
-const WARNING: &str = "nobody had answered this node";
+const WARNING: &str = "contact with peers restored after";
 const HOUR: u64 = 3600;
 const YEAR: u64 = 365 * 24 * HOUR;
 

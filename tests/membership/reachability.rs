@@ -115,7 +115,7 @@ fn a_node_that_nobody_reaches_says_so_and_is_well_again_once_somebody_does() {
 
         let state = world.nodes[5].join_state();
         assert!(matches!(state, JoinState::Unreachable { .. }), "{state}");
-        let says = format!("they look for it at {}, which is not an address of this host", addr(55));
+        let says = format!("peers try to reach it at {}, which is not an address of this host", addr(55));
         for text in [state.to_string(), world.nodes[5].why("n005").expect("it knows").to_string()] {
             assert!(text.contains(&says), "{text}");
         }

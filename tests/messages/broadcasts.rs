@@ -128,7 +128,7 @@ fn broadcast_reaches_each_node_once_and_a_newer_one_replaces_it() {
         }
         // The sender's address goes in front of the payload, and takes some bytes.
         let error = world.nodes[0].broadcast_bytes(Broadcast::new(vec![0; 5000])).unwrap_err();
-        assert!(error.to_string().contains("5000 bytes; at most 39"), "{error}");
+        assert!(error.to_string().contains("5000 bytes (max 39"), "{error}");
     });
 }
 

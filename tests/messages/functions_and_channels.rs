@@ -65,7 +65,7 @@ fn panic_of_a_function_costs_one_message_and_is_logged() {
         let peer = world.peer(0, 1);
         assert_eq!(peer.ask(&Double(0), secs(1)).await, Err(AskError::HandlerGone));
         assert_eq!(peer.ask(&Double(3), secs(1)).await, Ok(4));
-        assert_eq!(log.with("panicked, and has lost some").len(), 1);
+        assert_eq!(log.with("message handler panicked; some messages were lost").len(), 1);
     });
 }
 

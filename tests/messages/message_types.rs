@@ -81,7 +81,10 @@ fn builder_refuses_two_types_with_one_kind_and_names_both() {
         let Err(error) = builder.serve::<Bonus>(bank.recipient()).start().await else { panic!("it starts") };
         assert!(matches!(error, StartError::SameKind { kind: "bank/1", .. }), "{error:?}");
         let text = error.to_string();
-        assert!(text.contains("::Pay and ") && text.contains("::Bonus are both called \"bank/1\""), "{text}");
+        assert!(
+            text.contains("::Pay and ") && text.contains("::Bonus have the same KIND \"bank/1\""),
+            "{text}"
+        );
     });
 }
 
@@ -95,7 +98,7 @@ fn first_of_two_types_with_one_kind_stays_until_its_actor_is_gone() {
         node.serve::<Bonus>(bonus.clone().recipient()).unwrap().detach();
         answer(peer, &Pay::default()).await.unwrap();
         assert_eq!((paid.load(Relaxed), others.load(Relaxed)), (1, 0));
-        let said = log.with("two types have one KIND");
+        let said = log.with("another type is already served under this KIND");
         assert_eq!(said.len(), 1, "{said:?}");
         let fields = &said[0].fields;
         assert!(["::Pay\"", "::Bonus\"", "bank/1"].iter().all(|name| fields.contains(name)), "{fields}");
@@ -111,7 +114,7 @@ fn first_of_two_types_with_one_kind_stays_until_its_actor_is_gone() {
         node.serve::<Bonus>(bonus.recipient()).unwrap().detach();
         answer(peer, &Bonus::default()).await.unwrap();
         assert_eq!(others.load(Relaxed), 2);
-        assert_eq!(log.with("two types have one KIND").len(), 1);
+        assert_eq!(log.with("another type is already served under this KIND").len(), 1);
     });
 }
 
@@ -276,7 +279,7 @@ fn type_mismatch_is_logged_once_on_both_sides_with_types_and_field() {
             // The link closes, and the next message opens another connection.
             sleep(secs(90)).await;
         }
-        let said = log.with("it has another type under that KIND");
+        let said = log.with("an incompatible type under this KIND");
         let field = "`to` is written as number 2 and read as number 1";
         let names = |line: &&memberlist_tests::log::Line| {
             ["::Pay", "::Bonus", "bank/1", field].iter().all(|name| line.fields.contains(name))

@@ -89,14 +89,14 @@ async fn broadcast(log: Log, number: u64) {
     }
     for (i, member) in members.iter().enumerate() {
         let name = format!("member=n{:03}#", i + 1);
-        let mut said = log.with("a member has not taken a broadcast");
+        let mut said = log.with("broadcast not delivered to a member");
         said.retain(|line| line.fields.contains(&name));
         let why = match member {
             Member::Takes | Member::HasNoHandler => {
                 assert!(said.is_empty(), "{said:?}");
                 continue;
             }
-            Member::IsTooSmall => format!("at most {small} fit"),
+            Member::IsTooSmall => format!("(max {small})"),
             Member::IsBusy => "queue is full".to_owned(),
         };
         assert_eq!(said.len(), 1, "once a minute: {said:?}");

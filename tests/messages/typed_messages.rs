@@ -412,7 +412,9 @@ async fn refused<M: PeerMessage<Result = ()>>(node: &Cluster, msg: &M) -> String
     ];
     let whys = all.map(|sent| sent.expect_err(M::KIND));
     assert!(whys.iter().all(|why| *why == whys[0]), "{whys:?}");
-    assert!(whys[0].starts_with("bincode, the wire's format, "), "{}: {}", M::KIND, whys[0]);
+    let prefixes =
+        ["bincode cannot decode this type", "bincode requires the length", "bincode, the wire's format, "];
+    assert!(prefixes.iter().any(|prefix| whys[0].starts_with(prefix)), "{}: {}", M::KIND, whys[0]);
     whys[0].clone()
 }
 
@@ -420,7 +422,7 @@ async fn refused<M: PeerMessage<Result = ()>>(node: &Cluster, msg: &M) -> String
 fn message_that_no_node_could_read_is_refused_by_its_sender() {
     with_cluster(8, Config::lan(), 2, async |world| {
         let (node, peer) = (&world.nodes[0], &world.nodes[0].peers()[0]);
-        let asks = "asks what comes next";
+        let asks = "requires a self-describing format";
         assert!(refused(node, &Json(serde_json::json!({ "n": 1 }))).await.contains(asks));
         assert!(refused(node, &OfTag(Tagged::A { n: 1 })).await.contains(asks));
         assert!(refused(node, &OfBoth(Both::A { n: 1 })).await.contains(asks));
@@ -448,10 +450,7 @@ fn answer_that_cannot_be_read_fails_the_request_with_its_cause() {
         let Err(AskError::Reply(why)) = world.nodes[0].peers()[0].ask(&Echo(1), SOON).await else {
             panic!("it was read")
         };
-        assert!(
-            why.contains("bincode, the wire's format, cannot read it back") && why.contains("`untagged`"),
-            "{why}"
-        );
+        assert!(why.contains("bincode cannot decode this type") && why.contains("`untagged`"), "{why}");
     });
 }
 

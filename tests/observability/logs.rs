@@ -41,13 +41,13 @@ fn bad_packets_are_one_log_line_now_and_one_after_a_minute() {
         let said = loud(&log);
         assert_eq!(said.len(), 1, "{said:?}");
         assert_eq!(said[0].level, Level::WARN);
-        assert!(said[0].text.starts_with("packet dropped: the first byte"), "{said:?}");
+        assert!(said[0].text.starts_with("packet dropped: unknown protocol"), "{said:?}");
         assert!(said[0].fields.contains("node=n000 from=10.0.1.151:7946"), "{said:?}");
         log.clear();
         sleep(secs(61)).await;
         let said = loud(&log);
         assert_eq!(said.len(), 1, "{said:?}");
-        assert!(said[0].text.starts_with("and 9999 more like it in the last 60 s"), "{said:?}");
+        assert!(said[0].text.starts_with("suppressed 9999 similar log lines in the last 60 s"), "{said:?}");
         assert_eq!(world.nodes[0].metrics().log_lines_left_out, 9_999);
         log.clear();
         sleep(secs(300)).await;
@@ -63,7 +63,7 @@ fn dropped_packets_are_summed_up_by_kind_when_the_node_stops() {
         flood(&world, b"GET / HTTP/1.1\r\n\r\n", 50).await;
         flood(&world, &packet("theirs", &Message::Nack(Nack { seq: 1 })), 50).await;
         assert_eq!(log.with("packet dropped").len(), 2);
-        let label = log.with("check that each node of the cluster is given the same label");
+        let label = log.with("check that all nodes have the same label");
         assert_eq!(label.len(), 1, "{:?}", log.lines());
         // Dropped streams are logged apart from packets.
         let stranger = world.network.bind(addr(401)).await.expect("a free address");
@@ -72,10 +72,10 @@ fn dropped_packets_are_summed_up_by_kind_when_the_node_stops() {
             let _ = stream.write_all(&[0xff; 64]).await;
             sleep(ms(10)).await;
         }
-        assert_eq!(log.with("stream dropped: the").len(), 1, "{:?}", log.lines());
+        assert_eq!(log.with("stream dropped: unknown protocol").len(), 1, "{:?}", log.lines());
         world.nodes[0].shutdown().await;
-        assert_eq!(log.with("and 49 more like it").len(), 2, "{:?}", log.lines());
-        assert_eq!(log.with("and 19 more like it").len(), 1, "{:?}", log.lines());
+        assert_eq!(log.with("suppressed 49 similar log lines").len(), 2, "{:?}", log.lines());
+        assert_eq!(log.with("suppressed 19 similar log lines").len(), 1, "{:?}", log.lines());
     });
 }
 
@@ -147,7 +147,7 @@ fn changes_of_members_are_each_one_log_line_with_the_cause() {
         for (kind, details) in [
             ("updated", "meta 0 -> 3 bytes"),
             ("updated", "tags [zone]"),
-            ("suspected", r"by=a\u{202e} stranger evidence=gossip that gives no reason"),
+            ("suspected", r"by=a\u{202e} stranger evidence=reported by gossip, without evidence"),
             ("dead", "confirmed_by=["),
             ("forgotten", "source=\"time\""),
             ("joined", "source=\"state of a peer\""),
@@ -218,13 +218,13 @@ fn handler_that_panics_is_one_warning_and_one_that_stops_is_none() {
                 assert_eq!((&told[0], &told[3]), (&Ok(()), &Err(AskError::HandlerGone)), "{last:?}");
                 sleep(secs(61)).await;
                 let panics = if matches!(last, Order::Panic) { round } else { 0 };
-                let lines = log.with("the actor that handles these messages panicked");
+                let lines = log.with("message handler panicked");
                 assert_eq!(lines.len(), panics, "{last:?}: {lines:?}");
                 let fits =
                     |line: &Line| line.level == Level::WARN && line.fields.contains("kind=\"order/1\"");
                 assert!(lines.iter().all(fits), "{lines:?}");
             }
-            assert!(log.with("more like it").is_empty(), "{:?}", log.lines());
+            assert!(log.with("similar log lines").is_empty(), "{:?}", log.lines());
         });
     }
 }
@@ -242,9 +242,9 @@ fn registered_actor_that_stops_is_logged_and_a_withdrawn_one_is_not() {
         let cache = here.recipient::<Order>("cache", secs(5)).unwrap();
         assert!(cache.send(Order::Panic).await.is_err());
         sleep(secs(1)).await;
-        let panicked = log.with("the actor that handles these messages panicked");
+        let panicked = log.with("message handler panicked");
         assert!(panicked.len() == 1 && panicked[0].fields.contains("name=\"cache\""), "{panicked:?}");
-        let stopped = log.with("a registered actor has stopped");
+        let stopped = log.with("registered actor stopped");
         assert_eq!(stopped.len(), 1, "{stopped:?}");
         let (line, fields) = (&stopped[0], ["node=\"n001\"", "name=cache ", "kind=\"order/1\""]);
         assert!(fields.iter().all(|field| line.fields.contains(field)), "{line:?}");

@@ -54,17 +54,25 @@ fn nodes_with_another_key_or_label_are_each_named_on_both_sides() {
         }
         join_all(world.nodes[1..].iter().map(|node| node.join(&seed))).await;
         join_all(world.nodes[1..].iter().map(|node| node.ping("n000", addr(0)))).await;
-        let with = format!("it seals with key {theirs}, which this node does not have (it has {ours})");
-        one_for_each(&warnings(&log, 0, "stream dropped: sealed"), 1, "from=", ":");
-        one_for_each(&warnings(&log, 0, "packet dropped: sealed"), 1, "from=", ":7946");
+        let with = format!(
+            "the sender encrypts with key {theirs}, which this node does not have (installed keys: \
+            {ours})"
+        );
+        one_for_each(&warnings(&log, 0, "stream dropped: encrypted with an unknown key"), 1, "from=", ":");
+        one_for_each(
+            &warnings(&log, 0, "packet dropped: encrypted with an unknown key"),
+            1,
+            "from=",
+            ":7946",
+        );
         assert_eq!(warnings(&log, 0, &with).len(), 20, "{:#?}", log.lines());
-        let labels = r#"it says the label "bank", and this node hears the label "shop""#;
-        one_for_each(&warnings(&log, 0, "stream dropped: the label"), 11, "from=", ":");
-        one_for_each(&warnings(&log, 0, "packet dropped: the label"), 11, "from=", ":7946");
+        let labels = r#"the sender uses the label "bank", but this node accepts the label "shop""#;
+        one_for_each(&warnings(&log, 0, "stream dropped: cluster label mismatch"), 11, "from=", ":");
+        one_for_each(&warnings(&log, 0, "packet dropped: cluster label mismatch"), 11, "from=", ":7946");
         assert_eq!(warnings(&log, 0, labels).len(), 20, "{:#?}", log.lines());
         for i in 1..21 {
             let own =
-                if i < 11 { format!("uses key {theirs}. ") } else { r#"uses the label "bank". "#.into() };
+                if i < 11 { format!("uses key {theirs};") } else { r#"uses the label "bank"; "#.into() };
             let told = warnings(&log, i, &own);
             assert!(told.len() == 1 && told[0].fields.contains("addr=10.0.0.1:7946"), "{told:#?}");
         }
@@ -88,8 +96,8 @@ fn nodes_of_another_version_are_each_named_with_their_versions() {
         one_for_each(&refused, 1, "addr=", ":7946");
         for (i, line) in refused.iter().enumerate() {
             assert!(line.fields.contains("peer=n0"), "{i}: {line:?}");
-            let versions = "it speaks protocol 1 (understands 1 to 4), delegate 3 (understands 2 to 4); this node protocol 1 \
-                            (understands 1 to 4), delegate 0";
+            let versions = "the peer uses protocol 1 (supports 1 to 4), delegate 3 (supports 2 to 4); this node \
+                uses protocol 1 (supports 1 to 4), delegate 0";
             assert!(line.fields.contains(versions), "{line:?}");
         }
     });
@@ -102,7 +110,7 @@ fn flood_from_many_addresses_fills_no_log_and_hides_no_steady_sender() {
         world.start(1).await;
         let steady = world.network.bind(addr(1)).await.expect("free");
         log.clear();
-        let dropped = |log: &Log| warnings(log, 0, "the first byte is not that of this wire");
+        let dropped = |log: &Log| warnings(log, 0, "unknown protocol");
         for minute in 0..3_u16 {
             steady.try_send(b"GET /", addr(0)).expect("there is room");
             for i in 0..1000_u16 {
@@ -116,7 +124,7 @@ fn flood_from_many_addresses_fills_no_log_and_hides_no_steady_sender() {
             let lines = dropped(&log);
             log.clear();
             assert!((1..=17).contains(&lines.len()), "{} lines in minute {minute}", lines.len());
-            let told = lines.iter().find(|l| l.text.starts_with("and ")).expect("a summary");
+            let told = lines.iter().find(|l| l.text.starts_with("suppressed")).expect("a summary");
             assert!(told.text.contains("(10.0.0.2:7946") && told.text.ends_with(" and others)"), "{told:?}");
             assert!(told.text.len() < 1500, "{told:?}");
         }
@@ -160,8 +168,8 @@ fn node_that_stops_logs_so_and_whether_the_others_know() {
             let node = format!("node=n{i:03} ");
             log.with(words).into_iter().filter(|l| l.level == Level::INFO && l.fields.contains(&node)).count()
         };
-        assert_eq!(said(1, "has stopped without a leave"), 1, "{:#?}", log.lines());
-        assert_eq!((said(2, "has stopped"), said(2, "without a leave")), (1, 0), "{:#?}", log.lines());
+        assert_eq!(said(1, "has stopped without leaving"), 1, "{:#?}", log.lines());
+        assert_eq!((said(2, "has stopped"), said(2, "without leaving")), (1, 0), "{:#?}", log.lines());
     });
 }
 
@@ -171,7 +179,7 @@ fn node_that_gives_up_or_whose_system_ends_logs_an_error() {
         let world = World::new(55, Config::lan());
         (log, started(world.builder(0)).await)
     });
-    let ended: Vec<_> = log.with("the actix system that the node ran on has ended");
+    let ended: Vec<_> = log.with("the node's actix system has stopped before the node left");
     assert!(ended.len() == 1 && ended[0].level == Level::ERROR, "{:#?}", log.lines());
     drop(node);
 
@@ -185,7 +193,7 @@ fn node_that_gives_up_or_whose_system_ends_logs_an_error() {
             let _ = node.set_meta(Bytes::new()).await;
             sleep(ms(1)).await;
         }
-        let gave_up = log.with("the node gives up, and stops");
+        let gave_up = log.with("too many panics; the node is stopping");
         assert!(gave_up.len() == 1 && gave_up[0].level == Level::ERROR, "{:#?}", log.lines());
         assert_eq!(log.with("the node has stopped").len(), 1);
     });
@@ -207,7 +215,7 @@ fn node_that_was_declared_dead_logs_by_whom_and_why() {
         let packet = packet("", &Message::Dead(dead));
         world.network.forge(&packet, addr(9), addr(0)).expect("there is room");
         sleep(secs(5)).await;
-        let told = warnings(&log, 0, "others held this node for dead");
+        let told = warnings(&log, 0, "peers declared this node dead");
         assert_eq!(told.len(), 1, "{:#?}", log.lines());
         assert!(told[0].fields.contains("by=n001 evidence=its host refused the connection"), "{told:?}");
     });
@@ -245,7 +253,7 @@ fn restarted(remembers: bool) {
         sleep(secs(15)).await;
         assert_eq!(world.state(0, 1), Some(MemberState::Alive));
         assert_eq!(world.nodes[1].metrics().dropped["seal"] > 0, !remembers);
-        assert_eq!(log.with("it does not open. This node has just started").is_empty(), remembers);
+        assert_eq!(log.with("decryption failed shortly after startup").is_empty(), remembers);
 
         // A packet for the last instance that was long on its way, and one that was changed after it
         // was sealed.
@@ -259,7 +267,7 @@ fn restarted(remembers: bool) {
         guard.wrap(7, Some(world.id(1).run()), &body, &mut forged).expect("a key");
         *forged.last_mut().expect("a byte") ^= 1;
         let sender = world.network.bind(addr(9)).await.expect("free");
-        let late_packets = || log.with("it was for this node before its last start").len();
+        let late_packets = || log.with("addressed to a previous instance of this node").len();
         let before = late_packets();
         sender.try_send(&late, addr(1)).expect("there is room");
         sleep(secs(1)).await;
@@ -267,6 +275,6 @@ fn restarted(remembers: bool) {
         assert_eq!(warnings(&log, 1, "packet dropped").len(), 0, "{:#?}", log.lines());
         sender.try_send(&forged, addr(1)).expect("there is room");
         sleep(secs(1)).await;
-        assert_eq!(warnings(&log, 1, "the seal does not open").len(), 1, "{:#?}", log.lines());
+        assert_eq!(warnings(&log, 1, "decryption failed").len(), 1, "{:#?}", log.lines());
     });
 }

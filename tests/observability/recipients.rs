@@ -56,7 +56,7 @@ fn recipient_of_a_peer_logs_lost_messages_with_kind_peer_and_reason() {
     type Case = (fn(&World), fn() -> Job, &'static str);
     let cases: [Case; 3] = [
         (|_| {}, || job(1), "not sent: the peer has no handler for the message"),
-        (|_| {}, large, "at most 1048576 fit"),
+        (|_| {}, large, "(max 1048576)"),
         (|world| world.network.unplug(addr(1)), || job(1), "the peer is dead"),
     ];
     for (i, (act, message, why)) in cases.into_iter().enumerate() {
@@ -68,11 +68,11 @@ fn recipient_of_a_peer_logs_lost_messages_with_kind_peer_and_reason() {
                 recipient.do_send(message());
             }
             sleep(secs(50)).await;
-            let lost = log.with("a message to the Recipient of a peer is lost");
+            let lost = log.with("message to a remote Recipient was lost");
             is_told(&lost, &["kind=\"job/1\"", "peer=n001#"], why);
             assert_eq!(world.nodes[0].metrics().dropped["undelivered"], 20);
             sleep(secs(61)).await;
-            assert_eq!(log.with("and 19 more like it").len(), 1, "{:?}", log.lines());
+            assert_eq!(log.with("suppressed 19 similar log lines").len(), 1, "{:?}", log.lines());
         });
     }
 }
@@ -93,10 +93,10 @@ fn recipient_of_a_name_logs_lost_messages_with_kind_name_and_reason() {
     /// The name, whether results are waited for, the message, and what the log says.
     type Case = (&'static str, bool, fn() -> Job, &'static str);
     let cases: [Case; 6] = [
-        ("nobody", false, || job(1), r#"found nobody: nothing is registered as "nobody""#),
-        ("nobody", true, || job(1), r#"found nobody: nothing is registered as "nobody""#),
-        ("sleeper", false, large, "was not sent: the message has"),
-        ("sleeper", true, large, "was not sent: the message has"),
+        ("nobody", false, || job(1), r#"had no receiver: nothing is registered as "nobody""#),
+        ("nobody", true, || job(1), r#"had no receiver: nothing is registered as "nobody""#),
+        ("sleeper", false, large, "was not sent: the message is too large"),
+        ("sleeper", true, large, "was not sent: the message is too large"),
         ("sleeper", true, || job(1), "was not answered: "),
         ("silent", false, || job(1), "was not delivered: "),
     ];
@@ -113,12 +113,12 @@ fn recipient_of_a_name_logs_lost_messages_with_kind_name_and_reason() {
                 world.network.unplug(addr(1));
             }
             lose(&recipient, message, waits).await;
-            let lost = log.with("a message to the Recipient of a name");
+            let lost = log.with("message to a named `Recipient`");
             is_told(&lost, &["kind=\"job/1\"", &format!("name={name} "), "node=\"n000\""], why);
             if name != "silent" {
                 sleep(secs(61)).await;
                 lose(&recipient, message, waits).await;
-                let lost = log.with("a message to the Recipient of a name");
+                let lost = log.with("message to a named `Recipient`");
                 is_told(&lost[1..], &["left_out=19"], why);
             }
         });
