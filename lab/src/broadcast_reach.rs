@@ -1,5 +1,4 @@
-//! How many members receive a broadcast, how soon, and for how many packets, for each way in which
-//! broadcasts travel.
+//! Measures the coverage, latency and packet cost of broadcasts for each dissemination method.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,61 +12,61 @@ use tokio::time::{Instant, sleep};
 use crate::experiments::{Arrivals, Fleet, broadcast};
 use memberlist_tests::{ms, secs};
 
-/// Bytes of a broadcast.
+/// Size of a broadcast, in bytes.
 const LEN: usize = 100;
 
-/// The time between two broadcasts, in which one has spread before the next begins.
-const APART: Duration = ms(1500);
+/// Interval between broadcasts, long enough for each to spread before the next.
+const BROADCAST_INTERVAL: Duration = ms(1500);
 
-/// The time after the last broadcast.
-const REST: Duration = secs(10);
+/// Time to wait after the last broadcast.
+const SETTLE_TIME: Duration = secs(10);
 
-/// The way in which broadcasts travel.
+/// A dissemination method for broadcasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
-    /// Relayed at once, from member to member.
+    /// Members relay the broadcast immediately.
     Relays,
-    /// In rounds of gossip, as in programs that use memberlist's queue. One member of the first
-    /// release is enough for that.
+    /// The broadcast spreads in gossip rounds, as with memberlist's queue. A single member on protocol
+    /// version 1 forces this method.
     Gossip,
 }
 
 impl Way {
-    /// All of them.
+    /// All dissemination methods.
     pub const ALL: [Self; 2] = [Self::Relays, Self::Gossip];
 }
 
-/// What goes wrong in the cluster.
+/// The fault injected during the measurement.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Trouble {
-    /// Nothing but the loss of packets.
+    /// No fault other than packet loss.
     None,
-    /// One in a hundred members crashes with each tenth broadcast, from just before it on.
+    /// 1 % of the members crash just before every tenth broadcast.
     Crashes,
-    /// The halves of the cluster were apart for 30 s, and meet again when the first of ten broadcasts begins, which follow each
-    /// other within a second.
+    /// The cluster is split in half for 30 s. The partition heals as a burst of ten broadcasts within one
+    /// second begins.
     Partition,
 }
 
-/// The results of some broadcasts.
+/// Delivery statistics for a series of broadcasts.
 #[derive(Debug, Default)]
 pub struct Reach {
-    /// The number of pairs of a broadcast and a member that ran all the time.
+    /// Number of expected deliveries: one per broadcast and member that ran throughout.
     pub expected: usize,
-    /// The number of pairs in which the member did not receive the broadcast.
+    /// Number of expected deliveries that did not happen.
     pub missed: usize,
-    /// The number of pairs in which the member received it more than once.
+    /// Number of expected deliveries that happened more than once.
     pub twice: usize,
-    /// The time until the member received it, of all other pairs, in order.
+    /// Latency of each successful delivery, sorted.
     pub times: Vec<Duration>,
-    /// Payloads received for each pair.
+    /// Payloads received per expected delivery.
     pub payloads: f64,
-    /// Packets sent for each pair, without those that the cluster sends in that time anyway.
+    /// Packets sent per expected delivery, excluding the cluster's idle traffic.
     pub packets: f64,
 }
 
 impl Reach {
-    /// The quantile `share` of the times.
+    /// Returns the `share` quantile of the delivery latency.
     pub fn within(&self, share: f64) -> Duration {
         let at = (self.times.len() as f64 * share) as usize;
         self.times.get(at.min(self.times.len().saturating_sub(1))).copied().unwrap_or_default()
@@ -81,8 +80,8 @@ struct Run {
     sent: Vec<(usize, Instant)>,
 }
 
-/// Starts `nodes` nodes, and sends `broadcasts` from random ones, with the share `loss` of all
-/// packets lost.
+/// Starts `nodes` nodes and sends `broadcasts` broadcasts from random nodes. `loss` is the fraction of
+/// packets dropped.
 pub async fn reach(
     way: Way,
     nodes: usize,
@@ -95,8 +94,8 @@ pub async fn reach(
     if way == Way::Gossip {
         let (at, seeds) = (fleet.addr(nodes), [fleet.addr(0).to_string()]);
         let old = fleet.builder(nodes).bind(at).seeds(seeds).of_version_1().start().await;
-        fleet.add(nodes, old.expect("it starts"));
-        assert!(fleet.settle(secs(60)).await.is_some(), "it joins");
+        fleet.add(nodes, old.expect("node should start"));
+        assert!(fleet.settle(secs(60)).await.is_some(), "the version 1 node did not join");
     }
     let arrivals = Arrivals::default();
     (0..nodes).for_each(|i| arrivals.listen(i, fleet.node(i)));
@@ -106,7 +105,7 @@ pub async fn reach(
     fleet.network.set_default(Link { loss, ..Link::default() });
     let mut run = Run { fleet, arrivals, rng: Xoshiro256PlusPlus::seed_from_u64(seed), sent: Vec::new() };
     let (before, _) = run.traffic();
-    sleep(REST).await;
+    sleep(SETTLE_TIME).await;
     let ((start, payloads), begin) = (run.traffic(), Instant::now());
     for number in 0..broadcasts {
         match trouble {
@@ -115,11 +114,11 @@ pub async fn reach(
             _ => {}
         }
         run.broadcast();
-        sleep(if trouble == Trouble::Partition { ms(100) } else { APART }).await;
+        sleep(if trouble == Trouble::Partition { ms(100) } else { BROADCAST_INTERVAL }).await;
     }
-    sleep(REST).await;
+    sleep(SETTLE_TIME).await;
     let ((end, all_payloads), time) = (run.traffic(), begin.elapsed());
-    let idle = (start - before) as f64 * time.as_secs_f64() / REST.as_secs_f64();
+    let idle = (start - before) as f64 * time.as_secs_f64() / SETTLE_TIME.as_secs_f64();
     let mut reach = run.end(nodes).await;
     reach.payloads = (all_payloads.saturating_sub(payloads)) as f64 / reach.expected as f64;
     reach.packets = (end.saturating_sub(start) as f64 - idle) / reach.expected as f64;
@@ -127,7 +126,7 @@ pub async fn reach(
 }
 
 impl Run {
-    /// The packets that running nodes have sent, and the payloads that they have received.
+    /// Returns the total packets sent and payloads received by running nodes.
     fn traffic(&self) -> (u64, u64) {
         let metrics = self.fleet.running().map(|(_, node)| node.metrics());
         metrics.fold((0, 0), |(sent, got), m| (sent + m.packets_sent, got + m.messages_received["user"]))
@@ -151,9 +150,9 @@ impl Run {
         }
     }
 
-    /// Keeps the halves apart for a while.
+    /// Splits the cluster in half for 30 s.
     async fn part(&mut self, nodes: usize) {
-        sleep(REST).await;
+        sleep(SETTLE_TIME).await;
         let all: Vec<_> = (0..nodes).map(|i| self.fleet.addr(i)).collect();
         self.fleet.network.partition(&all[..nodes / 2], &all[nodes / 2..]);
         sleep(secs(30)).await;

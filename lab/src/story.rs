@@ -1,5 +1,5 @@
-//! The scenario of the determinism tests: sixty seconds in which a cluster joins, one node crashes, one leaves, and a
-//! partition comes and goes.
+//! The scenario for the determinism tests. Within 60 s, a cluster forms, one node crashes, one node leaves,
+//! and a partition occurs and heals.
 
 use std::time::Duration;
 
@@ -12,22 +12,23 @@ use memberlist_tests::{World, addr};
 /// The durations of the steps, in virtual time.
 #[derive(Debug)]
 pub struct Outcome {
-    /// From the first join until each node sees all.
+    /// Time from the first join until every node sees all members.
     pub joined: Duration,
-    /// From the crash until all others hold the node for dead.
+    /// Time from the crash until all peers have declared the node dead.
     pub crash: Duration,
-    /// From the leave until all others know of it.
+    /// Time from the leave until all peers have seen it.
     pub leave: Duration,
-    /// From the end of the partition until all remaining nodes hold each other for alive.
+    /// Time from the end of the partition until the remaining nodes see each other as alive.
     pub healed: Duration,
 }
 
-/// Runs the scenario with `n` nodes. With `plant` the network delivers in the order of a `HashMap`.
+/// Runs the scenario with `n` nodes. If `plant` is set, the network delivers in `HashMap` order, which is
+/// nondeterministic.
 pub async fn tell(seed: u64, n: usize, plant: bool) -> (World, Outcome) {
     let start = Instant::now();
     let mut world = World::new(seed, Config::lan());
     world.network.plant_hash_order(plant);
-    // Like a real network: with some loss, some duplicates and some reordering.
+    // Add some loss, duplication and reordering, as on a real network.
     world.network.set_default(Link {
         latency: Duration::from_micros(200)..Duration::from_millis(3),
         loss: 0.01,
@@ -40,7 +41,7 @@ pub async fn tell(seed: u64, n: usize, plant: bool) -> (World, Outcome) {
     let before = Instant::now();
     world.join_first().await;
     let whole = |world: &World| world.nodes.iter().all(|node| node.view().alive_count() == n);
-    world.wait_until(Duration::from_secs(15), whole).await.expect("each node sees all");
+    world.wait_until(Duration::from_secs(15), whole).await.expect("cluster should converge");
     let joined = before.elapsed();
 
     sleep_until(start + Duration::from_secs(5)).await;
@@ -48,12 +49,12 @@ pub async fn tell(seed: u64, n: usize, plant: bool) -> (World, Outcome) {
     world.kill(crashed).await;
     let others = 0..n - 1;
     let dead = |world: &World| world.all_hold(others.clone(), crashed, MemberState::Dead);
-    let crash = world.wait_until(Duration::from_secs(25), dead).await.expect("the crash is seen");
+    let crash = world.wait_until(Duration::from_secs(25), dead).await.expect("crash should be detected");
 
     let before = Instant::now();
-    world.nodes[left].leave(Duration::from_secs(5)).await.expect("the node leaves");
+    world.nodes[left].leave(Duration::from_secs(5)).await.expect("leave should succeed");
     let gone = |world: &World| world.all_hold(0..n - 2, left, MemberState::Left);
-    world.wait_until(Duration::from_secs(5), gone).await.expect("the farewell is heard");
+    world.wait_until(Duration::from_secs(5), gone).await.expect("leave should reach all peers");
     let leave = before.elapsed();
     world.nodes[left].shutdown().await;
 
@@ -63,7 +64,7 @@ pub async fn tell(seed: u64, n: usize, plant: bool) -> (World, Outcome) {
     world.network.partition(&half, &other);
     sleep(Duration::from_secs(6)).await;
     let suspects: usize = world.nodes.iter().map(|node| node.view().count(MemberState::Suspect)).sum();
-    assert!(suspects > 0, "a partition is noticed");
+    assert!(suspects > 0, "the partition caused no suspicion");
     world.network.heal();
     let wrong = |world: &World| -> usize {
         world.nodes[..n - 2].iter().map(|node| n - 2 - node.view().count(MemberState::Alive)).sum()

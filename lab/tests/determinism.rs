@@ -2,14 +2,14 @@
 
 use std::process::Command;
 
-/// Runs the program `story` in a process of its own, and returns the hash of its trace.
+/// Runs the `story` binary in a separate process and returns its trace hash.
 fn hash(seed: u64, nodes: usize, plant: bool) -> String {
     let mut story = Command::new(env!("CARGO_BIN_EXE_story"));
     story.args([seed.to_string(), nodes.to_string()]);
     if plant {
         story.arg("plant");
     }
-    let output = story.output().expect("the story runs");
+    let output = story.output().expect("`story` should start");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "seed {seed}: {said}");
     String::from_utf8(output.stdout).expect("a hash").trim().to_owned()
@@ -27,7 +27,7 @@ fn hash_map_order_in_a_run_changes_its_trace() {
     assert_ne!(hash(7, 20, true), hash(7, 20, true));
 }
 
-/// A release build runs more seeds, each within five seconds.
+/// Release builds run more seeds and require each to finish within five seconds.
 #[test]
 fn story_ends_well_and_soon_from_each_seed() {
     let seeds = if cfg!(debug_assertions) { 1..=3 } else { 1..=30 };

@@ -1,4 +1,4 @@
-//! The simulator, the experiments, and that a run is a function of its seed.
+//! Tests for the simulator, the experiments and determinism.
 
 mod determinism;
 mod experiments;

@@ -1,8 +1,7 @@
-//! A short campaign of the simulator: clusters under faults that are drawn from seeds, and rules that
-//! must hold at every step.
+//! A short simulator campaign that checks the invariants under generated fault schedules.
 //!
-//! A release build has more seeds, and `SIMULATE_SEEDS=2000` says how many. `cargo run --release -p
-//! memberlist-lab --bin simulate` is for campaigns of hours, and for replaying and shrinking failures.
+//! Release builds run more seeds. Set `SIMULATE_SEEDS=2000` to override the count. For long campaigns, replay
+//! and shrinking, use `cargo run --release -p memberlist-lab --bin simulate`.
 
 use std::collections::BTreeSet;
 use std::process::{Command, Output};
@@ -11,14 +10,14 @@ use memberlist_lab::simulator::{Campaign, Fault, Plan, Report, hush, run};
 use serde::Deserialize;
 
 /// Runs a plan, and measures its memory.
-fn weighed(plan: &Plan) -> Report {
+fn run_measuring_memory(plan: &Plan) -> Report {
     let mut report = Report::default();
     let info = allocation_counter::measure(|| report = run(plan));
     report.weigh(plan.nodes, info.bytes_max, info.bytes_current);
     report
 }
 
-/// The number of seeds without `SIMULATE_SEEDS`.
+/// Number of seeds if `SIMULATE_SEEDS` is unset.
 const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 60 };
 
 #[test]
@@ -26,13 +25,13 @@ fn simulated_faults_break_no_rule_and_all_agree_again() {
     hush();
     let seeds = std::env::var("SIMULATE_SEEDS").ok().and_then(|n| n.parse().ok()).unwrap_or(SEEDS);
     let nodes = |seed| [5, 8, 12, 16][(seed % 4) as usize];
-    let all = Campaign::go(0..seeds, nodes, weighed, 2, 10, |seed, report| {
+    let all = Campaign::go(0..seeds, nodes, run_measuring_memory, 2, 10, |seed, report| {
         if let Some((at, broken)) = &report.broken {
             println!("seed {seed}, {} nodes, at {:.1} s: {broken}", nodes(seed), at.as_secs_f64());
         }
     });
     assert_eq!((all.failed.len(), all.runs), (0, seeds));
-    // All kinds of faults and of messages have to come up.
+    // Every kind of fault and message must occur.
     assert_eq!(all.missing(), Vec::<&str>::new());
     assert!(all.kinds[all.kinds.len() / 2] >= 3, "{:?}", all.kinds);
     for kind in ["alive", "suspect", "dead", "left", "told-alive", "told-suspect", "told-dead", "told-left"] {
@@ -59,8 +58,8 @@ fn simulated_run_is_a_function_of_its_seed() {
     assert!(one.broken.is_none() && one.agreed.is_some(), "{one:?}");
 }
 
-/// A schedule that has found a bug, and which one. Schedules with more than 64 nodes are left to the
-/// release build.
+/// A regression schedule and the bug that it found. Schedules with more than 64 nodes run only in the release
+/// build.
 #[derive(Deserialize)]
 struct Kept {
     why: String,
@@ -69,23 +68,26 @@ struct Kept {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes a minute: .ci/run plays them with `simulate again`")]
+#[cfg_attr(
+    debug_assertions,
+    ignore = "takes a minute: .ci/run replays these schedules with `simulate again`"
+)]
 fn kept_schedules_break_no_rule() {
     hush();
     let kept = include_str!("../kept.jsonl").lines().map(|line| serde_json::from_str(line).expect(line));
     let small: Vec<Kept> = kept.filter(|kept: &Kept| kept.plan.nodes <= 64).collect();
     assert!(small.len() >= 11, "{}", small.len());
     for Kept { why, plan } in small {
-        assert_eq!(run(&plan).broken, None, "{} with {} nodes, kept since {why}", plan.seed, plan.nodes);
+        assert_eq!(run(&plan).broken, None, "{} with {} nodes, regression: {why}", plan.seed, plan.nodes);
     }
 }
 
 fn simulate(args: &str) -> Output {
     let program = env!("CARGO_BIN_EXE_simulate");
-    Command::new(program).args(args.split(' ')).output().expect("the simulator runs")
+    Command::new(program).args(args.split(' ')).output().expect("`simulate` should start")
 }
 
-/// The hash of a run in a process of its own.
+/// Runs a seed in a separate process and returns its trace hash.
 fn hash(seed: u64, nodes: usize) -> String {
     let output = simulate(&format!("run {seed} --nodes {nodes} --hash"));
     assert!(output.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&output.stderr));
@@ -99,19 +101,21 @@ fn simulate_refuses_options_that_would_do_nothing() {
         let told = String::from_utf8_lossy(&output.stderr);
         assert_eq!((output.status.code(), told.lines().next()), (Some(2), Some(why)), "{args}");
     };
-    refused("hunt", "hunt is not known");
+    refused("hunt", "unknown subcommand hunt");
     refused("campaign --seeds 0..2 --hash", "--hash is for `run`, not for `campaign`");
-    refused("again --hash", "--hash is not known: `again` reads schedules, and has no options");
+    refused(
+        "again --hash",
+        "unexpected argument --hash: `again` reads schedules from stdin and has no options",
+    );
     refused(
         "experiment I2 --nodes 8 --policy memberlist --set early_verdicts=false",
-        "--set changes the settings of `ours`, which `--policy memberlist` leaves out",
+        "--set applies only to `ours` and cannot be used with `--policy memberlist`",
     );
 }
 
 #[test]
 fn simulated_run_is_the_same_in_two_processes_and_differs_by_seed() {
-    // The first six seeds have all faults together. Half of such runs ended differently as long as tasks
-    // woke in a random order.
+    // The first six seeds cover all faults. If tasks wake in random order, half of these runs diverge.
     let seeds = 8936..if cfg!(debug_assertions) { 8942 } else { 8956 };
     let mut faults: BTreeSet<_> = Fault::NAMES.into_iter().collect();
     let mut hashes = BTreeSet::new();
@@ -124,8 +128,8 @@ fn simulated_run_is_the_same_in_two_processes_and_differs_by_seed() {
         assert_eq!(first.len(), 16);
         hashes.insert(first);
     }
-    assert!(faults.is_empty(), "nothing is said of {faults:?}");
+    assert!(faults.is_empty(), "faults not covered: {faults:?}");
     assert_eq!(hashes.len(), seeds.count());
-    // This run ends with open streams. Closing them takes real time, and is no part of the run.
+    // This run ends with open streams. Closing them takes real time and is not part of the trace.
     assert_eq!(hash(500_022, 22), hash(500_022, 22));
 }

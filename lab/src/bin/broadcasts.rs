@@ -1,13 +1,12 @@
-//! Prints how many members receive a broadcast, how soon, and for how many packets, for each way in
-//! which broadcasts travel:
+//! Prints the coverage, latency and packet cost of broadcasts for each dissemination method:
 //!
 //! ```text
 //! cargo run --release -p memberlist-lab --bin broadcasts -- [nodes [broadcasts [seed [case..]]]]
 //! ```
 //!
-//! A case selects the rows that contain these words: `Partition`, `"30 %"`, `Relays`.
+//! A `case` argument selects the rows that contain it, such as `Partition`, `"30 %"` or `Relays`.
 
-#![allow(clippy::expect_used, reason = "a panic here says what is wrong with the arguments")]
+#![allow(clippy::expect_used, reason = "a panic reports invalid arguments")]
 
 use memberlist_lab::broadcast_reach::{Trouble, Way, reach};
 use memberlist_tests::paused;

@@ -1,7 +1,10 @@
-//! `simulate campaign` runs clusters under faults that are drawn from seeds. `simulate run` runs
-//! one of them, and prints its schedule with each event, the hash of its trace, or the schedule as
-//! data. `simulate again` runs such schedules, and `simulate shrink` looks for the smallest one
-//! that still fails. `simulate experiment` measures, and `simulate plot` draws the results.
+//! Command-line interface of the simulator.
+//!
+//! - `campaign` runs clusters under fault schedules generated from a range of seeds.
+//! - `run` runs one seed and prints its schedule, events, trace hash, or the schedule as JSON.
+//! - `again` replays schedules from JSON.
+//! - `shrink` searches for the smallest schedule that still fails.
+//! - `experiment` runs a measurement, and `plot` charts the results.
 
 use std::ops::Range;
 use std::process::ExitCode;
@@ -39,18 +42,17 @@ struct Options {
     failures: usize,
 }
 
-/// The number of failures for which a campaign looks for the smallest schedule. `shrink` does it
-/// for any, and takes longer.
-const SHRUNK: usize = 3;
+/// Number of failures that a campaign shrinks. The `shrink` subcommand works on any seed and searches longer.
+const MAX_SHRUNK_FAILURES: usize = 3;
 
-/// The default number of nodes for a seed.
+/// Returns the default number of nodes for a seed.
 fn nodes(seed: u64) -> usize {
     [5, 8, 12, 16][(seed % 4) as usize]
 }
 
 fn command(args: Vec<String>) -> Result<bool, String> {
     let mut words = args.iter();
-    let what = words.next().ok_or("what is to be done?")?;
+    let what = words.next().ok_or("missing subcommand")?;
     if args.iter().any(|word| word == "--help" || word == "-h") {
         println!("{USAGE}");
         return Ok(true);
@@ -63,12 +65,14 @@ fn command(args: Vec<String>) -> Result<bool, String> {
     }
     if what == "again" {
         return match words.next() {
-            Some(word) => Err(format!("{word} is not known: `again` reads schedules, and has no options")),
+            Some(word) => Err(format!(
+                "unexpected argument {word}: `again` reads schedules from stdin and has no options"
+            )),
             None => again(),
         };
     }
     if !["campaign", "run", "shrink"].contains(&&**what) {
-        return Err(format!("{what} is not known"));
+        return Err(format!("unknown subcommand {what}"));
     }
     let mut options = Options {
         seeds: 0..100,
@@ -78,7 +82,7 @@ fn command(args: Vec<String>) -> Result<bool, String> {
     };
     let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text}: {error}"));
     if what != "campaign" {
-        let seed = number(words.next().ok_or("which seed?")?)?;
+        let seed = number(words.next().ok_or("missing seed")?)?;
         options.seeds = seed..seed + 1;
     }
     let mut flags = Vec::new();
@@ -93,29 +97,27 @@ fn command(args: Vec<String>) -> Result<bool, String> {
         let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
         match &**word {
             "--seeds" if what == "campaign" => {
-                let (from, to) = value.split_once("..").ok_or("seeds are A..B")?;
+                let (from, to) = value.split_once("..").ok_or("--seeds must be a range A..B")?;
                 options.seeds = number(from)?..number(to)?;
                 if options.seeds.is_empty() {
-                    return Err(format!(
-                        "{value} holds no seed: the second number is the first that is not run"
-                    ));
+                    return Err(format!("seed range {value} is empty: the upper bound is exclusive"));
                 }
             }
             "--nodes" => {
                 let (from, to) = value.split_once("..").unwrap_or((value, value));
                 let (from, to) = (number(from)?, number(to)?);
                 if from > to || from < 4 || to > 1000 {
-                    return Err(format!("{value} nodes: a cluster here has 4 to 1000"));
+                    return Err(format!("invalid node count {value}: must be 4 to 1000"));
                 }
                 options.nodes = Some(from..to + 1);
             }
             "--threads" if what == "campaign" => options.threads = number(value)?.max(1) as usize,
             "--failures" if what == "campaign" => options.failures = number(value)?.max(1) as usize,
-            _ => return Err(format!("{word} is not known")),
+            _ => return Err(format!("unknown option {word}")),
         }
     }
     let of = |seed: u64| match &options.nodes {
-        // Spread over the range, and the same for the same seed.
+        // Spread seeds deterministically over the range.
         Some(range) => {
             let spread = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32;
             (range.start + spread % (range.end - range.start)) as usize
@@ -143,27 +145,24 @@ fn command(args: Vec<String>) -> Result<bool, String> {
         "run" => {
             let plan = Plan { aloud: flags.contains(&"--aloud"), ..plan(seed) };
             plan.events.iter().for_each(|event| println!("{event}"));
-            let report = weighed(&plan);
+            let report = run_measuring_memory(&plan);
             println!("{report:#?}");
             Ok(report.broken.is_none())
         }
         "shrink" => {
             let plan = plan(seed);
-            let Some((_, broken)) = weighed(&plan).broken else {
-                println!(
-                    "seed {seed} with {} nodes breaks no rule: there is nothing to make smaller",
-                    plan.nodes
-                );
+            let Some((_, broken)) = run_measuring_memory(&plan).broken else {
+                println!("seed {seed} with {} nodes violates no invariant: nothing to shrink", plan.nodes);
                 return Ok(true);
             };
-            least(&plan, broken.rule, 500);
+            print_shrunk(&plan, broken.rule, 500);
             Ok(false)
         }
-        _ => Err(format!("{what} is not known")),
+        _ => Err(format!("unknown subcommand {what}")),
     }
 }
 
-/// Runs the schedules from the standard input, one in each line.
+/// Runs the schedules read from stdin, one per line.
 fn again() -> Result<bool, String> {
     let (mut runs, mut failed) = (0, 0);
     for line in std::io::stdin().lines() {
@@ -171,7 +170,7 @@ fn again() -> Result<bool, String> {
         let plan: Plan =
             serde_json::from_str(&line).map_err(|error| format!("line {}: {error}", runs + 1))?;
         runs += 1;
-        if let Some((at, broken)) = weighed(&plan).broken {
+        if let Some((at, broken)) = run_measuring_memory(&plan).broken {
             failed += 1;
             println!("{} with {} nodes: at {:.1} s {broken}", plan.seed, plan.nodes, at.as_secs_f64());
         }
@@ -180,12 +179,12 @@ fn again() -> Result<bool, String> {
     Ok(runs > 0 && failed == 0)
 }
 
-/// `simulate experiment NAME [--nodes N] [--policy memberlist|ours] [--runs N] [--seed N] [--threads N] [--json]
-/// [--set NAME=VALUE]`, the last for settings that are to differ from `ours`. `swim` also takes `--loss PERCENT`.
+/// Runs `simulate experiment`. `--set NAME=VALUE` overrides a setting of the `ours` policy. `swim` also
+/// accepts `--loss PERCENT`.
 fn experiment<'a>(mut words: impl Iterator<Item = &'a String>) -> Result<bool, String> {
     let known = || {
         let all = experiments::ALL.iter().map(|(name, what, _)| format!("  {name:<20} {what}"));
-        format!("which experiment?\n{}", all.collect::<Vec<_>>().join("\n"))
+        format!("missing or unknown experiment; available:\n{}", all.collect::<Vec<_>>().join("\n"))
     };
     let name = words.next().ok_or_else(known)?;
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -209,15 +208,15 @@ fn experiment<'a>(mut words: impl Iterator<Item = &'a String>) -> Result<bool, S
         match &**word {
             "--nodes" => match number()? {
                 nodes @ 4..=20_000 => options.nodes = Some(nodes as usize),
-                nodes => return Err(format!("{nodes} nodes: a cluster here has 4 to 20000")),
+                nodes => return Err(format!("invalid node count {nodes}: must be 4 to 20000")),
             },
             "--loss" if name == "swim" => match number()? {
                 percent @ 0..100 => options.loss = Some(percent as f64 / 100.0),
-                percent => return Err(format!("a loss of {percent} %: 0 to 99")),
+                percent => return Err(format!("invalid loss {percent} %: must be 0 to 99")),
             },
             "--runs" => match number()? {
                 runs @ 1..=100_000 => options.repeats = runs,
-                runs => return Err(format!("{runs} runs: 1 to 100000")),
+                runs => return Err(format!("invalid run count {runs}: must be 1 to 100000")),
             },
             "--seed" => options.seed = number()?,
             "--threads" => options.threads = number()?.max(1) as usize,
@@ -230,54 +229,54 @@ fn experiment<'a>(mut words: impl Iterator<Item = &'a String>) -> Result<bool, S
             }
             "--policy" => {
                 let policy = experiments::Policy::ALL.into_iter().find(|policy| policy.name() == value);
-                options.policy = Some(policy.ok_or_else(|| format!("{value} is no policy"))?);
+                options.policy = Some(policy.ok_or_else(|| format!("unknown policy {value}"))?);
             }
-            _ => return Err(format!("{word} is not known")),
+            _ => return Err(format!("unknown option {word}")),
         }
     }
     if options.policy == Some(experiments::Policy::Memberlist) && !options.set.is_empty() {
-        return Err("--set changes the settings of `ours`, which `--policy memberlist` leaves out".into());
+        return Err("--set applies only to `ours` and cannot be used with `--policy memberlist`".into());
     }
     let rows = experiments::run(name, &options).ok_or_else(known)?;
     print!("{}", if json { experiments::json(&rows) } else { experiments::markdown(&rows) });
     Ok(true)
 }
 
-/// `simulate plot grid [COLUMN]` or `simulate plot detection`: a chart of what an experiment has printed with `--json`.
+/// Runs `simulate plot`, which charts the `--json` output of an experiment.
 fn plot<'a>(mut words: impl Iterator<Item = &'a String>) -> Result<bool, String> {
-    let chart = words.next().ok_or("which chart?")?;
+    let chart = words.next().ok_or("missing chart name")?;
     let lines = std::io::read_to_string(std::io::stdin()).map_err(|error| error.to_string())?;
     println!("{}", experiments::plot(chart, words.next().map(String::as_str), &lines)?.trim_end());
     Ok(true)
 }
 
-/// Prints the number of membership updates of each kind for members in each state.
+/// Prints the number of membership updates by update kind and member state.
 fn met(all: &Campaign) {
     let line = |first: &str, cells: [String; 7]| {
         println!("{first:>14} {}", cells.map(|cell| format!("{cell:>12}")).concat());
     };
-    line("news of", STATES.map(str::to_owned));
+    line("update", STATES.map(str::to_owned));
     for kind in KINDS {
         line(kind, STATES.map(|state| all.met.get(&(state, kind)).copied().unwrap_or_default().to_string()));
     }
 }
 
 /// Runs a plan, and measures its memory.
-fn weighed(plan: &Plan) -> Report {
+fn run_measuring_memory(plan: &Plan) -> Report {
     let mut report = Report::default();
     let info = allocation_counter::measure(|| report = run(plan));
     report.weigh(plan.nodes, info.bytes_max, info.bytes_current);
     report
 }
 
-/// Prints the smallest schedule found in `runs` runs that still breaks the rule.
-fn least(plan: &Plan, rule: Rule, runs: usize) {
-    let least = shrink(plan, rule, runs, weighed);
-    least.events.iter().for_each(|event| println!("{event}"));
-    if let Ok(line) = serde_json::to_string(&least) {
-        println!("as data: {line}");
+/// Prints the smallest schedule found within `runs` runs that still violates `rule`.
+fn print_shrunk(plan: &Plan, rule: Rule, runs: usize) {
+    let shrunk = shrink(plan, rule, runs, run_measuring_memory);
+    shrunk.events.iter().for_each(|event| println!("{event}"));
+    if let Ok(line) = serde_json::to_string(&shrunk) {
+        println!("as JSON: {line}");
     }
-    if let Some((at, broken)) = weighed(&least).broken {
+    if let Some((at, broken)) = run_measuring_memory(&shrunk).broken {
         println!("at {:.1} s {broken}", at.as_secs_f64());
     }
 }
@@ -287,7 +286,7 @@ fn campaign(options: &Options, of: impl Fn(u64) -> usize + Sync) -> bool {
     let all = Campaign::go(
         options.seeds.clone(),
         &of,
-        weighed,
+        run_measuring_memory,
         options.threads,
         options.failures,
         |seed, report| {
@@ -301,31 +300,31 @@ fn campaign(options: &Options, of: impl Fn(u64) -> usize + Sync) -> bool {
         println!("{name:>16} in {n} of {} runs, {:.0} %", all.runs, 100.0 * *n as f64 / all.runs as f64);
     }
     let half = all.kinds.get(all.kinds.len() / 2).copied().unwrap_or_default();
-    println!("{half} kinds of faults in a run, in the median");
+    println!("median of {half} fault kinds per run");
     met(&all);
     println!("events: {:?}", all.heard);
-    println!("runs in which something was: {:?}", all.effects);
+    println!("runs per network effect: {:?}", all.effects);
     println!(
-        "at most {} kB of memory a node, and {} kB left of a run",
+        "peak memory: {} kB per node; at most {} kB retained after a run",
         all.memory.0 >> 10,
         all.memory.1 >> 10
     );
     let (alarms, runs, (longest, seed)) = all.alarms;
     println!(
-        "{alarms} times in {runs} runs one member held another for dead, and no fault had befallen either: for \
-         {longest:?} at most (seed {seed})"
+        "{alarms} false positives between fault-free nodes in {runs} runs; longest {longest:?} (seed \
+            {seed})"
     );
     if !all.missing().is_empty() {
-        println!("never: {:?}", all.missing());
+        println!("faults never triggered: {:?}", all.missing());
     }
     if let Some(most) = all.agreed.last() {
         let (half, p99) = (all.agreed[all.agreed.len() / 2], all.agreed[all.agreed.len() * 99 / 100]);
-        println!("agreed after {half:?} in the median, {p99:?} in 99 of 100, {most:?} at most");
+        println!("convergence time: median {half:?}, p99 {p99:?}, max {most:?}");
     }
-    for (seed, report) in all.failed.iter().take(SHRUNK) {
+    for (seed, report) in all.failed.iter().take(MAX_SHRUNK_FAILURES) {
         if let Some((_, broken)) = &report.broken {
-            println!("what seed {seed} needs to fail:");
-            least(&Plan::of(*seed, of(*seed)), broken.rule, 100);
+            println!("minimal failing schedule for seed {seed}:");
+            print_shrunk(&Plan::of(*seed, of(*seed)), broken.rule, 100);
         }
     }
     println!("{} runs, {} failed, {:.1} s", all.runs, all.failed.len(), begin.elapsed().as_secs_f64());

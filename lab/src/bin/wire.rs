@@ -1,14 +1,19 @@
-//! Decodes captured messages of HashiCorp's memberlist, and encodes them again.
+//! Decodes captured messages of HashiCorp's memberlist, and re-encodes them.
 //!
 //! ```text
 //! cargo run -p memberlist-lab --bin wire -- --wire hashicorp < tests/vectors/hashicorp-memberlist-0.6.jsonl
 //! ```
 //!
-//! Each line of the input is a JSON object: `kind` is `packet` or `stream`, `hex` the bytes sent,
-//! `reply` the bytes received on a stream, `label` and `key` those of the cluster. All except `hex`
-//! may be missing or null. For each line it prints an object with the line's number: `messages` are
-//! the decoded ones, and `reencoded` says whether encoding them gives the same bytes, inside label,
-//! encryption and compression. A line that cannot be decoded has `"ok":false` and an `error`.
+//! Each input line is a JSON object. Only `hex` is required; the other fields may be missing or null.
+//!
+//! - `kind`: `packet` or `stream`.
+//! - `hex`: the bytes sent.
+//! - `reply`: the bytes received on a stream.
+//! - `label`, `key`: the cluster's label and key.
+//!
+//! Each output line is an object with the input line number and the decoded `messages`. `reencoded` is true
+//! if re-encoding reproduces the bytes inside the label, encryption and compression layers. A line that
+//! cannot be decoded has `"ok":false` and an `error`.
 
 use std::borrow::Cow;
 use std::io::{BufRead, Write};
@@ -27,7 +32,7 @@ use serde_json::{Value, json};
 
 const USAGE: &str = "wire [--wire hashicorp] < LINES";
 
-/// How many bytes a compressed message may expand to.
+/// Maximum size of a decompressed message, in bytes.
 const MAX_EXPANDED: usize = 40 << 20;
 
 type Error = Box<dyn std::error::Error>;
@@ -41,7 +46,7 @@ struct Row {
     key: Option<String>,
 }
 
-/// The messages as JSON, and whether encoding them gives the same bytes.
+/// The decoded messages as JSON, and whether re-encoding reproduces the input.
 type Found = (Vec<Value>, bool);
 
 fn main() -> ExitCode {
@@ -55,7 +60,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Returns whether each line could be decoded, and encoding it gave the same bytes.
+/// Returns whether every line was decoded and re-encoded to identical bytes.
 fn run() -> Result<bool, Error> {
     let mut args = lexopt::Parser::from_env();
     while let Some(arg) = args.next()? {
@@ -97,7 +102,7 @@ fn read(row: &Row) -> Result<Found, Error> {
     let (mut bytes, is_stream) = (digits(&row.hex)?, row.kind.as_deref() == Some("stream"));
     let (label, rest) = split_label(&bytes)?;
     if label != row.label.as_deref().unwrap_or_default().as_bytes() && !bytes.is_empty() {
-        return Err(format!("the label is {:?}", String::from_utf8_lossy(label)).into());
+        return Err(format!("unexpected label {:?}", String::from_utf8_lossy(label)).into());
     }
     let (label, at) = (label.to_vec(), bytes.len() - rest.len());
     let key = row.key.as_deref().filter(|key| !key.is_empty()).map(str::parse::<Key>).transpose()?;
@@ -106,7 +111,7 @@ fn read(row: &Row) -> Result<Found, Error> {
         if !seals.has_key() {
             return packet(&bytes[at..]);
         }
-        // While a cluster changes to encryption some packets are plain.
+        // Some packets are plaintext while a cluster migrates to encryption.
         let plain = bytes[at..].to_vec();
         return match seals.open(&label, &mut bytes[at..]) {
             Ok(inside) => packet(inside),
@@ -153,7 +158,7 @@ fn stream(bytes: &mut [u8], label: &[u8], seals: &mut HashiCorpEncryption) -> Re
     }
     match Extent::default().look(bytes)? {
         Arrived::Whole(len) if len == bytes.len() => {}
-        Arrived::Whole(len) => return Err(format!("{} bytes are left", bytes.len() - len).into()),
+        Arrived::Whole(len) => return Err(format!("{} trailing bytes", bytes.len() - len).into()),
         Arrived::Missing(len) => return Err(format!("{len} bytes are missing").into()),
     }
     let message: Cow<'_, [u8]> = match bytes.split_first_chunk_mut::<5>() {

@@ -1,4 +1,4 @@
-//! I5: a node of one cluster gets the address of another cluster's node that has crashed.
+//! I5: the address of a crashed node is reused by a node of another cluster.
 
 use std::time::Duration;
 
@@ -8,57 +8,55 @@ use super::Options;
 use super::fleet::Fleet;
 use super::member_events::Views;
 use super::policy::Policy;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Row, mean, sum, time};
 
-/// The time between the crash and the start of the other cluster's node at that address.
-const FREE: Duration = Duration::from_secs(2);
+/// Delay between the crash and the reuse of the address.
+const REUSE_DELAY: Duration = Duration::from_secs(2);
 
-/// How long both clusters are watched after that.
-const LASTS: Duration = Duration::from_secs(120);
+/// How long both clusters are observed after the address is reused.
+const DURATION: Duration = Duration::from_secs(120);
 
-/// The results of one run.
-struct Seen {
-    /// How often a node of the other cluster was taken in, on both sides.
+struct RunResult {
+    /// Number of times either cluster admitted a node of the other cluster.
     strangers: usize,
-    /// Whether in the end each cluster knows its own nodes and no others.
+    /// Whether each cluster ended up with exactly its own nodes.
     apart: bool,
-    /// The time from the start at the reused address until each cluster knew its own nodes and no
-    /// others.
+    /// Time from the address reuse until each cluster listed exactly its own nodes.
     agreed: Option<Duration>,
-    /// How often a node that ran was declared dead, on both sides.
+    /// Number of times a running node was declared dead, in both clusters.
     wrongly: usize,
     views: [Views; 2],
     packets: f64,
     bytes: f64,
 }
 
-async fn run(n: usize, seed: u64, policy: Policy, labels: [&str; 2], options: &Options) -> Seen {
+async fn run(n: usize, seed: u64, policy: Policy, labels: [&str; 2], options: &Options) -> RunResult {
     let mut one = Fleet::new(seed, options.config(policy));
     let mut other = Fleet::beside(&one, options.config(policy));
     (one.label, other.label) = (labels[0].to_owned(), labels[1].to_owned());
     one.gather(n).await;
     other.gather(n / 2).await;
-    sleep(QUIET).await;
+    sleep(WARM_UP).await;
     let before = [one.load(), other.load()];
     let begin = Instant::now();
     let victim = n - 1;
     one.kill(victim).await;
-    sleep(FREE).await;
+    sleep(REUSE_DELAY).await;
     other.start_at(n / 2, one.addr(victim)).await;
     let (began, agree) = (Instant::now(), || one.agrees() && other.agrees());
-    while !agree() && began.elapsed() < LASTS {
+    while !agree() && began.elapsed() < DURATION {
         sleep(Duration::from_millis(100)).await;
     }
     let agreed = agree().then(|| began.elapsed());
-    sleep(LASTS.saturating_sub(began.elapsed())).await;
+    sleep(DURATION.saturating_sub(began.elapsed())).await;
     let strangers = one.strangers() + other.strangers();
     let apart = strangers == 0 && agree();
     let (time, nodes) = (begin.elapsed(), n + n / 2);
     let [ours, theirs] = [(&one, before[0]), (&other, before[1])]
         .map(|(fleet, before)| fleet.load().since(before, nodes, time));
     let told = [one.end().await, other.end().await];
-    Seen {
+    RunResult {
         strangers,
         apart,
         agreed,

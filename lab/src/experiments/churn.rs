@@ -1,5 +1,5 @@
-//! I6 and I10: members come and go all the time. It measures the traffic, the false alarms, and how
-//! many members receive the broadcasts of a program meanwhile.
+//! I6 and I10: continuous churn. Measures traffic, false positives, and the delivery rate of application
+//! broadcasts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,47 +14,46 @@ use super::broadcasts::{Arrivals, broadcast};
 use super::fleet::Fleet;
 use super::load::Rates;
 use super::member_events::Views;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Row, quantile, sum, time};
 
-/// How long members come and go.
-const LASTS: Duration = Duration::from_secs(120);
+/// Duration of the churn.
+const DURATION: Duration = Duration::from_secs(120);
 
 /// The time between the last broadcast and the end.
 const TIME_TO_SPREAD: Duration = Duration::from_secs(30);
 
-/// Bytes of a broadcast.
+/// Size of a broadcast, in bytes.
 const SIZE: usize = 200;
 
-/// One in so many members that go crashes; the others leave.
+/// One in this many departing members crashes. The rest leave gracefully.
 const CRASHES: usize = 4;
 
-/// The time limit for agreement after the end.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Timeout for convergence after the churn ends.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The results of one run.
 #[derive(Default)]
-struct Seen {
-    /// How often a running instance was declared dead, and how often one was suspected.
+struct RunResult {
+    /// Number of times a running instance was declared dead.
     wrongly: usize,
-    doubted: usize,
-    /// The most broadcasts that waited at one node, sampled each second.
+    false_suspected: usize,
+    /// Longest broadcast queue at any node, sampled every second.
     queued: u64,
-    /// The number of members that went, which is also that of those that came.
+    /// Number of members replaced.
     changes: usize,
     agreed: Option<Duration>,
     views: Views,
     rates: Rates,
-    /// The time that each broadcast took to each node that ran from then until the end.
+    /// Latency of each broadcast to each node that ran from the send until the end.
     late: Vec<Duration>,
-    /// The number of such pairs of a broadcast and a node that did not receive it.
+    /// Number of expected deliveries that did not happen.
     missed: usize,
 }
 
 struct Churn {
     fleet: Fleet,
     rng: Xoshiro256PlusPlus,
-    /// None if nothing is broadcast.
+    /// `None` if the run sends no broadcasts.
     arrivals: Option<Arrivals>,
 }
 
@@ -65,7 +64,7 @@ impl Churn {
         }
     }
 
-    /// A random node that runs and is no seed.
+    /// Returns a random running node that is not a seed.
     fn one(&mut self) -> usize {
         loop {
             let i = self.rng.random_range(3..self.fleet.nodes.len());
@@ -75,7 +74,7 @@ impl Churn {
         }
     }
 
-    /// Ends one node and starts another one.
+    /// Stops a random node and starts a new node.
     async fn turn(&mut self, change: usize) {
         let i = self.one();
         if change.is_multiple_of(CRASHES) {
@@ -89,29 +88,29 @@ impl Churn {
     }
 }
 
-/// `rate` is the share of the members that go in a minute, and as many come; `told` are broadcasts a second.
-async fn run(n: usize, seed: u64, config: Config, rate: f64, told: u64) -> Seen {
+/// `rate` is the fraction of members replaced per minute. `told` is the number of broadcasts per second.
+async fn run(n: usize, seed: u64, config: Config, rate: f64, told: u64) -> RunResult {
     let fleet = Fleet::of(n, seed, config).await;
     let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut churn = Churn { fleet, rng, arrivals: (told > 0).then(Arrivals::default) };
     (0..n).for_each(|i| churn.listen(i));
-    sleep(QUIET).await;
+    sleep(WARM_UP).await;
     drop(churn.fleet.heard());
-    let (begin, mut seen) = (Instant::now(), Seen::default());
+    let (begin, mut seen) = (Instant::now(), RunResult::default());
     let mut sent: BTreeMap<u64, (Instant, usize)> = BTreeMap::new();
     seen.rates.tick(&churn.fleet.nodes);
-    // In steps of a tenth of a second, each with all that is due in it.
-    for tenth in 1..=LASTS.as_millis() as u64 / 100 {
+    // Advance in steps of 100 ms, performing all actions that are due.
+    for tenth in 1..=DURATION.as_millis() as u64 / 100 {
         let now = tenth as f64 / 10.0;
         while ((seen.changes + 1) as f64) < rate * n as f64 * now / 60.0 {
             seen.changes += 1;
             churn.turn(seen.changes).await;
         }
-        if begin.elapsed() + TIME_TO_SPREAD < LASTS {
+        if begin.elapsed() + TIME_TO_SPREAD < DURATION {
             while ((sent.len() + 1) as f64) < told as f64 * now {
                 let (number, by) = (sent.len() as u64, churn.one());
                 broadcast(churn.fleet.node(by), number, SIZE);
-                // Each node that runs now, and still does in the end, should receive it.
+                // Every node that runs from this point until the end should receive the broadcast.
                 sent.insert(number, (Instant::now(), churn.fleet.nodes.len()));
                 churn.arrivals.iter().for_each(|arrivals| arrivals.note(number, by));
             }
@@ -134,13 +133,13 @@ async fn run(n: usize, seed: u64, config: Config, rate: f64, told: u64) -> Seen 
         }
     }
     let end = Instant::now();
-    seen.agreed = churn.fleet.settle(PATIENCE).await.map(|_| end.elapsed());
-    (seen.wrongly, seen.doubted) = churn.fleet.false_alarms();
+    seen.agreed = churn.fleet.settle(TIMEOUT).await.map(|_| end.elapsed());
+    (seen.wrongly, seen.false_suspected) = churn.fleet.false_alarms();
     seen.views = churn.fleet.end().await.views;
     seen
 }
 
-/// A row for each share of the members that go in a minute, with `told` broadcasts a second.
+/// Returns rows for each churn rate in `shares`, with `told` broadcasts per second.
 fn rows(options: &Options, nodes: usize, shares: &[f64], told: u64) -> Vec<Row> {
     let n = options.nodes.unwrap_or(nodes);
     options.rows(shares, |share, policy| {
@@ -155,7 +154,7 @@ fn rows(options: &Options, nodes: usize, shares: &[f64], told: u64) -> Vec<Row> 
             ("runs", seen.len().into()),
             ("changes", sum(&seen, |seen| seen.changes)),
             ("false_dead", sum(&seen, |seen| seen.wrongly)),
-            ("false_suspected", sum(&seen, |seen| seen.doubted)),
+            ("false_suspected", sum(&seen, |seen| seen.false_suspected)),
             ("queued_most", seen.iter().map(|seen| seen.queued).max().unwrap_or_default().into()),
             views,
             sizes,
@@ -183,12 +182,12 @@ fn rows(options: &Options, nodes: usize, shares: &[f64], told: u64) -> Vec<Row> 
     })
 }
 
-/// Members come and go.
+/// Runs I6: churn without broadcasts.
 pub(super) fn come_and_go(options: &Options) -> Vec<Row> {
     rows(options, 2000, &[0.01, 0.05], 0)
 }
 
-/// Members come and go, and programs broadcast.
+/// Runs I10: churn with application broadcasts.
 pub(super) fn broadcasts(options: &Options) -> Vec<Row> {
     rows(options, 1000, &[0.0, 0.05, 0.5], 5)
 }

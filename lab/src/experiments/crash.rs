@@ -1,5 +1,5 @@
-//! How soon a crash is detected: SWIM's measurements (DSN 2002, section 5). And how soon a change
-//! is known to all: ScaleCube's.
+//! Measures crash detection time as in SWIM (DSN 2002, section 5), and update dissemination time as in
+//! ScaleCube's measurements.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,46 +15,46 @@ use super::Options;
 use super::fleet::Fleet;
 use super::member_events::{Said, Views};
 use super::policy::Policy;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Row, mean, sum, time};
 use memberlist_tests::paused;
 
-/// The time limit for the detection of a crash by all.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// Timeout for all members to detect a crash.
+const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The end of a member.
+/// How a member crashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// It ends with its host: nothing answers there any more.
+    /// The host goes down too, so packets get no response.
     Silent,
-    /// It ends alone: its host answers that nothing listens there.
+    /// Only the process dies, so the host refuses packets and connections.
     Killed,
 }
 
 /// The results of one crash.
 #[derive(Default)]
-struct Seen {
-    /// The time until the first member suspected it, until the first one declared it dead, and
-    /// until all had done so.
+struct RunResult {
+    /// Time until the first suspicion. `dead` and `all` are the times until the first and the last member
+    /// declared the victim dead.
     suspected: Option<Duration>,
     dead: Option<Duration>,
     all: Option<Duration>,
-    /// How often another member was declared dead.
+    /// Number of times a running member was declared dead.
     wrongly: usize,
     views: Views,
     packets: f64,
     bytes: f64,
 }
 
-/// From so many nodes on, one cluster has several crashes, one after the other, since its start
-/// takes longer than they do.
-const MANY: usize = 256;
+/// Cluster size from which a cluster is reused for several consecutive crashes, because startup takes longer
+/// than a crash.
+const REUSE_THRESHOLD: usize = 256;
 
-/// The number of crashes in such a cluster.
+/// Number of crashes in a reused cluster.
 const VICTIMS: u64 = 10;
 
-/// Crashes `victims` of `n` nodes, each a while after the one before.
-fn crash(n: usize, config: Config, end: End, loss: f64, seed: u64, victims: u64) -> Vec<Seen> {
+/// Crashes `victims` of `n` nodes, one at a time.
+fn crash(n: usize, config: Config, end: End, loss: f64, seed: u64, victims: u64) -> Vec<RunResult> {
     paused(async move {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let longest = Bounds::new(&config, n).max;
@@ -63,16 +63,15 @@ fn crash(n: usize, config: Config, end: End, loss: f64, seed: u64, victims: u64)
         let mut seen = Vec::new();
         for victim in fleet.some(victims as usize, seed) {
             let (before, running) = (fleet.load(), fleet.running().count());
-            sleep(QUIET).await;
-            let (packets, bytes) = fleet.load().since(before, running, QUIET);
+            sleep(WARM_UP).await;
+            let (packets, bytes) = fleet.load().since(before, running, WARM_UP);
             sleep(Duration::from_millis(rng.random_range(0..1000))).await;
-            seen.push(Seen { packets, bytes, ..gone(&mut fleet, victim, end).await });
+            seen.push(RunResult { packets, bytes, ..gone(&mut fleet, victim, end).await });
         }
         if loss > 0.0 {
-            // A member that is suspected without a reason is declared dead within this time, if its
-            // refutation is lost.
+            // Wait for pending false suspicions to expire, in case their refutations were lost.
             sleep(longest).await;
-            seen.last_mut().expect("one has gone").wrongly += fleet.false_alarms().0;
+            seen.last_mut().expect("at least one node should have crashed").wrongly += fleet.false_alarms().0;
         }
         if let Some(last) = seen.last_mut() {
             last.views = fleet.end().await.views;
@@ -81,15 +80,15 @@ fn crash(n: usize, config: Config, end: End, loss: f64, seed: u64, victims: u64)
     })
 }
 
-/// Crashes one node, and waits until all others have noticed.
-async fn gone(fleet: &mut Fleet, victim: usize, end: End) -> Seen {
+/// Crashes one node and waits until all peers have detected the crash.
+async fn gone(fleet: &mut Fleet, victim: usize, end: End) -> RunResult {
     let mut heard = fleet.heard();
     let begin = Instant::now();
     match end {
         End::Silent => fleet.crash(victim).await,
         End::Killed => fleet.kill(victim).await,
     }
-    while fleet.running().any(|(_, node)| fleet.counts(node, victim)) && begin.elapsed() < PATIENCE {
+    while fleet.running().any(|(_, node)| fleet.counts(node, victim)) && begin.elapsed() < TIMEOUT {
         sleep(Duration::from_millis(100)).await;
     }
     heard.extend(fleet.heard());
@@ -104,17 +103,17 @@ async fn gone(fleet: &mut Fleet, victim: usize, end: End) -> Seen {
     let all =
         fleet.running().map(|(i, _)| known.get(&i).copied()).max_by_key(|at| at.unwrap_or(Duration::MAX));
     let wrongly = heard.iter().filter(|heard| heard.said == Said::Dead && heard.runs).count();
-    Seen {
+    RunResult {
         suspected: first(Said::Suspected),
         dead: first(Said::Dead),
         all: all.flatten(),
         wrongly,
-        ..Seen::default()
+        ..RunResult::default()
     }
 }
 
 fn row(n: usize, policy: Policy, end: End, loss: f64, options: &Options) -> Row {
-    let victims = if n < MANY { 1 } else { VICTIMS.min(options.repeats) };
+    let victims = if n < REUSE_THRESHOLD { 1 } else { VICTIMS.min(options.repeats) };
     let seeds = options.seeds().take(options.repeats.div_ceil(victims) as usize);
     let seen = options.each(seeds, |seed| crash(n, options.config(policy), end, loss, seed, victims));
     let seen: Vec<_> = seen.into_iter().flatten().collect();
@@ -140,7 +139,7 @@ fn row(n: usize, policy: Policy, end: End, loss: f64, options: &Options) -> Row 
     ]
 }
 
-/// One of N crashes with its host, or alone, at several rates of loss.
+/// Crashes one of N nodes, with or without its host, at several loss rates.
 pub(super) fn swim(options: &Options) -> Vec<Row> {
     let losses = options.loss.map_or(vec![0.0, 0.1, 0.3], |loss| vec![loss]);
     let mut ends: Vec<_> = losses.iter().map(|loss| (End::Silent, *loss)).collect();
@@ -150,7 +149,7 @@ pub(super) fn swim(options: &Options) -> Vec<Row> {
     options.rows(cases, |(n, end, loss), policy| row(n, policy, end, loss, options))
 }
 
-/// How soon all know of a change that one of N makes, at 1 % loss and a latency of 2 ms.
+/// Measures how long a metadata update takes to reach all N nodes, at 1 % loss and 2 ms latency.
 pub(super) fn scalecube(options: &Options) -> Vec<Row> {
     let sizes = options.nodes.map_or(vec![5, 10, 20, 30, 50, 100, 150, 200], |n| vec![n]);
     options.rows(sizes, |n, policy| spread(n, policy, options))
@@ -164,7 +163,7 @@ fn spread(n: usize, policy: Policy, options: &Options) -> Row {
         sleep(Duration::from_secs(15)).await;
         drop(fleet.heard());
         let (before, begin) = (fleet.load(), Instant::now());
-        fleet.node(n / 2).set_meta("changed".into()).await.expect("it may");
+        fleet.node(n / 2).set_meta("changed".into()).await.expect("metadata should be accepted");
         let mut times = Vec::new();
         while times.len() < n - 1 && begin.elapsed() < Duration::from_secs(60) {
             sleep(Duration::from_millis(100)).await;

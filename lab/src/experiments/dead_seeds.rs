@@ -1,4 +1,4 @@
-//! I7: a node is given a long list of nodes to join, of which many are gone.
+//! I7: a node joins through a long address list in which many nodes are down.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,30 +12,29 @@ use super::Options;
 use super::fleet::Fleet;
 use super::member_events::Views;
 use super::policy::Policy;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Row, mean, sum, time};
 use memberlist_tests::addr;
 
-/// The number of the first address without a node.
-const NOBODY: usize = 40_000;
+/// Index of the first unused address.
+const FIRST_UNUSED_ADDR: usize = 40_000;
 
-/// The time limit of a join.
-const PATIENCE: Duration = Duration::from_secs(1800);
+/// Timeout for the join.
+const TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// The answer to a dial of an address without a node.
+/// How an unused address responds to a connection attempt.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Gone {
-    /// None: the host is gone, too.
+    /// No response, because the host is down.
     Silent,
-    /// A refusal by the host.
+    /// The host refuses the connection.
     Refused,
 }
 
-/// The results of one run.
-struct Seen {
+struct RunResult {
     /// The time until the node knew all members.
     known: Option<Duration>,
-    /// The time until the call had succeeded.
+    /// Time until `join` returned successfully.
     over: Option<Duration>,
     wrongly: usize,
     views: Views,
@@ -43,27 +42,27 @@ struct Seen {
     bytes: f64,
 }
 
-async fn run(n: usize, dead: usize, gone: Gone, seed: u64, policy: Policy, options: &Options) -> Seen {
+async fn run(n: usize, dead: usize, gone: Gone, seed: u64, policy: Policy, options: &Options) -> RunResult {
     let mut fleet = Fleet::of(n, seed, options.config(policy)).await;
-    sleep(QUIET).await;
-    let nobody = (0..dead).map(|i| addr(NOBODY + i));
+    sleep(WARM_UP).await;
+    let nobody = (0..dead).map(|i| addr(FIRST_UNUSED_ADDR + i));
     let mut list: Vec<SocketAddr> = (0..n).map(|i| fleet.addr(i)).chain(nobody.clone()).collect();
     list.shuffle(&mut Xoshiro256PlusPlus::seed_from_u64(seed));
     if gone == Gone::Silent {
         nobody.for_each(|addr| fleet.network.unplug(addr));
     }
-    let node = fleet.builder(n).start().await.expect("a node starts");
+    let node = fleet.builder(n).start().await.expect("node should start");
     fleet.add(n, node.clone());
     let list: Vec<_> = list.iter().map(SocketAddr::to_string).collect();
     let list: Vec<_> = list.iter().map(String::as_str).collect();
     let (before, begin) = (fleet.load(), Instant::now());
     let joins = async {
-        let joined = tokio::time::timeout(PATIENCE, node.join(&list)).await;
+        let joined = tokio::time::timeout(TIMEOUT, node.join(&list)).await;
         joined.is_ok_and(|joined| joined.is_ok()).then(|| begin.elapsed())
     };
     let knows = async {
         while node.view().alive_count() <= n {
-            if begin.elapsed() > PATIENCE {
+            if begin.elapsed() > TIMEOUT {
                 return None;
             }
             sleep(Duration::from_millis(10)).await;
@@ -73,7 +72,7 @@ async fn run(n: usize, dead: usize, gone: Gone, seed: u64, policy: Policy, optio
     let (over, known) = futures_util::future::join(joins, knows).await;
     let (packets, bytes) = fleet.load().since(before, n + 1, begin.elapsed());
     let told = fleet.end().await;
-    Seen { known, over, wrongly: told.wrongly, views: told.views, packets, bytes }
+    RunResult { known, over, wrongly: told.wrongly, views: told.views, packets, bytes }
 }
 
 pub(super) fn dead(options: &Options) -> Vec<Row> {

@@ -12,32 +12,31 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::load::Load;
-use super::member_events::{Ear, Heard, Said, Told, Views, spawn};
+use super::member_events::{EventRecorder, Heard, Said, Told, Views, spawn};
 use memberlist_tests::addr;
 
-/// Nodes over a network in memory.
+/// A set of nodes on an in-memory network.
 pub struct Fleet {
-    /// The network, whose faults an experiment sets.
+    /// The network, into which experiments inject faults.
     pub network: MemoryNetwork,
-    /// The nodes that run, by number.
+    /// The nodes by index. Stopped nodes are `None`.
     pub nodes: Vec<Option<Cluster>>,
-    /// The numbers of the nodes that a node joins when it starts.
+    /// Indices of the seed nodes.
     pub seeds: Vec<usize>,
     /// The label of the cluster.
     pub label: String,
-    /// The first letter of each name.
+    /// First letter of every node name.
     prefix: char,
-    /// The number of the address of node 0.
+    /// Address index of node 0.
     offset: usize,
-    ear: Ear,
+    recorder: EventRecorder,
     config: Config,
     seed: u64,
     starts: u64,
 }
 
 impl Fleet {
-    /// A fleet without nodes, on a network with a latency of one to two milliseconds. All that
-    /// happens is a function of `seed`.
+    /// Creates an empty fleet on a network with 1 to 2 ms of latency. `seed` determines the entire run.
     pub fn new(seed: u64, config: Config) -> Self {
         let network = MemoryNetwork::new(seed);
         network.set_default(Link::default());
@@ -48,28 +47,34 @@ impl Fleet {
             label: String::new(),
             prefix: 'n',
             offset: 0,
-            ear: Ear::new('n'),
+            recorder: EventRecorder::new('n'),
             config,
             seed,
             starts: 0,
         }
     }
 
-    /// A second fleet on the network of `other`. Their nodes do not know each other.
+    /// Creates a separate, empty fleet on the same network as `other`.
     pub fn beside(other: &Self, config: Config) -> Self {
         let fleet = Self::new(other.seed.wrapping_add(1 << 32), config);
-        Self { network: other.network.clone(), prefix: 'm', offset: 30_000, ear: Ear::new('m'), ..fleet }
+        Self {
+            network: other.network.clone(),
+            prefix: 'm',
+            offset: 30_000,
+            recorder: EventRecorder::new('m'),
+            ..fleet
+        }
     }
 
-    /// A fleet of `n` nodes that all know each other.
+    /// Starts a fleet of `n` nodes and waits for convergence.
     pub async fn of(n: usize, seed: u64, config: Config) -> Self {
         let mut fleet = Self::new(seed, config);
         fleet.gather(n).await;
         fleet
     }
 
-    /// A fleet of `n` nodes that all know each other, but no seeds: the node through which they
-    /// have joined has left.
+    /// Starts a converged fleet of `n` nodes without a live seed. The nodes join through a temporary node,
+    /// which then leaves.
     pub async fn without_seeds(n: usize, seed: u64, config: Config) -> Self {
         let mut fleet = Self::new(seed, config);
         fleet.seeds = vec![n];
@@ -77,7 +82,7 @@ impl Fleet {
         fleet.gather(n).await;
         fleet.leave(n, Duration::from_secs(5));
         let settled = fleet.settle(Duration::from_secs(60)).await;
-        assert!(settled.is_some(), "whom they have joined has not left");
+        assert!(settled.is_some(), "the temporary seed did not leave");
         fleet
     }
 
@@ -87,23 +92,23 @@ impl Fleet {
             self.start(i).await;
         }
         let settled = self.settle(Duration::from_secs(600)).await;
-        assert!(settled.is_some(), "{n} nodes have not found each other");
-        self.ear.hear_joins();
+        assert!(settled.is_some(), "{n} nodes did not converge");
+        self.recorder.record_joins();
     }
 
-    /// Starts node `i`, which knows the seeds.
+    /// Starts node `i` with the fleet's seeds.
     pub async fn start(&mut self, i: usize) {
         self.start_at(i, self.addr(i)).await;
     }
 
-    /// Starts node `i`, which knows the seeds, at an address that is not its own.
+    /// Starts node `i` with the fleet's seeds, bound to `at`.
     pub async fn start_at(&mut self, i: usize, at: SocketAddr) {
         let seeds: Vec<_> = self.seeds.iter().map(|seed| self.addr(*seed).to_string()).collect();
-        let node = self.builder(i).bind(at).seeds(seeds).start().await.expect("a node starts");
+        let node = self.builder(i).bind(at).seeds(seeds).start().await.expect("node should start");
         self.add(i, node);
     }
 
-    /// The builder of node `i`, without seeds.
+    /// Returns a builder for node `i`, without seeds.
     pub fn builder(&mut self, i: usize) -> ClusterBuilder {
         self.starts += 1;
         Cluster::builder(self.name(i))
@@ -117,16 +122,16 @@ impl Fleet {
             .seed(self.seed.wrapping_mul(1_000_000).wrapping_add(self.starts))
     }
 
-    /// Adds node `i`, which has been started.
+    /// Adds a running node at index `i`.
     pub fn add(&mut self, i: usize, node: Cluster) {
-        self.ear.begin(i, &node);
+        self.recorder.begin(i, &node);
         if self.nodes.len() <= i {
             self.nodes.resize(i + 1, None);
         }
         self.nodes[i] = Some(node);
     }
 
-    /// Waits until the nodes agree, for at most `within`. Returns how long it took.
+    /// Waits for convergence and returns the time taken, or `None` if `within` elapses first.
     pub async fn settle(&self, within: Duration) -> Option<Duration> {
         let begin = Instant::now();
         while !self.agrees() {
@@ -138,43 +143,42 @@ impl Fleet {
         Some(begin.elapsed())
     }
 
-    /// The number of each running node, and the node.
+    /// Returns the running nodes with their indices.
     pub fn running(&self) -> impl Iterator<Item = (usize, &Cluster)> {
         self.nodes.iter().enumerate().filter_map(|(i, node)| node.as_ref().map(|node| (i, node)))
     }
 
-    /// A running node.
+    /// Returns node `i`.
     ///
     /// # Panics
-    /// If it does not run.
+    /// Panics if the node is not running.
     pub fn node(&self, i: usize) -> &Cluster {
-        self.nodes[i].as_ref().expect("it runs")
+        self.nodes[i].as_ref().expect("node should be running")
     }
 
-    /// Whether each running node holds all running nodes for alive, and no others.
+    /// Returns whether every running node lists exactly the running nodes as alive.
     pub fn agrees(&self) -> bool {
         let count = self.running().count();
-        // If they do not agree, mostly their numbers of members differ, and those are quick to
-        // compare.
+        // Compare member counts first, because that is cheap and detects most disagreements.
         let numbers = |view: &View| (view.count(MemberState::Alive), view.alive_count());
-        let runs =
-            |name: &str| self.ear.number(name).is_some_and(|i| matches!(self.nodes.get(i), Some(Some(_))));
+        let runs = |name: &str| {
+            self.recorder.number(name).is_some_and(|i| matches!(self.nodes.get(i), Some(Some(_))))
+        };
         self.running().all(|(_, node)| numbers(&node.view()) == (count, count))
             && self.running().map(|(_, node)| node.view()).all(|view| view.alive().all(|m| runs(m.name())))
     }
 
-    /// Whether node `by` counts node `of` among the members.
+    /// Returns whether node `by` considers node `of` a member.
     pub fn counts(&self, by: &Cluster, of: usize) -> bool {
         by.view().get(&self.name(of)).is_some_and(|member| member.state.is_present())
     }
 
-    /// Adds the memberships that running nodes see now to `views`, those of the nodes in `but` left
-    /// out.
+    /// Adds the current view of every running node to `views`, except for the nodes in `but`.
     pub(super) fn note(&self, but: &BTreeSet<usize>, views: &mut Views) {
-        self.running().filter(|(i, _)| !but.contains(i)).for_each(|(i, _)| self.ear.note(i, views));
+        self.running().filter(|(i, _)| !but.contains(i)).for_each(|(i, _)| self.recorder.note(i, views));
     }
 
-    /// Up to `count` running nodes at random, none of them a seed.
+    /// Returns up to `count` random running nodes, excluding seeds.
     pub fn some(&self, count: usize, seed: u64) -> BTreeSet<usize> {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let all: Vec<_> = self.running().map(|(i, _)| i).filter(|i| !self.seeds.contains(i)).collect();
@@ -185,24 +189,24 @@ impl Fleet {
         some
     }
 
-    /// Ends node `i` without a leave. Its host answers that nothing listens there.
+    /// Stops node `i` without leaving. Its host stays up and refuses connections.
     pub async fn kill(&mut self, i: usize) {
         if let Some(node) = self.nodes[i].take() {
-            self.ear.end(i);
+            self.recorder.end(i);
             node.shutdown().await;
         }
     }
 
-    /// Ends node `i` and its host: nothing answers there any more.
+    /// Stops node `i` and unplugs its host, so packets get no response.
     pub async fn crash(&mut self, i: usize) {
         self.network.unplug(self.addr(i));
         self.kill(i).await;
     }
 
-    /// Lets node `i` leave, which may take `within`, and then ends it, both in the background.
+    /// Makes node `i` leave with timeout `within` and then shut down, in the background.
     pub fn leave(&mut self, i: usize, within: Duration) {
         if let Some(node) = self.nodes[i].take() {
-            self.ear.end(i);
+            self.recorder.end(i);
             spawn(async move {
                 let _ = node.leave(within).await;
                 node.shutdown().await;
@@ -210,50 +214,50 @@ impl Fleet {
         }
     }
 
-    /// The events since the last call.
+    /// Returns the events recorded since the last call.
     pub fn heard(&self) -> Vec<Heard> {
-        self.ear.take()
+        self.recorder.take()
     }
 
-    /// Of the events since the last call of [`Self::heard`]: how often a node declared a running
-    /// instance dead, and how often it suspected one.
+    /// Returns how often a running instance was declared dead and how often one was suspected, since the last
+    /// call to [`Self::heard`].
     pub fn false_alarms(&self) -> (usize, usize) {
         let heard = self.heard();
         let count = |said| heard.iter().filter(|heard| heard.runs && heard.said == said).count();
         (count(Said::Dead), count(Said::Suspected))
     }
 
-    /// How often a node of another fleet was taken in.
+    /// Returns how often a node of another fleet was admitted.
     pub fn strangers(&self) -> usize {
-        self.ear.strangers()
+        self.recorder.strangers()
     }
 
-    /// The traffic of all running nodes so far.
+    /// Returns the cumulative traffic of all running nodes.
     pub fn load(&self) -> Load {
         self.running().map(|(_, node)| Load::of(node)).sum()
     }
 
-    /// Ends all nodes, and sums up their events.
+    /// Stops all nodes and returns a summary of their events.
     pub async fn end(mut self) -> Told {
-        let told = self.ear.told();
+        let told = self.recorder.told();
         for i in 0..self.nodes.len() {
             self.kill(i).await;
         }
         told
     }
 
-    /// Sets the links to node `i` and from it. `None` is a link without faults.
+    /// Sets the inbound and outbound links of node `i`. `None` removes the override.
     pub fn around(&self, i: usize, inward: Option<Link>, outward: Option<Link>) {
         self.network.set_inward(self.addr(i), inward);
         self.network.set_outward(self.addr(i), outward);
     }
 
-    /// The address of node `i`.
+    /// Returns the address of node `i`.
     pub fn addr(&self, i: usize) -> SocketAddr {
         addr(self.offset + i)
     }
 
-    /// The name of node `i`.
+    /// Returns the name of node `i`.
     pub fn name(&self, i: usize) -> String {
         format!("{}{i:05}", self.prefix)
     }

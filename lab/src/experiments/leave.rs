@@ -1,5 +1,5 @@
-//! I9: members of a large cluster leave, each within five seconds. It measures how soon the others
-//! know.
+//! I9: members of a large cluster leave with a five-second timeout. Measures how quickly their peers find
+//! out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,26 +10,24 @@ use tokio::time::{Instant, sleep};
 use super::Options;
 use super::fleet::Fleet;
 use super::member_events::{Said, Views};
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Row, mean, sum, time};
 
-/// The time limit of a leave.
-const WITHIN: Duration = Duration::from_secs(5);
+/// Timeout for a leave.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long events are recorded after the leaves.
-const LASTS: Duration = Duration::from_secs(60);
+const DURATION: Duration = Duration::from_secs(60);
 
-/// The results of one run.
 #[derive(Default)]
-struct Seen {
-    /// The duration of each call that has sent its leave message.
+struct RunResult {
+    /// Duration of each `leave` call that announced the leave.
     announced: Vec<Duration>,
-    /// The number of calls that have not.
+    /// Number of `leave` calls that failed to announce the leave.
     late: usize,
-    /// The time from the beginning of each leave until half of the members that stay, 99 in 100 of
-    /// them and all knew of it.
+    /// Time until 50 %, 99 % and 100 % of the remaining members knew of each leave.
     known: [Vec<Duration>; 3],
-    /// The number of members that left and that somebody declared dead.
+    /// Number of departed members that some peer declared dead.
     as_dead: usize,
     /// How often a member that stayed was declared dead.
     wrongly: usize,
@@ -38,15 +36,15 @@ struct Seen {
     bytes: f64,
 }
 
-async fn run(n: usize, leaving: usize, seed: u64, config: Config) -> Seen {
+async fn run(n: usize, leaving: usize, seed: u64, config: Config) -> RunResult {
     let mut fleet = Fleet::of(n, seed, config).await;
-    sleep(QUIET).await;
+    sleep(WARM_UP).await;
     drop(fleet.heard());
     let (who, before) = (fleet.some(leaving, seed), fleet.load());
-    let (begin, mut seen) = (Instant::now(), Seen::default());
+    let (begin, mut seen) = (Instant::now(), RunResult::default());
     let nodes: Vec<_> = who.iter().filter_map(|i| fleet.nodes[*i].clone()).collect();
     let leaves = nodes.iter().map(|node| async {
-        let report = node.leave(WITHIN).await;
+        let report = node.leave(LEAVE_TIMEOUT).await;
         let time = begin.elapsed();
         node.shutdown().await;
         report.is_ok_and(|report| report.announced).then_some(time)
@@ -60,7 +58,7 @@ async fn run(n: usize, leaving: usize, seed: u64, config: Config) -> Seen {
     for i in &who {
         fleet.kill(*i).await;
     }
-    sleep(LASTS).await;
+    sleep(DURATION).await;
     (seen.packets, seen.bytes) = fleet.load().since(before, n, begin.elapsed());
     let staying = n - who.len();
     let mut known: BTreeMap<usize, BTreeMap<usize, Instant>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! The traffic of nodes: what they send and receive.
+//! Traffic measurement.
 
 use std::iter::Sum;
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// The traffic of a node so far.
+    /// Returns the cumulative traffic of a node.
     pub fn of(node: &Cluster) -> Self {
         let metrics = node.metrics();
         Self {
@@ -27,10 +27,10 @@ impl Load {
         }
     }
 
-    /// The packets and bytes that each of `nodes` has sent in a second, on average, since `before`.
+    /// Returns the mean packets and bytes sent per node and second since `before`.
     pub fn since(self, before: Self, nodes: usize, time: Duration) -> (f64, f64) {
         let share = nodes as f64 * time.as_secs_f64();
-        // The counters of nodes that have ended meanwhile are gone.
+        // Totals can decrease, because the counters of stopped nodes are lost.
         let more = |now: u64, before: u64| now.saturating_sub(before) as f64 / share;
         (more(self.packets, before.packets), more(self.bytes, before.bytes))
     }
@@ -46,7 +46,7 @@ impl Sum for Load {
     }
 }
 
-/// The traffic of each node in each second.
+/// Per-second traffic samples for each node.
 #[derive(Clone, Debug, Default)]
 pub struct Rates {
     before: Vec<Option<Load>>,
@@ -56,7 +56,7 @@ pub struct Rates {
 }
 
 impl Rates {
-    /// Takes a sample. To be called once a second.
+    /// Takes a sample. Call this once per second.
     pub fn tick(&mut self, nodes: &[Option<Cluster>]) {
         self.before.resize(nodes.len(), None);
         for (before, node) in self.before.iter_mut().zip(nodes) {
@@ -73,7 +73,7 @@ impl Rates {
         }
     }
 
-    /// The rates of several runs together.
+    /// Merges the samples of several runs.
     pub fn of_all<'a>(runs: impl Iterator<Item = &'a Self>) -> Self {
         runs.fold(Self::default(), |mut all, run| {
             all.packets += run.packets;
@@ -83,15 +83,14 @@ impl Rates {
         })
     }
 
-    /// The mean packets sent, bytes sent and bytes received of a node in a second.
+    /// Returns the mean packets sent, bytes sent and bytes received per node and second.
     pub fn mean(&self) -> [f64; 3] {
         let share = self.sent.len().max(1) as f64;
         let sum = |values: &[u64]| values.iter().sum::<u64>() as f64 / share;
         [self.packets as f64 / share, sum(&self.sent), sum(&self.received)]
     }
 
-    /// The quantile `share` of the bytes that a node has sent in a second, and of those that it has
-    /// received.
+    /// Returns the `share` quantile of bytes sent and of bytes received, per node and second.
     pub fn quantile(&self, share: f64) -> [u64; 2] {
         [&self.sent, &self.received].map(|values| {
             let mut values = values.clone();

@@ -1,4 +1,4 @@
-//! The events of the nodes of an experiment about each other.
+//! Records the membership events of an experiment's nodes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -13,37 +13,36 @@ use super::table::Figure;
 /// The kind of an event about a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Said {
-    /// It has joined.
+    /// The member joined.
     Joined,
-    /// Its metadata has changed.
+    /// The member's metadata changed.
     Updated,
-    /// It has not answered a probe.
+    /// The member is suspected.
     Suspected,
-    /// It has refuted the suspicion.
+    /// The member refuted a suspicion.
     Refuted,
-    /// It was declared dead.
+    /// The member was declared dead.
     Dead,
-    /// It has left.
+    /// The member left.
     Left,
 }
 
-/// An event of a node about a member.
+/// A membership event observed by a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Heard {
     /// The time of the event.
     pub at: Instant,
-    /// The number of the node.
+    /// Index of the observing node.
     pub by: usize,
-    /// The number of the member.
+    /// Index of the member that the event is about.
     pub of: usize,
     /// The kind of the event.
     pub said: Said,
-    /// Whether that instance of the member ran at that time.
+    /// Whether that instance of the member was running at the time of the event.
     pub runs: bool,
 }
 
-/// The different memberships that nodes have seen. Each is a set of nodes, with a bit for each
-/// number.
+/// The distinct membership views that nodes have seen. Each view is a bit set of node indices.
 #[derive(Clone, Debug, Default)]
 pub struct Views(BTreeSet<Vec<u64>>);
 
@@ -54,8 +53,8 @@ impl Views {
         }
     }
 
-    /// The number of different memberships that a run has seen, and the number of different sizes,
-    /// which is what others have published. Of several runs it is the highest.
+    /// Returns columns for the number of distinct views and of distinct view sizes, each as the maximum over
+    /// all runs. Published results count sizes.
     pub(super) fn columns<'a>(all: impl Iterator<Item = &'a Self>) -> [(&'static str, Figure); 2] {
         let size = |view: &Vec<u64>| view.iter().map(|bits| bits.count_ones()).sum::<u32>();
         let counts =
@@ -65,7 +64,7 @@ impl Views {
     }
 }
 
-/// A summary of a fleet's events, from the time at which all nodes knew each other until their end.
+/// A summary of a fleet's events, from initial convergence until shutdown.
 #[derive(Clone, Debug, Default)]
 pub struct Told {
     /// How often a node declared a running instance dead.
@@ -74,16 +73,15 @@ pub struct Told {
     pub views: Views,
 }
 
-/// The recorder of all events of a fleet. Clones are the same one.
+/// Records all events of a fleet. Clones share their state.
 #[derive(Clone, Default)]
-pub(super) struct Ear(Rc<Inner>);
+pub(super) struct EventRecorder(Rc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     prefix: Cell<char>,
     heard: RefCell<Vec<Heard>>,
-    /// Whether joins are recorded. While a fleet starts, each node has such an event for each other
-    /// one.
+    /// Whether joins are recorded. This is off during startup, which produces a join for every pair of nodes.
     joins: Cell<bool>,
     /// The running instance of each node.
     running: RefCell<Vec<Option<NodeId>>>,
@@ -93,18 +91,18 @@ struct Inner {
     told: RefCell<Told>,
 }
 
-impl Ear {
-    /// A recorder for nodes whose names begin with `prefix`.
+impl EventRecorder {
+    /// Creates a recorder for nodes whose names begin with `prefix`.
     pub(super) fn new(prefix: char) -> Self {
         Self(Rc::new(Inner { prefix: Cell::new(prefix), ..Inner::default() }))
     }
 
-    /// Records joins from now on.
-    pub(super) fn hear_joins(&self) {
+    /// Starts recording joins.
+    pub(super) fn record_joins(&self) {
         self.0.joins.set(true);
     }
 
-    /// Records the events of node `i`, which has started.
+    /// Starts recording the events of node `i`.
     pub(super) fn begin(&self, i: usize, node: &Cluster) {
         {
             let mut running = self.0.running.borrow_mut();
@@ -116,19 +114,19 @@ impl Ear {
             self.0.views.borrow_mut()[i].clear();
             self.counts(i, i, true);
         }
-        // Changes that a node learns at the same time make one membership.
-        let (mut events, ear) = (Box::pin(node.events(Replay::None).ready_chunks(1024)), self.clone());
+        // Changes that arrive together count as a single view.
+        let (mut events, recorder) = (Box::pin(node.events(Replay::None).ready_chunks(1024)), self.clone());
         spawn(async move {
             while let Some(events) = events.next().await {
-                events.iter().for_each(|event| ear.hear(i, event));
-                if ear.0.joins.get() {
-                    ear.0.told.borrow_mut().views.see(&ear.0.views.borrow()[i]);
+                events.iter().for_each(|event| recorder.hear(i, event));
+                if recorder.0.joins.get() {
+                    recorder.0.told.borrow_mut().views.see(&recorder.0.views.borrow()[i]);
                 }
             }
         });
     }
 
-    /// Notes that node `i` does not run any more.
+    /// Marks node `i` as stopped.
     pub(super) fn end(&self, i: usize) {
         self.0.running.borrow_mut()[i] = None;
     }
@@ -156,7 +154,7 @@ impl Ear {
         self.0.heard.borrow_mut().push(Heard { at: Instant::now(), by, of, said, runs });
     }
 
-    /// Notes whether node `by` counts node `of` among the members from now on.
+    /// Records whether node `by` considers node `of` a member.
     fn counts(&self, by: usize, of: usize, there: bool) {
         let view = &mut self.0.views.borrow_mut()[by];
         let (word, bit) = (of / 64, 1 << (of % 64));
@@ -166,33 +164,33 @@ impl Ear {
         view[word] = if there { view[word] | bit } else { view[word] & !bit };
     }
 
-    /// Adds the membership that node `by` sees to `views`.
+    /// Adds the view of node `by` to `views`.
     pub(super) fn note(&self, by: usize, views: &mut Views) {
         views.see(&self.0.views.borrow()[by]);
     }
 
-    /// The number of a node of this fleet, by its name.
+    /// Returns the index of the named node, if it belongs to this fleet.
     pub(super) fn number(&self, name: &str) -> Option<usize> {
         name.strip_prefix(self.0.prefix.get())?.parse().ok()
     }
 
-    /// The events since the last call.
+    /// Returns the events recorded since the last call.
     pub(super) fn take(&self) -> Vec<Heard> {
         std::mem::take(&mut *self.0.heard.borrow_mut())
     }
 
-    /// The summary of all events so far.
+    /// Returns a summary of all events so far.
     pub(super) fn told(&self) -> Told {
         self.0.told.borrow().clone()
     }
 
-    /// How often a node of another fleet was taken in.
+    /// Returns how often a node of another fleet was admitted.
     pub(super) fn strangers(&self) -> usize {
         self.0.strangers.get()
     }
 }
 
-#[allow(clippy::disallowed_methods, reason = "a listener of an experiment is no part of a node")]
+#[allow(clippy::disallowed_methods, reason = "experiment tasks are not part of a node")]
 pub(super) fn spawn(task: impl Future<Output = ()> + 'static) {
     actix_rt::spawn(task);
 }

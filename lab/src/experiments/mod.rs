@@ -1,5 +1,5 @@
-//! Experiments: published ones run again, and ones that nobody has published, with the real code in virtual time. Each
-//! prints a table, with a line for each way of running a cluster that is compared.
+//! Published and new experiments, run against the real code in virtual time. Each experiment produces a table
+//! with a row per case and [`Policy`].
 
 mod address_reuse;
 mod broadcasts;
@@ -38,48 +38,48 @@ pub use table::{Figure, Row, json, markdown};
 use memberlist_tests::paused;
 
 /// The interval at which progress is printed.
-const TELL: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How an experiment is run.
+/// Options for running an experiment.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The number of nodes. None means the experiment's own.
+    /// Number of nodes. `None` uses the experiment's default.
     pub nodes: Option<usize>,
-    /// The only share of lost packets at which `swim` runs. None means its own.
+    /// Fraction of packets lost in `swim`. `None` uses the default set of loss rates.
     pub loss: Option<f64>,
-    /// The only policy to run. None means all.
+    /// The policy to run. `None` runs all policies.
     pub policy: Option<Policy>,
     /// The number of runs for each row of the table.
     pub repeats: u64,
-    /// The seed of the first run; the next runs have the seeds that follow.
+    /// Seed of the first run. Later runs use consecutive seeds.
     pub seed: u64,
-    /// The number of runs at the same time.
+    /// Number of concurrent runs.
     pub threads: usize,
-    /// Settings that differ from those of [`Policy::Ours`], as they stand in a file.
+    /// Overrides for the settings of [`Policy::Ours`], in configuration file format.
     pub set: Vec<(String, serde_json::Value)>,
 }
 
 impl Options {
-    /// The settings of a policy, with those of `set` changed.
+    /// Returns the configuration for `policy`. The overrides in `set` apply only to [`Policy::Ours`].
     ///
     /// # Panics
-    /// If [`Options::check`] finds something.
+    /// Panics if [`Options::check`] fails.
     pub fn config(&self, policy: Policy) -> Config {
         match policy {
-            Policy::Ours => self.check().expect("settings that there are"),
+            Policy::Ours => self.check().expect("overrides should be valid"),
             Policy::Memberlist => policy.config(),
         }
     }
 
-    /// The settings of [`Policy::Ours`], with those of `set` changed.
+    /// Returns the configuration of [`Policy::Ours`] with the overrides in `set` applied.
     ///
     /// # Errors
-    /// If `set` names no setting, or a value is not valid.
+    /// Fails if `set` contains an unknown setting or an invalid value.
     pub fn check(&self) -> Result<Config, String> {
         let mut data = serde_json::to_value(Policy::Ours.config()).map_err(|error| error.to_string())?;
         for (name, value) in &self.set {
             let known = data.get_mut(name).filter(|_| name != "preset");
-            *known.ok_or_else(|| format!("{name} is no setting"))? = value.clone();
+            *known.ok_or_else(|| format!("unknown setting {name}"))? = value.clone();
         }
         let config: Config = serde_json::from_value(data).map_err(|error| error.to_string())?;
         config.validate().map_err(|error| error.to_string())?;
@@ -91,26 +91,25 @@ impl Options {
         Policy::ALL.into_iter().filter(move |policy| only.is_none_or(|only| only == *policy))
     }
 
-    /// A row for each case and each policy.
+    /// Returns a row for each case and policy.
     fn rows<C: Copy>(&self, cases: impl IntoIterator<Item = C>, row: impl Fn(C, Policy) -> Row) -> Vec<Row> {
         let pairs = cases.into_iter().flat_map(|case| self.policies().map(move |policy| (case, policy)));
         pairs.map(|(case, policy)| row(case, policy)).collect()
     }
 
-    /// The seeds of the runs for each row.
+    /// Returns the seeds to run for each row.
     fn seeds(&self) -> impl Iterator<Item = u64> + use<> {
         let first = self.seed;
         (0..self.repeats).map(move |repeat| first + repeat)
     }
 
-    /// The results of one run for each seed, in virtual time.
+    /// Calls `run` once per seed in virtual time, and returns the results.
     fn runs<T: Send>(&self, run: impl AsyncFn(u64) -> T + Sync) -> Vec<T> {
         self.each(self.seeds(), |seed| paused(run(seed)))
     }
 
-    /// The results of all `runs`, in their order, from as many threads as the options say. A run is
-    /// described by its seed, or by more where seeds are not unique. If the runs take long, the
-    /// number of those that are done is printed now and then.
+    /// Calls `run` for each item of `runs` on the configured number of threads, and returns the results in
+    /// order. Prints progress periodically.
     fn each<R: Copy + Sync, T: Send>(
         &self,
         runs: impl Iterator<Item = R>,
@@ -130,7 +129,7 @@ impl Options {
                         let one = run(*this);
                         let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
                         seen.0.push((at, one));
-                        if seen.1.elapsed() > TELL && seen.0.len() < runs.len() {
+                        if seen.1.elapsed() > PROGRESS_INTERVAL && seen.0.len() < runs.len() {
                             seen.1 = Instant::now();
                             eprintln!("{} of {} runs", seen.0.len(), runs.len());
                         }
@@ -148,53 +147,45 @@ type Run = fn(&Options) -> Vec<Row>;
 
 /// All experiments: name, description, and the function that runs it.
 pub const ALL: &[(&str, &str, Run)] = &[
-    ("swim", "one of N nodes is gone: who says so when", crash::swim),
-    ("scalecube", "one of N nodes says something else of itself: who knows when", crash::scalecube),
-    ("lifeguard-threshold", "some of 128 members stop once", slow_members::threshold),
+    ("swim", "one of N nodes crashes: detection time", crash::swim),
+    ("scalecube", "one of N nodes updates its metadata: dissemination time", crash::scalecube),
+    ("lifeguard-threshold", "some of 128 members block once", slow_members::threshold),
+    ("lifeguard-interval", "some of 128 members block repeatedly for two minutes", slow_members::interval),
+    ("starved", "some of 128 members repeatedly read late for two minutes", slow_members::starved),
     (
-        "lifeguard-interval",
-        "some of 128 members stop again and again, for two minutes",
-        slow_members::interval,
+        "frozen-hosts",
+        "some of 128 hosts freeze for a few seconds, including their kernels",
+        standstill::frozen,
     ),
-    ("starved", "some of 128 members read late, again and again, for two minutes", slow_members::starved),
-    ("frozen-hosts", "hosts among 128 stand still for some seconds, kernels included", standstill::frozen),
-    (
-        "stopped",
-        "processes among 128 stand still for some seconds, and their kernels do not",
-        standstill::stopped,
-    ),
+    ("stopped", "some of 128 processes pause for a few seconds while their kernels run", standstill::stopped),
     (
         "rapid-flipflop",
-        "one in a hundred hears nothing for 20 s, then all for 20 s, and so on",
+        "1 % of members lose all inbound traffic for 20 s of every 40 s",
         partial_failures::flipflop,
     ),
+    ("rapid-loss80", "1 % of members lose 80 % of inbound or outbound packets", partial_failures::loss80),
+    ("rapid-bootstrap", "1,000 nodes start simultaneously, ten seconds after the first", rapid::bootstrap),
+    ("rapid-crash", "ten of 1,000 nodes crash simultaneously", rapid::crash),
+    ("I1", "all 4,500 nodes restart within a minute, without rejoin files", restart::mass),
+    ("restart-at-once", "a quarter of 2,000 nodes restart simultaneously", restart::at_once),
+    ("I2", "one member can reach only one peer", partial_failures::semi_detached),
     (
-        "rapid-loss80",
-        "one in a hundred loses four in five packets, on their way in or out",
-        partial_failures::loss80,
+        "I3",
+        "half of the nodes, or a single node, are partitioned for ten minutes",
+        partial_failures::partition,
     ),
-    ("rapid-bootstrap", "1,000 nodes start at once, ten seconds after the first", rapid::bootstrap),
-    ("rapid-crash", "ten of 1,000 crash at once", rapid::crash),
-    ("I1", "all of 4,500 nodes are started anew within a minute, without their records", restart::mass),
-    ("restart-at-once", "a quarter of 2,000 nodes are started anew in the same moment", restart::at_once),
-    ("I2", "one member reaches one other alone", partial_failures::semi_detached),
-    ("I3", "halves, or one and the rest, are apart for ten minutes", partial_failures::partition),
-    (
-        "I4",
-        "streams to a member come about and carry nothing; its datagrams are lost one way",
-        partial_failures::blackhole,
-    ),
-    ("I5", "a node of one cluster gets the address of another one's node", address_reuse::address),
-    ("I6", "members come and go all the time", churn::come_and_go),
-    ("I7", "a node joins 1,000 addresses, at half of which nobody is, or at all but one", dead_seeds::dead),
-    ("I8", "a member's network is gone: each send fails", partial_failures::no_network),
-    ("I9", "members of a cluster of 3,600 leave, each within five seconds", leave::at_scale),
-    ("I10", "programs broadcast while members come and go", churn::broadcasts),
-    ("I11", "one or ten in a hundred stand still for a minute", partial_failures::stopped),
-    ("scale", "what a calm cluster costs, by its size: processor time and memory", scale::cost),
+    ("I4", "a member accepts streams but receives no data or datagrams", partial_failures::blackhole),
+    ("I5", "a node reuses the address of a crashed node of another cluster", address_reuse::address),
+    ("I6", "continuous churn", churn::come_and_go),
+    ("I7", "a node joins through 1,000 addresses, of which half or all but one are down", dead_seeds::dead),
+    ("I8", "a member's network is down, so every send fails", partial_failures::no_network),
+    ("I9", "members of a cluster of 3,600 leave with a five-second timeout", leave::at_scale),
+    ("I10", "application broadcasts during churn", churn::broadcasts),
+    ("I11", "1 % or 10 % of members block for a minute", partial_failures::stopped),
+    ("scale", "CPU time and memory of an idle cluster, by size", scale::cost),
 ];
 
-/// Runs an experiment, if there is one of that name.
+/// Runs the named experiment. Returns `None` if the name is unknown.
 pub fn run(name: &str, options: &Options) -> Option<Vec<Row>> {
     ALL.iter().find(|(known, ..)| *known == name).map(|(.., run)| run(options))
 }

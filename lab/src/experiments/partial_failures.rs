@@ -1,5 +1,5 @@
-//! Members that fail in part: the set-ups of Rapid (USENIX ATC 2018, section 7) with one-way loss,
-//! and those that users have met.
+//! Partial failures: the one-way loss scenarios of Rapid (USENIX ATC 2018, section 7), and scenarios reported
+//! by users.
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -17,7 +17,7 @@ fn lost() -> Link {
     Link { cut: true, ..Link::default() }
 }
 
-/// A failure of some members in a cluster whose nodes know seeds.
+/// Describes a partial failure in a cluster that has seeds.
 fn failure(what: &str, nodes: usize, faulty: usize, lasts: Duration) -> PartialFailure<'_> {
     PartialFailure { what, nodes, faulty, lasts, has_seeds: true }
 }
@@ -67,8 +67,8 @@ pub(super) fn partition(options: &Options) -> Vec<Row> {
     let nodes = options.nodes.unwrap_or(32);
     let mut rows = Vec::new();
     for (what, apart) in [("half", nodes / 2), ("one", 1)] {
-        // The nodes themselves work: none counts as faulty, and "false" is what one side says of
-        // the other.
+        // No node counts as faulty, so the "false" columns count what each side of the partition reports
+        // about the other side.
         let lasts = Duration::from_secs(600);
         let failure = PartialFailure { what, nodes, faulty: 0, lasts, has_seeds: false };
         rows.extend(failure.rows(options, async |fleet, _, _| {
@@ -100,9 +100,9 @@ pub(super) fn no_network(options: &Options) -> Vec<Row> {
     })
 }
 
-/// I11: some members stand still for a minute, as a process does that is stopped by a signal, or
-/// whose virtual machine is moved. Nothing gets into such a member, nor out of it. Its timers go
-/// on, which is worse than a real stop: when the member goes on, it suspects all others.
+/// I11: some members block for a minute, like a process stopped by a signal or a migrating virtual machine.
+/// They neither send nor receive. Their timers keep running, which is worse than a real pause, because they
+/// suspect all peers when they resume.
 pub(super) fn stopped(options: &Options) -> Vec<Row> {
     let n = options.nodes.unwrap_or(200);
     let mut rows = Vec::new();

@@ -1,4 +1,4 @@
-//! Charts of the results of experiments, from their lines of JSON.
+//! Draws charts from the JSON output of experiments.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,15 +18,14 @@ type Drawn<T> = Result<T, Box<dyn std::error::Error>>;
 
 const FONT: &str = "sans-serif";
 
-/// Colours of the policies, in their order.
+/// Colour of each policy, in the order of `Policy::ALL`.
 const COLOURS: [RGBColor; 2] = [RGBColor(170, 60, 50), RGBColor(40, 90, 160)];
 
-/// Draws a chart from lines of JSON. `grid` has a field for each number of slow members and each
-/// length of a stop, with the figure of a column in it. `detection` is the time until a crashed
-/// member is declared dead, by the size of the cluster.
+/// Draws an SVG chart from JSON lines. `grid` is a heat map of `column` by number of slow members and pause
+/// duration. `detection` plots crash detection time against cluster size.
 ///
 /// # Errors
-/// If there is no such chart, or the lines do not hold what it needs.
+/// Fails if the chart is unknown or the input lacks the required data.
 pub fn plot(chart: &str, column: Option<&str>, lines: &str) -> Result<String, String> {
     let lines: Vec<Line> = lines
         .lines()
@@ -37,7 +36,7 @@ pub fn plot(chart: &str, column: Option<&str>, lines: &str) -> Result<String, St
     let drawn = match chart {
         "grid" => grid(&lines, column.unwrap_or("false_dead"), &mut svg),
         "detection" => detection(&lines, &mut svg),
-        _ => return Err(format!("{chart} is no chart")),
+        _ => return Err(format!("unknown chart {chart}")),
     };
     drawn.map_err(|error| error.to_string())?;
     Ok(svg)
@@ -51,14 +50,14 @@ fn is_of(line: &Line, policy: Policy) -> bool {
     line.get("policy").and_then(Value::as_str) == Some(policy.name())
 }
 
-/// The different values of a column, sorted, with three decimals.
+/// Returns the distinct values of a column, sorted and truncated to three decimals.
 fn values(lines: &[Line], column: &str) -> Vec<f64> {
     let all: BTreeSet<_> =
         lines.iter().filter_map(|line| number(line, column)).map(|value| (value * 1000.0) as i64).collect();
     all.into_iter().map(|value| value as f64 / 1000.0).collect()
 }
 
-/// The figure of a field: the sum of counts, or the mean of seconds.
+/// Returns the value of a grid cell: the sum for counts, or the mean for seconds.
 fn field(lines: &[&Line], column: &str) -> Option<f64> {
     let all: Vec<_> = lines.iter().filter_map(|line| number(line, column)).collect();
     let sum: f64 = all.iter().sum();
@@ -72,10 +71,10 @@ fn field(lines: &[&Line], column: &str) -> Option<f64> {
 fn grid(lines: &[Line], column: &str, svg: &mut String) -> Drawn<()> {
     let (slow, stopped) = (values(lines, "slow"), values(lines, "stopped_s"));
     if slow.is_empty() || stopped.is_empty() {
-        return Err("these lines are of no grid".into());
+        return Err("input lacks the columns `slow` and `stopped_s`".into());
     }
     if values(lines, column).is_empty() {
-        return Err(format!("no line has a number under {column}").into());
+        return Err(format!("no numeric values in column {column}").into());
     }
     let fields = |policy: Policy| {
         let mut fields = BTreeMap::new();
@@ -107,7 +106,7 @@ fn grid(lines: &[Line], column: &str, svg: &mut String) -> Drawn<()> {
             .y_label_area_size(52)
             .build_cartesian_2d(0.0..wide, 0.0..high)?;
         let label = |values: &[f64], at: f64, of: fn(f64) -> String| {
-            // Labels stand in the middle of their fields.
+            // Centre the labels on their cells.
             let here = (at.fract() - 0.5).abs() < 0.01;
             values.get(at as usize).filter(|_| here).map_or(String::new(), |value| of(*value))
         };
@@ -154,7 +153,7 @@ fn detection(lines: &[Line], svg: &mut String) -> Drawn<()> {
     let lines: Vec<_> = lines.iter().filter(silent).cloned().collect();
     let sizes = values(&lines, "nodes");
     let (Some(least), Some(most)) = (sizes.first(), sizes.last()) else {
-        return Err("these lines are not of swim".into());
+        return Err("input has no `swim` rows for a host crash without loss".into());
     };
     let columns = [
         ("dead_s", "dead, first (median)"),
@@ -165,7 +164,7 @@ fn detection(lines: &[Line], svg: &mut String) -> Drawn<()> {
     let root = SVGBackend::with_string(svg, (860, 380)).into_drawing_area();
     root.fill(&WHITE)?;
     let mut chart = ChartBuilder::on(&root)
-        .caption("One of N is gone with its host: how soon it is held for dead", (FONT, 16))
+        .caption("Time to detect the crash of one of N hosts", (FONT, 16))
         .margin(8)
         .x_label_area_size(40)
         .y_label_area_size(46)

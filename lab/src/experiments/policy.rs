@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use actix_memberlist::Config;
 
-/// How the nodes of an experiment are set up.
+/// The configuration used by the nodes of an experiment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// As HashiCorp's memberlist 0.6 is by default: its constants, and none of what was added to them here.
+    /// The defaults of HashiCorp's memberlist 0.6, with this library's extensions disabled.
     Memberlist,
-    /// As this library is by default.
+    /// This library's defaults.
     Ours,
 }
 
 impl Policy {
-    /// Both.
+    /// All policies.
     pub const ALL: [Self; 2] = [Self::Memberlist, Self::Ours];
 
-    /// Its name, for tables.
+    /// Returns the name used in tables.
     pub fn name(self) -> &'static str {
         match self {
             Self::Memberlist => "memberlist",
@@ -25,13 +25,13 @@ impl Policy {
         }
     }
 
-    /// The settings, for a network of one site.
+    /// Returns the policy's LAN configuration.
     pub fn config(self) -> Config {
         match self {
             Self::Ours => Config::lan(),
             Self::Memberlist => Config {
-                // A helper without an answer sends its nack after a ping's time-out, which is when
-                // the asker stops waiting.
+                // In memberlist, a helper sends its nack only after the ping timeout, when the requester
+                // stops waiting.
                 early_nacks: false,
                 own_verdicts: false,
                 early_verdicts: false,
@@ -42,8 +42,8 @@ impl Policy {
                 compare_views: false,
                 flap_probation: Duration::ZERO,
                 flap_limit: 0,
-                // A dead member is forgotten when gossip to the dead ends, and nobody tries to
-                // reconnect to it.
+                // In memberlist, a dead member is forgotten when gossip to the dead ends, and no node tries
+                // to reconnect.
                 dead_retention: Duration::from_secs(30),
                 left_retention: Duration::from_secs(30),
                 max_tombstones: 0,

@@ -1,5 +1,4 @@
-//! The other two set-ups of Rapid (USENIX ATC 2018, section 7): a cluster that comes up at once, and ten members that
-//! crash at once.
+//! The bootstrap and concurrent crash scenarios of Rapid (USENIX ATC 2018, section 7).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,13 +17,13 @@ use super::table::{Row, sum, time};
 /// How long the first node is alone.
 const ALONE: Duration = Duration::from_secs(10);
 
-/// The time limit for agreement after the others have started.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// Timeout for convergence after the remaining nodes have started.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The results of one start of a cluster.
+/// The results of one bootstrap.
 #[derive(Default)]
 struct Start {
-    /// The time until each node knew as many members as there are.
+    /// Time until each node's view reached the full cluster size.
     full: Vec<Duration>,
     agreed: Option<Duration>,
     /// The memberships that nodes have seen, sampled once a second.
@@ -45,7 +44,7 @@ async fn start(n: usize, seed: u64, config: Config) -> Start {
     }
     let (mut seen, mut waiting, mut second) = (Start::default(), (0..n).collect::<Vec<_>>(), 0);
     seen.rates.tick(&fleet.nodes);
-    while seen.agreed.is_none() && begin.elapsed() < PATIENCE {
+    while seen.agreed.is_none() && begin.elapsed() < TIMEOUT {
         sleep(Duration::from_millis(100)).await;
         let now = begin.elapsed();
         let size = |i: usize| fleet.nodes[i].as_ref().map_or(0, |node| node.view().alive_count());
@@ -56,7 +55,7 @@ async fn start(n: usize, seed: u64, config: Config) -> Start {
         });
         let agreed = fleet.agrees();
         seen.agreed = agreed.then_some(now);
-        // The last second may be a part of one.
+        // The last sample may cover less than a second.
         if agreed || now.as_secs() > second {
             second = now.as_secs();
             fleet.note(&BTreeSet::new(), &mut seen.views);
@@ -67,7 +66,7 @@ async fn start(n: usize, seed: u64, config: Config) -> Start {
     seen
 }
 
-/// One node starts, and ten seconds later all others at once, which know the first alone.
+/// Starts one seed node, and ten seconds later all other nodes simultaneously.
 pub(super) fn bootstrap(options: &Options) -> Vec<Row> {
     let n = options.nodes.unwrap_or(1000);
     let row = |policy: Policy| {
@@ -97,7 +96,7 @@ pub(super) fn bootstrap(options: &Options) -> Vec<Row> {
     options.policies().map(row).collect()
 }
 
-/// One in a hundred members crashes at the same time, each with its host.
+/// Crashes 1 % of the members (at most ten) and their hosts simultaneously.
 pub(super) fn crash(options: &Options) -> Vec<Row> {
     let nodes = options.nodes.unwrap_or(1000);
     let (faulty, lasts) = ((nodes / 100).clamp(1, 10), Duration::from_secs(60));

@@ -1,5 +1,5 @@
-//! A cluster in which some members have a fault for a while: what the other members see, and how
-//! soon all agree after it.
+//! Injects a temporary fault into some members. Measures what the healthy members observe, and how quickly
+//! the cluster converges afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,43 +13,40 @@ use super::member_events::{Said, Views};
 use super::table::{Row, sum, time};
 
 /// The time between the start of a cluster and a fault.
-pub(super) const QUIET: Duration = Duration::from_secs(15);
+pub(super) const WARM_UP: Duration = Duration::from_secs(15);
 
-/// The time limit for agreement after a fault.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Timeout for convergence after a fault.
+const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long events are still counted after that.
-const ECHO: Duration = Duration::from_secs(10);
+/// How long events are still counted after convergence.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
-/// A fault of some members of a cluster.
+/// A fault that affects some members of a cluster.
 pub(super) struct PartialFailure<'a> {
     pub(super) what: &'a str,
     pub(super) nodes: usize,
-    /// The number of faulty members. Which ones follows from the seed.
+    /// Number of faulty members. The seed determines which members are chosen.
     pub(super) faulty: usize,
     pub(super) lasts: Duration,
-    /// Whether nodes know where to look for others. If not, they know only the members that they
-    /// have met.
+    /// Whether nodes have live seeds. Without seeds, nodes know only the members that they have met.
     pub(super) has_seeds: bool,
 }
 
-/// The results of one run.
 #[derive(Default)]
-struct Seen {
-    /// How often a member without a fault declared another one dead.
+struct RunResult {
+    /// Number of times a healthy member declared a healthy member dead.
     wrongly: usize,
-    /// How often a member without a fault suspected another one.
-    doubted: usize,
-    /// The time until each faulty member was declared dead by the first member without a fault.
+    /// Number of times a healthy member suspected a healthy member.
+    false_suspected: usize,
+    /// Time until each faulty member was first declared dead by a healthy member.
     found: Vec<Duration>,
-    /// The time until all members without a fault held each faulty one for dead or left at once.
+    /// Time until each faulty member was dead or had left in all healthy members' views at the same time.
     removed: Vec<Duration>,
-    /// How often a faulty member joined again, as members without a fault saw it, during the fault.
+    /// Number of rejoins of faulty members that healthy members observed during the fault.
     returns: usize,
-    /// The number of faulty members that at least one member without a fault counts when the fault
-    /// ends.
+    /// Number of faulty members that a healthy member still lists when the fault ends.
     still_in: usize,
-    /// The memberships that members without a fault have seen.
+    /// The views that healthy members have seen.
     views: Views,
     /// The time from the end of the fault until all agreed.
     agreed: Option<Duration>,
@@ -58,8 +55,8 @@ struct Seen {
 }
 
 impl PartialFailure<'_> {
-    /// Measures the failure with each policy. `set` sets the faults of the members given to it, for
-    /// a time since the beginning, and returns the time at which it is to be called next.
+    /// Measures the failure under each policy. `set` receives the faulty members and the elapsed time, and
+    /// injects the fault. It returns the elapsed time at which to call it again.
     pub(super) fn rows(
         &self,
         options: &Options,
@@ -95,11 +92,11 @@ impl PartialFailure<'_> {
         fleet: &mut Fleet,
         faulty: &BTreeSet<usize>,
         set: impl AsyncFn(&mut Fleet, &BTreeSet<usize>, Duration) -> Duration,
-    ) -> Seen {
-        sleep(QUIET).await;
+    ) -> RunResult {
+        sleep(WARM_UP).await;
         drop(fleet.heard());
         let begin = Instant::now();
-        let mut seen = Seen::default();
+        let mut seen = RunResult::default();
         seen.rates.tick(&fleet.nodes);
         let mut next = Duration::ZERO;
         while begin.elapsed() < self.lasts {
@@ -120,7 +117,7 @@ impl PartialFailure<'_> {
             fleet.network.fail_sends(fleet.addr(i), None);
             fleet.network.resume(fleet.addr(i));
         }
-        while seen.agreed.is_none() && end.elapsed() < PATIENCE {
+        while seen.agreed.is_none() && end.elapsed() < TIMEOUT {
             let second = Instant::now();
             while !fleet.agrees() && second.elapsed() < Duration::from_secs(1) {
                 sleep(Duration::from_millis(100)).await;
@@ -128,14 +125,14 @@ impl PartialFailure<'_> {
             seen.agreed = fleet.agrees().then(|| end.elapsed());
             fleet.note(faulty, &mut seen.views);
         }
-        sleep(ECHO).await;
+        sleep(SETTLE_TIME).await;
         seen.count(fleet, faulty, begin, end);
         seen
     }
 }
 
-impl Seen {
-    /// Counts the events of members without a fault.
+impl RunResult {
+    /// Counts the events observed by healthy members.
     fn count(&mut self, fleet: &Fleet, faulty: &BTreeSet<usize>, begin: Instant, end: Instant) {
         let healthy = fleet.running().filter(|(i, _)| !faulty.contains(i)).count();
         let (mut found, mut removed) = (BTreeSet::new(), BTreeSet::new());
@@ -144,7 +141,7 @@ impl Seen {
             let during = heard.at <= end;
             match (heard.said, faulty.contains(&heard.of)) {
                 (Said::Dead, false) => self.wrongly += 1,
-                (Said::Suspected, false) => self.doubted += 1,
+                (Said::Suspected, false) => self.false_suspected += 1,
                 (Said::Dead | Said::Left, true) if during => {
                     if found.insert(heard.of) {
                         self.found.push(heard.at - begin);
@@ -165,7 +162,7 @@ impl Seen {
     }
 }
 
-fn columns(seen: &[Seen]) -> Row {
+fn columns(seen: &[RunResult]) -> Row {
     let rates = Rates::of_all(seen.iter().map(|seen| &seen.rates));
     let ([packets, sent, received], [sent_99, received_99]) = (rates.mean(), rates.quantile(0.99));
     let [sent_most, received_most] = rates.quantile(1.0);
@@ -173,7 +170,7 @@ fn columns(seen: &[Seen]) -> Row {
     vec![
         ("runs", seen.len().into()),
         ("false_dead", sum(seen, |seen| seen.wrongly)),
-        ("false_suspected", sum(seen, |seen| seen.doubted)),
+        ("false_suspected", sum(seen, |seen| seen.false_suspected)),
         ("found", sum(seen, |seen| seen.found.len())),
         ("found_s", time(seen, 0.5, |seen| seen.found.clone())),
         ("found_p99_s", time(seen, 0.99, |seen| seen.found.clone())),

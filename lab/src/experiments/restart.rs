@@ -1,4 +1,5 @@
-//! Restarts of nodes that do not know their last incarnation: all within a minute (I1), or a quarter at once.
+//! Restarts of nodes that have lost their last incarnation: all nodes within a minute (I1), or a quarter
+//! simultaneously.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,43 +14,42 @@ use super::fleet::Fleet;
 use super::load::Rates;
 use super::member_events::Views;
 use super::policy::Policy;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Row, sum, time};
 
 /// The time within which all nodes are restarted.
-const WITHIN: Duration = Duration::from_secs(60);
+const RESTART_WINDOW: Duration = Duration::from_secs(60);
 
-/// How long each process is gone.
-const AWAY: Duration = Duration::from_secs(2);
+/// Downtime of each process.
+const DOWNTIME: Duration = Duration::from_secs(2);
 
-/// The time limit for agreement after the last start.
-const PATIENCE: Duration = Duration::from_secs(600);
+/// Timeout for convergence after the last start.
+const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The results of one run.
 #[derive(Default)]
-struct Seen {
-    /// How often a node declared a running instance dead, and how often it suspected one.
+struct RunResult {
+    /// Number of times a running instance was declared dead.
     wrongly: usize,
-    doubted: usize,
+    false_suspected: usize,
     views: Views,
     /// The time from the last start until all agreed.
     agreed: Option<Duration>,
     rates: Rates,
 }
 
-async fn run(n: usize, seed: u64, config: Config) -> Seen {
+async fn run(n: usize, seed: u64, config: Config) -> RunResult {
     let mut fleet = Fleet::of(n, seed, config).await;
-    sleep(QUIET).await;
+    sleep(WARM_UP).await;
     drop(fleet.heard());
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut plan = Vec::new();
     for i in 0..n {
-        let end = Duration::from_millis(rng.random_range(0..WITHIN.as_millis() as u64));
-        plan.extend([(end, i, false), (end + AWAY, i, true)]);
+        let end = Duration::from_millis(rng.random_range(0..RESTART_WINDOW.as_millis() as u64));
+        plan.extend([(end, i, false), (end + DOWNTIME, i, true)]);
     }
     plan.sort_unstable();
     let (begin, mut plan) = (Instant::now(), plan.into_iter().peekable());
-    let mut seen = Seen::default();
+    let mut seen = RunResult::default();
     seen.rates.tick(&fleet.nodes);
     let mut last = begin;
     for second in 1.. {
@@ -69,11 +69,11 @@ async fn run(n: usize, seed: u64, config: Config) -> Seen {
         }
         fleet.note(&BTreeSet::new(), &mut seen.views);
         seen.rates.tick(&fleet.nodes);
-        if seen.agreed.is_some() || plan.peek().is_none() && last.elapsed() > PATIENCE {
+        if seen.agreed.is_some() || plan.peek().is_none() && last.elapsed() > TIMEOUT {
             break;
         }
     }
-    (seen.wrongly, seen.doubted) = fleet.false_alarms();
+    (seen.wrongly, seen.false_suspected) = fleet.false_alarms();
     fleet.end().await;
     seen
 }
@@ -90,7 +90,7 @@ pub(super) fn mass(options: &Options) -> Vec<Row> {
             ("nodes", n.into()),
             ("runs", seen.len().into()),
             ("false_dead", sum(&seen, |seen| seen.wrongly)),
-            ("false_suspected", sum(&seen, |seen| seen.doubted)),
+            ("false_suspected", sum(&seen, |seen| seen.false_suspected)),
             views,
             sizes,
             ("agreed_s", time(&seen, 0.5, |seen| seen.agreed)),
@@ -104,14 +104,14 @@ pub(super) fn mass(options: &Options) -> Vec<Row> {
     options.policies().map(row).collect()
 }
 
-/// The results of a run in which a quarter of the nodes restart at once.
+/// The results of a run in which a quarter of the nodes restart simultaneously.
 #[derive(Default)]
 struct AtOnce {
-    /// The time until each of the other nodes knew all new instances, the shortest first.
+    /// Time until each surviving node knew all new instances, in ascending order.
     right: Vec<Option<Duration>>,
     wrongly: usize,
-    /// The most members that one of them held for dead at a time, and the longest queue of gossip of one
-    /// whose view has just become right.
+    /// Maximum number of dead members in any surviving node's view. `queued` is the longest gossip queue at
+    /// the moment a view became correct.
     held_for_dead: usize,
     queued: u64,
     views: Views,
@@ -147,7 +147,7 @@ async fn run_at_once(n: usize, seed: u64, config: Config) -> AtOnce {
         if quarter % 4 == 0 {
             fleet.note(&BTreeSet::new(), &mut seen.views);
             seen.rates.tick(&fleet.nodes);
-            if wrong.is_empty() || begin.elapsed() > PATIENCE {
+            if wrong.is_empty() || begin.elapsed() > TIMEOUT {
                 break;
             }
         }

@@ -1,4 +1,4 @@
-//! The processor time that a virtual second of a calm cluster takes, and the memory of its nodes.
+//! Measures the CPU time per virtual second and the memory use of an idle cluster.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use tokio::time::sleep;
 
 use super::Options;
 use super::fleet::Fleet;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::Row;
 use memberlist_tests::paused;
 
-/// How long the calm cluster is measured.
+/// Duration of the measurement.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Each size once, one after the other.
+/// Measures each cluster size once, sequentially.
 pub(super) fn cost(options: &Options) -> Vec<Row> {
     let sizes = options.nodes.map_or(vec![100, 300, 1000], |n| vec![n]);
     options.rows(sizes, |n, policy| {
@@ -24,12 +24,12 @@ pub(super) fn cost(options: &Options) -> Vec<Row> {
             let mut fleet = Fleet::new(options.seed, options.config(policy));
             fleet.gather(n).await;
             let (together, together_cpu) = (begin.elapsed(), cpu.elapsed());
-            // Joins are gossiped for a while after all know of them.
+            // Joins are still gossiped for a while after convergence.
             while fleet.running().any(|(_, node)| node.metrics().news_queued > 0) {
                 sleep(Duration::from_secs(1)).await;
             }
             let told = begin.elapsed();
-            sleep(QUIET).await;
+            sleep(WARM_UP).await;
             let (before, cpu) = (fleet.load(), ThreadTime::now());
             sleep(IDLE).await;
             let cpu = cpu.elapsed().as_secs_f64() / IDLE.as_secs_f64();
@@ -53,7 +53,7 @@ pub(super) fn cost(options: &Options) -> Vec<Row> {
     })
 }
 
-/// The resident memory of this process, where the system has such a file.
+/// Returns the resident memory of this process in kB, if `/proc` is available.
 fn resident_kb() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.split_whitespace().next()?.parse().ok())

@@ -1,5 +1,6 @@
-//! Lifeguard's measurements (arXiv 1707.00788, section V): some members block before each send and after each receive,
-//! once (threshold) or again and again (interval). The same with members that only read late.
+//! The Lifeguard experiments (arXiv 1707.00788, section V). Some members block before each send and after
+//! each receive, either once (threshold) or repeatedly (interval). In a third variant, members only read
+//! late.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -16,24 +17,23 @@ use super::Options;
 use super::fleet::Fleet;
 use super::member_events::{Said, Views};
 use super::policy::Policy;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Figure, Row, mean, sum, time};
 use crate::simulator::LAG;
 use memberlist_tests::paused;
 
-/// The results of one run.
 #[derive(Default)]
-struct Seen {
-    /// How often a member declared one without a fault dead.
+struct RunResult {
+    /// Number of times a healthy member was declared dead.
     wrongly: usize,
-    /// How often a member without a fault did so.
+    /// Number of those false positives that healthy members observed.
     wrongly_by_healthy: usize,
-    /// The time until each slow member was declared dead by one without a fault.
+    /// Time until each slow member was first declared dead by a healthy member.
     found: Vec<Duration>,
-    /// How often a member declared a slow one dead.
+    /// Number of times a slow member was declared dead.
     slow_dead: usize,
-    /// The time until all members without a fault had declared a slow one dead, for each of which
-    /// all did.
+    /// Time until all healthy members had declared a slow member dead, for each slow member where that
+    /// happened.
     known: Vec<Duration>,
     views: Views,
     packets: f64,
@@ -41,11 +41,10 @@ struct Seen {
     agreed: Option<Duration>,
 }
 
-/// Makes a host slow, or ends that.
+/// Turns a host's slowness on or off.
 type Slow = fn(&MemoryNetwork, SocketAddr, bool);
 
-/// How some members are slow, how many, for how long they are and are not in turn, and how long all
-/// of it lasts.
+/// A slowness pattern: the fault, the number of slow members, the on and off periods, and the total duration.
 #[derive(Clone, Copy)]
 struct Slowness {
     set: Slow,
@@ -55,14 +54,14 @@ struct Slowness {
     lasts: Duration,
 }
 
-fn run(n: usize, config: Config, slowness: Slowness, seed: u64) -> Seen {
+fn run(n: usize, config: Config, slowness: Slowness, seed: u64) -> RunResult {
     let Slowness { set, slow, stopped, running, lasts } = slowness;
     paused(async move {
         let fleet = Fleet::of(n, seed, config).await;
         let mut all: Vec<_> = (0..n).collect();
         all.shuffle(&mut Xoshiro256PlusPlus::seed_from_u64(seed));
         let slow: BTreeSet<_> = all[..slow].iter().copied().collect();
-        sleep(QUIET).await;
+        sleep(WARM_UP).await;
         drop(fleet.heard());
         let (before, begin) = (fleet.load(), Instant::now());
         let each = |is_slow| slow.iter().for_each(|i| set(&fleet.network, fleet.addr(*i), is_slow));
@@ -73,10 +72,10 @@ fn run(n: usize, config: Config, slowness: Slowness, seed: u64) -> Seen {
             sleep(running).await;
         }
         let (packets, bytes) = fleet.load().since(before, n, begin.elapsed());
-        // Updates from before the end spread meanwhile.
+        // Let updates that are still in flight spread.
         sleep(Duration::from_secs(10)).await;
-        let mut seen = Seen { packets, bytes, ..Seen::default() };
-        // The time at which each member without a fault first declared each slow one dead.
+        let mut seen = RunResult { packets, bytes, ..RunResult::default() };
+        // When each healthy member first declared each slow member dead.
         let mut found: BTreeMap<usize, BTreeMap<usize, Duration>> = BTreeMap::new();
         for heard in fleet.heard().iter().filter(|heard| heard.said == Said::Dead) {
             if slow.contains(&heard.of) {
@@ -98,8 +97,8 @@ fn run(n: usize, config: Config, slowness: Slowness, seed: u64) -> Seen {
     })
 }
 
-/// A row for each policy and each slowness. The runs of all rows are spread over the threads, since
-/// a row may have only one.
+/// Returns a row for each policy and pattern. The runs of all rows share the threads, because a row may have
+/// only one run.
 fn rows(n: usize, all: &[Slowness], options: &Options) -> Vec<Row> {
     let lines: Vec<_> = all.iter().flat_map(|one| options.policies().map(|policy| (policy, *one))).collect();
     let runs = lines.iter().flat_map(|line| options.seeds().map(move |seed| (*line, seed)));
@@ -109,7 +108,7 @@ fn rows(n: usize, all: &[Slowness], options: &Options) -> Vec<Row> {
     lines.iter().zip(of_lines).map(|((policy, slowness), seen)| row(n, *policy, slowness, seen)).collect()
 }
 
-fn row(n: usize, policy: Policy, slowness: &Slowness, seen: &[Seen]) -> Row {
+fn row(n: usize, policy: Policy, slowness: &Slowness, seen: &[RunResult]) -> Row {
     let [views, sizes] = Views::columns(seen.iter().map(|seen| &seen.views));
     vec![
         ("policy", policy.name().into()),
@@ -135,7 +134,7 @@ fn row(n: usize, policy: Policy, slowness: &Slowness, seen: &[Seen]) -> Row {
     ]
 }
 
-/// The lengths of a stop.
+/// Pause durations to measure.
 const STOPS: [Duration; 4] = [
     Duration::from_millis(2_048),
     Duration::from_millis(8_192),
@@ -149,12 +148,12 @@ const BLOCKED: Slow = |network, at, on| if on { network.pause(at) } else { netwo
 /// A member that reads late.
 const STARVED: Slow = |network, at, on| network.starve(at, on.then_some(LAG));
 
-/// The numbers of slow members among `n`: half of them at most.
+/// Returns the numbers of slow members to measure, up to half of `n`.
 fn slow(n: usize) -> impl Iterator<Item = usize> {
     [1, 4, 8, 16, 32].into_iter().filter(move |slow| *slow <= n / 2)
 }
 
-/// One stop, of several lengths.
+/// Measures a single pause of varying duration.
 pub(super) fn threshold(options: &Options) -> Vec<Row> {
     let n = options.nodes.unwrap_or(128);
     let of = |slow| {
@@ -163,7 +162,7 @@ pub(super) fn threshold(options: &Options) -> Vec<Row> {
     rows(n, &slow(n).flat_map(of).collect::<Vec<_>>(), options)
 }
 
-/// Members that read late, for two minutes with some seconds between.
+/// Measures members that read late for 16 s of every 20 s, over two minutes.
 pub(super) fn starved(options: &Options) -> Vec<Row> {
     let n = options.nodes.unwrap_or(128);
     let [stopped, running, lasts] = [16, 4, 120].map(Duration::from_secs);
@@ -171,7 +170,7 @@ pub(super) fn starved(options: &Options) -> Vec<Row> {
     rows(n, &all.collect::<Vec<_>>(), options)
 }
 
-/// Stops of several lengths, with several times between them, for two minutes.
+/// Measures repeated pauses of varying duration and spacing, over two minutes.
 pub(super) fn interval(options: &Options) -> Vec<Row> {
     let n = options.nodes.unwrap_or(128);
     let lasts = Duration::from_secs(120);
@@ -183,7 +182,7 @@ pub(super) fn interval(options: &Options) -> Vec<Row> {
         }
     }
     let rows = rows(n, &all, options);
-    // The sums of the whole grid.
+    // Print totals for the whole grid.
     for policy in options.policies() {
         let of = |column: &str| -> u64 {
             let own =

@@ -1,5 +1,5 @@
-//! Members that stand still for some seconds, and go on as if nothing had been: hosts, as virtual
-//! machines that are moved, or processes alone. They should not be declared dead.
+//! Pauses members for a few seconds: either whole hosts, as in a virtual machine migration, or only the
+//! processes. Paused members should not be declared dead.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,24 +13,23 @@ use super::Options;
 use super::fleet::Fleet;
 use super::member_events::{Said, Views};
 use super::policy::Policy;
-use super::recovery::QUIET;
+use super::recovery::WARM_UP;
 use super::table::{Row, mean, sum, time};
 
-/// The number of members of a cluster that stand still, one after the other.
-const STILL: usize = 10;
+/// Number of members paused per cluster, one at a time.
+const PAUSED_MEMBERS: usize = 10;
 
-/// The time between two of them, in which all hear that the first one lives.
-const BETWEEN: Duration = Duration::from_secs(10);
+/// Interval between pauses, long enough for all nodes to learn that the previous member is alive.
+const PAUSE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Stops a member, or lets it go on.
+/// Pauses or resumes a member.
 type Set = fn(&MemoryNetwork, SocketAddr);
 
-/// The results of one run.
-struct Seen {
-    /// The number of members that stood still, and of those of them that somebody declared dead.
+struct RunResult {
+    /// Number of paused members. `still_dead` counts those that were declared dead.
     still: usize,
     still_dead: usize,
-    /// The number of other members that somebody declared dead, and how often that was.
+    /// Number of unpaused members that were declared dead. `wrongly` counts the events.
     others_dead: usize,
     wrongly: usize,
     views: Views,
@@ -39,24 +38,24 @@ struct Seen {
     bytes: f64,
 }
 
-async fn run(n: usize, config: Config, [stop, go_on]: [Set; 2], lasts: Duration, seed: u64) -> Seen {
+async fn run(n: usize, config: Config, [stop, go_on]: [Set; 2], lasts: Duration, seed: u64) -> RunResult {
     let fleet = Fleet::of(n, seed, config).await;
-    sleep(QUIET).await;
+    sleep(WARM_UP).await;
     drop(fleet.heard());
     let (before, begin) = (fleet.load(), Instant::now());
-    let still = fleet.some(STILL, seed);
+    let still = fleet.some(PAUSED_MEMBERS, seed);
     for i in &still {
         stop(&fleet.network, fleet.addr(*i));
         sleep(lasts).await;
         go_on(&fleet.network, fleet.addr(*i));
-        sleep(BETWEEN).await;
+        sleep(PAUSE_INTERVAL).await;
     }
     let (packets, bytes) = fleet.load().since(before, n, begin.elapsed());
     let mut heard = fleet.heard();
     heard.retain(|heard| heard.said == Said::Dead);
     let dead: BTreeSet<_> = heard.iter().map(|heard| heard.of).collect();
     let agreed = fleet.settle(Duration::from_secs(120)).await;
-    Seen {
+    RunResult {
         still: still.len(),
         still_dead: dead.intersection(&still).count(),
         others_dead: dead.difference(&still).count(),
@@ -68,12 +67,12 @@ async fn run(n: usize, config: Config, [stop, go_on]: [Set; 2], lasts: Duration,
     }
 }
 
-/// A row for each time and each policy.
+/// Returns a row for each pause duration and policy.
 fn rows(times: &[f64], set: [Set; 2], options: &Options) -> Vec<Row> {
     let n = options.nodes.unwrap_or(128);
     let times = times.iter().map(|seconds| Duration::from_secs_f64(*seconds));
-    // A run is a member that stands still: the start of a cluster takes longer than that.
-    let clusters = Options { repeats: options.repeats.div_ceil(STILL as u64), ..options.clone() };
+    // Each paused member counts as a run. Clusters are reused because startup takes longer than a pause.
+    let clusters = Options { repeats: options.repeats.div_ceil(PAUSED_MEMBERS as u64), ..options.clone() };
     options.rows(times, |lasts, policy: Policy| {
         let seen = clusters.runs(async |seed| run(n, options.config(policy), set, lasts, seed).await);
         let [views, sizes] = Views::columns(seen.iter().map(|seen| &seen.views));

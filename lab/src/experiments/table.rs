@@ -1,4 +1,4 @@
-//! The results of an experiment, as a table or as lines of JSON.
+//! Formats experiment results as a table or as JSON lines.
 
 use std::fmt::Write;
 use std::time::Duration;
@@ -10,9 +10,9 @@ pub enum Figure {
     Text(String),
     /// A count, or a parameter.
     Count(u64),
-    /// A measure.
+    /// A measurement.
     Number(f64),
-    /// The measure of something that has not happened.
+    /// No value, because the measured event did not occur.
     Never,
 }
 
@@ -41,7 +41,7 @@ impl From<f64> for Figure {
 }
 
 impl From<Duration> for Figure {
-    /// In seconds.
+    /// Converts the duration to seconds.
     fn from(time: Duration) -> Self {
         Self::Number(time.as_secs_f64())
     }
@@ -76,7 +76,7 @@ impl Figure {
 /// A row of a table: the name of each column, and the cell.
 pub type Row = Vec<(&'static str, Figure)>;
 
-/// Rows as an aligned table in Markdown.
+/// Formats rows as an aligned Markdown table.
 pub fn markdown(rows: &[Row]) -> String {
     let Some(first) = rows.first() else { return String::new() };
     let columns: Vec<_> = first.iter().map(|(name, _)| *name).collect();
@@ -99,7 +99,7 @@ pub fn markdown(rows: &[Row]) -> String {
     out
 }
 
-/// Rows as JSON, an object a line.
+/// Formats rows as JSON, one object per line.
 pub fn json(rows: &[Row]) -> String {
     let object = |row: &Row| {
         serde_json::Value::Object(
@@ -109,24 +109,24 @@ pub fn json(rows: &[Row]) -> String {
     rows.iter().map(|row| format!("{}\n", object(row))).collect()
 }
 
-/// The quantile `share` of some times. None if there are no times.
+/// Returns the `share` quantile of `values`, or `None` if `values` is empty.
 pub fn quantile(values: &mut [Duration], share: f64) -> Option<Duration> {
     values.sort_unstable();
     let at = (values.len() as f64 * share).ceil() as usize;
     values.get(at.max(1) - 1).copied()
 }
 
-/// The sum of a count over all runs.
+/// Returns the sum of a count over all runs.
 pub(super) fn sum<T>(runs: &[T], of: impl Fn(&T) -> usize) -> Figure {
     runs.iter().map(of).sum::<usize>().into()
 }
 
-/// The mean of a measure over all runs.
+/// Returns the mean of a measurement over all runs.
 pub(super) fn mean<T>(runs: &[T], of: impl Fn(&T) -> f64) -> Figure {
     (runs.iter().map(of).sum::<f64>() / runs.len() as f64).into()
 }
 
-/// The quantile `share` of the times that all runs have measured.
+/// Returns the `share` quantile of the durations from all runs.
 pub(super) fn time<T, I>(runs: &[T], share: f64, of: impl Fn(&T) -> I) -> Figure
 where
     I: IntoIterator<Item = Duration>,
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_is_aligned_and_says_the_same_as_its_json() {
+    fn table_is_aligned_and_matches_json() {
         let rows: Vec<Row> = vec![
             vec![("policy", "ours".into()), ("n", 128_usize.into()), ("dead", Some(1.5).into())],
             vec![("policy", "memberlist".into()), ("n", 8_usize.into()), ("dead", None::<f64>.into())],

@@ -1,4 +1,4 @@
-//! A campaign: many runs on all cores; and the smallest schedule that still fails.
+//! Runs many seeds in parallel, and shrinks failing schedules.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,11 +13,11 @@ use actix_memberlist::testing::Pair;
 
 use super::{Broken, Fault, Plan, Report, Rule};
 
-/// The states of a member at a node that receives an update about it.
+/// The states that a member can have at a node that receives an update about it.
 pub const STATES: [&str; 7] = ["unknown", "alive", "suspect", "dead", "left", "another run", "self"];
 
-/// The kinds of updates about members: by messages, by push/pull (`told-`), and by the node's own
-/// failure detector.
+/// The kinds of membership update: from messages, from push/pull (`told-`), and from the local failure
+/// detector (`accuse`).
 pub const KINDS: [&str; 9] =
     ["alive", "suspect", "dead", "left", "told-alive", "told-suspect", "told-dead", "told-left", "accuse"];
 
@@ -35,57 +35,57 @@ pub const EVENTS: [&str; 10] = [
     "conflict",
 ];
 
-/// The effect of a push/pull that broke off, for which there is the fault `resets`.
-const TORN: &str = "torn exchanges";
+/// Name of the effect that counts push/pulls interrupted by the `resets` fault.
+const INTERRUPTED_PUSH_PULLS: &str = "torn exchanges";
 
-/// Each pair of a state and a kind, and each kind of event, has to occur once in so many runs, on
-/// average.
+/// Coverage threshold: every (state, kind) pair and every event kind must occur on average once per this many
+/// runs.
 pub const RARE: u64 = 10;
 
-/// Each fault has to happen in one of so many runs.
-pub const SELDOM: u64 = 5;
+/// Coverage threshold: every fault must occur in at least one in this many runs.
+pub const FAULT_COVERAGE_RATIO: u64 = 5;
 
-/// The least runs of a campaign whose coverage is checked. Fewer may miss something by chance.
-pub const ENOUGH: u64 = 1000;
+/// Minimum number of runs for checking coverage. Smaller campaigns may miss cases by chance.
+pub const MIN_COVERAGE_RUNS: u64 = 1000;
 
 /// The results of a campaign.
 #[derive(Debug, Default)]
 pub struct Campaign {
     /// The number of runs.
     pub runs: u64,
-    /// The seeds whose runs broke a rule.
+    /// The seeds whose runs violated an invariant.
     pub failed: Vec<(u64, Report)>,
     /// The number of runs in which each fault happened.
     pub faults: BTreeMap<&'static str, u64>,
     /// The number of membership updates of each kind for members in each state: (state, kind).
     pub met: BTreeMap<Pair, u64>,
-    /// The number of different faults in each run.
+    /// The number of distinct faults in each run.
     pub kinds: Vec<usize>,
     /// The number of events that subscribers received, by kind.
     pub heard: BTreeMap<&'static str, u64>,
-    /// The time until all agreed, in each run.
+    /// The convergence time of each run.
     pub agreed: Vec<Duration>,
-    /// The number of runs in which each effect of the network occurred, or a push/pull broke off.
+    /// The number of runs in which each network effect or an interrupted push/pull occurred.
     pub effects: BTreeMap<&'static str, u64>,
-    /// The highest memory of a node on average of a run, and the most that a run left, in bytes.
+    /// Maximum over all runs of the peak memory per node and of the memory retained after the run, in bytes.
     pub memory: (u64, i64),
-    /// How often one member declared another one dead although neither had had a fault yet, in how
-    /// many runs, and for how long at most, from which seed.
+    /// False positives between nodes that had had no fault: the total, the number of affected runs, and the
+    /// longest duration with its seed.
     pub alarms: (u64, u64, (Duration, u64)),
 }
 
-/// The most real time that a run may take, and so much more for each of its nodes: a hundred times
-/// what it takes on a slow machine.
-const HANGS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(5));
+/// Real-time limit for a run: a base plus an amount per node. This is 100 times the duration on a slow
+/// machine.
+const HANG_TIMEOUT: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(5));
 
-/// Runs a plan. The run handles panics of actors itself. If it panics itself, or hangs, that is
-/// reported with its seed.
+/// Runs a plan, and reports the seed if the simulator itself panics or hangs. Actor panics are handled within
+/// the run.
 fn guarded(run: impl Fn(&Plan) -> Report, plan: &Plan) -> Report {
     let (seed, nodes) = (plan.seed, plan.nodes);
-    let most = HANGS.0 + HANGS.1 * u32::try_from(nodes).unwrap_or(u32::MAX);
-    // A thread in an endless loop can only be ended with its process.
+    let most = HANG_TIMEOUT.0 + HANG_TIMEOUT.1 * u32::try_from(nodes).unwrap_or(u32::MAX);
+    // The only way to stop a thread in an endless loop is to exit the process.
     let hangs = move || {
-        println!("seed {seed}: not over after {most:?}\n  {}", Plan::replay(seed, nodes));
+        println!("seed {seed}: timed out after {most:?}\n  {}", Plan::replay(seed, nodes));
         std::process::exit(1);
     };
     let run = || std::panic::catch_unwind(AssertUnwindSafe(|| run(plan)));
@@ -95,7 +95,7 @@ fn guarded(run: impl Fn(&Plan) -> Report, plan: &Plan) -> Report {
     })
 }
 
-/// Calls `run`, and `late` in another thread if that takes longer than `most`.
+/// Calls `run`. If it takes longer than `most`, calls `late` on another thread.
 fn within<T>(most: Duration, late: impl FnOnce() + Send + 'static, run: impl FnOnce() -> T) -> T {
     let (_over, waits) = channel::<()>();
     std::thread::spawn(move || {
@@ -107,8 +107,8 @@ fn within<T>(most: Duration, late: impl FnOnce() + Send + 'static, run: impl FnO
 }
 
 impl Campaign {
-    /// Runs all `seeds` with `nodes` nodes each by `run`, on `threads` threads, until `most` have
-    /// failed. `tell` is called after each run.
+    /// Calls `run` for every seed on `threads` threads, stopping after `most` failures. `nodes` returns the
+    /// cluster size for a seed. `tell` is called after each run.
     pub fn go(
         seeds: Range<u64>,
         nodes: impl Fn(u64) -> usize + Sync,
@@ -166,7 +166,7 @@ impl Campaign {
             ("unsent", network.unsent),
             ("broken streams", network.broken),
             ("refused dials", network.refused),
-            (TORN, report.torn),
+            (INTERRUPTED_PUSH_PULLS, report.torn),
         ];
         for (effect, n) in effects {
             *self.effects.entry(effect).or_default() += u64::from(n > 0);
@@ -183,9 +183,8 @@ impl Campaign {
         }
     }
 
-    /// The pairs of a state and a kind of update that occur less than once in [`RARE`] runs.
-    /// Updates by a node's own failure detector are left out, since they occur in few states by
-    /// their nature.
+    /// Returns the (state, kind) pairs that occur less than once per [`RARE`] runs. Updates from the local
+    /// failure detector are excluded, because they occur in only a few states.
     pub fn rare(&self) -> Vec<(Pair, u64)> {
         let pairs = STATES.into_iter().flat_map(|state| KINDS.map(|kind| (state, kind)));
         let all =
@@ -195,43 +194,41 @@ impl Campaign {
             .collect()
     }
 
-    /// The faults, events, and pairs of a state and a kind of update that occurred too seldom, as
-    /// text. Empty for less than 1,000 runs.
+    /// Describes the faults, events and (state, kind) pairs that occurred too rarely. Returns an empty list
+    /// for fewer than 1,000 runs.
     pub fn uncovered(&self) -> Vec<String> {
-        if self.runs < ENOUGH {
+        if self.runs < MIN_COVERAGE_RUNS {
             return Vec::new();
         }
         let runs = self.runs;
         let mut all = Vec::new();
-        for name in Fault::NAMES.into_iter().chain([TORN]) {
+        for name in Fault::NAMES.into_iter().chain([INTERRUPTED_PUSH_PULLS]) {
             let n = self.faults.get(name).or(self.effects.get(name)).copied().unwrap_or_default();
-            if n * SELDOM < runs {
-                all.push(format!("{name} in {n} of {runs} runs, not in a fifth"));
+            if n * FAULT_COVERAGE_RATIO < runs {
+                all.push(format!("{name} occurred in {n} of {runs} runs (minimum 20 %)"));
             }
         }
         for kind in EVENTS {
             let n = self.heard.get(kind).copied().unwrap_or_default();
             if n * RARE < runs {
-                all.push(format!("\"{kind}\" told {n} times in {runs} runs"));
+                all.push(format!("event \"{kind}\" occurred {n} times in {runs} runs"));
             }
         }
         let rare = self.rare().into_iter();
-        all.extend(
-            rare.map(|((state, kind), n)| {
-                format!("{kind} of {state} {n} times in {runs} runs, not in a tenth")
-            }),
-        );
+        all.extend(rare.map(|((state, kind), n)| {
+            format!("{kind} in state {state} occurred {n} times in {runs} runs (minimum 1 per 10 runs)")
+        }));
         all
     }
 
-    /// The faults that have never happened.
+    /// Returns the faults that never occurred.
     pub fn missing(&self) -> Vec<&'static str> {
         Fault::NAMES.into_iter().filter(|name| !self.faults.contains_key(name)).collect()
     }
 }
 
-/// Looks for the smallest schedule that still breaks `rule`: events are removed, then have fewer
-/// nodes, then are shorter. It takes at most `most` runs.
+/// Searches for the smallest schedule that still violates `rule`, using at most `most` runs. It removes
+/// events, then removes nodes from events, then shortens events.
 pub fn shrink(plan: &Plan, rule: Rule, most: usize, run: impl Fn(&Plan) -> Report) -> Plan {
     let mut best = plan.clone();
     let mut left = most;
@@ -275,7 +272,7 @@ mod tests {
         let (late, heard) = channel();
         let of = |name: &'static str| {
             let late = late.clone();
-            move || late.send(name).expect("somebody waits")
+            move || late.send(name).expect("receiver should be alive")
         };
         within(Duration::from_secs(3600), of("short"), || ());
         let first = within(Duration::from_millis(1), of("long"), || heard.recv());
@@ -286,11 +283,11 @@ mod tests {
     }
 
     #[test]
-    fn a_campaign_that_covers_too_little_says_what() {
+    fn campaign_reports_coverage_gaps() {
         let faults = Fault::NAMES.into_iter().map(|name| (name, 250)).collect();
         let pairs = STATES.into_iter().flat_map(|state| KINDS.map(|kind| ((state, kind), 100)));
         let heard = EVENTS.into_iter().map(|kind| (kind, 100)).collect();
-        let effects = [(TORN, 200)].into();
+        let effects = [(INTERRUPTED_PUSH_PULLS, 200)].into();
         let mut all =
             Campaign { runs: 1000, faults, effects, met: pairs.collect(), heard, ..Campaign::default() };
         assert_eq!(all.uncovered(), Vec::<String>::new());

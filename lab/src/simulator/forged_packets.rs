@@ -1,6 +1,5 @@
-//! Forged packets: well formed, and sent by no member. Only such as must do no harm: in a cluster
-//! without a key, anybody who knows the label can send accusations, but answers that nobody has
-//! asked for are ignored.
+//! Generates well-formed packets that no member sent and that must be harmless. In an unencrypted cluster,
+//! anyone who knows the label can send suspicions, but unsolicited responses are ignored.
 
 use actix_memberlist::{Config, Key, Member, NodeId};
 use memberlist_protocol::keyring::EncryptionMode;
@@ -11,13 +10,13 @@ use memberlist_protocol::wire::packet::{Labels, PacketCodec};
 use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 
-/// An outsider that forges packets, and knows the members.
+/// An outsider that knows the members and forges packets.
 pub(super) struct Forger {
-    /// With the label of the cluster, and no encryption.
+    /// Uses the cluster's label and no encryption.
     plain: PacketCodec,
-    /// With the label, and another key.
+    /// Uses the cluster's label and the wrong key.
     sealed: PacketCodec,
-    /// With the key of the cluster, and another label.
+    /// Uses the cluster's key and the wrong label.
     other: PacketCodec,
     keyed: bool,
 }
@@ -27,9 +26,9 @@ impl Forger {
         let guard = |label: &str, key: Option<&Key>| {
             let ring = key.map(std::slice::from_ref);
             let sealing = if key.is_some() { EncryptionMode::Required } else { EncryptionMode::Off };
-            PacketCodec::new(config, Labels::new(label), ring, sealing).expect("a label")
+            PacketCodec::new(config, Labels::new(label), ring, sealing).expect("label should be valid")
         };
-        let wrong = Key::from_bytes(&[8; 32]).expect("it has a length");
+        let wrong = Key::from_bytes(&[8; 32]).expect("key length should be valid");
         Self {
             plain: guard("shop", None),
             sealed: guard("shop", Some(&wrong)),
@@ -38,12 +37,11 @@ impl Forger {
         }
     }
 
-    /// A random packet about `member` that seems to come from `by`.
+    /// Returns a random packet about `member` that appears to come from `by`.
     pub(super) fn packet(&mut self, rng: &mut Xoshiro256PlusPlus, member: &Member, by: &Member) -> Vec<u8> {
         let way = rng.random_range(0..3);
         let message = match way {
-            // A node of an open cluster accepts these, so none may be about an instance that there
-            // is.
+            // An unencrypted cluster accepts these packets, so they must not refer to an existing instance.
             0 if !self.keyed => match rng.random_range(0..4) {
                 0 => Message::Ack(Ack { seq: rng.random(), payload: Default::default(), digest: None }),
                 1 => Message::Nack(Nack { seq: rng.random() }),
@@ -66,11 +64,14 @@ impl Forger {
                 }
             },
         };
-        let guard = [&mut self.plain, &mut self.sealed, &mut self.other].into_iter().nth(way).expect("a way");
+        let guard = [&mut self.plain, &mut self.sealed, &mut self.other]
+            .into_iter()
+            .nth(way)
+            .expect("codec index should be in range");
         wrapped(guard, by, &message)
     }
 
-    /// An accusation that a node of an open cluster accepts.
+    /// Returns a suspicion that an unencrypted cluster accepts.
     pub(super) fn accusation(&mut self, about: &Member, by: &Member) -> Vec<u8> {
         wrapped(&mut self.plain, by, &accusation(about.id.clone(), about.incarnation, by))
     }
@@ -81,7 +82,7 @@ fn wrapped(guard: &mut PacketCodec, by: &Member, message: &Message) -> Vec<u8> {
     let mut packer = Packer::body(&mut room);
     packer.push(message);
     let body = packer.finish().unwrap_or_default();
-    guard.wrap(by.id.run(), None, &body, &mut packet).expect("it is sealed");
+    guard.wrap(by.id.run(), None, &body, &mut packet).expect("packet should encode");
     packet
 }
 
@@ -90,7 +91,7 @@ fn accusation(id: NodeId, incarnation: u32, by: &Member) -> Message {
     Message::Suspect(Suspect { id, incarnation, from, evidence: Evidence::Hearsay })
 }
 
-/// The message that a member is dead, or has left, which the member announces itself.
+/// Returns a death message from `by`, or a leave message from the member itself if `left` is set.
 fn verdict(id: NodeId, incarnation: u32, by: &Member, left: bool) -> Message {
     let from = if left { id.shared_name().clone() } else { by.id.shared_name().clone() };
     let evidence = if left { Evidence::Announced } else { Evidence::Hearsay };

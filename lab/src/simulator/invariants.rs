@@ -1,4 +1,4 @@
-//! The invariants of a cluster, which hold at every step whatever goes wrong. Each is a rule with a name.
+//! Named cluster invariants that must hold under any fault.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,48 +13,45 @@ use tokio::time::Instant;
 
 use super::campaign::EVENTS;
 
-/// The rules. Their names in reports are as `false-alarms`.
+/// An invariant checked by the simulator. Reports use kebab-case names, such as `false-alarms`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Rule {
-    /// What is known of an instance never gets older, and an instance that replaces another one has
-    /// a higher incarnation.
+    /// An instance's known incarnation never decreases, and a replacing instance has a higher incarnation.
     Incarnations,
-    /// A member that is dead or has left comes back only with a higher incarnation, or as another
-    /// instance.
+    /// A member that is dead or has left returns only with a higher incarnation or as a new instance.
     Resurrection,
-    /// In one incarnation a member has the same metadata for all.
+    /// All nodes see the same metadata for a given incarnation of a member.
     Metadata,
     /// No node of another cluster is ever a member.
     Strangers,
-    /// The events of a subscriber add up to the view.
+    /// Applying a subscriber's events in order reproduces the view.
     Events,
-    /// A death has an accuser that suspected the member, and evidence that is possible.
+    /// Every death has plausible evidence and an accuser that suspected the member.
     Accusers,
-    /// A member that has left is not declared dead later, and does not come back before it joins
-    /// again.
+    /// A member that has left is not declared dead later, and does not reappear until it rejoins.
     Leaves,
-    /// Each start is another instance, and one that has its record begins above its last incarnation.
+    /// Every start creates a new instance. A node with a rejoin file starts above its last incarnation.
     Runs,
     /// Queues and tables are bounded.
     Bounds,
-    /// The memory of a node is bounded, and a run gives all of it back.
+    /// Memory per node is bounded, and is released at the end of a run.
     Memory,
-    /// No actor panics but those that a test makes panic.
+    /// Actors panic only when a panic is injected.
     Panics,
-    /// A suspicion ends in its time.
+    /// Every suspicion ends within its timeout.
     Suspicions,
-    /// A member that is suspected without a reason refutes, and all know of the refutation in time.
+    /// A falsely suspected member refutes, and the refutation reaches all nodes in time.
     Refutations,
-    /// Of two members without a fault, neither declares the other one dead for long.
+    /// A healthy member never considers another healthy member dead for long.
     FalseAlarms,
-    /// After the faults all nodes agree, without help.
+    /// The cluster converges without intervention after the faults end.
     Agreement,
-    /// When all agree and there are no faults, nothing changes.
+    /// A converged cluster without faults does not change.
     Calm,
-    /// Without faults, the health score of each node soon is 0 again.
+    /// Every node's health score returns to 0 soon after the faults end.
     Health,
-    /// In a calm cluster, all know of a crash or a leave in time.
+    /// In a fault-free cluster, all nodes detect a crash or leave in time.
     Detection,
 }
 
@@ -64,12 +61,12 @@ impl fmt::Display for Rule {
     }
 }
 
-/// A rule that did not hold.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Broken {
-    /// The rule.
+    /// The violated invariant.
     pub rule: Rule,
-    /// What happened instead.
+    /// A description of the violation.
     pub how: String,
 }
 
@@ -79,14 +76,14 @@ impl fmt::Display for Broken {
     }
 }
 
-/// The error of a rule that did not hold, with what happened, as for `format!`.
+/// Builds an `Err` for a violated invariant. The description uses `format!` syntax.
 macro_rules! broken {
     ($rule:ident, $($how:tt)+) => {
         Err($crate::simulator::Broken { rule: $crate::simulator::Rule::$rule, how: format!($($how)+) })
     };
 }
 
-/// Returns with the error of a rule unless a condition holds.
+/// Returns an invariant violation unless the condition holds.
 macro_rules! ensure {
     ($holds:expr, $rule:ident, $($how:tt)+) => {
         if !$holds {
@@ -97,28 +94,27 @@ macro_rules! ensure {
 
 pub(super) use {broken, ensure};
 
-/// What all nodes of a cluster together have seen.
+/// Observations collected from all nodes of a cluster.
 #[derive(Default)]
-pub(super) struct Sayings {
+pub(super) struct Observations {
     /// The metadata of each instance in each incarnation.
     said: BTreeMap<(NodeId, u32), (Bytes, Arc<Member>)>,
-    /// Each pair of a node and a member that it has ever suspected, by name.
+    /// Every (node, member) pair in which the node has ever suspected the member.
     suspected: BTreeSet<(Name, Name)>,
-    /// Deaths whose accuser has not been seen to suspect the member so far, with the error if it
-    /// never is.
+    /// Deaths whose accuser has not yet been seen to suspect the member, with the error to report on timeout.
     open: Vec<(Name, Name, String, Instant)>,
-    /// The nodes with actors that panic. Such an actor loses the message that it handles, and with
-    /// it perhaps the event of an accusation that others have received.
+    /// Nodes with injected panics. A panicking actor loses its current message, so the node may emit no event
+    /// for a suspicion that its peers received.
     pub(super) panicked: BTreeSet<Name>,
 }
 
-/// How late events may be: an actor that panicked sends the earlier ones within this time.
-pub(super) const LATE: Duration = Duration::from_secs(5);
+/// Maximum event delay. An actor that panicked delivers its pending events within this time.
+pub(super) const MAX_EVENT_DELAY: Duration = Duration::from_secs(5);
 
-/// The most helpers that a probe asks.
+/// Maximum number of helpers for an indirect probe.
 const HELPERS: u8 = 3;
 
-impl Sayings {
+impl Observations {
     fn hear(&mut self, member: &Arc<Member>) -> Result<(), Broken> {
         match self.said.entry((member.id.clone(), member.incarnation)) {
             Entry::Vacant(entry) => {
@@ -129,7 +125,7 @@ impl Sayings {
                 if member.meta != *meta || known.tags != member.tags {
                     return broken!(
                         Metadata,
-                        "{} in incarnation {} is two things",
+                        "{} has conflicting metadata in incarnation {}",
                         member.id,
                         member.incarnation
                     );
@@ -139,27 +135,27 @@ impl Sayings {
         Ok(())
     }
 
-    /// Notes that `by` suspects a member, if it no longer holds it for alive.
+    /// Records that `by` suspects `member`, unless the member is alive.
     pub(super) fn suspect(&mut self, by: Option<&Name>, member: &Member) {
         if let Some(by) = by.filter(|_| member.state != MemberState::Alive) {
             self.suspected.insert((by.clone(), member.id.shared_name().clone()));
         }
     }
 
-    /// Checks whether the evidence for a death is possible.
+    /// Checks that the evidence for a death is plausible.
     fn weigh(&mut self, member: &Member, why: &Accusation, at: Option<&Name>) -> Result<(), Broken> {
         let Accusation { by, confirmed_by, evidence, .. } = why;
         let id = &member.id;
-        ensure!(!by.is_empty(), Accusers, "nobody says that {id} is dead");
+        ensure!(!by.is_empty(), Accusers, "{id} was declared dead without an accuser");
         let all: BTreeSet<_> = confirmed_by.iter().chain([by]).collect();
         let distinct = confirmed_by.len() + 1;
-        ensure!(all.len() == distinct, Accusers, "{by} and {confirmed_by:?} count twice against {id}");
+        ensure!(all.len() == distinct, Accusers, "duplicate accuser of {id} among {by} and {confirmed_by:?}");
         if let Evidence::NoAnswer { helpers, nacks, .. } = *evidence {
             let possible = nacks <= helpers && helpers <= HELPERS;
             ensure!(possible, Accusers, "{nacks} nacks of {helpers} helpers against {id}");
         }
         let name = id.shared_name().clone();
-        ensure!(!all.contains(&name), Accusers, "{id} is dead by its own word: {why:?}");
+        ensure!(!all.contains(&name), Accusers, "{id} is its own accuser: {why:?}");
         if !self.panicked.contains(by) && !self.suspected.contains(&(by.clone(), name.clone())) {
             let how = format!("{id} is dead at {at:?} by {by}, who never suspected it: {evidence:?}");
             ensure!(at != Some(by), Accusers, "{how}");
@@ -168,8 +164,7 @@ impl Sayings {
         Ok(())
     }
 
-    /// Checks that each accuser has suspected the member, `within` a time in which late events
-    /// arrive.
+    /// Checks that every accuser suspected the member, allowing `within` for late events.
     pub(super) fn settle(&mut self, within: Duration) -> Result<(), Broken> {
         for (by, name, how, since) in std::mem::take(&mut self.open) {
             if !self.suspected.contains(&(by.clone(), name.clone())) {
@@ -181,26 +176,26 @@ impl Sayings {
     }
 }
 
-/// What one instance of a node has reported to its subscriber.
+/// The events that one node instance has delivered to its subscriber.
 #[derive(Default)]
-pub(super) struct Told {
-    /// The number of the last event.
+pub(super) struct EventLog {
+    /// Revision of the last event.
     rev: Option<u64>,
-    /// The number of the last view that was found equal to the events.
+    /// Revision of the last view that matched the events.
     compared: Option<u64>,
-    /// Since when events are missing that the view has.
+    /// When the events started lagging behind the view.
     behind: Option<Instant>,
-    /// All members, by the events so far.
+    /// All members, according to the events so far.
     all: BTreeMap<Name, Arc<Member>>,
     /// The highest incarnation of each instance ever seen, and whether it was dead or had left.
     ever: BTreeMap<NodeId, (u32, Option<MemberState>)>,
-    /// The members that it suspects, and since when.
+    /// The suspected members, with the start of each suspicion.
     suspects: BTreeMap<NodeId, Instant>,
-    /// The members that it finds unreachable.
+    /// The members reported as unreachable.
     unreachable: BTreeSet<Name>,
-    /// A member whose refutation came with new metadata: the next event is its update.
+    /// A member whose refutation carried new metadata. The next event must be its update.
     owed: Option<Name>,
-    /// An instance that has just been replaced: the next event is the join of the new one.
+    /// An instance that was just replaced. The next event must be the join of its successor.
     replaced: Option<Arc<Member>>,
     /// The name of the node.
     of: Option<Name>,
@@ -208,23 +203,25 @@ pub(super) struct Told {
     pub(super) heard: BTreeMap<&'static str, u64>,
 }
 
-/// The parts of a member that it sets itself.
-fn says(member: &Member) -> (&Bytes, std::net::SocketAddr, impl PartialEq + '_, impl PartialEq + '_) {
+/// Returns the fields that a member advertises about itself.
+fn advertised_fields(
+    member: &Member,
+) -> (&Bytes, std::net::SocketAddr, impl PartialEq + '_, impl PartialEq + '_) {
     (&member.meta, member.addr, &member.tags, &member.versions)
 }
 
-/// Whether a node is of the other cluster, by its name.
-pub(super) fn is_stranger(name: &str) -> bool {
+/// Returns whether the name belongs to the foreign cluster.
+pub(super) fn is_foreign(name: &str) -> bool {
     name.starts_with("other")
 }
 
-impl Told {
-    /// An empty record for the next instance, which keeps the counts.
-    pub(super) fn of_another_run(self) -> Self {
+impl EventLog {
+    /// Returns an empty log for the next instance, keeping the event counts.
+    pub(super) fn for_next_instance(self) -> Self {
         Self { heard: self.heard, ..Self::default() }
     }
 
-    /// An event as a line of text, which begins with the name of the node.
+    /// Formats an event as a line that starts with the node's name.
     pub(super) fn line(&self, event: &MemberEvent) -> String {
         let (of, kind) = (self.of.as_deref().unwrap_or("?"), event.kind());
         match event {
@@ -247,9 +244,13 @@ impl Told {
     }
 
     /// Checks an event, and applies it.
-    pub(super) fn hear(&mut self, event: &MemberEvent, sayings: &mut Sayings) -> Result<(), Broken> {
+    pub(super) fn hear(
+        &mut self,
+        event: &MemberEvent,
+        observations: &mut Observations,
+    ) -> Result<(), Broken> {
         let (rev, kind) = (event.rev(), event.kind());
-        ensure!(EVENTS.contains(&kind), Events, "an event of a new kind");
+        ensure!(EVENTS.contains(&kind), Events, "unknown event kind");
         *self.heard.entry(kind).or_default() += 1;
         if let MemberEvent::Snapshot(view) = event {
             self.all = view.all().map(|member| (member.id.shared_name().clone(), member.clone())).collect();
@@ -258,24 +259,24 @@ impl Told {
             let suspects = view.all().filter(|member| member.state == MemberState::Suspect);
             self.suspects = suspects.map(|member| (member.id.clone(), Instant::now())).collect();
             self.unreachable = view.unreachable().cloned().collect();
-            return view.all().try_for_each(|member| self.see(member, sayings));
+            return view.all().try_for_each(|member| self.see(member, observations));
         }
         let follows = self.rev.is_none_or(|before| rev == before + 1);
-        ensure!(follows, Events, "{kind} is number {rev} after {:?}", self.rev);
+        ensure!(follows, Events, "{kind} has revision {rev} after {:?}", self.rev);
         self.rev = Some(rev);
         self.follows(event)?;
         match event {
-            // A member that is forgotten still comes back only with a higher incarnation.
+            // Keep the history, because a reaped member still needs a higher incarnation to return.
             MemberEvent::Reaped { id, .. } => drop(self.all.remove(id.name())),
             MemberEvent::Conflict { .. } => {}
             _ => {
                 if let MemberEvent::Dead { member, why, .. } = event
                     && why.evidence != Evidence::Replaced
                 {
-                    sayings.weigh(member, why, self.of.as_ref())?;
+                    observations.weigh(member, why, self.of.as_ref())?;
                 }
                 if let Some(member) = event.member() {
-                    self.see(member, sayings)?;
+                    self.see(member, observations)?;
                     self.all.insert(member.id.shared_name().clone(), member.clone());
                 }
             }
@@ -283,8 +284,7 @@ impl Told {
         Ok(())
     }
 
-    /// Checks whether an event can follow the earlier ones of that member, and has all that has
-    /// changed.
+    /// Checks that an event is a valid successor of the member's earlier events and omits no change.
     fn follows(&mut self, event: &MemberEvent) -> Result<(), Broken> {
         use MemberState::{Alive, Dead, Left, Suspect};
         let state = match event {
@@ -298,13 +298,13 @@ impl Told {
         let Some(member) = event.member() else { return Ok(()) };
         let told = self.all.get(member.name());
         let same_run = told.is_some_and(|told| told.id == member.id);
-        let same = told.is_some_and(|told| says(told) == says(member));
+        let same = told.is_some_and(|told| advertised_fields(told) == advertised_fields(member));
         let was = told.map(|told| told.state);
         let (owed, replaced) = (self.owed.take(), self.replaced.take());
         let fits = match event {
             MemberEvent::Joined { .. } => was.is_none_or(MemberState::is_gone),
             MemberEvent::Updated { before, .. } => {
-                // A program may set the same metadata of its own node once more.
+                // The application may set the local node's metadata to the same value again.
                 let news = !same || self.of.as_ref() == Some(before.id.shared_name());
                 was == Some(Alive) && same_run && (news || owed.as_ref() == Some(before.id.shared_name()))
             }
@@ -322,11 +322,16 @@ impl Told {
         };
         ensure!(fits && member.state == state, Events, "{kind} of {member:?} after {told:?}");
         if let Some(name) = owed.filter(|name| kind != "updated" || name != member.id.shared_name()) {
-            return broken!(Events, "{name} has refuted with something new, which is not told");
+            return broken!(Events, "{name} refuted with new metadata, but no update event followed");
         }
         if let Some(gone) = replaced.filter(|gone| member.incarnation <= gone.incarnation) {
             let (new, old) = (member.incarnation, gone.incarnation);
-            return broken!(Incarnations, "{} in {new} takes the place of {} in {old}", member.id, gone.id);
+            return broken!(
+                Incarnations,
+                "{} in incarnation {new} replaced {} in incarnation {old}",
+                member.id,
+                gone.id
+            );
         }
         if let MemberEvent::Dead { why, .. } = event
             && why.evidence == Evidence::Replaced
@@ -344,21 +349,26 @@ impl Told {
         Ok(())
     }
 
-    /// Checks the state of a member against all its earlier ones.
-    fn see(&mut self, member: &Arc<Member>, sayings: &mut Sayings) -> Result<(), Broken> {
+    /// Checks a member's state against its history.
+    fn see(&mut self, member: &Arc<Member>, observations: &mut Observations) -> Result<(), Broken> {
         let id = &member.id;
-        ensure!(!is_stranger(member.name()), Strangers, "{id} is a member");
+        ensure!(!is_foreign(member.name()), Strangers, "{id} is a member");
         if member.state == MemberState::Alive {
-            // The incarnation of an accusation may be newer than the metadata that is known.
-            sayings.hear(member)?;
+            // Only check alive members, because a suspicion's incarnation may be newer than the known
+            // metadata.
+            observations.hear(member)?;
         }
-        sayings.suspect(self.of.as_ref(), member);
+        observations.suspect(self.of.as_ref(), member);
         let gone = member.state.is_gone().then_some(member.state);
         let (incarnation, over) = self.ever.entry(member.id.clone()).or_insert((member.incarnation, gone));
         let now = member.incarnation;
-        ensure!(now >= *incarnation, Incarnations, "{id} was {incarnation} and is {now}");
+        ensure!(
+            now >= *incarnation,
+            Incarnations,
+            "incarnation of {id} decreased from {incarnation} to {now}"
+        );
         let died_after_leave = (*over, gone) == (Some(MemberState::Left), Some(MemberState::Dead));
-        ensure!(!died_after_leave, Leaves, "{id} has left, and is held for dead");
+        ensure!(!died_after_leave, Leaves, "{id} was declared dead after leaving");
         let is_back = over.is_some() && gone.is_none();
         if is_back && now == *incarnation {
             return broken!(Resurrection, "{id} is {:?} in incarnation {incarnation}", member.state);
@@ -367,48 +377,53 @@ impl Told {
         Ok(())
     }
 
-    /// The member that this node has suspected for the longest time, and since when.
+    /// Returns the member with the oldest suspicion, and the suspicion's start time.
     pub(super) fn longest_suspicion(&self) -> Option<(&NodeId, Instant)> {
         self.suspects.iter().map(|(id, since)| (id, *since)).min_by_key(|(_, since)| *since)
     }
 
-    /// The number of the last event.
+    /// Returns the revision of the last event.
     pub(super) fn rev(&self) -> Option<u64> {
         self.rev
     }
 
-    /// The state of a member, by the events so far.
+    /// Returns a member's state according to the events so far.
     pub(super) fn holds(&self, name: &str) -> Option<MemberState> {
         self.all.get(name).map(|member| member.state)
     }
 
-    /// The instance, state and incarnation of each member but `name`, by the events so far.
+    /// Returns the instance, state and incarnation of every member except `name`.
     pub(super) fn quiet(&self, name: &str) -> Vec<(NodeId, MemberState, u32)> {
         let others = self.all.values().filter(|member| member.name() != name);
         others.map(|member| (member.id.clone(), member.state, member.incarnation)).collect()
     }
 
-    /// Whether that member is suspect or dead, by the events so far.
+    /// Returns whether the member is suspect or dead according to the events so far.
     pub(super) fn accuses(&self, name: &str) -> bool {
         matches!(self.holds(name), Some(MemberState::Suspect | MemberState::Dead))
     }
 
-    /// Notes that the node stands still, and sends no events that it may owe.
-    pub(super) fn stands_still(&mut self) {
+    /// Resets the event lag timer, because a paused node cannot deliver events.
+    pub(super) fn mark_paused(&mut self) {
         self.behind = None;
     }
 
-    /// Compares the events so far with the view. If its number has not changed, that is done only
-    /// `thoroughly`.
+    /// Compares the events so far with the view. Skips an unchanged revision unless `thoroughly` is set.
     pub(super) fn compare(&mut self, view: &View, thoroughly: bool) -> Result<(), Broken> {
         if !thoroughly && self.compared == Some(view.rev()) {
             return Ok(());
         }
         if self.rev != Some(view.rev()) {
-            // More events are on their way to the subscriber.
+            // Some events are still in flight.
             let since = *self.behind.get_or_insert_with(Instant::now);
-            if since.elapsed() > LATE {
-                return broken!(Events, "{} is {}, told until {:?}", view.local().id, view.rev(), self.rev);
+            if since.elapsed() > MAX_EVENT_DELAY {
+                return broken!(
+                    Events,
+                    "{} is at revision {}, but its events end at {:?}",
+                    view.local().id,
+                    view.rev(),
+                    self.rev
+                );
             }
             return Ok(());
         }
@@ -419,16 +434,21 @@ impl Told {
                 if Arc::ptr_eq(told, member) {
                     return true;
                 }
-                // A refutation that changes nothing else is no event.
+                // A refutation that changes only the incarnation produces no event.
                 (&told.id, told.state, &told.meta, told.addr)
                     == (&member.id, member.state, &member.meta, member.addr)
             });
-            ensure!(same, Events, "told {told:?}, is {member:?}");
+            ensure!(same, Events, "events report {told:?}, but the view has {member:?}");
         }
         let unreachable = view.unreachable().eq(&self.unreachable);
-        ensure!(unreachable, Events, "told that {:?} are unreachable", self.unreachable);
+        ensure!(
+            unreachable,
+            Events,
+            "events report {:?} as unreachable, but the view differs",
+            self.unreachable
+        );
         let (told, count) = (self.all.len(), view.all().count());
-        ensure!(told == count, Events, "told of {told} members, there are {count}");
+        ensure!(told == count, Events, "events report {told} members, but the view has {count}");
         self.compared = Some(view.rev());
         Ok(())
     }
@@ -446,10 +466,10 @@ mod tests {
         Arc::new(member)
     }
 
-    /// The rule that these states of members break, one after the other.
+    /// Returns the first invariant that this sequence of member states violates.
     fn first_broken(members: &[Arc<Member>]) -> Option<Rule> {
-        let (mut told, mut sayings) = (Told::default(), Sayings::default());
-        members.iter().find_map(|member| told.see(member, &mut sayings).err()).map(|broken| broken.rule)
+        let (mut told, mut observations) = (EventLog::default(), Observations::default());
+        members.iter().find_map(|member| told.see(member, &mut observations).err()).map(|broken| broken.rule)
     }
 
     #[test]
@@ -471,14 +491,14 @@ mod tests {
 
     #[test]
     fn accuser_rule_rejects_a_death_that_nobody_can_have_seen() {
-        let mut sayings = Sayings::default();
-        sayings.suspect(Some(&"x".into()), &member("a", 1, 1, MemberState::Suspect));
+        let mut observations = Observations::default();
+        observations.suspect(Some(&"x".into()), &member("a", 1, 1, MemberState::Suspect));
         let mut weigh = |by: &str, confirmed_by: &[&str], evidence| {
             let confirmed_by = confirmed_by.iter().map(|name| (*name).into()).collect();
             let at = Instant::now().into_std();
             let why = Accusation { by: by.into(), confirmed_by, evidence, at };
             let dead = member("a", 1, 1, MemberState::Dead);
-            sayings.weigh(&dead, &why, None).and_then(|()| sayings.settle(Duration::ZERO)).is_ok()
+            observations.weigh(&dead, &why, None).and_then(|()| observations.settle(Duration::ZERO)).is_ok()
         };
         let seen = |helpers, nacks| Evidence::NoAnswer { direct: true, helpers, nacks, healthy: true };
         assert!(weigh("x", &["y", "z"], seen(3, 3)));
@@ -493,7 +513,7 @@ mod tests {
     #[test]
     fn instance_that_replaces_a_present_one_needs_a_higher_incarnation() {
         let first_broken = |incarnation| {
-            let (mut told, mut sayings) = (Told::default(), Sayings::default());
+            let (mut told, mut observations) = (EventLog::default(), Observations::default());
             let joined = |rev, run, incarnation| MemberEvent::Joined {
                 rev,
                 member: member("a", run, incarnation, MemberState::Alive),
@@ -503,7 +523,10 @@ mod tests {
                 Accusation { by: "a".into(), confirmed_by: Vec::new(), evidence: Evidence::Replaced, at };
             let dead = MemberEvent::Dead { rev: 2, member: member("a", 1, 5, MemberState::Dead), why };
             let events = [joined(1, 1, 5), dead, joined(3, 2, incarnation)];
-            events.iter().find_map(|event| told.hear(event, &mut sayings).err()).map(|broken| broken.rule)
+            events
+                .iter()
+                .find_map(|event| told.hear(event, &mut observations).err())
+                .map(|broken| broken.rule)
         };
         assert_eq!(first_broken(6), None);
         assert_eq!(first_broken(5), Some(Rule::Incarnations));
@@ -511,11 +534,11 @@ mod tests {
 
     #[test]
     fn event_rule_notices_a_missing_event_and_a_second_join() {
-        let (mut told, mut sayings) = (Told::default(), Sayings::default());
+        let (mut told, mut observations) = (EventLog::default(), Observations::default());
         let joined = |rev| MemberEvent::Joined { rev, member: member("a", 1, 1, MemberState::Alive) };
-        assert_eq!(told.hear(&joined(1), &mut sayings), Ok(()));
-        assert_eq!(told.hear(&joined(3), &mut sayings).map_err(|broken| broken.rule), Err(Rule::Events));
+        assert_eq!(told.hear(&joined(1), &mut observations), Ok(()));
+        assert_eq!(told.hear(&joined(3), &mut observations).map_err(|broken| broken.rule), Err(Rule::Events));
         // A member that is present cannot join.
-        assert_eq!(told.hear(&joined(2), &mut sayings).map_err(|broken| broken.rule), Err(Rule::Events));
+        assert_eq!(told.hear(&joined(2), &mut observations).map_err(|broken| broken.rule), Err(Rule::Events));
     }
 }

@@ -1,17 +1,17 @@
-//! A simulator of whole clusters: the real actors over a network in memory, in virtual time, with faults drawn from a seed
-//! and invariants that are checked ten times a virtual second. A failing seed is replayed by
-//! `simulate run SEED --nodes N`; how to use it is in `lab/README.md`.
+//! A deterministic cluster simulator. It runs the real actors on an in-memory network in virtual time,
+//! injects faults generated from a seed, and checks invariants ten times per virtual second. Replay a failing
+//! seed with `simulate run SEED --nodes N`. See `lab/README.md` for usage.
 //!
-//! | where | what |
+//! | file | contents |
 //! |---|---|
-//! | `schedule.rs` | which faults there are ([`Fault`]), and how a schedule of them is drawn from a seed ([`draw`]) |
-//! | `invariants.rs` | which rules are checked ([`Rule`]) |
-//! | `run.rs` | one run: the nodes, the faults, the checks |
-//! | `run/apply_faults.rs` | how each fault begins and ends at a node |
-//! | `run/periodic_checks.rs`, `run/calm_checks.rs` | when the rules are checked, while faults last and after them |
-//! | `network_faults.rs` | how the current faults change each link of the network |
-//! | `forged_packets.rs` | well-formed packets that no member has sent |
-//! | `campaign.rs` | many seeds on all cores, and the smallest schedule that still fails |
+//! | `schedule.rs` | the faults ([`Fault`]) and schedule generation ([`draw`]) |
+//! | `invariants.rs` | the invariants ([`Rule`]) |
+//! | `run.rs` | the main loop of a run |
+//! | `run/apply_faults.rs` | starting and ending faults at a node |
+//! | `run/periodic_checks.rs`, `run/calm_checks.rs` | checks during and after the faults |
+//! | `network_faults.rs` | the effect of active faults on each network link |
+//! | `forged_packets.rs` | well-formed packets that no member sent |
+//! | `campaign.rs` | parallel runs and shrinking |
 
 mod campaign;
 mod forged_packets;
@@ -26,8 +26,8 @@ pub(crate) use network_faults::LAG;
 pub use run::{AGREEMENT, DETECTION, FALSE_ALARM, HORIZON, Plan, Report, SETTLED, hash, run, trace};
 pub use schedule::{Event, Fault, draw};
 
-/// Prints no message for the panics that a schedule injects. Their backtraces would also take
-/// memory that stays.
+/// Suppresses the messages of injected panics. Their backtraces would also allocate memory that is never
+/// freed.
 pub fn hush() {
     static ONCE: std::sync::Once = std::sync::Once::new();
     ONCE.call_once(|| {

@@ -1,4 +1,4 @@
-//! The links of the simulated network, with the faults of the current time.
+//! Applies the active faults to the links of the simulated network.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -8,18 +8,18 @@ use actix_memberlist::network::memory::{Link, MemoryNetwork};
 
 use super::schedule::{Event, Fault};
 
-/// The faults that are set at the network now.
+/// The faults currently applied to the network.
 pub(super) struct NetworkFaults {
     /// The link from each host to each host.
     links: Vec<Link>,
     hosts: Vec<HostFaults>,
-    /// The turn of each event, as of [`turn`].
+    /// The phase of each event, as returned by [`turn`].
     turns: Vec<u8>,
-    /// Whether a process goes on that was stopped, and has not had time to catch up.
+    /// Whether a paused process has just resumed and has not yet caught up.
     pub(super) goes_on: bool,
 }
 
-/// The faults of a host itself.
+/// Faults that affect a host rather than a link.
 #[derive(Clone, Copy, Default)]
 struct HostFaults {
     paused: bool,
@@ -27,10 +27,10 @@ struct HostFaults {
     starved: bool,
 }
 
-/// The delay with which a starved node reads.
+/// Read delay of a starved node.
 pub(crate) const LAG: Range<Duration> = Duration::from_millis(500)..Duration::from_millis(2500);
 
-/// A link without faults.
+/// Returns a link without faults.
 pub(super) fn calm() -> Link {
     Link { latency: Duration::from_micros(300)..Duration::from_millis(2), ..Link::default() }
 }
@@ -41,7 +41,7 @@ impl NetworkFaults {
         Self { links: vec![calm(); nodes * nodes], hosts, turns: Vec::new(), goes_on: false }
     }
 
-    /// Notes that host `i` has another address, for which no faults are set so far.
+    /// Records that host `i` moved to a new address, which has no faults applied yet.
     pub(super) fn moves(&mut self, i: usize) {
         let nodes = self.hosts.len();
         (0..nodes).for_each(|other| {
@@ -52,12 +52,12 @@ impl NetworkFaults {
         self.turns.clear();
     }
 
-    /// Whether the process of host `i` stands still, if it has not been started meanwhile.
+    /// Returns whether host `i` is paused. The result does not account for a restart during the pause.
     pub(super) fn is_stopped(&self, i: usize) -> bool {
         self.hosts[i].stopped
     }
 
-    /// Sets the faults of a time, for hosts at the addresses `places`.
+    /// Applies the faults active at `now` to the hosts at the addresses `places`.
     pub(super) fn set(
         &mut self,
         network: &MemoryNetwork,
@@ -72,9 +72,9 @@ impl NetworkFaults {
         self.turns = turns;
         let nodes = self.hosts.len();
         let on: Vec<_> = events.iter().zip(&self.turns).filter(|(_, turn)| **turn > 0).collect();
-        let ways: Vec<_> = on
+        let active: Vec<_> = on
             .iter()
-            .map(|(event, turn)| Way {
+            .map(|(event, turn)| ActiveFault {
                 event,
                 turn: **turn,
                 members: (0..nodes).map(|i| event.who.contains(&i)).collect(),
@@ -82,14 +82,15 @@ impl NetworkFaults {
             .collect();
         for from in 0..nodes {
             for to in (0..nodes).filter(|to| *to != from) {
-                let link = link(&ways, from, to);
+                let link = link(&active, from, to);
                 if self.links[from * nodes + to] != link {
                     network.set_link(places[from], places[to], link.clone());
                     self.links[from * nodes + to] = link;
                 }
             }
             let at = places[from];
-            let has = |is: fn(&Way<'_>) -> bool| ways.iter().any(|way| way.members[from] && is(way));
+            let has =
+                |is: fn(&ActiveFault<'_>) -> bool| active.iter().any(|way| way.members[from] && is(way));
             let faults = HostFaults {
                 paused: has(|way| match way.event.fault {
                     Fault::Pause => true,
@@ -122,15 +123,16 @@ impl NetworkFaults {
     }
 }
 
-/// An event at a time at which it has an effect.
-struct Way<'a> {
+/// An event that is currently active.
+struct ActiveFault<'a> {
     event: &'a Event,
     turn: u8,
     /// Whether each host has the fault.
     members: Vec<bool>,
 }
 
-/// 0 before and after an event, 1 during it. Faults that come and go alternate between 1 and 2.
+/// Returns an event's phase: 0 when inactive and 1 when active. Intermittent faults alternate between 1 and
+/// 2.
 fn turn(event: &Event, now: Duration) -> u8 {
     if now < event.at || event.end() <= now {
         return 0;
@@ -147,11 +149,11 @@ fn turn(event: &Event, now: Duration) -> u8 {
     if first { 1 } else { 2 }
 }
 
-/// The link from one host to another, with all faults on it.
-fn link(ways: &[Way<'_>], from: usize, to: usize) -> Link {
+/// Returns the link between two hosts with all active faults applied.
+fn link(active: &[ActiveFault<'_>], from: usize, to: usize) -> Link {
     let mut link = calm();
     let either = |a: f64, b: f64| 1.0 - (1.0 - a) * (1.0 - b);
-    for Way { event, turn, members } in ways {
+    for ActiveFault { event, turn, members } in active {
         let (sends, hears) = (members[from], members[to]);
         if !sends && !hears {
             continue;
@@ -213,7 +215,7 @@ mod tests {
         assert_eq!([0.5, 1.5, 5.5].map(|at| of(Fault::LeaveApart(3 * second), at)), [0, 1, 2]);
         let apart = event(Fault::LeaveApart(3 * second));
         let cut = |turn, from, to| {
-            link(&[Way { event: &apart, turn, members: vec![true, true, false] }], from, to).cut
+            link(&[ActiveFault { event: &apart, turn, members: vec![true, true, false] }], from, to).cut
         };
         assert!(cut(1, 0, 2) && cut(1, 2, 1) && !cut(1, 0, 1) && !cut(2, 0, 2));
     }

@@ -1,4 +1,4 @@
-//! One run: a cluster in virtual time, a schedule of faults, and the rules that are checked.
+//! Runs a cluster through a fault schedule in virtual time and checks the invariants.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::forged_packets::Forger;
-use super::invariants::{Broken, Rule, Sayings, Told, broken, ensure};
+use super::invariants::{Broken, EventLog, Observations, Rule, broken, ensure};
 use super::network_faults::{NetworkFaults, calm};
 use super::schedule::{Event, Fault, draw};
 use memberlist_tests::{addr, paused};
@@ -39,41 +39,39 @@ const STEP: Duration = Duration::from_millis(100);
 /// The time within which all faults happen.
 pub const HORIZON: Duration = Duration::from_secs(60);
 
-/// The time limit for agreement after the last fault: two rounds of healing, and the longest
-/// suspicion that may have begun before.
+/// Timeout for convergence after the last fault. It covers two rounds of partition healing and the longest
+/// pending suspicion.
 pub const AGREEMENT: Duration = Duration::from_secs(120);
 
-/// How long a node without a fault may be held for dead because of accusations from the time of a
-/// fault: for one probation, and for a second one at nodes that its refutation reaches only after
-/// that of the others.
+/// How long a healthy node may be considered dead because of suspicions raised during a fault. It covers one
+/// flap damping period, and a second period at nodes that receive the refutation late.
 pub const FALSE_ALARM: Duration = Duration::from_secs(75);
 
-/// The most bytes of a node, with what the rules know of it, on average of a cluster; and so many
-/// more for each member. That is a third more than was seen where 23 of 62 members sent the others
-/// 700 kB a second each.
+/// Mean memory limit per node, including checker state, in bytes: a base plus an amount per member. This is a
+/// third above the peak measured when 23 of 62 members each sent 700 kB/s to their peers.
 const MEMORY: (u64, u64) = (768 << 10, 48 << 10);
 
-/// The most bytes that a process keeps for the next run: buffers of the thread, and lines of the log.
-const LEFT: i64 = 256 << 10;
+/// Maximum bytes retained after a run, for thread-local buffers and log lines.
+const MAX_RETAINED_BYTES: i64 = 256 << 10;
 
-/// How long members that are dead or have left are remembered, in runs that forget them.
+/// Retention of dead and departed members in runs that set `Plan::forgets`.
 const RETENTION: Duration = Duration::from_secs(20);
 
-/// The number of seeds.
+/// Number of seed nodes.
 const SEEDS: usize = 3;
 
-/// How long a restarted node may know no others but such as have just been restarted, too.
+/// How long a restarted node counts as new. During this time it may know only other new nodes.
 const FRESH: Duration = Duration::from_secs(10);
 
-/// The plan of a run: all that is drawn from its seed.
+/// The settings and fault schedule of a run, generated from its seed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Plan {
-    /// The seed of all chance.
+    /// The seed for all randomness.
     pub seed: u64,
     /// The number of nodes.
     pub nodes: usize,
-    /// Whether members that are gone are forgotten within the run, if nodes know seeds. Nodes
-    /// without seeds need their dead members, which are all that they can reconnect to.
+    /// Whether dead and departed members are reaped during the run. Applies only if nodes have seeds, because
+    /// nodes without seeds can reconnect only through dead members.
     #[serde(default)]
     pub forgets: bool,
     /// The settings of the nodes.
@@ -85,19 +83,18 @@ pub struct Plan {
     pub aloud: bool,
 }
 
-/// The settings of all nodes of a run. Each of those that change how members are declared dead is
-/// off in a quarter of the runs.
+/// The settings shared by all nodes of a run. Each failure detection option is off in a quarter of the runs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[allow(clippy::struct_excessive_bools, reason = "switches, each drawn by itself")]
+#[allow(clippy::struct_excessive_bools, reason = "independently randomized switches")]
 pub struct Setup {
     own_verdicts: bool,
     early_verdicts: bool,
     count_refusals: bool,
     gossip_at_once: bool,
     measured_timeouts: bool,
-    /// Whether the nodes have a key.
+    /// Whether traffic is encrypted.
     sealed: bool,
-    /// Whether the nodes know seeds, which they try again and again. If not, each joins others once.
+    /// Whether nodes have seeds, which they retry continuously. Otherwise each node joins once at startup.
     seeded: bool,
 }
 
@@ -128,27 +125,27 @@ impl Setup {
     }
 }
 
-/// The settings of the nodes for a seed, and the generator of all further chance in that run.
-fn chance(seed: u64) -> (Setup, Xoshiro256PlusPlus) {
+/// Returns the node settings for a seed, and the random number generator for the rest of the run.
+fn setup_and_rng(seed: u64) -> (Setup, Xoshiro256PlusPlus) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ 0x5157);
     (Setup::draw(&mut rng), rng)
 }
 
 impl Plan {
-    /// The plan of a seed, with `nodes` nodes.
+    /// Generates the plan for a seed and cluster size.
     pub fn of(seed: u64, nodes: usize) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         Self {
             seed,
             nodes,
             forgets: seed.is_multiple_of(3),
-            setup: chance(seed).0,
+            setup: setup_and_rng(seed).0,
             events: draw(&mut rng, nodes, HORIZON),
             aloud: false,
         }
     }
 
-    /// The command that repeats the run of a seed, from any folder of the repository.
+    /// Returns the command that replays a seed from any directory of the repository.
     pub fn replay(seed: u64, nodes: usize) -> String {
         format!("cargo run --release -p memberlist-lab --bin simulate -- run {seed} --nodes {nodes}")
     }
@@ -157,9 +154,9 @@ impl Plan {
 /// The results of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The rule that did not hold, and the time in the run.
+    /// The invariant violation, if any, and when it occurred.
     pub broken: Option<(Duration, Broken)>,
-    /// The time from the last fault until all agreed.
+    /// Time from the end of the last fault until convergence.
     pub agreed: Option<Duration>,
     /// The number of events that subscribers received, by kind.
     pub heard: BTreeMap<&'static str, u64>,
@@ -169,24 +166,25 @@ pub struct Report {
     pub faults: BTreeMap<&'static str, u64>,
     /// The counters of the network.
     pub network: Stats,
-    /// The number of push/pulls that broke off.
+    /// The number of interrupted push/pulls.
     pub torn: u64,
-    /// The highest memory of a node, on average of the cluster, and what was left of all nodes in
-    /// the end, both in bytes.
+    /// Peak memory per node and total memory retained after the run, in bytes.
     pub memory: (u64, i64),
-    /// How often one member declared another one dead although neither had had a fault yet, and for
-    /// how long at most.
+    /// Number and longest duration of false positives between nodes that had had no fault.
     pub alarms: (u64, Duration),
 }
 
 impl Report {
-    /// Notes the memory of the run: `peak` bytes at one time, of which `left` were not given back.
+    /// Records and checks the run's memory use. `peak` is the peak allocation and `left` is the amount never
+    /// freed, in bytes.
     pub fn weigh(&mut self, nodes: usize, peak: u64, left: i64) {
         self.memory = (peak / nodes.max(1) as u64, left);
         let (each, left) = self.memory;
         let most = MEMORY.0 + MEMORY.1 * nodes as u64;
-        if self.broken.is_none() && (each > most || left > LEFT) {
-            let how = format!("{each} bytes a node, at most {most}; {left} left, at most {LEFT}");
+        if self.broken.is_none() && (each > most || left > MAX_RETAINED_BYTES) {
+            let how = format!(
+                "{each} bytes per node (max {most}); {left} bytes retained (max {MAX_RETAINED_BYTES})"
+            );
             self.broken = Some((Duration::ZERO, Broken { rule: Rule::Memory, how }));
         }
     }
@@ -194,26 +192,26 @@ impl Report {
 
 type Events = Pin<Box<dyn Stream<Item = MemberEvent>>>;
 
-/// A host with a node, or with none while that is down.
+/// A simulated host, which runs at most one node.
 struct Host {
     at: SocketAddr,
     cluster: Option<Cluster>,
     /// A node of another cluster at the same address.
-    usurper: Option<Cluster>,
+    foreign_node: Option<Cluster>,
     events: Option<Events>,
-    told: Told,
+    told: EventLog,
     strikes: Strikes,
     store: MemoryStore,
-    /// The number of faults that the host has now, and the time at which the last one ended.
-    troubles: usize,
+    /// Number of active faults. `since` is the time at which the last fault ended.
+    active_faults: usize,
     since: Instant,
     starts: u64,
     /// The time of the last start.
     up: Instant,
     left: bool,
-    /// The node's incarnation, and since when it has that.
+    /// The node's incarnation and the time at which it last changed.
     word: (u32, Instant),
-    /// The instances so far, and the incarnation of the last one, if the next one can know it.
+    /// IDs of all instances so far. `last` is the previous incarnation, if the next instance can recover it.
     runs: Vec<u64>,
     last: Option<u32>,
 }
@@ -226,15 +224,15 @@ struct Sim {
     config: Config,
     key: Option<Key>,
     hosts: Vec<Host>,
-    sayings: Sayings,
+    observations: Observations,
     network_faults: NetworkFaults,
     forger: Forger,
     /// The addresses that nodes without seeds join.
-    doors: Vec<String>,
+    join_addrs: Vec<String>,
     torn: Rc<Cell<u64>>,
-    /// Two hosts that did not agree at the last check. They are compared first at the next one.
+    /// The pair of hosts that disagreed at the last check. The next check compares them first.
     apart: Cell<(usize, usize)>,
-    /// Since when a node has held another one for dead without a reason.
+    /// Start time of each ongoing false positive, keyed by (observer, member).
     wrongly: BTreeMap<(usize, usize), Instant>,
     report: Report,
     begun: Instant,
@@ -242,13 +240,13 @@ struct Sim {
 
 impl Sim {
     async fn begin(plan: Plan, trace: Option<Trace>) -> Result<Self, Broken> {
-        let (_, rng) = chance(plan.seed);
+        let (_, rng) = setup_and_rng(plan.seed);
         let network = match &trace {
             Some(trace) => MemoryNetwork::new(plan.seed).with_trace(trace.clone()),
             None => MemoryNetwork::new(plan.seed),
         };
         let (mut config, seeded) = (plan.setup.config(), plan.setup.seeded);
-        let key = plan.setup.sealed.then(|| Key::from_bytes(&[7; 32]).expect("it has a length"));
+        let key = plan.setup.sealed.then(|| Key::from_bytes(&[7; 32]).expect("key length should be valid"));
         if seeded && plan.forgets {
             (config.dead_retention, config.left_retention) = (RETENTION, RETENTION);
         }
@@ -257,12 +255,12 @@ impl Sim {
             .map(|i| Host {
                 at: addr(i),
                 cluster: None,
-                usurper: None,
+                foreign_node: None,
                 events: None,
-                told: Told::default(),
+                told: EventLog::default(),
                 strikes: Strikes::default(),
                 store: MemoryStore::new(),
-                troubles: 0,
+                active_faults: 0,
                 since: now,
                 starts: 0,
                 up: Instant::now(),
@@ -272,7 +270,7 @@ impl Sim {
                 last: None,
             })
             .collect();
-        let (sayings, torn, wrongly, report) = Default::default();
+        let (observations, torn, wrongly, report) = Default::default();
         network.set_default(calm());
         let mut this = Self {
             network_faults: NetworkFaults::new(plan.nodes),
@@ -285,28 +283,28 @@ impl Sim {
             config,
             key,
             hosts,
-            sayings,
-            doors: Self::seeds(),
+            observations,
+            join_addrs: Self::seeds(),
             torn,
             wrongly,
             report,
             begun: now,
         };
         let deadline = Instant::now() + Duration::from_secs(60);
-        let door = if seeded { None } else { Some(this.door().await) };
+        let bootstrap_node = if seeded { None } else { Some(this.bootstrap_node().await) };
         for i in 0..this.hosts.len() {
             this.start(i).await?;
         }
-        if let Some(door) = door {
-            while door.view().alive_count() <= this.hosts.len() && Instant::now() < deadline {
+        if let Some(bootstrap_node) = bootstrap_node {
+            while bootstrap_node.view().alive_count() <= this.hosts.len() && Instant::now() < deadline {
                 sleep(STEP).await;
             }
-            drop(door.leave(Duration::from_secs(2)).await);
-            door.shutdown().await;
-            this.doors = Self::seeds();
+            drop(bootstrap_node.leave(Duration::from_secs(2)).await);
+            bootstrap_node.shutdown().await;
+            this.join_addrs = Self::seeds();
         }
         while !this.agree() {
-            ensure!(Instant::now() <= deadline, Agreement, "they do not even find each other");
+            ensure!(Instant::now() <= deadline, Agreement, "the cluster did not converge at startup");
             sleep(STEP).await;
         }
         this.begun = Instant::now();
@@ -317,13 +315,13 @@ impl Sim {
         (0..SEEDS).map(|i| addr(i).to_string()).collect()
     }
 
-    /// A node that the others join, and that leaves before the first fault. Then no side of a
-    /// partition misses a seed, and can find the other side only by reconnecting to dead members.
-    async fn door(&mut self) -> Cluster {
+    /// Starts a temporary node that the cluster joins through and that leaves before the first fault. Without
+    /// a seed, a partition can heal only through reconnection to dead members.
+    async fn bootstrap_node(&mut self) -> Cluster {
         let i = self.hosts.len();
-        self.doors = vec![addr(i).to_string()];
-        let door = self.builder(i, "door", self.plan.seed ^ 0xd002).label("shop");
-        door.start().await.expect("a node starts")
+        self.join_addrs = vec![addr(i).to_string()];
+        let bootstrap_node = self.builder(i, "door", self.plan.seed ^ 0xd002).label("shop");
+        bootstrap_node.start().await.expect("node should start")
     }
 
     fn builder(&self, i: usize, name: &str, seed: u64) -> actix_memberlist::ClusterBuilder {
@@ -340,7 +338,7 @@ impl Sim {
         }
     }
 
-    /// Starts node `i`, as an init system would: with its seeds, or with one call to join others.
+    /// Starts node `i` as an init system would, either with seeds or with an explicit join.
     async fn start(&mut self, i: usize) -> Result<(), Broken> {
         let host = &mut self.hosts[i];
         host.starts += 1;
@@ -358,58 +356,67 @@ impl Sim {
             node = node.trace(trace.clone());
         }
         self.network.plug_in(host.at);
-        let node = node.start().await.expect("a node starts");
+        let node = node.start().await.expect("node should start");
         let newcomers = self.newcomers();
         let (host, local) = (&mut self.hosts[i], node.view().local().clone());
-        ensure!(!host.runs.contains(&local.id.run()), Runs, "{} is started again, and the same", local.id);
+        ensure!(
+            !host.runs.contains(&local.id.run()),
+            Runs,
+            "{} reused its instance ID after a restart",
+            local.id
+        );
         host.runs.push(local.id.run());
         if let Some(last) = host.last.take().filter(|last| local.incarnation <= *last) {
-            return broken!(Runs, "{} was {last} and starts as {}", local.id, local.incarnation);
+            return broken!(
+                Runs,
+                "{} had incarnation {last} and restarted with {}",
+                local.id,
+                local.incarnation
+            );
         }
         host.events = Some(Box::pin(node.events(Replay::Snapshot)));
-        host.told = std::mem::take(&mut host.told).of_another_run();
+        host.told = std::mem::take(&mut host.told).for_next_instance();
         if !self.plan.setup.seeded {
             let least = if host.starts > 1 { newcomers.max(SEEDS) + 1 } else { 0 };
-            spawn(join_once(node.clone(), self.doors.clone(), least));
+            spawn(join_once(node.clone(), self.join_addrs.clone(), least));
         }
         host.cluster = Some(node);
         host.left = false;
         Ok(())
     }
 
-    /// The number of nodes that have just been restarted, or are down.
+    /// Returns the number of nodes that are down or recently restarted.
     fn newcomers(&self) -> usize {
         let anew = |host: &Host| host.starts > 1 && host.up.elapsed() < FRESH;
         let new = |host: &&Host| host.cluster.is_none() || host.left || anew(host);
-        // If all have been restarted, each waits for all.
+        // If all nodes restarted, each waits for the whole cluster.
         self.hosts.iter().filter(new).count().min(self.hosts.len() - 1)
     }
 
     async fn stop(&mut self, i: usize) -> Result<(), Broken> {
-        // A process that stands still would never end.
+        // Resume the process first, because a paused process cannot shut down.
         self.network.go_on(self.hosts[i].at);
         let aloud = self.aloud();
-        let Self { hosts, sayings, report, .. } = self;
+        let Self { hosts, observations, report, .. } = self;
         let host = &mut hosts[i];
-        // The events until its last moment count.
-        let mut heard = host.listen(sayings, aloud);
+        // Check all events up to the shutdown.
+        let mut heard = host.listen(observations, aloud);
         if let Some(node) = host.cluster.take() {
             host.last = Some(node.view().local().incarnation);
             for (pair, n) in host.strikes.met() {
                 *report.met.entry(pair).or_default() += n;
             }
             node.shutdown().await;
-            heard = heard.and(host.listen(sayings, aloud));
-            // It may have accused a member with its last packet, and ended before it sent the event.
+            heard = heard.and(host.listen(observations, aloud));
+            // The node may have sent a suspicion in its last packet and stopped before emitting the event.
             let view = node.view();
-            view.all().for_each(|member| sayings.suspect(Some(view.local().id.shared_name()), member));
+            view.all().for_each(|member| observations.suspect(Some(view.local().id.shared_name()), member));
         }
         host.events = None;
         heard
     }
 
-    /// Kills node `i`, which has no time to write its last record. If `silent`, its host is gone as
-    /// well.
+    /// Kills node `i` before it can update its rejoin file. If `silent` is set, also unplugs the host.
     async fn kill(&mut self, i: usize, silent: bool) -> Result<(), Broken> {
         let host = &self.hosts[i];
         if silent {
@@ -424,17 +431,17 @@ impl Sim {
         stopped
     }
 
-    /// The time at which printed times begin, if events are printed.
+    /// Returns the origin for printed timestamps, or `None` if events are not printed.
     fn aloud(&self) -> Option<Instant> {
         self.plan.aloud.then_some(self.begun)
     }
 
-    /// Goes through the schedule of faults, and checks the rules.
+    /// Executes the fault schedule and checks the invariants.
     async fn tell(&mut self) -> Result<(), Broken> {
         let events = self.plan.events.clone();
         let end = events.iter().map(Event::end).max().unwrap_or_default();
         let [mut over, mut met] = [(); 2].map(|()| vec![false; events.len()]);
-        // The network's counters at the beginning of each fault, and whether it had a node to act on.
+        // For each started fault: the network counters at its start, and whether it affected a node.
         let mut begun = vec![None; events.len()];
         let mut step = 0;
         loop {
@@ -447,9 +454,9 @@ impl Sim {
             }
             for (n, event) in events.iter().enumerate() {
                 match &begun[n] {
-                    Some((before, befell)) if !over[n] && event.end() <= now => {
+                    Some((before, had_target)) if !over[n] && event.end() <= now => {
                         over[n] = true;
-                        if *befell && self.has_struck(event, before) {
+                        if *had_target && self.had_effect(event, before) {
                             *self.report.faults.entry(event.fault.name()).or_default() += 1;
                         }
                         self.ends(event).await?;
@@ -465,7 +472,7 @@ impl Sim {
                 }
             }
             if std::mem::take(&mut self.network_faults.goes_on) {
-                // Timers that are late go off, and what has waited is read.
+                // Let overdue timers fire and buffered input be read.
                 sleep(Duration::from_millis(1)).await;
             }
             self.check(step)?;
@@ -486,7 +493,8 @@ impl Sim {
         self.quiet(step).await
     }
 
-    /// Lets time pass, and checks the rules, until `done` or for `limit`. Returns whether it is done.
+    /// Advances time and checks the invariants until `done` returns true or `limit` elapses. Returns false on
+    /// timeout.
     async fn watch(
         &mut self,
         step: &mut u64,
@@ -507,8 +515,8 @@ impl Sim {
 }
 
 impl Host {
-    /// Takes the events that the node has sent to its subscriber.
-    fn listen(&mut self, sayings: &mut Sayings, aloud: Option<Instant>) -> Result<(), Broken> {
+    /// Drains and checks the node's pending events.
+    fn listen(&mut self, observations: &mut Observations, aloud: Option<Instant>) -> Result<(), Broken> {
         let Some(events) = &mut self.events else { return Ok(()) };
         loop {
             match events.next().now_or_never() {
@@ -516,33 +524,36 @@ impl Host {
                     if let Some(begun) = aloud {
                         println!("{:>9.3} {}", begun.elapsed().as_secs_f64(), self.told.line(&event));
                     }
-                    self.told.hear(&event, sayings)?;
+                    self.told.hear(&event, observations)?;
                 }
-                Some(None) => return self.subscribe_anew(),
+                Some(None) => return self.resubscribe(),
                 None => return Ok(()),
             }
         }
     }
 
-    /// Subscribes again after the events have ended: with their node, or because an actor has
-    /// panicked at the subscription.
-    fn subscribe_anew(&mut self) -> Result<(), Broken> {
+    /// Resubscribes after the event stream ends. The stream may end only because the node stopped or an actor
+    /// panicked while handling the subscription.
+    fn resubscribe(&mut self) -> Result<(), Broken> {
         self.events = None;
         let Some(node) = &self.cluster else { return Ok(()) };
         if !self.strikes.hits().contains_key(&("Delegates", "subscribe")) {
-            return broken!(Events, "{} runs, and tells nothing more", node.view().local().id);
+            return broken!(
+                Events,
+                "the event stream of {} ended while the node was running",
+                node.view().local().id
+            );
         }
         self.events = Some(Box::pin(node.events(Replay::Snapshot)));
-        self.told = std::mem::take(&mut self.told).of_another_run();
+        self.told = std::mem::take(&mut self.told).for_next_instance();
         Ok(())
     }
 }
 
-/// Joins others as a script does at the start of a machine: again and again until there are `least`
-/// members. Else some nodes that were restarted together, seeds among them, and reach nobody else,
-/// would take themselves for the cluster.
-async fn join_once(node: Cluster, doors: Vec<String>, least: usize) {
-    let seeds: Vec<_> = doors.iter().map(|seed| &**seed).collect();
+/// Retries the join until the node sees `least` members, as a boot script would. Otherwise an isolated group
+/// of restarted nodes that includes seeds would form its own cluster.
+async fn join_once(node: Cluster, join_addrs: Vec<String>, least: usize) {
+    let seeds: Vec<_> = join_addrs.iter().map(|seed| &**seed).collect();
     loop {
         match node.join(&seeds).await {
             Ok(_) if node.view().alive_count() >= least => return,
@@ -557,12 +568,12 @@ fn spawn(task: impl Future<Output = ()> + 'static) {
     actix_rt::spawn(task);
 }
 
-/// Runs a plan to its end, or until a rule is broken.
+/// Runs a plan to completion or until an invariant is violated.
 pub fn run(plan: &Plan) -> Report {
     run_with(plan, None, || ()).0
 }
 
-/// Runs a plan, and returns the hash of its trace: each datagram, each piece of a stream, each event.
+/// Runs a plan and returns the hash of its trace, which covers every datagram, stream chunk and event.
 pub fn hash(plan: &Plan) -> (Report, u64) {
     let trace = Trace::new();
     run_with(plan, Some(trace.clone()), || trace.hash())
@@ -574,8 +585,8 @@ pub fn trace(plan: &Plan) -> (Report, Vec<String>) {
     run_with(plan, Some(trace.clone()), || trace.lines())
 }
 
-/// Runs a plan, and calls `seen` when all nodes have stopped. Streams that are still open are
-/// closed only after that, when time is not virtual any more.
+/// Runs a plan and calls `seen` once all nodes have stopped. Open streams are closed only afterwards, outside
+/// virtual time.
 fn run_with<T>(plan: &Plan, trace: Option<Trace>, seen: impl FnOnce() -> T) -> (Report, T) {
     let plan = plan.clone();
     paused(async move {
@@ -596,8 +607,8 @@ fn run_with<T>(plan: &Plan, trace: Option<Trace>, seen: impl FnOnce() -> T) -> (
         (sim.report.network, sim.report.torn) = (sim.network.stats(), sim.torn.get());
         for i in 0..sim.hosts.len() {
             let _ = sim.stop(i).await;
-            if let Some(usurper) = sim.hosts[i].usurper.take() {
-                usurper.shutdown().await;
+            if let Some(foreign_node) = sim.hosts[i].foreign_node.take() {
+                foreign_node.shutdown().await;
             }
         }
         (sim.report, seen())

@@ -1,5 +1,5 @@
-//! The faults that there are, and the schedule of a run: which faults befall which nodes, when and for how long, drawn from
-//! a seed.
+//! Defines the faults and generates schedules from a seed. A schedule specifies which faults affect which
+//! nodes, when, and for how long.
 
 use std::fmt;
 use std::ops::Range;
@@ -10,70 +10,68 @@ use rand::RngExt;
 use rand::rngs::Xoshiro256PlusPlus;
 use serde::{Deserialize, Serialize};
 
-/// A kind of fault, and how strong it is. The nodes that have it are in the [`Event`].
+/// A kind of fault and its intensity. The [`Event`] lists the affected nodes.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Fault {
     /// Datagrams are lost, both ways, with this probability.
     Loss(f64),
-    /// Datagrams to the nodes are lost, or from them.
+    /// Datagrams are lost with a separate probability for each direction.
     Lossy {
-        /// The probability for datagrams to them.
+        /// Loss probability for inbound datagrams.
         to: f64,
-        /// The probability for datagrams from them.
+        /// Loss probability for outbound datagrams.
         from: f64,
     },
-    /// Datagrams are lost many at a time.
+    /// Datagrams are lost in bursts.
     Bursts(#[serde(with = "AsBursts")] Bursts),
     /// Datagrams arrive twice, with this probability.
     Duplicate(f64),
-    /// Datagrams are held up, with this probability and by up to this time, so that others overtake
-    /// them.
+    /// Datagrams are reordered by delaying them with this probability, by up to this duration.
     Reorder(f64, Duration),
     /// All traffic takes longer, by up to this time.
     Latency(Duration),
-    /// Datagrams above so many bytes are lost.
+    /// Datagrams larger than this many bytes are lost.
     Largest(usize),
     /// Bits of datagrams are flipped, with this probability.
     Corrupt(f64),
-    /// Datagrams lose their ends, with this probability.
+    /// Datagrams are truncated with this probability.
     Truncate(f64),
     /// Datagrams are sent again later, with this probability.
     Replay(f64),
-    /// Random bytes arrive from an unknown address, so many datagrams a second.
+    /// This many random datagrams per second arrive from an unknown address.
     Noise(u32),
-    /// Well-formed packets that must do no harm arrive from outside, so many a second: of another
-    /// cluster, under another key, answers without a question, accusations of instances that never
-    /// were.
+    /// This many well-formed but harmless packets per second arrive from an outsider. They have the wrong
+    /// label or key, are unsolicited responses, or accuse nonexistent instances.
     Forged(u32),
-    /// Streams break in the middle, with this probability for each piece, and push/pulls between
-    /// the request and the answer.
+    /// Streams are reset with this probability per chunk. Push/pulls are also interrupted between request and
+    /// response.
     Resets(f64),
-    /// Nothing passes between the nodes and all others.
+    /// The nodes are partitioned from the rest of the cluster.
     Partition,
-    /// Nothing reaches the nodes.
+    /// All inbound traffic is lost.
     Deaf,
-    /// Nothing that the nodes send arrives.
+    /// All outbound traffic is lost.
     Dumb,
-    /// Nothing reaches the nodes for this time, then all works for as long, and so on.
+    /// Inbound traffic alternates between blocked and working, with this duration per phase.
     FlipFlop(Duration),
-    /// The first of the nodes reaches only the rest of them, and is reached only by those.
+    /// The first listed node can communicate only with the other listed nodes.
     HalfConnected,
     /// Each of the nodes reaches only node 0.
     Star,
-    /// Streams to the nodes open, but nothing that is written to them arrives. Datagrams to the
-    /// nodes are lost.
+    /// The nodes accept streams but receive no data on them. Inbound datagrams are lost.
     AcceptOnly,
-    /// Dials to the nodes are refused, and datagrams to them are lost.
+    /// Inbound connections are refused and inbound datagrams are lost.
     Refuse,
-    /// The nodes neither send nor read, while their timers go on.
+    /// The nodes neither send nor read, but their timers keep running.
     Pause,
-    /// The same for the first time, then they work for the second one, and so on.
+    /// The nodes alternate between [`Self::Pause`] for the first duration and normal operation for the
+    /// second.
     Slow(Duration, Duration),
-    /// The processes stand still. Their kernels take connections, and keep what arrives.
+    /// The processes are paused. Their kernels still accept connections and buffer input.
     Stopped,
-    /// The hosts stand still, kernels included, as virtual machines do that are moved.
+    /// The hosts are paused, including their kernels, as in a virtual machine migration.
     Frozen,
-    /// The nodes read late what arrives. Their timers are on time, and what they send.
+    /// The nodes read their input late. Timers and sends are not delayed.
     Starved,
     /// The nodes cannot send: their interface is down.
     NoNetwork,
@@ -81,30 +79,28 @@ pub enum Fault {
     Crash {
         /// Whether they keep their rejoin file.
         file: bool,
-        /// Whether their hosts are gone, too, and do not answer. If not, they answer that nothing
-        /// listens there.
+        /// Whether the hosts also go down and stop responding. Otherwise they refuse connections.
         #[serde(default)]
         silent: bool,
     },
-    /// The nodes crash, and nodes of another cluster have their addresses meanwhile.
+    /// The nodes crash, and nodes of another cluster temporarily take over their addresses.
     Usurped,
     /// The nodes leave, and come back.
     Leave,
-    /// For this time nothing passes between the nodes and all others, and the first of them leaves
-    /// meanwhile. Then the rest of them exchange their states with some of the others. In the end
-    /// the first one comes back.
+    /// The nodes are partitioned for this duration, during which the first node leaves. The remaining nodes
+    /// then push/pull with some peers on the other side. The first node rejoins at the end.
     LeaveApart(Duration),
-    /// The time of day is wrong by so many seconds. When it is set right, the nodes are restarted.
+    /// The wall clock is off by this many seconds. The nodes restart when the clock is corrected.
     Clock(i64),
-    /// Actors of the nodes panic, one a second.
+    /// One actor panic per second is injected into each node.
     Panics,
     /// The nodes change their metadata each second.
     Updates,
-    /// The nodes send broadcasts and messages of users, so many a second.
+    /// The nodes send this many application broadcasts and messages per second.
     Traffic(u32),
 }
 
-/// [`Bursts`] as data.
+/// Serde definition for [`Bursts`].
 #[derive(Serialize, Deserialize)]
 #[serde(remote = "Bursts")]
 struct AsBursts {
@@ -114,7 +110,7 @@ struct AsBursts {
 }
 
 impl Fault {
-    /// Its name, for reports.
+    /// Returns the name used in reports.
     pub fn name(&self) -> &'static str {
         match self {
             Self::Loss(_) => "loss",
@@ -167,7 +163,7 @@ impl Fault {
         names
     };
 
-    /// Whether no node may be declared dead because of it.
+    /// Returns whether this fault must never cause a node to be declared dead.
     pub fn is_harmless(&self) -> bool {
         matches!(
             self,
@@ -180,7 +176,7 @@ impl Fault {
         )
     }
 
-    /// Whether it ends nodes, or makes them leave.
+    /// Returns whether this fault stops nodes or makes them leave.
     pub fn ends_nodes(&self) -> bool {
         matches!(self, Self::Crash { .. } | Self::Usurped | Self::Leave | Self::LeaveApart(_))
     }
@@ -188,7 +184,7 @@ impl Fault {
 
 type Draw = fn(&mut Xoshiro256PlusPlus) -> Fault;
 
-/// Each fault: its name, and how its strength is drawn.
+/// The name and random generator of each fault.
 const DRAWS: [(&str, Draw); 36] = [
     ("loss", |rng| Fault::Loss(rng.random_range(0.05..0.4))),
     ("lossy", |rng| match rng.random() {
@@ -230,7 +226,7 @@ const DRAWS: [(&str, Draw); 36] = [
     ("usurped", |_| Fault::Usurped),
     ("leave", |_| Fault::Leave),
     ("leave-apart", |rng| Fault::LeaveApart(ms(rng, 2_000..9_000))),
-    // Days: then the record of the last instance is too old, or comes from the future.
+    // An offset of days makes the rejoin file either expired or dated in the future.
     ("clock", |rng| Fault::Clock([-400_000, 400_000][rng.random_range(0..2)])),
     ("panics", |_| Fault::Panics),
     ("updates", |_| Fault::Updates),
@@ -241,21 +237,21 @@ fn ms(rng: &mut Xoshiro256PlusPlus, range: Range<u64>) -> Duration {
     Duration::from_millis(rng.random_range(range))
 }
 
-/// A fault of some nodes for a while.
+/// A fault applied to some nodes for a period of time.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// The time of its beginning, counted from when all nodes know each other.
+    /// Start time, measured from initial convergence.
     pub at: Duration,
-    /// How long it lasts.
+    /// Duration of the fault.
     pub lasts: Duration,
     /// The fault.
     pub fault: Fault,
-    /// The numbers of the nodes.
+    /// Indices of the affected nodes.
     pub who: Vec<usize>,
 }
 
 impl Event {
-    /// The time of its end.
+    /// Returns the end time.
     pub fn end(&self) -> Duration {
         self.at + self.lasts
     }
@@ -268,15 +264,15 @@ impl fmt::Display for Event {
     }
 }
 
-/// Draws the schedule of a run with `nodes` nodes, all of which is over after `horizon`.
+/// Generates a schedule for `nodes` nodes in which all faults end within `horizon`.
 pub fn draw(rng: &mut Xoshiro256PlusPlus, nodes: usize, horizon: Duration) -> Vec<Event> {
-    // A few kinds for each run, and those often, since some bugs need several faults at once. Nine
-    // or ten of 36 on average, so that each is in more than a quarter of the runs.
+    // Each run repeats a few fault kinds, because some bugs need several concurrent faults. With nine or ten
+    // of 36 kinds on average, each kind occurs in more than a quarter of the runs.
     let mut draws = DRAWS.to_vec();
     let kinds: Vec<_> = (0..rng.random_range(7..=12))
         .map(|_| (draws.swap_remove(rng.random_range(0..draws.len())).1)(rng))
         .collect();
-    // In a quarter of the runs half of the nodes have no fault: those may never declare each other
+    // In a quarter of the runs, half of the nodes get no faults. Those nodes must not declare each other
     // dead.
     let mut some: Vec<_> = (0..nodes).collect();
     if rng.random_range(0..4) == 0 {
@@ -285,13 +281,13 @@ pub fn draw(rng: &mut Xoshiro256PlusPlus, nodes: usize, horizon: Duration) -> Ve
         }
     }
     let mut events: Vec<Event> = Vec::new();
-    // Each of them at least once.
+    // Schedule each kind at least once.
     for n in 0..kinds.len() + rng.random_range(0..8) {
         let mut at = horizon.mul_f64(rng.random_range(0.0..0.9));
         let mut lasts = (horizon - at).mul_f64(rng.random_range(0.1..1.0));
         let fault = kinds[if n < kinds.len() { n } else { rng.random_range(0..kinds.len()) }].clone();
         if let Fault::LeaveApart(cut) = fault {
-            // Both its parts need time.
+            // Leave time for both phases.
             lasts = lasts.max(cut + cut);
         }
         if let Fault::FlipFlop(each) = fault {
@@ -300,7 +296,7 @@ pub fn draw(rng: &mut Xoshiro256PlusPlus, nodes: usize, horizon: Duration) -> Ve
         }
         at = at.min(horizon - lasts);
         let many = match fault {
-            // These are at times a fault of the whole network.
+            // These faults sometimes affect the whole network.
             Fault::Loss(_)
             | Fault::Bursts(_)
             | Fault::Duplicate(_)
@@ -330,8 +326,8 @@ pub fn draw(rng: &mut Xoshiro256PlusPlus, nodes: usize, horizon: Duration) -> Ve
         events.push(Event { at, lasts, fault, who });
     }
     events.sort_by_key(|event| event.at);
-    // Nodes that leave mostly have a fault already, so that their leave messages reach members that
-    // suspect them.
+    // Prefer leaving nodes that already have a fault, so that leave messages reach members that suspect the
+    // sender.
     for at in 1..events.len() {
         let (before, after) = events.split_at_mut(at);
         let troubled = |event: &&Event| {
@@ -367,7 +363,7 @@ mod tests {
             })
             .collect();
         kinds.sort_unstable();
-        assert!(kinds[500] >= 3, "at least three in the median");
+        assert!(kinds[500] >= 3, "the median run should have at least three fault kinds");
         assert!(all.iter().flatten().all(|event| event.end() <= Duration::from_secs(60)));
     }
 }

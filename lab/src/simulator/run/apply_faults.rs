@@ -1,4 +1,4 @@
-//! The beginning and the end of each fault at the nodes that it befalls.
+//! Starts and ends faults at the affected nodes.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -19,15 +19,15 @@ use crate::simulator::schedule::{Event, Fault};
 use memberlist_tests::addr;
 
 impl Sim {
-    /// Whether node `i` is a seed, and all other seeds have left. Nodes without a source of seeds
-    /// do not look for members that have left: if all seeds left and came back, they would find
-    /// only each other.
-    fn is_last_door(&self, i: usize) -> bool {
+    /// Returns whether node `i` is the last join address that has not left. Nodes without seeds do not
+    /// reconnect to departed members, so if all join targets left and returned, they would find only each
+    /// other.
+    fn is_last_join_target(&self, i: usize) -> bool {
         !self.plan.setup.seeded && i < SEEDS && (0..SEEDS).all(|other| other == i || self.hosts[other].left)
     }
 
-    /// Gives a node that is restarted after a crash another address every second time, as in a
-    /// cloud. The seeds keep theirs, where the others look for them.
+    /// Moves a crashed node to a new address on every second restart, as in a cloud. Seeds keep their
+    /// addresses so that peers can find them.
     pub(super) fn may_move(&mut self, i: usize) {
         let host = &mut self.hosts[i];
         if i >= SEEDS && host.starts % 2 == 1 {
@@ -37,47 +37,48 @@ impl Sim {
         }
     }
 
-    /// Applies the faults of this time to the network.
+    /// Applies the currently active faults to the network.
     pub(super) fn set_network_faults(&mut self) {
         let places: Vec<_> = self.hosts.iter().map(|host| host.at).collect();
         self.network_faults.set(&self.network, &places, &self.plan.events, self.begun.elapsed());
     }
 
-    /// Begins a fault. Returns whether it had a node to act on.
+    /// Starts a fault. Returns whether it affected a node.
     pub(super) async fn begins(&mut self, event: &Event) -> Result<bool, Broken> {
-        let mut befalls = !event.fault.ends_nodes() && !matches!(event.fault, Fault::Clock(_));
+        let mut affected = !event.fault.ends_nodes() && !matches!(event.fault, Fault::Clock(_));
         for &i in &event.who {
             let runs = self.hosts[i].cluster.is_some() && !self.hosts[i].left;
             if !event.fault.is_harmless() {
-                self.hosts[i].troubles += 1;
+                self.hosts[i].active_faults += 1;
             }
             match event.fault {
                 Fault::Crash { silent, .. } => {
                     self.kill(i, silent).await?;
-                    befalls |= runs;
+                    affected |= runs;
                 }
                 Fault::Usurped => {
                     self.kill(i, false).await?;
-                    if self.hosts[i].usurper.is_none() {
+                    if self.hosts[i].foreign_node.is_none() {
                         self.network.plug_in(self.hosts[i].at);
                         let seed = self.plan.seed ^ 0x075e;
                         let other = self.builder(i, &format!("other{i:03}"), seed).label("bank");
-                        // Its old seeds have become those of the cluster under test.
-                        self.hosts[i].usurper = other.seeds(Self::seeds()).start().await.ok();
-                        befalls |= self.hosts[i].usurper.is_some();
+                        // The foreign node's seed addresses belong to the cluster under test.
+                        self.hosts[i].foreign_node = other.seeds(Self::seeds()).start().await.ok();
+                        affected |= self.hosts[i].foreign_node.is_some();
                     }
                 }
                 Fault::Clock(by) => {
                     self.hosts[i].store.turn(by);
-                    befalls |= runs;
+                    affected |= runs;
                 }
                 Fault::Panics => self.arm(i),
                 Fault::LeaveApart(_) if i != event.who[0] => {}
                 Fault::Leave | Fault::LeaveApart(_) => {
-                    if let Some(node) = self.hosts[i].cluster.clone().filter(|_| !self.is_last_door(i)) {
+                    if let Some(node) = self.hosts[i].cluster.clone().filter(|_| !self.is_last_join_target(i))
+                    {
                         self.hosts[i].left = true;
-                        befalls |= runs;
-                        // Its last update may arrive after its leave message.
+                        affected |= runs;
+                        // Race a final update against the leave message.
                         let leave = async move {
                             drop(node.set_meta("leaving".into()).await);
                             drop(node.leave(Duration::from_secs(2)).await);
@@ -88,12 +89,12 @@ impl Sim {
                 _ => {}
             }
         }
-        Ok(befalls)
+        Ok(affected)
     }
 
-    /// Whether a fault has had an effect since the network's counters were at `before`: there may
-    /// have been no traffic.
-    pub(super) fn has_struck(&self, event: &Event, before: &Stats) -> bool {
+    /// Returns whether a fault had an effect since the counters were `before`. A fault has no effect if there
+    /// was no traffic.
+    pub(super) fn had_effect(&self, event: &Event, before: &Stats) -> bool {
         let now = self.network.stats();
         let more = |of: fn(&Stats) -> u64| of(&now) > of(before);
         match event.fault {
@@ -121,11 +122,11 @@ impl Sim {
     pub(super) async fn ends(&mut self, event: &Event) -> Result<(), Broken> {
         for &i in &event.who {
             if !event.fault.is_harmless() {
-                self.hosts[i].troubles -= 1;
+                self.hosts[i].active_faults -= 1;
                 self.hosts[i].since = Instant::now();
             }
             if event.fault == Fault::Panics {
-                // Panics that have not happened by then must not happen later.
+                // Cancel injected panics that have not fired.
                 self.hosts[i].strikes.disarm();
             }
             if let Fault::LeaveApart(_) = event.fault
@@ -144,9 +145,9 @@ impl Sim {
                 }
             }
             if let Fault::Crash { .. } | Fault::Usurped | Fault::Leave | Fault::LeaveApart(_) = event.fault {
-                if let Some(usurper) = self.hosts[i].usurper.take() {
+                if let Some(foreign_node) = self.hosts[i].foreign_node.take() {
                     self.network.go_on(self.hosts[i].at);
-                    usurper.shutdown().await;
+                    foreign_node.shutdown().await;
                 }
                 let down = self.plan.events.iter().any(|other| {
                     let now = self.begun.elapsed();
@@ -172,13 +173,13 @@ impl Sim {
         Ok(())
     }
 
-    /// Does what a fault does at each step while it lasts.
+    /// Performs the per-step actions of an active fault.
     pub(super) fn goes_on(&mut self, event: &Event, step: u64) {
         let each_second = step.is_multiple_of(10);
         if let Fault::Resets(_) = event.fault
             && each_second
         {
-            self.tear(event);
+            self.interrupt_push_pull(event);
         }
         for &i in &event.who {
             if let Fault::Forged(n) = event.fault {
@@ -228,7 +229,7 @@ impl Sim {
     fn arm(&mut self, i: usize) {
         let pairs = Strikes::pairs();
         self.hosts[i].strikes.arm(pairs[self.rng.random_range(0..pairs.len())]);
-        self.sayings.panicked.insert(format!("n{i:03}").into());
+        self.observations.panicked.insert(format!("n{i:03}").into());
     }
 
     /// Sends `n` forged packets to host `i`.
@@ -244,9 +245,9 @@ impl Sim {
         }
     }
 
-    /// Starts a push/pull between one of the event's nodes and another one, and resets their
-    /// streams within a few milliseconds.
-    fn tear(&mut self, event: &Event) {
+    /// Starts a push/pull between an affected node and a random peer, and resets their streams within a few
+    /// milliseconds.
+    fn interrupt_push_pull(&mut self, event: &Event) {
         let one = event.who[self.rng.random_range(0..event.who.len())];
         let other = self.rng.random_range(0..self.hosts.len());
         let Some(node) = self.hosts[one].cluster.clone().filter(|_| one != other && !self.hosts[one].left)
@@ -271,8 +272,7 @@ impl Sim {
         });
     }
 
-    /// Lets the nodes that were cut off, but for the one that left, exchange their states with some
-    /// of the others.
+    /// Makes the partitioned nodes, except the node that left, push/pull with some peers on the other side.
     pub(super) fn meet(&mut self, event: &Event) {
         for &i in &event.who[1..] {
             let Some(node) = self.hosts[i].cluster.clone().filter(|_| !self.hosts[i].left) else { continue };

@@ -1,5 +1,5 @@
-//! The calm end of a run: without faults, the state of a member changes only if it crashes, leaves
-//! or joins.
+//! Checks for the final, fault-free phase of a run. A member's state may change only if it crashes, leaves or
+//! joins.
 
 use std::time::Duration;
 
@@ -10,31 +10,28 @@ use tokio::time::Instant;
 use super::{Host, Sim};
 use crate::simulator::invariants::{Broken, broken, ensure};
 
-/// How long after agreement earlier updates may still be on their way, and the local health recovers.
+/// Time allowed after convergence for in-flight updates to arrive and for local health to recover.
 pub const SETTLED: Duration = Duration::from_secs(20);
 
-/// The time after which no broadcasts of users are left to be gossiped, but for those that there
-/// was no room for before.
+/// Time allowed for application broadcasts to drain, in addition to the time that the backlog requires.
 const DRAINED: Duration = Duration::from_secs(60);
 
-/// The time within which nine of ten nodes of a calm cluster know of a refutation: the accusation
-/// reaches the accused within a round of gossip or two, and the refutation the others.
-const REFUTED: Duration = Duration::from_secs(5);
+/// Time limit for a refutation to reach 90 % of the nodes. The suspicion and the refutation each need a
+/// gossip round or two.
+const REFUTATION_MOST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time within which all know of it. Gossip misses one of some thousand nodes. That one learns
-/// of it when it next pings the accused, or by push/pull.
-const HEARD: Duration = Duration::from_secs(60);
+/// Time limit for a refutation to reach all nodes. Gossip misses about one node in a few thousand, which
+/// catches up through its next ping of the suspect or through push/pull.
+const REFUTATION_ALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The time within which all nodes of a calm cluster know of a crash, a leave, or a return.
+/// Time limit for all nodes of a fault-free cluster to learn of a crash, leave or rejoin.
 pub const DETECTION: Duration = Duration::from_secs(60);
 
-/// The time within which nine of ten nodes know of it after the first one: a node that detects a
-/// death gossips it.
+/// Time limit for a crash or leave to reach 90 % of the nodes by gossip, counted from the first detection.
 const SPREAD: Duration = Duration::from_secs(5);
 
 impl Sim {
-    /// Checks that nothing is left to be gossiped: no membership updates now, and no broadcasts of
-    /// users after their time.
+    /// Checks that no membership updates are queued and that application broadcasts drain in time.
     async fn drained(&mut self, step: &mut u64) -> Result<(), Broken> {
         let waiting = |this: &Self| {
             let nodes = this.hosts.iter().filter_map(|host| host.cluster.as_ref());
@@ -42,15 +39,15 @@ impl Sim {
                 let metrics = node.metrics();
                 (metrics.broadcasts_queued, metrics.news_queued, node.view().local().id.clone())
             });
-            all.max().expect("there are nodes")
+            all.max().expect("at least one node should be running")
         };
         let (all, news, node) = waiting(self);
-        ensure!(news == 0, Bounds, "{node} has {news} pieces of news in a calm cluster");
+        ensure!(news == 0, Bounds, "{node} has {news} queued updates in an idle cluster");
         if all == 0 {
             return Ok(());
         }
-        // Each packet takes at least one, and each is sent as often as the retransmit limit says.
-        // There may be as many others that this node does not have yet.
+        // Each packet carries at least one broadcast, and each broadcast is sent up to the retransmit limit.
+        // Double the count for broadcasts that this node has not received yet.
         let limit = self.config.retransmit_limit(self.hosts.len());
         let rounds = 2 * all * u64::from(limit) / (self.config.gossip_nodes as u64).max(1);
         let most = DRAINED + self.config.gossip_interval * u32::try_from(rounds).unwrap_or(u32::MAX);
@@ -65,8 +62,8 @@ impl Sim {
         broken!(Bounds, "{node} had {all} broadcasts, and has {left} of them {most:?} later")
     }
 
-    /// Checks that harmless forged packets change nothing, and that a member that is accused
-    /// without a reason refutes: none declares it dead, and the refutation reaches all.
+    /// Checks that harmless forged packets change nothing. Also checks that a falsely suspected member is
+    /// never declared dead and that its refutation reaches all nodes.
     async fn refuted(&mut self, step: &mut u64) -> Result<(), Broken> {
         let before: Vec<_> = self.hosts.iter().map(|host| host.told.quiet("")).collect();
         for i in 0..self.hosts.len() {
@@ -74,21 +71,25 @@ impl Sim {
         }
         self.watch(step, Duration::from_secs(2), |_| Ok(false)).await?;
         if let Some(i) = (0..before.len()).find(|i| self.hosts[*i].told.quiet("") != before[*i]) {
-            return broken!(Calm, "forged packets change something at n{i:03}");
+            return broken!(Calm, "forged packets changed the view of n{i:03}");
         }
-        // In an encrypted cluster only members can accuse.
+        // In an encrypted cluster, only members can send suspicions.
         if self.key.is_some() {
             return Ok(());
         }
         let [one, by] = [(); 2].map(|()| self.rng.random_range(0..self.hosts.len()));
         let to = (one + 1 + self.rng.random_range(0..self.hosts.len() - 1)) % self.hosts.len();
         let of = |this: &Self, i: usize| {
-            this.hosts[i].cluster.as_ref().map(|node| node.view().local().clone()).expect("all run")
+            this.hosts[i]
+                .cluster
+                .as_ref()
+                .map(|node| node.view().local().clone())
+                .expect("all nodes should be running")
         };
         let (about, by) = (of(self, one), of(self, by));
         let packet = self.forger.accusation(&about, &by);
         let _ = self.network.forge(&packet, by.addr, self.hosts[to].at);
-        // The number of nodes that have its refutation.
+        // Counts the nodes that have received the refutation.
         let heard = |this: &Self| {
             let name = about.name();
             let nodes = this.hosts.iter().filter_map(|host| host.cluster.as_ref());
@@ -97,33 +98,32 @@ impl Sim {
             });
             heard.count()
         };
-        for (within, of_ten) in [(REFUTED, 9), (HEARD, 10)] {
+        for (within, of_ten) in [(REFUTATION_MOST_TIMEOUT, 9), (REFUTATION_ALL_TIMEOUT, 10)] {
             let wanted = self.hosts.len() * of_ten / 10;
             let enough = self
                 .watch(step, within, |this| {
                     let mut states = this.hosts.iter().map(|host| host.told.holds(about.name()));
                     let is_dead = states.any(|state| state == Some(MemberState::Dead));
-                    ensure!(!is_dead, Refutations, "{} is accused, and held for dead", about.id);
+                    ensure!(!is_dead, Refutations, "{} was declared dead after a false suspicion", about.id);
                     Ok(heard(this) >= wanted)
                 })
                 .await?;
             let have = heard(self);
-            ensure!(enough, Refutations, "{} is accused; {have} of {wanted} have its answer", about.id);
+            ensure!(enough, Refutations, "the refutation of {} reached {have} of {wanted} nodes", about.id);
         }
-        // Refutations by other members meanwhile may have missed one node as well.
-        let agrees = self.watch(step, HEARD, |this| Ok(this.agree())).await?;
+        // Concurrent refutations by other members may also have missed a node.
+        let agrees = self.watch(step, REFUTATION_ALL_TIMEOUT, |this| Ok(this.agree())).await?;
         ensure!(agrees, Calm, "{}", self.disagreements());
         Ok(())
     }
 
-    /// Checks that in a cluster that agrees nothing changes any more, but for one node that crashes
-    /// or leaves, and comes back.
+    /// Checks that a converged cluster stays stable while one node crashes or leaves and then rejoins.
     pub(super) async fn quiet(&mut self, mut step: u64) -> Result<(), Broken> {
         self.watch(&mut step, SETTLED, |_| Ok(false)).await?;
         for (i, host) in self.hosts.iter().enumerate() {
             let Some(node) = &host.cluster else { continue };
             let score = node.metrics().health_score;
-            ensure!(score == 0, Health, "n{i:03} has a score of {score}");
+            ensure!(score == 0, Health, "n{i:03} has a health score of {score}");
         }
         self.drained(&mut step).await?;
         self.refuted(&mut step).await?;
@@ -142,7 +142,7 @@ impl Sim {
                 self.kill(one, silent).await?;
             }
         }
-        // The state of no other member changes.
+        // No other member's state may change.
         let mut seen = vec![None; self.hosts.len()];
         let mut quiet = |this: &Self| {
             let mut changed = this.hosts.iter().zip(&before).enumerate().filter(|(i, (host, before))| {
@@ -150,11 +150,11 @@ impl Sim {
                 fresh && *i != one && host.cluster.is_some() && host.told.quiet(&name) != **before
             });
             match changed.next() {
-                Some((i, _)) => broken!(Calm, "something happens at n{i:03} besides {name}"),
+                Some((i, _)) => broken!(Calm, "a member other than {name} changed in the view of n{i:03}"),
                 None => Ok(()),
             }
         };
-        // The member may be forgotten by then.
+        // The member may already have been reaped.
         let gone = |held: Option<MemberState>| held.is_none_or(|held| held == state);
         let all_hold = |this: &Self| {
             let mut others = this.hosts.iter().enumerate().filter(|(i, _)| *i != one);
@@ -171,7 +171,7 @@ impl Sim {
             let since = if know > 0 { *first.get_or_insert_with(Instant::now) } else { Instant::now() };
             if know < wanted && since.elapsed() > SPREAD {
                 let by = format_args!("{know} of {wanted}, {SPREAD:?} after the first");
-                return broken!(Detection, "{name} is held for {state} by {by}");
+                return broken!(Detection, "{name} is seen as {state} by only {by}");
             }
             Ok(())
         };
@@ -180,13 +180,17 @@ impl Sim {
                 quiet(this)?;
                 spreads(this)?;
                 let accused = this.hosts.iter().any(|host| host.told.accuses(&name));
-                ensure!(state != MemberState::Left || !accused, Leaves, "{name} has left, and is accused");
+                ensure!(
+                    state != MemberState::Left || !accused,
+                    Leaves,
+                    "{name} was suspected or declared dead after leaving"
+                );
                 Ok(all_hold(this))
             })
             .await?;
-        ensure!(known, Detection, "{name} is not held for {state} by all");
+        ensure!(known, Detection, "not all nodes see {name} as {state}");
         self.watch(&mut step, Duration::from_secs(5), |this| quiet(this).map(|()| false)).await?;
-        ensure!(all_hold(self), Leaves, "{name} was held for {state}, and came back by itself");
+        ensure!(all_hold(self), Leaves, "{name} was {state} and reappeared without rejoining");
         match node {
             Some(node) => {
                 let local = node.view().local().clone();
@@ -195,7 +199,7 @@ impl Sim {
                 let _ = node.join(&seeds).await;
                 let now = node.view().local().clone();
                 let is_new = now.id != local.id && now.incarnation > local.incarnation;
-                ensure!(is_new, Runs, "{} comes back as {}", local.id, now.id);
+                ensure!(is_new, Runs, "{} rejoined as {}", local.id, now.id);
                 self.hosts[one].runs.push(now.id.run());
                 self.hosts[one].left = false;
             }
@@ -205,7 +209,7 @@ impl Sim {
             }
         }
         let agrees = self.watch(&mut step, DETECTION, |this| Ok(this.agree())).await?;
-        ensure!(agrees, Agreement, "{name} came back; {}", self.disagreements());
+        ensure!(agrees, Agreement, "no convergence after {name} rejoined; {}", self.disagreements());
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The checks while a run lasts: bounds, suspicions, false alarms, and whether all agree.
+//! Periodic checks during a run: bounds, suspicions, false positives and convergence.
 
 use std::time::Duration;
 
@@ -7,37 +7,37 @@ use memberlist_protocol::membership::suspicion::Bounds;
 use tokio::time::Instant;
 
 use super::{FALSE_ALARM, Sim};
-use crate::simulator::invariants::{Broken, LATE, broken, ensure, is_stranger};
+use crate::simulator::invariants::{Broken, MAX_EVENT_DELAY, broken, ensure, is_foreign};
 
-/// How long one of two nodes that have had no fault so far may hold the other one for dead: long
-/// enough for a refutation of others' accusations. Without `own_verdicts` nodes believe an
-/// accusation at once, even if the last refutation has not reached them, and the accused refutes it
-/// only when it knows. There the longer time holds.
-const UNTOUCHED: Duration = Duration::from_secs(10);
+/// How long a node may consider a peer dead if neither has had a fault. This is enough to refute suspicions
+/// from other nodes. `FALSE_ALARM` applies instead without `own_verdicts`, because nodes then accept an
+/// accusation immediately, even if they missed the last refutation, and the accused can refute only after
+/// learning of it.
+const FAULT_FREE_FALSE_ALARM: Duration = Duration::from_secs(10);
 
-/// How much longer than its time a suspicion may last, because an actor may panic meanwhile.
+/// Extra time allowed beyond the suspicion timeout, because an actor may panic in the meantime.
 const SLACK: Duration = Duration::from_secs(10);
 
 impl Sim {
-    /// Checks all rules that hold at any time.
+    /// Checks the invariants that must hold at all times.
     pub(super) fn check(&mut self, step: u64) -> Result<(), Broken> {
         let aloud = self.aloud();
-        let Self { hosts, sayings, network_faults, .. } = self;
+        let Self { hosts, observations, network_faults, .. } = self;
         for (i, host) in hosts.iter_mut().enumerate() {
-            host.listen(sayings, aloud)?;
+            host.listen(observations, aloud)?;
             if network_faults.is_stopped(i) {
-                host.told.stands_still();
+                host.told.mark_paused();
             } else if let Some(node) = &host.cluster {
                 // A full comparison every 30 steps finds changes without an event.
                 host.told.compare(&node.view(), (step + i as u64).is_multiple_of(30))?;
             }
-            if let Some(other) = &host.usurper
-                && let Some(member) = other.view().all().find(|member| !is_stranger(member.name()))
+            if let Some(other) = &host.foreign_node
+                && let Some(member) = other.view().all().find(|member| !is_foreign(member.name()))
             {
-                return broken!(Strangers, "{} is one of the other cluster", member.id);
+                return broken!(Strangers, "{} joined the foreign cluster", member.id);
             }
         }
-        sayings.settle(LATE)?;
+        observations.settle(MAX_EVENT_DELAY)?;
         self.bounds(step)?;
         if step.is_multiple_of(5) {
             self.suspicions()?;
@@ -46,7 +46,7 @@ impl Sim {
         Ok(())
     }
 
-    /// Checks the metrics of each node once in two seconds.
+    /// Checks each node's metrics every two seconds.
     fn bounds(&self, step: u64) -> Result<(), Broken> {
         let config = &self.config;
         for (i, host) in self.hosts.iter().enumerate() {
@@ -58,11 +58,10 @@ impl Sim {
             let most = (config.control_queue_depth + config.handoff_queue_depth) as u64;
             let users = metrics.broadcasts_queued - metrics.news_queued;
             let bounds = [
-                ("bytes for others", metrics.links_queued_bytes, config.total_queue_bytes as u64),
-                ("pieces of news", metrics.news_queued, config.max_broadcasts as u64),
+                ("bytes queued on links", metrics.links_queued_bytes, config.total_queue_bytes as u64),
+                ("queued updates", metrics.news_queued, config.max_broadcasts as u64),
                 ("broadcasts", users, config.max_user_broadcasts as u64),
-                // There were never any other nodes, but for the one that nodes without seeds have
-                // joined.
+                // The only additional member is the temporary node used in runs without seeds.
                 (
                     "members",
                     metrics.members.values().sum(),
@@ -70,7 +69,7 @@ impl Sim {
                 ),
                 ("links", metrics.links, config.max_links as u64),
                 ("streams", metrics.streams_open, 2 * config.max_streams as u64),
-                ("score of health", metrics.health_score, u64::from(config.awareness_max_multiplier)),
+                ("health score", metrics.health_score, u64::from(config.awareness_max_multiplier)),
                 ("accusers", metrics.accusers.len() as u64, 32),
             ];
             let all = inboxes.map(|(actor, waiting)| (actor, waiting, most)).chain(bounds);
@@ -86,11 +85,15 @@ impl Sim {
                     && now.saturating_duration_since(m.since) > kept_for
             };
             if let Some(old) = view.all().find(|member| forgotten(member)) {
-                return broken!(Bounds, "n{i:03} remembers {} for ever", old.id);
+                return broken!(Bounds, "n{i:03} did not reap {} in time", old.id);
             }
             let restarts: u64 = metrics.restarts.values().sum();
             let struck: u64 = host.strikes.hits().values().sum();
-            ensure!(restarts <= struck, Panics, "{restarts} restarts of n{i:03}, {struck} strikes");
+            ensure!(
+                restarts <= struck,
+                Panics,
+                "n{i:03} had {restarts} actor restarts for {struck} injected panics"
+            );
         }
         Ok(())
     }
@@ -102,8 +105,8 @@ impl Sim {
             let Some(node) = &host.cluster else { continue };
             let incarnation = node.view().local().incarnation;
             if host.word.0 != incarnation || self.network_faults.is_stopped(i) {
-                // A node that is accused itself begins its suspicions again, and one that stands
-                // still ends none.
+                // A node restarts its suspicion timers when it is suspected itself, and a paused node cannot
+                // end a suspicion.
                 host.word = (incarnation, now);
             }
             if let Some((id, since)) = host.told.longest_suspicion()
@@ -116,11 +119,11 @@ impl Sim {
         Ok(())
     }
 
-    /// Checks that nodes without a fault do not hold each other for dead for long.
+    /// Checks that healthy nodes do not consider each other dead for long.
     fn false_alarms(&mut self) -> Result<(), Broken> {
         let now = Instant::now();
         let clear: Vec<_> =
-            self.hosts.iter().map(|h| h.troubles == 0 && h.cluster.is_some() && !h.left).collect();
+            self.hosts.iter().map(|h| h.active_faults == 0 && h.cluster.is_some() && !h.left).collect();
         for (i, host) in self.hosts.iter().enumerate() {
             let Some(node) = host.cluster.as_ref().filter(|_| clear[i]) else { continue };
             let view = node.view();
@@ -147,16 +150,16 @@ impl Sim {
                     self.report.alarms.1 = self.report.alarms.1.max(now - since);
                 }
                 let since = since.max(host.since).max(other.since);
-                let limit = if untouched && self.config.own_verdicts { UNTOUCHED } else { FALSE_ALARM };
+                let limit =
+                    if untouched && self.config.own_verdicts { FAULT_FREE_FALSE_ALARM } else { FALSE_ALARM };
                 let lasts = now.saturating_duration_since(since);
-                ensure!(lasts <= limit, FalseAlarms, "n{i:03} holds n{of:03} for dead");
+                ensure!(lasts <= limit, FalseAlarms, "n{i:03} considers healthy node n{of:03} dead");
             }
         }
         Ok(())
     }
 
-    /// Whether each node holds all nodes for alive, in the incarnation and with the metadata that
-    /// they have.
+    /// Returns whether every node sees all nodes as alive, with their current incarnation and metadata.
     pub(super) fn agree(&self) -> bool {
         let views: Vec<_> = self.hosts.iter().filter_map(|h| h.cluster.as_ref()).map(Cluster::view).collect();
         let agree = |view: &View, other: &View| {
@@ -181,7 +184,7 @@ impl Sim {
         views.iter().all(|view| view.alive_count() == views.len())
     }
 
-    /// The first eight pairs of nodes that do not agree, and what the one sees of the other.
+    /// Describes the first eight pairs of nodes that disagree.
     pub(super) fn disagreements(&self) -> String {
         let mut all = Vec::new();
         for host in &self.hosts {
@@ -193,7 +196,7 @@ impl Sim {
                     view.get(local.name()).map(|m| (m.id.run() == local.id.run(), m.state, m.incarnation));
                 if seen != Some((true, MemberState::Alive, local.incarnation)) && all.len() < 8 {
                     let of = local.incarnation;
-                    all.push(format!("{} holds {} ({of}) for {seen:?}", view.local().name(), local.name()));
+                    all.push(format!("{} sees {} ({of}) as {seen:?}", view.local().name(), local.name()));
                 }
             }
         }
