@@ -15,12 +15,12 @@ use memberlist_tests::log::Log;
 use memberlist_tests::{World, ms, paused, secs};
 use tokio::time::{Instant, sleep};
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
 /// How an application actor responds to a callback.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Manner {
-    Well,
+pub(super) enum Behaviour {
+    Prompt,
     Late,
     Never,
     Refusing,
@@ -28,7 +28,7 @@ pub(super) enum Manner {
     Dead,
 }
 
-impl Manner {
+impl Behaviour {
     /// The behaviours that produce no timely reply.
     const BAD: [Self; 4] = [Self::Late, Self::Never, Self::Panicking, Self::Dead];
 
@@ -61,7 +61,7 @@ impl Manner {
 /// A shared state: a grow-only set of words.
 pub(super) struct Words<const KEY: u8> {
     seen: Shared,
-    manner: Manner,
+    behaviour: Behaviour,
 }
 
 type Red = Words<1>;
@@ -70,7 +70,7 @@ type Blue = Words<2>;
 impl<const KEY: u8> Actor for Words<KEY> {
     type Context = Context<Self>;
     fn started(&mut self, ctx: &mut Context<Self>) {
-        self.manner.start(ctx);
+        self.behaviour.start(ctx);
     }
 }
 
@@ -78,7 +78,7 @@ impl<const KEY: u8> Handler<Export> for Words<KEY> {
     type Result = ResponseFuture<Bytes>;
     fn handle(&mut self, _: Export, _: &mut Context<Self>) -> Self::Result {
         let words: Vec<_> = self.seen.words.borrow().iter().cloned().collect();
-        self.manner.answer(Bytes::from(words.join(" ")))
+        self.behaviour.answer(Bytes::from(words.join(" ")))
     }
 }
 
@@ -107,31 +107,31 @@ pub(super) struct Shared {
 }
 
 /// Shares a set that contains `word`, or an empty set if `word` is empty.
-pub(super) fn share<const KEY: u8>(node: &Cluster, word: &str, manner: Manner) -> Shared
+pub(super) fn share<const KEY: u8>(node: &Cluster, word: &str, behaviour: Behaviour) -> Shared
 where
     Words<KEY>: SharedState,
 {
     let seen = Shared::default();
     seen.words.borrow_mut().extend(Some(word.to_owned()).filter(|word| !word.is_empty()));
-    node.share(Words { seen: seen.clone(), manner }.start()).expect("the node has stopped").detach();
+    node.share(Words { seen: seen.clone(), behaviour }.start()).expect("the node has stopped").detach();
     seen
 }
 
-fn often() -> Config {
+fn frequent_push_pull() -> Config {
     Config { push_pull_interval: secs(2), ..Config::lan() }
 }
 
 #[test]
-fn shared_states_of_several_keys_spread_and_a_joiner_has_them_at_once() {
+fn shared_states_converge_and_are_transferred_on_join() {
     paused(async {
-        let mut world = World::new(1, often());
+        let mut world = World::new(1, frequent_push_pull());
         world.start(4).await;
-        let red = [0, 1, 2, 3].map(|i| share::<1>(&world.nodes[i], &format!("r{i}"), Manner::Well));
-        let blue = [1, 2].map(|i| share::<2>(&world.nodes[i], &format!("b{i}"), Manner::Well));
+        let red = [0, 1, 2, 3].map(|i| share::<1>(&world.nodes[i], &format!("r{i}"), Behaviour::Prompt));
+        let blue = [1, 2].map(|i| share::<2>(&world.nodes[i], &format!("b{i}"), Behaviour::Prompt));
         world.join([1, 2]).await;
         let all = |of: &[Shared], n: usize| of.iter().all(|shared| shared.words.borrow().len() == n);
         world
-            .wait_until(SOON * 6, |_| all(&red[..3], 3) && all(&blue, 2))
+            .wait_until(TIMEOUT * 6, |_| all(&red[..3], 3) && all(&blue, 2))
             .await
             .expect("the states should converge");
         assert!(
@@ -141,14 +141,17 @@ fn shared_states_of_several_keys_spread_and_a_joiner_has_them_at_once() {
 
         world.join([3]).await;
         world
-            .wait_until(SOON, |_| red[3].words.borrow().len() == 4)
+            .wait_until(TIMEOUT, |_| red[3].words.borrow().len() == 4)
             .await
             .expect("the join should transfer the state");
         let first = red[3].merges.borrow()[0].clone();
         assert_eq!((first.joining, first.from), (true, world.id(0)));
-        let seed_heard =
+        let seed_has_merged =
             |_: &World| red[0].merges.borrow().iter().any(|m| m.joining && m.from.name() == "n003");
-        world.wait_until(SOON, seed_heard).await.expect("the seed should receive the joining node's state");
+        world
+            .wait_until(TIMEOUT, seed_has_merged)
+            .await
+            .expect("the seed should receive the joining node's state");
         assert!(red.iter().flat_map(|shared| shared.merges.borrow().clone()).any(|m| !m.joining));
     });
 }
@@ -156,13 +159,13 @@ fn shared_states_of_several_keys_spread_and_a_joiner_has_them_at_once() {
 #[test]
 fn shared_state_that_is_empty_is_not_sent() {
     paused(async {
-        let mut world = World::new(2, often());
+        let mut world = World::new(2, frequent_push_pull());
         world.start(2).await;
-        let full = share::<1>(&world.nodes[0], "word", Manner::Well);
-        let empty = share::<1>(&world.nodes[1], "", Manner::Well);
+        let full = share::<1>(&world.nodes[0], "word", Behaviour::Prompt);
+        let empty = share::<1>(&world.nodes[1], "", Behaviour::Prompt);
         world.join([1]).await;
         world
-            .wait_until(SOON, |_| empty.words.borrow().len() == 1)
+            .wait_until(TIMEOUT, |_| empty.words.borrow().len() == 1)
             .await
             .expect("the non-empty state should arrive");
         assert_eq!(full.merges.borrow().len(), 0, "an empty state should not be sent");
@@ -170,17 +173,17 @@ fn shared_state_that_is_empty_is_not_sent() {
 }
 
 #[test]
-fn shared_state_that_is_too_large_is_left_out_and_the_others_go() {
+fn oversized_shared_state_is_skipped_without_blocking_other_states() {
     paused(async {
-        let mut world = World::new(3, Config { max_shared_state: 100, ..often() });
+        let mut world = World::new(3, Config { max_shared_state: 100, ..frequent_push_pull() });
         world.start(2).await;
-        share::<1>(&world.nodes[0], &"x".repeat(200), Manner::Well);
-        share::<2>(&world.nodes[0], "small", Manner::Well);
-        let red = share::<1>(&world.nodes[1], "", Manner::Well);
-        let blue = share::<2>(&world.nodes[1], "", Manner::Well);
+        share::<1>(&world.nodes[0], &"x".repeat(200), Behaviour::Prompt);
+        share::<2>(&world.nodes[0], "small", Behaviour::Prompt);
+        let red = share::<1>(&world.nodes[1], "", Behaviour::Prompt);
+        let blue = share::<2>(&world.nodes[1], "", Behaviour::Prompt);
         world.join([1]).await;
         world
-            .wait_until(SOON, |_| blue.words.borrow().len() == 1)
+            .wait_until(TIMEOUT, |_| blue.words.borrow().len() == 1)
             .await
             .expect("the small state should arrive");
         assert!(red.words.borrow().is_empty());
@@ -189,30 +192,30 @@ fn shared_state_that_is_too_large_is_left_out_and_the_others_go() {
 }
 
 #[test]
-fn export_without_an_answer_delays_its_own_push_pull_alone() {
-    for manner in Manner::BAD {
+fn unanswered_export_delays_only_its_own_push_pull() {
+    for behaviour in Behaviour::BAD {
         Log::of(|log| async move {
-            let mut world = World::new(4, often());
+            let mut world = World::new(4, frequent_push_pull());
             world.start(3).await;
-            share::<1>(&world.nodes[0], "bad", manner);
-            share::<2>(&world.nodes[0], "good", Manner::Well);
-            let red = share::<1>(&world.nodes[1], "", Manner::Well);
-            let blue = share::<2>(&world.nodes[1], "", Manner::Well);
+            share::<1>(&world.nodes[0], "bad", behaviour);
+            share::<2>(&world.nodes[0], "good", Behaviour::Prompt);
+            let red = share::<1>(&world.nodes[1], "", Behaviour::Prompt);
+            let blue = share::<2>(&world.nodes[1], "", Behaviour::Prompt);
             let start = Instant::now();
             world.join([1]).await;
-            assert!(start.elapsed() < ms(1500), "{manner:?}: {:?}", start.elapsed());
+            assert!(start.elapsed() < ms(1500), "{behaviour:?}: {:?}", start.elapsed());
             world
-                .wait_until(SOON, |_| !blue.words.borrow().is_empty())
+                .wait_until(TIMEOUT, |_| !blue.words.borrow().is_empty())
                 .await
                 .expect("the other key's state should arrive");
-            assert!(red.words.borrow().is_empty(), "{manner:?}");
+            assert!(red.words.borrow().is_empty(), "{behaviour:?}");
             let dropped = world.nodes[0].metrics().dropped;
-            let counted = if manner.is_late() { "question_late" } else { "question_failed" };
-            assert!(dropped[counted] > 0, "{manner:?}: {dropped:?}");
-            assert_eq!(log.with("Export of \"red/1\"").len(), 1, "{manner:?}: {:?}", log.lines());
+            let counted = if behaviour.is_late() { "question_late" } else { "question_failed" };
+            assert!(dropped[counted] > 0, "{behaviour:?}: {dropped:?}");
+            assert_eq!(log.with("Export of \"red/1\"").len(), 1, "{behaviour:?}: {:?}", log.lines());
             // The node keeps working: another node joins through it, and no member is suspected.
             world.join([2]).await;
-            sleep(SOON).await;
+            sleep(TIMEOUT).await;
             for node in &world.nodes {
                 assert_eq!((node.view().alive_count(), node.metrics().messages_received["suspect"]), (3, 0));
             }
@@ -223,8 +226,8 @@ fn export_without_an_answer_delays_its_own_push_pull_alone() {
 /// An admission actor that records its callbacks.
 struct Gate {
     asked: Rc<RefCell<Vec<String>>>,
-    members: Manner,
-    merges: Manner,
+    members: Behaviour,
+    merges: Behaviour,
 }
 
 impl Actor for Gate {
@@ -237,7 +240,7 @@ impl Actor for Gate {
 impl Handler<Admit> for Gate {
     type Result = ResponseFuture<Result<(), String>>;
     fn handle(&mut self, m: Admit, _: &mut Context<Self>) -> Self::Result {
-        let manner = match &m {
+        let behaviour = match &m {
             Admit::Member(member) => {
                 self.asked.borrow_mut().push(member.name().to_owned());
                 self.members
@@ -248,7 +251,11 @@ impl Handler<Admit> for Gate {
             }
             _ => unreachable!("unexpected `Admit` variant"),
         };
-        manner.answer(if manner == Manner::Refusing { Err("no guests\u{7}".to_owned()) } else { Ok(()) })
+        behaviour.answer(if behaviour == Behaviour::Refusing {
+            Err("no guests\u{7}".to_owned())
+        } else {
+            Ok(())
+        })
     }
 }
 
@@ -257,8 +264,8 @@ async fn guarded(
     world: &mut World,
     n: usize,
     at: usize,
-    members: Manner,
-    merges: Manner,
+    members: Behaviour,
+    merges: Behaviour,
 ) -> Rc<RefCell<Vec<String>>> {
     let asked: Rc<RefCell<Vec<String>>> = Rc::default();
     for i in 0..n {
@@ -275,13 +282,13 @@ fn vetoed() -> JoinError {
 }
 
 #[test]
-fn admission_is_asked_once_for_a_newcomer_and_again_when_it_returns() {
+fn admission_is_checked_once_per_join_and_again_after_a_restart() {
     paused(async {
-        let mut world = World::new(5, often());
-        let asked = guarded(&mut world, 4, 0, Manner::Well, Manner::Well).await;
+        let mut world = World::new(5, frequent_push_pull());
+        let asked = guarded(&mut world, 4, 0, Behaviour::Prompt, Behaviour::Prompt).await;
         world.join(1..4).await;
-        world.all_see(4, SOON).await;
-        sleep(SOON).await;
+        world.all_see(4, TIMEOUT).await;
+        sleep(TIMEOUT).await;
         let members =
             || asked.borrow().iter().filter(|a| !a.starts_with("merge")).cloned().collect::<Vec<_>>();
         assert_eq!(members(), ["n001", "n002", "n003"]);
@@ -289,13 +296,13 @@ fn admission_is_asked_once_for_a_newcomer_and_again_when_it_returns() {
 
         world.kill(3).await;
         world
-            .wait_until(SOON * 6, |w| w.state(0, 3) == Some(MemberState::Dead))
+            .wait_until(TIMEOUT * 6, |w| w.state(0, 3) == Some(MemberState::Dead))
             .await
             .expect("node 3 should be declared dead");
         world.nodes[3] = world.builder(3).seed(99).start().await.expect("restart failed");
         world.nodes[3].join(&["10.0.0.2:7946"]).await.expect("join failed");
         world
-            .wait_until(SOON, |w| w.state(0, 3) == Some(MemberState::Alive))
+            .wait_until(TIMEOUT, |w| w.state(0, 3) == Some(MemberState::Alive))
             .await
             .expect("node 3 should be alive again");
         assert_eq!(members(), ["n001", "n002", "n003", "n003"]);
@@ -303,17 +310,17 @@ fn admission_is_asked_once_for_a_newcomer_and_again_when_it_returns() {
 }
 
 #[test]
-fn node_that_admits_nobody_is_alone_and_unknown_to_the_others() {
+fn node_that_rejects_all_members_stays_isolated() {
     paused(async {
-        let mut world = World::new(7, often());
-        let asked = guarded(&mut world, 4, 3, Manner::Refusing, Manner::Well).await;
+        let mut world = World::new(7, frequent_push_pull());
+        let asked = guarded(&mut world, 4, 3, Behaviour::Refusing, Behaviour::Prompt).await;
         world.join([1, 2]).await;
         for node in &world.nodes[..3] {
-            assert_eq!(node.ready(Until::Members(3), SOON).await, Ok(true));
+            assert_eq!(node.ready(Until::Members(3), TIMEOUT).await, Ok(true));
         }
         // The gate rejects every node, including the seed.
         assert_eq!(world.nodes[3].join(&["10.0.0.1:7946"]).await.map(|_| ()), Err(vetoed()));
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         assert_eq!(world.nodes[3].view().all().count(), 1);
         assert!(world.nodes[0].view().get("n003").is_none(), "the seed should not add the node either");
         assert!(asked.borrow().contains(&"n000".to_owned()));
@@ -328,11 +335,11 @@ fn node_that_admits_nobody_is_alone_and_unknown_to_the_others() {
 fn veto_of_either_side_cancels_a_join_on_both_sides() {
     for (at, other) in [(0, "merge 10.0.0.2"), (1, "merge 10.0.0.1")] {
         paused(async {
-            let mut world = World::new(8, often());
-            let asked = guarded(&mut world, 2, at, Manner::Well, Manner::Refusing).await;
+            let mut world = World::new(8, frequent_push_pull());
+            let asked = guarded(&mut world, 2, at, Behaviour::Prompt, Behaviour::Refusing).await;
             let joined = world.nodes[1].join(&["10.0.0.1:7946"]).await;
             assert_eq!(joined.map(drop), Err(vetoed()), "gate at {at}");
-            sleep(SOON).await;
+            sleep(TIMEOUT).await;
             for node in &world.nodes {
                 assert_eq!(node.view().all().count(), 1, "gate at {at}: each node should remain alone");
             }
@@ -342,36 +349,36 @@ fn veto_of_either_side_cancels_a_join_on_both_sides() {
 }
 
 #[test]
-fn admission_without_an_answer_keeps_newcomers_out_and_harms_no_other() {
-    for manner in Manner::BAD {
+fn unanswered_admission_rejects_joins_without_affecting_members() {
+    for behaviour in Behaviour::BAD {
         Log::of(|log| async move {
             // The other nodes form a cluster that does not involve the gate.
-            let mut world = World::new(9, often());
-            guarded(&mut world, 5, 4, manner, manner).await;
+            let mut world = World::new(9, frequent_push_pull());
+            guarded(&mut world, 5, 4, behaviour, behaviour).await;
             world.join([1, 2]).await;
             let start = Instant::now();
             let refused = world.nodes[4].join(&["10.0.0.1:7946"]).await;
             assert!(
                 matches!(&refused, Err(JoinError::Refused(Refusal::Vetoed(why))) if why.contains("did not answer")),
-                "{manner:?}: {refused:?}"
+                "{behaviour:?}: {refused:?}"
             );
-            assert!(start.elapsed() < secs(3), "{manner:?}: {:?}", start.elapsed());
+            assert!(start.elapsed() < secs(3), "{behaviour:?}: {:?}", start.elapsed());
             world.join([3]).await;
-            sleep(SOON).await;
+            sleep(TIMEOUT).await;
             for node in &world.nodes[..4] {
                 assert_eq!((node.view().alive_count(), node.metrics().messages_received["suspect"]), (4, 0));
             }
             let metrics = world.nodes[4].metrics();
-            let counted = if manner.is_late() { "question_late" } else { "question_failed" };
-            assert!(metrics.dropped[counted] > 0, "{manner:?}: {:?}", metrics.dropped);
-            assert_eq!(log.with("Admit::Merge for 10.0.0.1").len(), 1, "{manner:?}: {:?}", log.lines());
+            let counted = if behaviour.is_late() { "question_late" } else { "question_failed" };
+            assert!(metrics.dropped[counted] > 0, "{behaviour:?}: {:?}", metrics.dropped);
+            assert_eq!(log.with("Admit::Merge for 10.0.0.1").len(), 1, "{behaviour:?}: {:?}", log.lines());
             assert_eq!((metrics.restarts.values().sum::<u64>(), metrics.stalls), (0, 0));
         });
     }
 }
 
 #[test]
-fn admission_of_one_newcomer_delays_nothing_else() {
+fn slow_admission_does_not_delay_other_updates() {
     paused(async {
         // The gate takes 3 s per joining node, which is within the timeout. Push/pull is disabled, so updates
         // arrive only by gossip.
@@ -382,16 +389,19 @@ fn admission_of_one_newcomer_delays_nothing_else() {
             ..Config::lan()
         };
         let mut world = World::new(10, config);
-        let asked = guarded(&mut world, 3, 0, Manner::Late, Manner::Well).await;
+        let asked = guarded(&mut world, 3, 0, Behaviour::Late, Behaviour::Prompt).await;
         world.join([1, 2]).await;
-        assert_eq!(world.nodes[0].ready(Until::Members(3), SOON).await, Ok(true));
+        assert_eq!(world.nodes[0].ready(Until::Members(3), TIMEOUT).await, Ok(true));
         let before = asked.borrow().len();
         for i in 10..30 {
             let node = world.builder(i).start().await.expect("the node failed to start");
             node.join(&["10.0.0.2:7946"]).await.expect("join failed");
             world.nodes.push(node);
         }
-        world.wait_until(SOON, |_| asked.borrow().len() > before).await.expect("the gate should be called");
+        world
+            .wait_until(TIMEOUT, |_| asked.borrow().len() > before)
+            .await
+            .expect("the gate should be called");
         world.nodes[1].set_meta("news".into()).await.expect("set_meta failed");
         let told = |w: &World| w.nodes[0].view().get("n001").is_some_and(|m| m.meta == "news");
         world
@@ -400,7 +410,7 @@ fn admission_of_one_newcomer_delays_nothing_else() {
             .expect("updates about existing members should still be applied");
         assert_eq!(world.nodes[0].view().alive_count(), 3, "no admission callback should have finished yet");
         world
-            .wait_until(SOON, |w| w.nodes[0].view().alive_count() == 23)
+            .wait_until(TIMEOUT, |w| w.nodes[0].view().alive_count() == 23)
             .await
             .expect("all nodes should be admitted");
         let newly: BTreeSet<_> = asked.borrow()[before..].iter().cloned().collect();
@@ -412,13 +422,13 @@ fn admission_of_one_newcomer_delays_nothing_else() {
 }
 
 /// Admits every member except the named one.
-struct Doorman(&'static str);
+struct DenyOne(&'static str);
 
-impl Actor for Doorman {
+impl Actor for DenyOne {
     type Context = Context<Self>;
 }
 
-impl Handler<Admit> for Doorman {
+impl Handler<Admit> for DenyOne {
     type Result = Result<(), String>;
     fn handle(&mut self, m: Admit, _: &mut Context<Self>) -> Self::Result {
         match m {
@@ -429,18 +439,18 @@ impl Handler<Admit> for Doorman {
 }
 
 #[test]
-fn member_refused_by_the_program_is_kept_out_of_gossip_and_push_pull() {
+fn rejected_member_is_not_added_by_gossip_or_push_pull() {
     paused(async {
-        let mut world = World::new(11, often());
+        let mut world = World::new(11, frequent_push_pull());
         world.start(3).await;
-        let gate = Doorman("n002").start().recipient();
+        let gate = DenyOne("n002").start().recipient();
         world.nodes.push(world.builder(3).admit(gate).start().await.expect("the node failed to start"));
         world.join([1, 3]).await;
         // The other nodes learn of node 2 by gossip, and later by push/pull.
         world.join([2]).await;
         let known =
             |w: &World| w.all_hold([0, 1], 3, MemberState::Alive) && w.nodes[1].view().alive_count() == 4;
-        world.wait_until(SOON, known).await.expect("the other nodes should see all members");
+        world.wait_until(TIMEOUT, known).await.expect("the other nodes should see all members");
         sleep(secs(30)).await;
         assert_eq!((world.state(3, 2), world.nodes[3].view().alive_count()), (None, 3));
         assert!(world.nodes[3].metrics().dropped["vetoed"] > 0);

@@ -19,7 +19,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 
-use super::delegates::{Manner, share};
+use super::delegates::{Behaviour, share};
 
 /// Returns one record per state for a member with wire version 2, which does not support delta push/pull.
 fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered> {
@@ -32,7 +32,7 @@ fn records(i: usize, states: &[MemberState]) -> impl Iterator<Item = Remembered>
 
 /// Sends a node a full state on behalf of the first of `members`, without reading the reply. Returns a guard
 /// that keeps the stream open.
-async fn tell(world: &World, to: usize, members: impl Iterator<Item = Remembered>) -> Box<dyn Any> {
+async fn send_members(world: &World, to: usize, members: impl Iterator<Item = Remembered>) -> Box<dyn Any> {
     let members: Vec<_> = members.collect();
     let (from, versions) = (members[0].alive.id.clone(), members[0].alive.versions);
     let header = StateHeader { from, versions, join: false, tentative: false, members: 0, user_len: 0 };
@@ -54,7 +54,7 @@ fn stream_bytes(node: &Cluster) -> u64 {
 }
 
 #[test]
-fn regular_push_pull_brings_what_differs_and_the_shared_states_in_few_bytes() {
+fn periodic_push_pull_transfers_only_differences_and_shared_states() {
     paused(async {
         let config = Config { push_pull_interval: secs(30), compress_streams: false, ..silent() };
         let mut world = World::new(1, config);
@@ -65,21 +65,21 @@ fn regular_push_pull_brings_what_differs_and_the_shared_states_in_few_bytes() {
             // Each node remembers a different set of members that have left.
             let former =
                 (0..600).flat_map(|i| records(1000 * node + i, &[MemberState::Alive, MemberState::Left]));
-            let _open = tell(&world, node, former).await;
+            let _open = send_members(&world, node, former).await;
             sleep(secs(1)).await;
             assert_eq!(world.nodes[node].view().count(MemberState::Left), 600);
         }
         let before = stream_bytes(&world.nodes[0]);
-        let words = [0, 1].map(|i| share::<1>(&world.nodes[i], &format!("of-{i}"), Manner::Well));
+        let words = [0, 1].map(|i| share::<1>(&world.nodes[i], &format!("of-{i}"), Behaviour::Prompt));
         for (node, meta) in world.nodes.iter().zip(["first", "second"]) {
             node.set_meta(Bytes::from_static(meta.as_bytes())).await.unwrap();
         }
         // Only node 1 is notified that a member joins and leaves.
-        let _open = tell(&world, 1, records(5000, &[MemberState::Alive])).await;
+        let _open = send_members(&world, 1, records(5000, &[MemberState::Alive])).await;
         let knows =
             |state| move |world: &World| world.nodes[0].view().get("m5000").map(|m| m.state) == Some(state);
         world.wait_until(secs(600), knows(MemberState::Alive)).await.unwrap();
-        let _open = tell(&world, 1, records(5000, &[MemberState::Left])).await;
+        let _open = send_members(&world, 1, records(5000, &[MemberState::Left])).await;
         world.wait_until(secs(600), knows(MemberState::Left)).await.unwrap();
 
         let meta = |node: usize, of| world.nodes[node].view().get(world.id(of).name()).unwrap().meta.to_vec();
@@ -91,18 +91,18 @@ fn regular_push_pull_brings_what_differs_and_the_shared_states_in_few_bytes() {
 }
 
 #[test]
-fn node_whose_gossip_is_behind_exchanges_differences_until_it_is_not() {
+fn node_with_a_gossip_backlog_exchanges_differences_until_it_catches_up() {
     paused(async {
         let config = Config { probe_interval: secs(0), ..Config::lan() };
         let world = World::cluster(2, config, 2).await;
         sleep(secs(60)).await;
-        let _open = tell(&world, 0, (0..2000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
+        let _open = send_members(&world, 0, (0..2000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
         // Only one in 2,000 of node 0's gossip packets goes to node 1.
         let knows_all = |world: &World| world.nodes[1].view().alive_count() == 2002;
         world.wait_until(secs(10), knows_all).await.unwrap();
 
-        let is_calm = |world: &World| world.nodes.iter().all(|node| node.metrics().news_queued == 0);
-        world.wait_until(secs(600), is_calm).await.unwrap();
+        let is_drained = |world: &World| world.nodes.iter().all(|node| node.metrics().news_queued == 0);
+        world.wait_until(secs(600), is_drained).await.unwrap();
         let before = world.nodes[0].metrics().states_dialled;
         sleep(secs(200)).await;
         assert!(before > 20 && world.nodes[0].metrics().states_dialled <= before + 1, "{before}");
@@ -110,20 +110,21 @@ fn node_whose_gossip_is_behind_exchanges_differences_until_it_is_not() {
 }
 
 #[test]
-fn answers_that_nobody_reads_take_no_more_memory_than_the_largest_state() {
+fn unread_replies_use_no_more_memory_than_max_state_size() {
     paused(async {
         let mut world =
             World::new(3, Config { max_state_size: 1_500_000, compress_streams: false, ..silent() });
         world.start(2).await;
         for count in [5000, 1] {
-            let _open = tell(&world, 0, (0..count).flat_map(|i| records(i, &[MemberState::Alive]))).await;
+            let _open =
+                send_members(&world, 0, (0..count).flat_map(|i| records(i, &[MemberState::Alive]))).await;
             sleep(secs(1)).await;
         }
         // The memory limit allows two replies.
         assert_eq!(1_500_000 / world.nodes[0].metrics().state_size, 2);
         let mut open = Vec::new();
         for i in 0..5 {
-            open.push(tell(&world, 0, records(i, &[MemberState::Alive])).await);
+            open.push(send_members(&world, 0, records(i, &[MemberState::Alive])).await);
             sleep(secs(1) / 10).await;
         }
         sleep(secs(6)).await;
@@ -136,12 +137,12 @@ fn answers_that_nobody_reads_take_no_more_memory_than_the_largest_state() {
 }
 
 #[test]
-fn long_differences_without_room_are_refused_at_once() {
+fn large_differences_are_refused_immediately_at_the_memory_limit() {
     paused(async {
         let mut world =
             World::new(4, Config { max_state_size: 1_500_000, compress_streams: false, ..silent() });
         world.start(2).await;
-        let _open = tell(&world, 0, (0..5000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
+        let _open = send_members(&world, 0, (0..5000).flat_map(|i| records(i, &[MemberState::Alive]))).await;
         sleep(secs(1)).await;
         // Node 1 requests all records of node 0. The memory limit allows two such replies.
         let (large, small) = (world.nodes[0].view(), world.nodes[1].view());

@@ -8,7 +8,7 @@ use memberlist_tests::listen::heard;
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
 fn oldest(node: &Cluster) -> Option<String> {
     node.view().oldest().map(|member| member.name().to_owned())
@@ -21,7 +21,7 @@ fn leaders(world: &World) -> Vec<usize> {
 }
 
 #[test]
-fn oldest_member_was_started_first_and_a_returning_one_is_the_youngest() {
+fn oldest_member_is_the_first_started_and_a_rejoin_resets_its_age() {
     paused(async {
         let mut world = World::new(6, Config::lan());
         let (events, event) = heard::<NodeEvent>();
@@ -42,13 +42,13 @@ fn oldest_member_was_started_first_and_a_returning_one_is_the_youngest() {
         };
         assert_eq!(started("max").duration_since(started("zoe")).expect("later"), secs(3));
 
-        world.nodes[0].leave(SOON).await.expect("leave failed");
+        world.nodes[0].leave(TIMEOUT).await.expect("leave failed");
         world
-            .wait_until(SOON, |world| leaders(world) == [1])
+            .wait_until(TIMEOUT, |world| leaders(world) == [1])
             .await
             .expect("the next oldest member should lead");
         world.nodes[0].join(&[&seed(1)]).await.expect("rejoin failed");
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         assert!(world.nodes.iter().all(|node| oldest(node).as_deref() == Some("max")));
         assert_eq!(leaders(&world), [1]);
         let told: Vec<_> = events
@@ -64,7 +64,7 @@ fn oldest_member_was_started_first_and_a_returning_one_is_the_youngest() {
 }
 
 #[test]
-fn leader_that_is_paused_stops_leading_before_another_one_leads() {
+fn paused_leader_steps_down_before_a_successor_leads() {
     paused(async {
         for members in [3, 12] {
             let mut world = World::cluster(7, Config::lan(), members).await;

@@ -25,7 +25,7 @@ mod holders;
 mod persistence;
 
 /// A timeout that is shorter than the push/pull interval.
-const AT_ONCE: Duration = secs(1);
+const REPLICATION_TIMEOUT: Duration = secs(1);
 
 type Texts = SharedMap<String, String>;
 
@@ -42,7 +42,7 @@ async fn soon(world: &World, within: Duration, mut done: impl FnMut() -> bool) {
 }
 
 /// Starts another node, and immediately opens the map on it.
-async fn newcomer<K: Shareable, V: Shareable>(world: &mut World) -> SharedMap<K, V> {
+async fn open_on_new_node<K: Shareable, V: Shareable>(world: &mut World) -> SharedMap<K, V> {
     join(world).await.shared_map("map").await.unwrap()
 }
 
@@ -77,7 +77,7 @@ fn dropped(node: &Cluster, reason: &str) -> u64 {
 }
 
 #[test]
-fn writes_reach_all_at_once_and_a_newcomer_has_them_when_its_map_opens() {
+fn writes_replicate_immediately_and_a_new_node_has_them_on_open() {
     with_cluster(1, Config::lan(), 4, async |mut world| {
         let maps: Vec<Texts> = open(&world).await;
         let mut changes = maps[3].watch();
@@ -90,10 +90,10 @@ fn writes_reach_all_at_once_and_a_newcomer_has_them_when_its_map_opens() {
         maps[1].insert("grass".into(), "green".into()).unwrap();
         maps[3].remove("sky").unwrap();
         let expected = [("grass".to_owned(), "green".to_owned())];
-        soon(&world, AT_ONCE, || maps.iter().all(|map| map.to_vec() == expected)).await;
+        soon(&world, REPLICATION_TIMEOUT, || maps.iter().all(|map| map.to_vec() == expected)).await;
         assert_eq!((maps[0].len(), maps[0].get("sky"), maps[0].contains_key("sky")), (1, None, false));
 
-        let late: Texts = newcomer(&mut world).await;
+        let late: Texts = open_on_new_node(&mut world).await;
         assert_eq!(late.to_vec(), expected);
         assert_eq!(format!("{late:?}"), "SharedMap(\"map\")");
 
@@ -109,17 +109,17 @@ fn map_is_filled_from_the_one_member_that_has_it() {
         let only: Texts = world.nodes[5].shared_map("map").await.unwrap();
         only.insert("a".into(), "b".into()).unwrap();
         world.nodes[2].shared_counter("another").await.unwrap();
-        assert_eq!(newcomer::<String, String>(&mut world).await.len(), 1);
+        assert_eq!(open_on_new_node::<String, String>(&mut world).await.len(), 1);
     });
 }
 
 #[test]
-fn map_of_a_node_whose_seeds_are_silent_opens_empty_and_is_filled_later() {
+fn map_opens_empty_while_seeds_are_unreachable_and_is_filled_later() {
     with_cluster(3, Config::lan(), 1, async |mut world| {
         open::<u8, u8>(&world).await[0].insert(1, 2).unwrap();
         world.network.unplug(addr(0));
         let start = Instant::now();
-        let late = newcomer::<u8, u8>(&mut world).await;
+        let late = open_on_new_node::<u8, u8>(&mut world).await;
         assert!(late.is_empty() && start.elapsed() <= secs(10));
         world.network.plug_in(addr(0));
         soon(&world, secs(60), || late.get(&1) == Some(2)).await;
@@ -133,21 +133,21 @@ fn cell_has_the_last_value_and_counter_the_sum_of_all() {
         let cells = [a.shared_cell::<u8>("cell").await.unwrap(), b.shared_cell("cell").await.unwrap()];
         assert_eq!(cells[0].get(), None);
         cells[0].set(9).unwrap();
-        soon(&world, AT_ONCE, || cells[1].get() == Some(9)).await;
+        soon(&world, REPLICATION_TIMEOUT, || cells[1].get() == Some(9)).await;
         cells[1].clear().unwrap();
-        soon(&world, AT_ONCE, || cells[0].get().is_none()).await;
+        soon(&world, REPLICATION_TIMEOUT, || cells[0].get().is_none()).await;
 
         let counters = [a.shared_counter("n").await.unwrap(), b.shared_counter("n").await.unwrap()];
         (0..1000).for_each(|_| counters[0].add(2).unwrap());
         counters[1].add(-5).unwrap();
-        soon(&world, AT_ONCE, || counters.iter().all(|counter| counter.get() == 1995)).await;
+        soon(&world, REPLICATION_TIMEOUT, || counters.iter().all(|counter| counter.get() == 1995)).await;
         counters.iter().for_each(|counter| counter.add(i64::MAX).unwrap());
-        soon(&world, AT_ONCE, || counters.iter().all(|counter| counter.get() == i64::MAX)).await;
+        soon(&world, REPLICATION_TIMEOUT, || counters.iter().all(|counter| counter.get() == i64::MAX)).await;
     });
 }
 
 #[test]
-fn each_write_before_a_leave_arrives_and_later_ones_are_refused() {
+fn writes_before_a_leave_arrive_and_later_writes_are_refused() {
     let config = Config { push_pull_interval: Duration::ZERO, ..Config::lan() };
     with_cluster(5, config, 6, async |world| {
         let maps = open::<u32, String>(&world).await;
@@ -174,17 +174,17 @@ fn each_write_before_a_leave_arrives_and_later_ones_are_refused() {
         assert!(written > 2000);
         assert_eq!(maps[0].remove(&0), Err(SendError::Stopped.into()));
         assert_eq!(world.nodes[0].shared_counter("n").await.unwrap_err(), SendError::Stopped.into());
-        soon(&world, AT_ONCE, || maps.iter().all(|map| map.len() == written as usize)).await;
+        soon(&world, REPLICATION_TIMEOUT, || maps.iter().all(|map| map.len() == written as usize)).await;
     });
 }
 
 #[test]
-fn leave_hands_over_what_no_broadcast_has_brought_or_says_that_nobody_took_it() {
+fn leave_hands_off_unreplicated_writes_or_logs_the_loss() {
     Log::of(async |log| {
         let config = Config { push_pull_interval: Duration::ZERO, ..Config::lan() };
         let world = World::cluster(14, config, 3).await;
         let maps = open::<u8, String>(&world).await;
-        sleep(AT_ONCE).await;
+        sleep(REPLICATION_TIMEOUT).await;
         // The link between nodes 0 and 1 abandons a large broadcast. Both remain members through the third
         // node.
         world.network.partition(&[addr(0)], &[addr(1)]);
@@ -220,17 +220,17 @@ fn node_that_has_left_and_joined_again_writes_again() {
 }
 
 #[test]
-fn removed_entry_stays_away_from_a_node_that_was_gone_for_less_than_dead_retention() {
+fn removed_entry_is_not_resurrected_within_dead_retention() {
     let config = Config { dead_retention: secs(3600), ..Config::lan() };
     with_cluster(7, config, 3, async |mut world| {
         let maps = open::<u8, u8>(&world).await;
         maps[0].insert(1, 1).unwrap();
-        soon(&world, AT_ONCE, || maps[2].len() == 1).await;
+        soon(&world, REPLICATION_TIMEOUT, || maps[2].len() == 1).await;
         world.network.unplug(addr(2));
         maps[0].remove(&1).unwrap();
         maps[2].insert(2, 2).unwrap();
         // After the leaves, the only node with the tombstone is a node that never saw the entry.
-        let late = newcomer::<u8, u8>(&mut world).await;
+        let late = open_on_new_node::<u8, u8>(&mut world).await;
         for i in [0, 1] {
             world.nodes[i].leave(secs(5)).await.unwrap();
             world.kill(i).await;
@@ -261,7 +261,7 @@ fn full_node_refuses_to_grow_until_its_tombstones_have_expired() {
 }
 
 #[test]
-fn writes_of_others_have_twice_the_room_and_no_more() {
+fn remote_writes_are_limited_to_twice_the_budget() {
     Log::of(async |log| {
         let mut world = World::new(9, Config::lan());
         world.start(1).await;
@@ -269,10 +269,10 @@ fn writes_of_others_have_twice_the_room_and_no_more() {
         world.meet().await;
         let maps = open::<u8, ()>(&world).await;
         // The first push/pull is counted too, because it arrived before the second node opened a map.
-        sleep(AT_ONCE).await;
+        sleep(REPLICATION_TIMEOUT).await;
         let before = dropped(&world.nodes[1], "unshared");
         (0..20).for_each(|n| maps[0].insert(n, ()).unwrap());
-        soon(&world, AT_ONCE, || dropped(&world.nodes[1], "unshared") == before + 10).await;
+        soon(&world, REPLICATION_TIMEOUT, || dropped(&world.nodes[1], "unshared") == before + 10).await;
         assert_eq!(maps[1].len(), 10);
         let lines = log.with("writes to a shared value were refused");
         assert!(lines.len() == 1 && lines[0].fields.contains("max_shared_state"), "{lines:?}");
@@ -280,7 +280,7 @@ fn writes_of_others_have_twice_the_room_and_no_more() {
 }
 
 #[test]
-fn hundred_thousand_entries_fit_and_only_differences_travel() {
+fn hundred_thousand_entries_fit_and_only_differences_are_sent() {
     paused(async {
         let mut world = World::new(10, Config::lan()).unrecorded();
         world.start(2).await;
@@ -289,7 +289,7 @@ fn hundred_thousand_entries_fit_and_only_differences_travel() {
         let insert = |n: usize| maps[0].insert(format!("session-{n:08}"), format!("{n:032}"));
         (0..100_000).for_each(|n| insert(n).unwrap());
         soon(&world, secs(5), || maps[1].len() == 100_000).await;
-        let late: Texts = newcomer(&mut world).await;
+        let late: Texts = open_on_new_node(&mut world).await;
         assert_eq!(late.len(), 100_000);
 
         sleep(secs(10)).await;
@@ -367,7 +367,7 @@ fn wrong_names_types_and_sizes_are_refused_with_the_reason() {
 }
 
 #[test]
-fn maps_of_one_name_and_other_types_stay_apart_and_say_so() {
+fn maps_with_one_name_and_different_types_stay_separate_and_log_it() {
     Log::of(async |log| {
         let world = World::cluster(12, Config::lan(), 2).await;
         let signed = world.nodes[0].shared_cell::<i32>("cell").await.unwrap();
@@ -396,22 +396,22 @@ fn nodes_with_and_without_a_new_variant_share_what_both_can_read() {
         new.insert(1, New::On).unwrap();
         new.insert(2, New::Off).unwrap();
         old.insert(3, Old::On).unwrap();
-        soon(&world, AT_ONCE, || old.len() == 3 && new.len() == 3).await;
+        soon(&world, REPLICATION_TIMEOUT, || old.len() == 3 && new.len() == 3).await;
         assert_eq!(BTreeMap::from_iter(old.to_vec()), [(1, Old::On), (3, Old::On)].into());
         assert_eq!(dropped(&world.nodes[0], "undecodable"), 1);
 
         // Once the types have been compared, a write is broadcast and needs no pull.
-        sleep(AT_ONCE).await;
+        sleep(REPLICATION_TIMEOUT).await;
         let sent = || world.nodes[0].metrics().user_messages_sent;
         let before = sent();
         new.insert(4, New::On).unwrap();
-        soon(&world, AT_ONCE, || old.contains_key(&4)).await;
+        soon(&world, REPLICATION_TIMEOUT, || old.contains_key(&4)).await;
         assert_eq!(sent(), before);
     });
 }
 
 #[test]
-fn threads_of_plain_tokio_count_together_over_sockets() {
+fn plain_threads_share_a_counter_over_real_sockets() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let a = started(local("a")).await;

@@ -110,7 +110,7 @@ async fn run(run_seed: u64, story: Story) {
 }
 
 #[test]
-fn shared_values_come_through_partitions_with_the_last_write_to_each_key() {
+fn shared_values_converge_to_the_last_write_after_partitions() {
     let (seeds, is_printed) = seeds("SHARED", 20);
     seeds.for_each(|seed| paused(async { run(seed, Story::new(is_printed)).await }));
 }

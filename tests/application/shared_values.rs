@@ -16,7 +16,7 @@ use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
 /// Versioned strings by name. The higher version wins a merge.
 #[derive(Debug, Default, Clone, PartialEq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ async fn cluster(seed: u64, notes: &[Shared<Notes>]) -> World {
     for (i, notes) in notes.iter().enumerate() {
         world.nodes.push(sharing(&world, i, notes).start().await.expect("the node failed to start"));
     }
-    world.all_see(notes.len(), SOON).await;
+    world.all_see(notes.len(), TIMEOUT).await;
     world
 }
 
@@ -69,13 +69,13 @@ fn all_have(notes: &[Shared<Notes>], n: usize) -> bool {
 }
 
 #[test]
-fn shared_value_is_soon_the_same_everywhere_and_newcomers_get_it_whole() {
+fn shared_value_converges_and_is_transferred_on_join() {
     paused(async {
         let notes = <[Shared<Notes>; 4]>::default();
         notes[0].merge(Notes::one("early", 1, "before there was a node")).expect("merge failed");
         let mut world = cluster(8, &notes[..3]).await;
         world
-            .wait_until(SOON, |_| all_have(&notes[..3], 1))
+            .wait_until(TIMEOUT, |_| all_have(&notes[..3], 1))
             .await
             .expect("the join should transfer the value");
         for i in 0..100 {
@@ -86,7 +86,7 @@ fn shared_value_is_soon_the_same_everywhere_and_newcomers_get_it_whole() {
         let all = |of: &[Shared<Notes>]| {
             all_have(of, 101) && of.iter().all(|notes| notes.read(|notes| notes.0["n0"].1 == "newer"))
         };
-        world.wait_until(SOON, |_| all(&notes[..3])).await.expect("the values should converge");
+        world.wait_until(TIMEOUT, |_| all(&notes[..3])).await.expect("the values should converge");
 
         world.nodes.push(sharing(&world, 3, &notes[3]).start().await.expect("the node failed to start"));
         world.wait_until(secs(2), |_| all(&notes)).await.expect("the join should transfer the value");
@@ -100,17 +100,17 @@ fn shared_value_is_soon_the_same_everywhere_and_newcomers_get_it_whole() {
 }
 
 #[test]
-fn shared_value_that_is_registered_late_is_there_at_once() {
+fn shared_value_registered_late_is_fetched_immediately() {
     paused(async {
         let notes = <[Shared<Notes>; 3]>::default();
         let mut world = cluster(9, &notes[..2]).await;
         notes[0].merge(Notes::one("a", 1, "text")).expect("merge failed");
         world.nodes.push(world.builder(2).seeds(seed(0)).start().await.expect("the node failed to start"));
-        assert_eq!(world.nodes[2].ready(Until::Members(3), SOON).await, Ok(true));
+        assert_eq!(world.nodes[2].ready(Until::Members(3), TIMEOUT).await, Ok(true));
         sleep(secs(5)).await;
         let start = Instant::now();
         world.nodes[2].share_value(&notes[2]).expect("the node has stopped");
-        world.wait_until(SOON, |_| len(&notes[2]) == 1).await.expect("the node should fetch the value");
+        world.wait_until(TIMEOUT, |_| len(&notes[2]) == 1).await.expect("the node should fetch the value");
         assert!(start.elapsed() < ms(500), "{:?}", start.elapsed());
         assert_eq!(world.nodes[1].share_value(&notes[2]), Err(ShareError::Taken));
     });
@@ -137,7 +137,7 @@ fn shared_value_written_right_before_a_leave_is_not_lost() {
 }
 
 #[test]
-fn shared_value_that_is_too_large_is_an_error_for_the_program() {
+fn oversized_shared_value_is_reported_to_the_application() {
     paused(async {
         let config = Config { max_shared_state: 10_000, ..Config::lan() };
         let mut world = World::new(11, config);
@@ -187,20 +187,20 @@ fn shared_value_loses_only_the_change_whose_merge_panics() {
         let sent = world.peer(0, 1).send(&Raw(Notes::one("b", 1, "bomb"))).expect("send failed");
         sent.await.expect("delivery failed");
         notes[0].merge(Notes::one("a", 1, "text")).expect("merge failed");
-        world.wait_until(SOON, |_| len(&notes[1]) == 1).await.expect("the next change should arrive");
+        world.wait_until(TIMEOUT, |_| len(&notes[1]) == 1).await.expect("the next change should arrive");
         assert_eq!(world.nodes[1].metrics().dropped["panicked"], 1);
         assert!(world.all_hold([0, 1], 0, MemberState::Alive));
     });
 }
 
 #[test]
-fn shared_value_limits_what_others_add_too() {
+fn shared_value_size_limit_applies_to_remote_changes() {
     paused(async {
         let mut world = World::new(13, Config { max_shared_state: 10_000, ..Config::lan() });
         let notes = Shared::<Notes>::default();
         world.nodes.push(sharing(&world, 0, &notes).start().await.expect("the node failed to start"));
         world.nodes.push(world.builder(1).seeds(seed(0)).start().await.expect("the node failed to start"));
-        assert_eq!(world.nodes[1].ready(Until::Members(2), SOON).await, Ok(true));
+        assert_eq!(world.nodes[1].ready(Until::Members(2), TIMEOUT).await, Ok(true));
         for i in 0..100 {
             let peer = &world.nodes[1].peers()[0];
             let sent =
@@ -214,7 +214,7 @@ fn shared_value_limits_what_others_add_too() {
 }
 
 #[test]
-fn shared_value_is_alone_under_its_name_and_constant_while_it_is_read() {
+fn shared_value_has_a_unique_key_and_cannot_change_during_a_read() {
     paused(async {
         let mut world = World::new(15, Config::lan());
         let (notes, other) = (Shared::<Notes>::default(), Shared::<Notes>::default());

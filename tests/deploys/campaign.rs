@@ -51,7 +51,7 @@ enum Load {
 
 #[derive(Debug)]
 struct Scenario {
-    is_numbered: bool,
+    is_fenced: bool,
     replicas: usize,
     bystanders: usize,
     releases: (Release, Release),
@@ -76,7 +76,7 @@ impl Scenario {
             (Plain, Swapped),
         ];
         Self {
-            is_numbered: rng.random(),
+            is_fenced: rng.random(),
             replicas,
             bystanders: if rng.random_ratio(1, 100) { 100 } else { 0 },
             releases: *releases.choose(rng).unwrap(),
@@ -149,7 +149,7 @@ async fn run(cluster: TestCluster, is_printed: bool) -> Outcome {
     let story = Story::new(is_printed);
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(!cluster.seed());
     let scenario = Scenario::draw(&mut rng);
-    let shop = Shop::new(scenario.is_numbered);
+    let shop = Shop::new(scenario.is_fenced);
     let values = Values::new(&cluster, is_printed);
     let schedule = ScheduleLedger::new(&cluster, is_printed);
     let app = |release, version| values.beside(schedule.beside(shop.app(release)), version);

@@ -13,9 +13,9 @@ use super::worker::with_log;
 
 #[test]
 fn job_runs_again_after_its_panics_with_a_backoff() {
-    for is_numbered in [false, true] {
+    for is_fenced in [false, true] {
         with_log(async |cluster, log| {
-            let shop = Shop::new(is_numbered);
+            let shop = Shop::new(is_fenced);
             shop.job_panics.set(u32::MAX);
             cluster.start(2, shop.app(Release::Plain)).await;
             sleep(secs(60)).await;
@@ -36,9 +36,9 @@ fn job_runs_again_after_its_panics_with_a_backoff() {
 
 #[test]
 fn job_stops_before_its_successor_starts_in_a_planned_leave() {
-    for is_numbered in [false, true] {
+    for is_fenced in [false, true] {
         TestCluster::run(2, async |cluster| {
-            let shop = Shop::new(is_numbered);
+            let shop = Shop::new(is_fenced);
             cluster.start(1, shop.app(Release::Plain)).await;
             cluster.start(1, shop.app(Release::Plain)).await;
             sleep(secs(3)).await;
@@ -63,9 +63,9 @@ async fn twin(world: &World) -> Cluster {
 
 #[test]
 fn job_waits_while_its_node_is_refused() {
-    for is_numbered in [false, true] {
+    for is_fenced in [false, true] {
         Log::of(async |log| {
-            let (world, shop) = (World::cluster(1, Config::lan(), 1).await, Shop::new(is_numbered));
+            let (world, shop) = (World::cluster(1, Config::lan(), 1).await, Shop::new(is_fenced));
             let _holder = shop.app(Release::Plain)(world.nodes[0].clone()).await;
             let _twin = shop.app(Release::Plain)(twin(&world).await).await;
             sleep(secs(60)).await;

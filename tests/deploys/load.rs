@@ -101,7 +101,7 @@ fn keys_of_a_hung_thread_move_and_its_old_states_never_return() {
 }
 
 #[cluster_test]
-async fn numbered_job_of_a_hung_thread_moves(cluster: TestCluster) {
+async fn fenced_job_of_a_hung_thread_moves(cluster: TestCluster) {
     let shop = Shop::new(true);
     for _ in 0..2 {
         cluster.start(1, shop.app(Release::Plain)).await;

@@ -122,7 +122,7 @@ async fn timers_of_resumed_actors_fire_once_after_a_rollout(cluster: TestCluster
 }
 
 #[cluster_test]
-async fn resumed_starts_are_paced_and_retried_and_need_no_hand_over(cluster: TestCluster) {
+async fn resumed_starts_are_paced_and_retried_and_need_no_handoff(cluster: TestCluster) {
     let (is_database_down, starts) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Vec::new())));
     let app = || {
         let shared = (is_database_down.clone(), starts.clone());

@@ -86,7 +86,7 @@ async fn new_host_is_ready_only_when_it_has_received_its_keys(cluster: TestClust
 }
 
 #[cluster_test]
-async fn node_that_only_asks_is_ready_when_it_knows_a_host(cluster: TestCluster) {
+async fn client_only_node_is_ready_when_it_knows_a_host(cluster: TestCluster) {
     cluster.start(1, async |node| Services::start(&node).await.unwrap().keys("cart")).await;
     let node = cluster.node(0);
     node.add_readiness_check(&cluster.app::<Keyed>(0));

@@ -95,8 +95,8 @@ pub struct Shop {
 }
 
 impl Shop {
-    pub fn new(is_numbered: bool) -> Rc<Self> {
-        Rc::new(Self { register: is_numbered.then(MemoryRegister::default), ..Self::default() })
+    pub fn new(is_fenced: bool) -> Rc<Self> {
+        Rc::new(Self { register: is_fenced.then(MemoryRegister::default), ..Self::default() })
     }
 
     /// Returns the application of a release. Its result is the handle of the carts.

@@ -31,7 +31,7 @@ struct Predecessor(usize);
 
 /// The faults injected into the accounts on one node.
 #[derive(Default)]
-pub struct Habits {
+pub struct AccountFaults {
     /// The extra delay before a statement reaches storage.
     pub storage_delay: Cell<Duration>,
     pub never_stops: Cell<bool>,
@@ -45,12 +45,12 @@ pub struct Branch {
     pub node: usize,
     pub storage: Storage,
     pub ledger: Rc<RefCell<Ledger>>,
-    pub habits: Rc<Habits>,
+    pub faults: Rc<AccountFaults>,
 }
 
 impl Branch {
     fn delay(&self) -> Duration {
-        ms(2) + self.habits.storage_delay.get()
+        ms(2) + self.faults.storage_delay.get()
     }
 }
 
@@ -70,7 +70,7 @@ impl Account {
         let Self { key, branch, .. } = &account;
         let loaded = branch.storage.load(key, term, branch.delay()).await;
         branch.ledger.borrow_mut().work(key, place);
-        if branch.habits.panics_for.get().is_some_and(|end| key.ends_with(end)) {
+        if branch.faults.panics_for.get().is_some_and(|end| key.ends_with(end)) {
             // Unlike `panic!`, this does not print each panic.
             std::panic::resume_unwind(Box::new("a broken row"));
         }
@@ -92,7 +92,7 @@ impl Actor for Account {
     type Context = Context<Self>;
 
     fn stopping(&mut self, ctx: &mut Context<Self>) -> Running {
-        if !self.branch.habits.never_stops.get() || self.key.stop_reason().is_none() {
+        if !self.branch.faults.never_stops.get() || self.key.stop_reason().is_none() {
             return Running::Stop;
         }
         ctx.run_interval(ms(50), |account, _| {

@@ -14,15 +14,15 @@ use tokio::time::{Instant, sleep};
 use super::account::{Account, Branch, Deposit};
 use super::ledger::Ledger;
 use super::register::FaultyRegister;
-use super::storage::{Mistake, Storage};
+use super::storage::{FencingBug, Storage};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Promise {
-    ByView,
-    Numbered,
+pub enum PlacementMode {
+    BestEffort,
+    Fenced,
 }
 
-pub const BOTH: [Promise; 2] = [Promise::ByView, Promise::Numbered];
+pub const BOTH_MODES: [PlacementMode; 2] = [PlacementMode::BestEffort, PlacementMode::Fenced];
 
 /// A node instance and its application.
 pub struct Process {
@@ -36,7 +36,7 @@ pub struct Process {
 
 pub struct Bank {
     pub world: World,
-    pub promise: Promise,
+    pub mode: PlacementMode,
     /// The latest instance at each address.
     pub processes: Vec<Rc<Process>>,
     pub storage: Storage,
@@ -47,16 +47,16 @@ pub struct Bank {
 impl Bank {
     /// Starts a bank of `n` nodes, and waits until all slots are open. The ledger requires at most one active
     /// actor per key.
-    pub async fn open(seed: u64, promise: Promise, n: usize) -> Self {
-        Self::with_mistake(seed, promise, n, None).await
+    pub async fn open(seed: u64, mode: PlacementMode, n: usize) -> Self {
+        Self::with_bug(seed, mode, n, None).await
     }
 
-    pub async fn with_mistake(seed: u64, promise: Promise, n: usize, mistake: Option<Mistake>) -> Self {
+    pub async fn with_bug(seed: u64, mode: PlacementMode, n: usize, bug: Option<FencingBug>) -> Self {
         let mut bank = Self {
             world: World::new(seed, Config::lan()).unrecorded(),
-            promise,
+            mode,
             processes: Vec::new(),
-            storage: Storage::start(mistake),
+            storage: Storage::start(bug),
             ledger: Rc::new(RefCell::new(Ledger { is_exclusive: true, ..Ledger::default() })),
             register: MemoryRegister::default(),
         };
@@ -82,14 +82,14 @@ impl Bank {
             self.world.builder(i).seeds(seeds.join(",")).start().await.expect("the node failed to start");
         let services = Services::start(&node).await.expect("the registry failed to start");
         let (storage, ledger) = (self.storage.clone(), self.ledger.clone());
-        let branch = Branch { node: i, storage, ledger, habits: Rc::default() };
+        let branch = Branch { node: i, storage, ledger, faults: Rc::default() };
         let (program, register) = (TaskSet::start(), FaultyRegister::new(&self.register));
         let own = branch.clone();
-        let builder = match self.promise {
-            Promise::ByView => {
+        let builder = match self.mode {
+            PlacementMode::BestEffort => {
                 services.keyed("account", async move |key| Account::load(own.clone(), key, None).await)
             }
-            Promise::Numbered => {
+            PlacementMode::Fenced => {
                 services.numbered(register.clone()).keyed("account", async move |key, term| {
                     Account::load(own.clone(), key, Some(term.into())).await
                 })
@@ -146,7 +146,7 @@ impl Bank {
     /// Panics if the ledger has recorded a violation.
     pub fn check(&self) {
         let broken = self.ledger.borrow().check(&self.storage.tables.borrow());
-        assert!(broken.is_empty(), "{:?}: {:#?}", self.promise, &broken[..broken.len().min(5)]);
+        assert!(broken.is_empty(), "{:?}: {:#?}", self.mode, &broken[..broken.len().min(5)]);
     }
 }
 

@@ -18,9 +18,9 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Duration, Instant, sleep};
 
 use super::account::Balance;
-use super::bank::{BOTH, Bank, Promise, keys};
-use super::register::Way;
-use super::storage::Mistake;
+use super::bank::{BOTH_MODES, Bank, PlacementMode, keys};
+use super::register::Condition;
+use super::storage::FencingBug;
 
 /// The number of seeds if `KEYED_SEEDS` is not set.
 const SEEDS: u64 = if cfg!(debug_assertions) { 6 } else { 200 };
@@ -32,8 +32,8 @@ enum Fault {
     Kill,
     Stop,
     Partition,
-    Deaf,
-    ComeAndGo,
+    InboundBlocked,
+    Churn,
     DifferentViews,
     NeverStops,
     PanicsWhileLoading,
@@ -47,8 +47,8 @@ const FAULTS: [Fault; 10] = {
         Kill,
         Stop,
         Partition,
-        Deaf,
-        ComeAndGo,
+        InboundBlocked,
+        Churn,
         DifferentViews,
         NeverStops,
         PanicsWhileLoading,
@@ -124,18 +124,18 @@ impl Run {
     /// Delays the next storage statements of a node, sometimes until another node owns its keys.
     async fn delay_storage(&mut self, i: usize) {
         let delay = if self.rng.random() { self.millis(10..600) } else { self.millis(600..14_000) };
-        self.bank.processes[i].branch.habits.storage_delay.set(delay);
+        self.bank.processes[i].branch.faults.storage_delay.set(delay);
         let process = self.bank.processes[i].clone();
         self.bank.processes[i].program.spawn(async move {
             keys(KEYS).for_each(|key| drop(spawn(process.deposit(&key, secs(2)))));
         });
         self.pass(0..1000).await;
-        self.bank.processes[i].branch.habits.storage_delay.set(Duration::ZERO);
+        self.bank.processes[i].branch.faults.storage_delay.set(Duration::ZERO);
     }
 
-    fn set_way(&mut self, nodes: &[usize], way: Way) {
-        self.story.tell(|| format!("the register is {way:?} for {nodes:?}"));
-        nodes.iter().for_each(|i| self.bank.processes[*i].register.way.set(way));
+    fn set_condition(&mut self, nodes: &[usize], condition: Condition) {
+        self.story.tell(|| format!("the register is {condition:?} for {nodes:?}"));
+        nodes.iter().for_each(|i| self.bank.processes[*i].register.condition.set(condition));
     }
 
     /// Causes a planned move by adding or replacing a node.
@@ -175,19 +175,21 @@ impl Run {
                 let addrs = |nodes: &[usize]| nodes.iter().copied().map(addr).collect::<Vec<_>>();
                 network.partition(&addrs(side), &addrs(other));
                 for nodes in [side, other] {
-                    let way =
-                        *[Way::Good, Way::Good, Way::Silent, Way::Refused].choose(&mut self.rng).unwrap();
-                    self.set_way(nodes, way);
+                    let condition =
+                        *[Condition::Good, Condition::Good, Condition::Silent, Condition::Refused]
+                            .choose(&mut self.rng)
+                            .unwrap();
+                    self.set_condition(nodes, condition);
                 }
                 self.pass(1000..40_000).await;
             }
-            Fault::Deaf => {
+            Fault::InboundBlocked => {
                 running.iter().filter(|from| **from != i).for_each(|from| network.cut(addr(*from), addr(i)));
-                let way = *[Way::Good, Way::Silent].choose(&mut self.rng).unwrap();
-                self.set_way(&[i], way);
+                let condition = *[Condition::Good, Condition::Silent].choose(&mut self.rng).unwrap();
+                self.set_condition(&[i], condition);
                 self.pass(1000..30_000).await;
             }
-            Fault::ComeAndGo => {
+            Fault::Churn => {
                 let first = self.bank.processes.len();
                 let new: Vec<_> = (first..first + *[2, 3, 10].choose(&mut self.rng).unwrap()).collect();
                 self.start(new.clone()).await;
@@ -203,7 +205,7 @@ impl Run {
                 self.pass(0..8000).await;
             }
             Fault::NeverStops => {
-                running.iter().for_each(|i| self.bank.processes[*i].branch.habits.never_stops.set(true));
+                running.iter().for_each(|i| self.bank.processes[*i].branch.faults.never_stops.set(true));
                 self.move_keys(&[]).await;
                 self.pass(0..6000).await;
             }
@@ -212,15 +214,20 @@ impl Run {
                 self.bank
                     .processes
                     .iter()
-                    .for_each(|process| process.branch.habits.panics_for.set(Some('1')));
+                    .for_each(|process| process.branch.faults.panics_for.set(Some('1')));
                 self.pass(1000..8000).await;
             }
             Fault::Register => {
-                let ways =
-                    [Way::Slow(self.millis(100..3000)), Way::Refused, Way::Silent, Way::Doubtful, Way::Stale];
-                let way = *ways.choose(&mut self.rng).unwrap();
+                let conditions = [
+                    Condition::Slow(self.millis(100..3000)),
+                    Condition::Refused,
+                    Condition::Silent,
+                    Condition::OutcomeUnknown,
+                    Condition::Stale,
+                ];
+                let condition = *conditions.choose(&mut self.rng).unwrap();
                 let nodes = if self.rng.random() { side } else { &running };
-                self.set_way(nodes, way);
+                self.set_condition(nodes, condition);
                 // Keys move away and back while some nodes cannot read the register.
                 for _ in 0..self.rng.random_range(0..3) {
                     self.move_keys(nodes).await;
@@ -246,24 +253,24 @@ impl Run {
         self.story.tell(|| "the fault ends".into());
         network.heal();
         for process in &self.bank.processes {
-            process.register.way.set(Way::Good);
-            process.branch.habits.never_stops.set(false);
-            process.branch.habits.panics_for.set(None);
+            process.register.condition.set(Condition::Good);
+            process.branch.faults.never_stops.set(false);
+            process.branch.faults.panics_for.set(None);
         }
     }
 
     /// Checks that every request finished by its deadline, and that every key has recovered.
-    async fn check_calm(&mut self) {
+    async fn check_recovery(&mut self) {
         self.asks.set(false);
         let begin = Instant::now();
         let running = self.bank.running();
-        let is_calm = |bank: &Bank| {
+        let has_recovered = |bank: &Bank| {
             let sees_all = |i: &usize| bank.processes[*i].node.view().alive_count() == running.len();
             let hosts =
                 |i: &usize| bank.processes[*i].accounts.stats().is_some_and(|stats| stats.open_slots > 0);
             running.iter().all(|i| sees_all(i) && hosts(i)) && bank.open_slots() == 1024
         };
-        while !is_calm(&self.bank) || begin.elapsed() < secs(16) {
+        while !has_recovered(&self.bank) || begin.elapsed() < secs(16) {
             assert!(
                 begin.elapsed() < secs(200),
                 "the cluster has not recovered: {} slots are open",
@@ -286,7 +293,7 @@ impl Run {
             let mut balance = process.deposit(&key, secs(30)).await;
             // With best-effort placement, a delayed statement or a terminated process may have raised the
             // fence.
-            if balance == Ok(None) && self.bank.promise == Promise::ByView {
+            if balance == Ok(None) && self.bank.mode == PlacementMode::BestEffort {
                 balance = process.deposit(&key, secs(1)).await;
             }
             let stored = self.bank.storage.tables.borrow().rows.get(&key).map(|row| row.balance);
@@ -299,22 +306,27 @@ impl Run {
 }
 
 /// Runs one seed. Even seeds use best-effort placement, and odd seeds use fenced placement.
-async fn run(seed: u64, mistake: Option<Mistake>, is_told: bool) {
+async fn run(seed: u64, bug: Option<FencingBug>, is_printed: bool) {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let (promise, n) = (BOTH[seed as usize % 2], rng.random_range(2..=6));
-    let bank = Bank::with_mistake(seed, promise, n, mistake).await;
-    let mut run =
-        Run { bank, rng, story: Story::new(is_told), asks: Rc::new(true.into()), excused: BTreeSet::new() };
-    run.story.tell(|| format!("{promise:?} on {n} nodes"));
+    let (mode, n) = (BOTH_MODES[seed as usize % 2], rng.random_range(2..=6));
+    let bank = Bank::with_bug(seed, mode, n, bug).await;
+    let mut run = Run {
+        bank,
+        rng,
+        story: Story::new(is_printed),
+        asks: Rc::new(true.into()),
+        excused: BTreeSet::new(),
+    };
+    run.story.tell(|| format!("{mode:?} on {n} nodes"));
     (0..n).for_each(|i| run.ask_from(i));
     for _ in 0..run.rng.random_range(1..=4) {
         run.pass(0..6000).await;
         let fault = *FAULTS.choose(&mut run.rng).unwrap();
-        let is_planned = matches!(fault, Fault::ComeAndGo | Fault::NeverStops | Fault::PanicsWhileLoading);
-        run.bank.ledger.borrow_mut().is_exclusive &= is_planned || promise == Promise::Numbered;
+        let is_planned = matches!(fault, Fault::Churn | Fault::NeverStops | Fault::PanicsWhileLoading);
+        run.bank.ledger.borrow_mut().is_exclusive &= is_planned || mode == PlacementMode::Fenced;
         run.inject(fault).await;
     }
-    run.check_calm().await;
+    run.check_recovery().await;
     run.bank.check();
     for i in run.bank.running() {
         run.bank.kill(i).await;
@@ -322,23 +334,23 @@ async fn run(seed: u64, mistake: Option<Mistake>, is_told: bool) {
 }
 
 #[test]
-fn accounts_keep_their_promises_through_faults() {
-    let (seeds, is_told) = seeds("KEYED", SEEDS);
+fn accounts_keep_their_guarantees_under_faults() {
+    let (seeds, is_printed) = seeds("KEYED", SEEDS);
     let failed: Vec<_> =
-        seeds.filter(|seed| catch_unwind(|| paused(run(*seed, None, is_told))).is_err()).collect();
+        seeds.filter(|seed| catch_unwind(|| paused(run(*seed, None, is_printed))).is_err()).collect();
     assert!(failed.is_empty(), "KEYED_SEED: {failed:?}");
 }
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "needs several dozen seeds")]
-fn mistakes_with_the_fence_are_caught_also_among_numbered_actors() {
-    for mistake in [Mistake::FenceNotCompared, Mistake::FenceRaisedAtFirstWrite] {
+fn fencing_bugs_are_detected_with_fenced_placement() {
+    for bug in [FencingBug::FenceNotCompared, FencingBug::FenceRaisedAtFirstWrite] {
         let is_caught = |seed: u64| {
-            let failure = catch_unwind(|| paused(run(seed, Some(mistake), false))).err();
+            let failure = catch_unwind(|| paused(run(seed, Some(bug), false))).err();
             failure.is_some_and(|why| {
                 why.downcast_ref::<String>().is_some_and(|why| why.contains("stale writes"))
             })
         };
-        assert!((1..400).step_by(2).any(is_caught), "{mistake:?}");
+        assert!((1..400).step_by(2).any(is_caught), "{bug:?}");
     }
 }

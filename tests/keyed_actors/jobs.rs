@@ -7,8 +7,8 @@ use actix_memberlist_services::Term;
 use memberlist_tests::{addr, ms, paused, secs};
 use tokio::time::sleep;
 
-use super::bank::{Bank, Promise};
-use super::register::Way;
+use super::bank::{Bank, PlacementMode};
+use super::register::Condition;
 
 /// The node and fencing token of each step of the job, without consecutive duplicates.
 type Steps = Rc<RefCell<Vec<(usize, Term)>>>;
@@ -27,9 +27,9 @@ fn stand_by(bank: &Bank, i: usize, steps: &Steps) {
 }
 
 #[test]
-fn job_stays_on_its_node_until_that_leaves_dies_stands_still_or_is_cut_off() {
+fn job_moves_only_when_its_node_leaves_dies_pauses_or_is_partitioned() {
     paused(async {
-        let (bank, steps) = (Bank::open(1, Promise::Numbered, 7).await, Steps::default());
+        let (bank, steps) = (Bank::open(1, PlacementMode::Fenced, 7).await, Steps::default());
         let holder = |count: usize| {
             assert_eq!(steps.borrow().len(), count, "{steps:?}");
             steps.borrow()[count - 1].0
@@ -50,7 +50,7 @@ fn job_stays_on_its_node_until_that_leaves_dies_stands_still_or_is_cut_off() {
         let cut_off = holder(4);
         bank.world.network.unplug(addr(cut_off));
         sleep(secs(60)).await;
-        bank.processes[holder(5)].register.way.set(Way::Silent);
+        bank.processes[holder(5)].register.condition.set(Condition::Silent);
         sleep(secs(15)).await;
         holder(6);
         // If an old run took a step after its successor had started, its lower token would appear again.
@@ -59,9 +59,9 @@ fn job_stays_on_its_node_until_that_leaves_dies_stands_still_or_is_cut_off() {
 }
 
 #[test]
-fn job_returns_its_result_and_gives_the_name_back_at_once() {
+fn job_returns_its_result_and_releases_the_name_immediately() {
     paused(async {
-        let (bank, steps) = (Bank::open(2, Promise::Numbered, 2).await, Steps::default());
+        let (bank, steps) = (Bank::open(2, PlacementMode::Fenced, 2).await, Steps::default());
         let numbered = bank.processes[0].services.numbered(bank.register.clone());
         let job = async |term| {
             stand_by(&bank, 1, &steps);
@@ -78,7 +78,7 @@ fn job_returns_its_result_and_gives_the_name_back_at_once() {
 #[test]
 fn job_ends_with_an_error_when_its_node_stops() {
     paused(async {
-        let bank = Bank::open(3, Promise::Numbered, 1).await;
+        let bank = Bank::open(3, PlacementMode::Fenced, 1).await;
         let numbered = bank.processes[0].services.numbered(bank.register.clone());
         let job = numbered.while_claimed("cron", async |_| std::future::pending::<()>().await);
         let stop = async {

@@ -114,8 +114,8 @@ impl Ledger {
     /// Returns the violations of the run.
     pub fn check(&self, tables: &Tables) -> Vec<String> {
         let mut broken = self.broken.clone();
-        if tables.stale_writes_taken > 0 {
-            broken.push(format!("storage accepted {} stale writes", tables.stale_writes_taken));
+        if tables.stale_writes_accepted > 0 {
+            broken.push(format!("storage accepted {} stale writes", tables.stale_writes_accepted));
         }
         let mut stored = BTreeSet::new();
         for (key, row) in &tables.rows {

@@ -158,7 +158,7 @@ fn actor_is_started_by_its_first_message_stopped_when_idle_and_started_again() {
 }
 
 #[test]
-fn requests_that_wait_go_to_the_next_actor_when_one_stops_or_panics() {
+fn pending_requests_go_to_the_next_actor_after_a_stop_or_panic() {
     paused(async {
         let pair = pair(|builder| builder).await;
         let orders = [Order::Take(secs(1)), Order::Stop, Order::Count, Order::Panic, Order::Count];
@@ -169,7 +169,7 @@ fn requests_that_wait_go_to_the_next_actor_when_one_stops_or_panics() {
 }
 
 #[test]
-fn start_that_fails_panics_or_hangs_is_told_to_its_askers_and_logged_once() {
+fn start_that_fails_panics_or_hangs_is_reported_to_callers_and_logged_once() {
     Log::of(|log| async move {
         let pair = pair(|builder| builder).await;
         let ask = |key: &str, within| pair.counters.at(key).ask(&Order::Count, within);
@@ -189,7 +189,7 @@ fn start_that_fails_panics_or_hangs_is_told_to_its_askers_and_logged_once() {
 }
 
 #[test]
-fn slow_actors_delay_no_other_key_and_begin_nothing_after_its_deadline() {
+fn slow_actors_delay_no_other_key_and_skip_expired_requests() {
     paused(async {
         let pair = pair(|builder| builder).await;
         let slow = |i: usize| pair.counters.at(&format!("slow-{i}")).ask(&Order::Take(secs(10)), secs(20));
@@ -209,7 +209,7 @@ fn slow_actors_delay_no_other_key_and_begin_nothing_after_its_deadline() {
 }
 
 #[test]
-fn requests_beyond_the_limit_of_a_key_wait_at_their_asker_and_are_each_handled_once() {
+fn requests_beyond_the_per_key_limit_wait_at_the_caller_and_are_handled_once() {
     paused(async {
         let pair = pair(|builder| builder).await;
         let actor = pair.counters.at("a");
@@ -223,7 +223,7 @@ fn requests_beyond_the_limit_of_a_key_wait_at_their_asker_and_are_each_handled_o
 }
 
 #[test]
-fn asker_learns_of_the_death_of_a_busy_host_long_before_its_deadline() {
+fn requests_to_a_crashed_host_fail_long_before_their_deadline() {
     paused(async {
         let pair = pair(|builder| builder).await;
         let slow = |i: usize| pair.counters.at(&i.to_string()).ask(&Order::Take(secs(100)), secs(200));
@@ -273,7 +273,7 @@ fn future_of_a_handler_ends_with_its_actor() {
 }
 
 #[test]
-fn states_reach_the_next_host_over_a_slow_network_in_messages_that_it_takes() {
+fn handoff_works_over_a_slow_network_within_the_message_size_limit() {
     for (size, count) in [(100 << 10, 2), (2 << 20, 1)] {
         paused(async {
             let world = World::cluster(1, Config { max_message_size: 1 << 20, ..Config::lan() }, 2).await;
@@ -306,7 +306,7 @@ fn states_reach_the_next_host_over_a_slow_network_in_messages_that_it_takes() {
 }
 
 #[test]
-fn mistakes_of_a_program_are_errors_that_name_the_cause() {
+fn api_misuse_returns_errors_that_name_the_cause() {
     #[derive(Message, PeerMessage, Serialize, Deserialize)]
     #[rtype(result = "u32")]
     struct Unhandled;
@@ -381,7 +381,7 @@ fn register_that_has_lost_writes_stops_the_actors_until_its_number_is_raised() {
 }
 
 #[test]
-fn value_of_another_program_in_the_register_is_named_and_left_as_it_is() {
+fn foreign_value_in_the_register_is_reported_and_left_unchanged() {
     paused(async {
         let (pair, register) = (pair(|builder| builder).await, MemoryRegister::default());
         register.compare_and_swap("keyed/page", 0, b"{}".to_vec()).await.unwrap();

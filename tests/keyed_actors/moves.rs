@@ -12,8 +12,8 @@ use memberlist_tests::campaign::spawn;
 use memberlist_tests::{addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
-use super::bank::{BOTH, Bank, Promise, keys};
-use super::register::Way;
+use super::bank::{BOTH_MODES, Bank, PlacementMode, keys};
+use super::register::Condition;
 
 /// Starts the actors of the first `n` keys.
 async fn touch(bank: &Bank, n: usize) {
@@ -30,10 +30,10 @@ fn restarted(bank: &Bank, before: &mut BTreeMap<String, usize>) -> usize {
 }
 
 #[test]
-fn node_of_ten_that_comes_or_goes_moves_about_a_tenth_of_the_keys_with_their_states() {
-    for promise in BOTH {
+fn join_or_leave_among_ten_nodes_moves_about_a_tenth_of_the_keys_with_their_states() {
+    for mode in BOTH_MODES {
         paused(async {
-            let (mut bank, mut starts) = (Bank::open(1, promise, 9).await, BTreeMap::new());
+            let (mut bank, mut starts) = (Bank::open(1, mode, 9).await, BTreeMap::new());
             touch(&bank, 1000).await;
             assert_eq!(restarted(&bank, &mut starts), 1000);
             bank.start([9]).await;
@@ -43,15 +43,12 @@ fn node_of_ten_that_comes_or_goes_moves_about_a_tenth_of_the_keys_with_their_sta
             bank.leave(3).await;
             touch(&bank, 1000).await;
             let went = restarted(&bank, &mut starts);
-            println!("{promise:?}: of 1,000 keys, {came} moved on a join and {went} on a leave");
-            assert!(
-                [came, went].iter().all(|moved| (70..130).contains(moved)),
-                "{promise:?}: {came}, {went}"
-            );
+            println!("{mode:?}: of 1,000 keys, {came} moved on a join and {went} on a leave");
+            assert!([came, went].iter().all(|moved| (70..130).contains(moved)), "{mode:?}: {came}, {went}");
             for pair in bank.ledger.borrow().starts.values().flat_map(|starts| starts.windows(2)) {
                 assert!(
                     pair[0].end == Some(Some(StopReason::Moved)) && pair[1].has_state,
-                    "{promise:?}: {pair:?}"
+                    "{mode:?}: {pair:?}"
                 );
             }
             bank.check();
@@ -63,7 +60,7 @@ fn node_of_ten_that_comes_or_goes_moves_about_a_tenth_of_the_keys_with_their_sta
 /// latency of each key that moved.
 async fn stalls(bank: &mut Bank, n: usize, during: impl AsyncFnOnce(&mut Bank)) -> Vec<Duration> {
     let (from, asks) = (bank.processes[0].clone(), Rc::new(std::cell::Cell::new(true)));
-    let askers = keys(n).map(|key| {
+    let callers = keys(n).map(|key| {
         let (from, asks) = (from.clone(), asks.clone());
         spawn(async move {
             let mut longest = Duration::ZERO;
@@ -76,11 +73,11 @@ async fn stalls(bank: &mut Bank, n: usize, during: impl AsyncFnOnce(&mut Bank)) 
             (key, longest)
         })
     });
-    let askers: Vec<_> = askers.collect();
+    let callers: Vec<_> = callers.collect();
     during(bank).await;
     sleep(secs(2)).await;
     asks.set(false);
-    let longest = join_all(askers).await.into_iter().map(Result::unwrap);
+    let longest = join_all(callers).await.into_iter().map(Result::unwrap);
     let moved = longest.filter(|(key, _)| bank.ledger.borrow().starts[key].len() > 1);
     let mut stalls: Vec<_> = moved.map(|(_, longest)| longest).collect();
     stalls.sort();
@@ -97,9 +94,9 @@ fn lost_states(bank: &Bank) -> usize {
 #[test]
 fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_replaced() {
     const KEYS: usize = if cfg!(debug_assertions) { 30 } else { 200 };
-    for promise in BOTH {
+    for mode in BOTH_MODES {
         paused(async {
-            let mut bank = Bank::open(2, promise, 2).await;
+            let mut bank = Bank::open(2, mode, 2).await;
             bank.processes[0].accounts.stop_hosting().await;
             let stalls = stalls(&mut bank, KEYS, async |bank| {
                 sleep(ms(500)).await;
@@ -114,10 +111,10 @@ fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_repl
             let ledger = bank.ledger.borrow();
             let most = ledger.starts.values().map(|starts| starts.len() - 1).max().unwrap();
             let (median, longest) = (stalls[stalls.len() / 2], stalls[stalls.len() - 1]);
-            println!("{promise:?}: median stall {median:?}, maximum {longest:?}; up to {most} moves");
-            assert!(stalls.len() == KEYS && longest < ms(100), "{promise:?}: {stalls:?}");
-            assert!(most <= 8, "{promise:?}: {most} moves");
-            assert_eq!(lost_states(&bank), 0, "{promise:?}");
+            println!("{mode:?}: median stall {median:?}, maximum {longest:?}; up to {most} moves");
+            assert!(stalls.len() == KEYS && longest < ms(100), "{mode:?}: {stalls:?}");
+            assert!(most <= 8, "{mode:?}: {most} moves");
+            assert_eq!(lost_states(&bank), 0, "{mode:?}");
             bank.check();
         });
     }
@@ -125,37 +122,34 @@ fn keys_stall_for_less_than_100_ms_while_ten_nodes_join_at_once_and_all_are_repl
 
 #[test]
 fn keys_stall_for_less_than_100_ms_while_most_nodes_leave_at_once() {
-    for (promise, seed) in BOTH.into_iter().flat_map(|promise| [(promise, 3), (promise, 4)]) {
+    for (mode, seed) in BOTH_MODES.into_iter().flat_map(|mode| [(mode, 3), (mode, 4)]) {
         paused(async {
-            let mut bank = Bank::open(seed, promise, 7).await;
+            let mut bank = Bank::open(seed, mode, 7).await;
             let stalls = stalls(&mut bank, 30, async |bank| {
                 sleep(ms(500)).await;
                 join_all((2..7).map(|i| bank.leave(i))).await;
             });
             let stalls = stalls.await;
-            assert!(
-                stalls.len() > 10 && stalls.iter().all(|stall| *stall < ms(100)),
-                "{promise:?}: {stalls:?}"
-            );
-            assert_eq!(lost_states(&bank), 0, "{promise:?}, seed {seed}");
+            assert!(stalls.len() > 10 && stalls.iter().all(|stall| *stall < ms(100)), "{mode:?}: {stalls:?}");
+            assert_eq!(lost_states(&bank), 0, "{mode:?}, seed {seed}");
             bank.check();
         });
     }
 }
 
 #[test]
-fn keys_of_a_node_that_is_killed_wait_for_the_next_one_and_get_no_state() {
-    for (promise, limit) in [(Promise::ByView, secs(3)), (Promise::Numbered, secs(9))] {
+fn keys_of_a_killed_node_restart_on_another_host_without_state() {
+    for (mode, limit) in [(PlacementMode::BestEffort, secs(3)), (PlacementMode::Fenced, secs(9))] {
         paused(async {
-            let bank = Bank::open(5, promise, 5).await;
+            let bank = Bank::open(5, mode, 5).await;
             let key = keys(100).find(|key| bank.owner(key) == 3).unwrap();
             assert_eq!(bank.processes[0].deposit(&key, secs(1)).await, Ok(Some(1)));
             bank.kill(3).await;
             sleep(ms(10)).await;
             let begin = Instant::now();
             assert_eq!(bank.processes[0].deposit(&key, secs(20)).await, Ok(Some(2)));
-            println!("{promise:?}: a key recovered {:?} after a crash", begin.elapsed());
-            assert!(begin.elapsed() < limit, "{promise:?}: {:?}", begin.elapsed());
+            println!("{mode:?}: a key recovered {:?} after a crash", begin.elapsed());
+            assert!(begin.elapsed() < limit, "{mode:?}: {:?}", begin.elapsed());
             assert!(!bank.ledger.borrow().starts[&key][1].has_state);
         });
     }
@@ -163,17 +157,17 @@ fn keys_of_a_node_that_is_killed_wait_for_the_next_one_and_get_no_state() {
 
 #[test]
 fn node_that_leaves_and_joins_again_hosts_again() {
-    for promise in BOTH {
+    for mode in BOTH_MODES {
         paused(async {
-            let bank = Bank::open(6, promise, 3).await;
+            let bank = Bank::open(6, mode, 3).await;
             let open = || bank.processes[2].accounts.stats().unwrap().open_slots;
             let share = open();
             bank.processes[2].node.leave(secs(5)).await.unwrap();
             sleep(secs(20)).await;
-            assert_eq!((open(), bank.open_slots()), (0, 1024), "{promise:?}");
+            assert_eq!((open(), bank.open_slots()), (0, 1024), "{mode:?}");
             bank.processes[2].node.join(&[&seed(0)]).await.unwrap();
             sleep(secs(3)).await;
-            assert_eq!((open(), bank.open_slots()), (share, 1024), "{promise:?}");
+            assert_eq!((open(), bank.open_slots()), (share, 1024), "{mode:?}");
             touch(&bank, 30).await;
             bank.check();
         });
@@ -181,9 +175,9 @@ fn node_that_leaves_and_joins_again_hosts_again() {
 }
 
 #[test]
-fn last_node_that_has_left_keeps_the_first_one_of_the_next_cluster_waiting_for_nothing() {
+fn restart_after_a_graceful_leave_of_the_last_node_does_not_wait_for_a_lease() {
     paused(async {
-        let mut bank = Bank::open(7, Promise::Numbered, 1).await;
+        let mut bank = Bank::open(7, PlacementMode::Fenced, 1).await;
         touch(&bank, 5).await;
         bank.leave(0).await;
         bank.start([0]).await;
@@ -195,7 +189,7 @@ fn last_node_that_has_left_keeps_the_first_one_of_the_next_cluster_waiting_for_n
 #[test]
 fn only_node_that_is_killed_and_started_again_waits_for_one_lease() {
     paused(async {
-        let mut bank = Bank::open(7, Promise::Numbered, 1).await;
+        let mut bank = Bank::open(7, PlacementMode::Fenced, 1).await;
         bank.kill(0).await;
         bank.start([0]).await;
         let ask = |within| bank.processes[0].deposit("user-0", ms(within));
@@ -205,9 +199,9 @@ fn only_node_that_is_killed_and_started_again_waits_for_one_lease() {
 }
 
 #[test]
-fn both_actors_by_view_are_replaced_when_a_partition_heals() {
+fn both_best_effort_actors_are_replaced_when_a_partition_heals() {
     paused(async {
-        let bank = Bank::open(8, Promise::ByView, 3).await;
+        let bank = Bank::open(8, PlacementMode::BestEffort, 3).await;
         let key = keys(100).find(|key| bank.owner(key) == 0).unwrap();
         let other = keys(100).filter(|key| bank.owner(key) == 1).last().unwrap();
         for key in [&key, &other] {
@@ -228,26 +222,29 @@ fn both_actors_by_view_are_replaced_when_a_partition_heals() {
 }
 
 #[test]
-fn numbered_actors_outlast_a_short_outage_of_the_register_and_stop_in_one_of_an_hour() {
+fn fenced_actors_survive_a_short_register_outage_and_stop_in_a_long_outage() {
     paused(async {
-        let bank = Bank::open(9, Promise::Numbered, 3).await;
-        let set = |way| bank.processes.iter().for_each(|process| process.register.way.set(way));
+        let bank = Bank::open(9, PlacementMode::Fenced, 3).await;
+        let set =
+            |condition| bank.processes.iter().for_each(|process| process.register.condition.set(condition));
         let ends = || bank.ledger.borrow().starts["user-0"].iter().map(|start| start.end).collect::<Vec<_>>();
         touch(&bank, 1).await;
-        for (way, pause) in (0..20).map(|i| ([Way::Silent, Way::Refused][i % 2], 3000 + 170 * i as u64)) {
-            set(way);
+        for (condition, pause) in
+            (0..20).map(|i| ([Condition::Silent, Condition::Refused][i % 2], 3000 + 170 * i as u64))
+        {
+            set(condition);
             sleep(ms(2500)).await;
-            set(Way::Good);
+            set(Condition::Good);
             sleep(ms(pause)).await;
         }
         assert_eq!(ends(), [None]);
-        set(Way::Refused);
+        set(Condition::Refused);
         sleep(secs(5)).await;
         assert_eq!(ends(), [Some(Some(StopReason::Lost))]);
         sleep(secs(if cfg!(debug_assertions) { 60 } else { 3600 })).await;
         let error = bank.processes[0].deposit("user-0", secs(1)).await.unwrap_err();
         assert_eq!(error, KeyedError::Never(NotHandled::NoLease("connection refused".into())));
-        set(Way::Good);
+        set(Condition::Good);
         assert_eq!(bank.processes[0].deposit("user-0", secs(3)).await, Ok(Some(2)));
         // The first node to recover does not take over the slots of its peers.
         for _ in 0..100 {
@@ -262,7 +259,7 @@ fn numbered_actors_outlast_a_short_outage_of_the_register_and_stop_in_one_of_an_
 fn sides_of_a_partition_that_both_reach_the_register_do_not_take_keys_from_each_other() {
     for small in [1, 2] {
         paused(async {
-            let bank = Bank::open(10, Promise::Numbered, 4).await;
+            let bank = Bank::open(10, PlacementMode::Fenced, 4).await;
             let addrs: Vec<_> = (0..4).map(addr).collect();
             bank.world.network.partition(&addrs[..small], &addrs[small..]);
             sleep(secs(40)).await;
@@ -282,9 +279,9 @@ fn sides_of_a_partition_that_both_reach_the_register_do_not_take_keys_from_each_
 #[test]
 fn idle_keys_cause_no_traffic_and_are_forgotten() {
     const KEYS: usize = if cfg!(debug_assertions) { 2000 } else { 100_000 };
-    for promise in BOTH {
+    for mode in BOTH_MODES {
         paused(async {
-            let bank = Bank::open(11, promise, if cfg!(debug_assertions) { 3 } else { 10 }).await;
+            let bank = Bank::open(11, mode, if cfg!(debug_assertions) { 3 } else { 10 }).await;
             let minute = async || {
                 let (bytes, begin) = (bank.world.network.stats().bytes, std::time::Instant::now());
                 sleep(secs(60)).await;
@@ -298,10 +295,10 @@ fn idle_keys_cause_no_traffic_and_are_forgotten() {
             sleep(secs(120)).await;
             let with = minute().await;
             println!(
-                "{promise:?}: bytes and CPU time per minute: {without:?} without keys, {with:?} with \
+                "{mode:?}: bytes and CPU time per minute: {without:?} without keys, {with:?} with \
                     {KEYS} keys"
             );
-            assert!(held() == KEYS && with.0 < without.0 * 11 / 10, "{promise:?}: {without:?}, {with:?}");
+            assert!(held() == KEYS && with.0 < without.0 * 11 / 10, "{mode:?}: {without:?}, {with:?}");
             sleep(secs(425)).await;
             assert_eq!(held(), 0);
         });

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 /// The condition of the connection to the register.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Way {
+pub enum Condition {
     Good,
     /// Each call is delayed by this duration before it takes effect, and again afterwards.
     Slow(Duration),
@@ -19,7 +19,7 @@ pub enum Way {
     /// Calls are never answered.
     Silent,
     /// Writes take effect, but return an error.
-    Doubtful,
+    OutcomeUnknown,
     /// Reads return an older version than this node has already seen.
     Stale,
 }
@@ -30,21 +30,25 @@ type Row = (u64, Vec<u8>);
 #[derive(Clone)]
 pub struct FaultyRegister {
     register: MemoryRegister,
-    pub way: Rc<Cell<Way>>,
+    pub condition: Rc<Cell<Condition>>,
     /// For each name, the first row that was read and the latest version number.
     answers: Rc<RefCell<BTreeMap<String, (Row, u64)>>>,
 }
 
 impl FaultyRegister {
     pub fn new(register: &MemoryRegister) -> Self {
-        Self { register: register.clone(), way: Rc::new(Cell::new(Way::Good)), answers: Rc::default() }
+        Self {
+            register: register.clone(),
+            condition: Rc::new(Cell::new(Condition::Good)),
+            answers: Rc::default(),
+        }
     }
 
     async fn travel(&self) -> Result<(), RegisterFailure> {
-        sleep(if let Way::Slow(time) = self.way.get() { time } else { ms(1) }).await;
-        match self.way.get() {
-            Way::Refused => Err("connection refused".into()),
-            Way::Silent => std::future::pending().await,
+        sleep(if let Condition::Slow(time) = self.condition.get() { time } else { ms(1) }).await;
+        match self.condition.get() {
+            Condition::Refused => Err("connection refused".into()),
+            Condition::Silent => std::future::pending().await,
             _ => Ok(()),
         }
     }
@@ -55,7 +59,7 @@ impl Register for FaultyRegister {
         let known = self.answers.borrow().get(name).cloned();
         self.travel().await?;
         if let Some((first, _)) =
-            known.filter(|(first, last)| self.way.get() == Way::Stale && first.0 < *last)
+            known.filter(|(first, last)| self.condition.get() == Condition::Stale && first.0 < *last)
         {
             return Ok(first);
         }
@@ -75,6 +79,10 @@ impl Register for FaultyRegister {
         self.travel().await?;
         let is_written = self.register.compare_and_swap(name, number, value).await?;
         self.travel().await?;
-        if self.way.get() == Way::Doubtful { Err("connection reset".into()) } else { Ok(is_written) }
+        if self.condition.get() == Condition::OutcomeUnknown {
+            Err("connection reset".into())
+        } else {
+            Ok(is_written)
+        }
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 /// An application bug in the use of a fence.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Mistake {
+pub enum FencingBug {
     FenceNotCompared,
     FenceRaisedAtFirstWrite,
 }
@@ -29,7 +29,7 @@ pub struct Row {
 #[derive(Default)]
 pub struct Tables {
     pub rows: BTreeMap<String, Row>,
-    pub stale_writes_taken: u64,
+    pub stale_writes_accepted: u64,
     pub stale_writes_refused: u64,
 }
 
@@ -39,13 +39,13 @@ type Statement = (Duration, Box<dyn FnOnce(&mut Tables)>);
 pub struct Storage {
     pub tables: Rc<RefCell<Tables>>,
     statements: mpsc::UnboundedSender<Statement>,
-    mistake: Option<Mistake>,
+    bug: Option<FencingBug>,
 }
 
 impl Storage {
-    pub fn start(mistake: Option<Mistake>) -> Self {
+    pub fn start(bug: Option<FencingBug>) -> Self {
         let (statements, mut incoming) = mpsc::unbounded_channel::<Statement>();
-        let storage = Self { tables: Rc::default(), statements, mistake };
+        let storage = Self { tables: Rc::default(), statements, bug };
         let tables = storage.tables.clone();
         spawn(async move {
             while let Some((delay, statement)) = incoming.recv().await {
@@ -72,12 +72,12 @@ impl Storage {
     /// Raises the fence to `term`, or by one if `term` is `None`, and reads the row. Returns the fence and
     /// the balance, or `None` if a newer actor owns the key.
     pub async fn load(&self, key: &str, term: Option<u64>, delay: Duration) -> Option<(u64, u64)> {
-        let (key, mistake) = (key.to_owned(), self.mistake);
+        let (key, bug) = (key.to_owned(), self.bug);
         let load = move |tables: &mut Tables| {
             let row = tables.rows.entry(key).or_default();
             let term = term.unwrap_or(row.seen + 1);
             row.seen = row.seen.max(term);
-            if mistake != Some(Mistake::FenceRaisedAtFirstWrite) {
+            if bug != Some(FencingBug::FenceRaisedAtFirstWrite) {
                 row.fence = row.fence.max(term);
             }
             (row.fence <= term).then_some((term, row.balance))
@@ -87,14 +87,14 @@ impl Storage {
 
     /// Writes a balance and the deposit that produced it. Returns whether the fence accepted the write.
     pub async fn write(&self, key: &str, term: u64, (deposit, balance): (u64, u64), delay: Duration) -> bool {
-        let (key, mistake) = (key.to_owned(), self.mistake);
+        let (key, bug) = (key.to_owned(), self.bug);
         let write = move |tables: &mut Tables| {
             let row = tables.rows.entry(key).or_default();
-            if term < row.fence && mistake != Some(Mistake::FenceNotCompared) {
+            if term < row.fence && bug != Some(FencingBug::FenceNotCompared) {
                 tables.stale_writes_refused += 1;
                 return false;
             }
-            tables.stale_writes_taken += u64::from(term < row.seen);
+            tables.stale_writes_accepted += u64::from(term < row.seen);
             (row.fence, row.balance) = (row.fence.max(term), balance);
             row.deposits.push(deposit);
             true

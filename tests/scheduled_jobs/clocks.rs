@@ -47,7 +47,7 @@ fn replica_that_is_far_behind_passes_the_job_on() {
 }
 
 #[test]
-fn replica_that_starts_far_behind_does_not_take_the_job_for_new() {
+fn replica_that_starts_far_behind_does_not_treat_the_job_as_new() {
     in_both_modes(Schedule::every(MINUTE), async |cluster, app, _| {
         let origin = midnight(&cluster);
         cluster.start(1, app.release()).await;

@@ -15,7 +15,7 @@ use super::app::{
     DAY, HOUR, JOB, MINUTE, failures, in_both_modes, in_mode, metrics, midnight, skip_to, skipped,
     sleep_until,
 };
-use crate::keyed_actors::register::Way;
+use crate::keyed_actors::register::Condition;
 
 #[test]
 fn leave_waits_for_a_run_that_is_longer_than_the_lease() {
@@ -154,7 +154,7 @@ fn completion_on_the_isolated_side_of_a_partition_is_known_after_the_heal() {
 }
 
 #[test]
-fn replica_that_could_ask_nobody_runs_or_counts_the_missed_occurrences_later() {
+fn replica_that_reached_no_holder_runs_or_counts_the_missed_occurrences_later() {
     // In the second case, an occurrence is due before the record arrives.
     for (start, hour, missed) in [(HOUR * 3 + MINUTE * 10, 3, 1), (HOUR * 4 - secs(45), 4, 2)] {
         in_mode(false, Schedule::every(HOUR), async |cluster, app, log| {
@@ -288,12 +288,12 @@ fn record_does_not_grow_with_deploys() {
 #[test]
 fn result_survives_a_short_outage_of_the_register() {
     in_mode(true, Schedule::every(MINUTE), async |cluster, app, log| {
-        let (origin, way) = (midnight(&cluster), app.register.as_ref().unwrap().way.clone());
+        let (origin, condition) = (midnight(&cluster), app.register.as_ref().unwrap().condition.clone());
         cluster.start(1, app.release()).await;
         sleep_until(&cluster, origin + secs(60) + secs(1) / 2).await;
-        way.set(Way::Refused);
+        condition.set(Condition::Refused);
         sleep(secs(20)).await;
-        way.set(Way::Good);
+        condition.set(Condition::Good);
         sleep_until(&cluster, origin + secs(130)).await;
         assert_eq!((app.history(origin), failures(&cluster)), (vec![(60, true), (120, true)], vec![]));
         assert_eq!(log.with("cannot read or write the record").len(), 1);
@@ -303,14 +303,14 @@ fn result_survives_a_short_outage_of_the_register() {
 #[test]
 fn write_with_an_unknown_outcome_costs_no_run() {
     in_mode(true, Schedule::every(MINUTE), async |cluster, app, _| {
-        let (origin, way): (_, Rc<Cell<Way>>) =
-            (midnight(&cluster), app.register.as_ref().unwrap().way.clone());
+        let (origin, condition): (_, Rc<Cell<Condition>>) =
+            (midnight(&cluster), app.register.as_ref().unwrap().condition.clone());
         app.retries.set(Some(0));
         cluster.start(2, app.release()).await;
         sleep_until(&cluster, origin + secs(59)).await;
-        way.set(Way::Doubtful);
+        condition.set(Condition::OutcomeUnknown);
         sleep(secs(3) / 2).await;
-        way.set(Way::Good);
+        condition.set(Condition::Good);
         sleep(secs(10)).await;
         assert_eq!((app.history(origin), failures(&cluster)), (vec![(60, true)], vec![]));
     });

@@ -61,22 +61,22 @@ impl Handler<Panic> for Desk {
 }
 
 /// A subscriber that records its events.
-pub struct Ear(Rc<RefCell<Vec<Heard>>>);
+pub struct Recorder(Rc<RefCell<Vec<Received>>>);
 
-impl Ear {
-    pub fn start() -> (Addr<Self>, Rc<RefCell<Vec<Heard>>>) {
-        let heard = Rc::<RefCell<Vec<Heard>>>::default();
-        (Self(heard.clone()).start(), heard)
+impl Recorder {
+    pub fn start() -> (Addr<Self>, Rc<RefCell<Vec<Received>>>) {
+        let received = Rc::<RefCell<Vec<Received>>>::default();
+        (Self(received.clone()).start(), received)
     }
 }
 
-impl Actor for Ear {
+impl Actor for Recorder {
     type Context = Context<Self>;
 }
 
 /// An event that a subscriber received: a publisher's name with a number, or a count of missed messages.
 #[derive(Debug, PartialEq)]
-pub enum Heard {
+pub enum Received {
     Price(String, u32),
     Missed(u64),
 }
@@ -92,17 +92,17 @@ impl Numeric for Price {
     }
 }
 
-impl<M: Numeric> Handler<TopicEvent<M>> for Ear {
+impl<M: Numeric> Handler<TopicEvent<M>> for Recorder {
     type Result = ();
     fn handle(&mut self, event: TopicEvent<M>, _: &mut Context<Self>) {
         self.0.borrow_mut().push(match event {
-            TopicEvent::Message(m) => Heard::Price(m.from.name().to_owned(), m.msg.number()),
-            TopicEvent::Missed(n) => Heard::Missed(n),
+            TopicEvent::Message(m) => Received::Price(m.from.name().to_owned(), m.msg.number()),
+            TopicEvent::Missed(n) => Received::Missed(n),
         });
     }
 }
 
-impl Handler<Stop> for Ear {
+impl Handler<Stop> for Recorder {
     type Result = ();
     fn handle(&mut self, _: Stop, ctx: &mut Context<Self>) {
         ctx.stop();
@@ -128,4 +128,4 @@ pub fn with_cluster(seed: u64, n: usize, test: impl AsyncFnOnce(World, Vec<Servi
 }
 
 /// Long enough for a broadcast, and for the periodic checks of the registries.
-pub const SOON: Duration = ms(600);
+pub const PROPAGATION_DELAY: Duration = ms(600);

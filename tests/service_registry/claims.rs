@@ -14,13 +14,13 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
-use super::actors::{Desk, Quote, SOON, cluster, with_cluster};
+use super::actors::{Desk, PROPAGATION_DELAY, Quote, cluster, with_cluster};
 
 /// The number of seeds if `CLAIM_SEEDS` is not set.
 const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 1000 };
 
 /// Long enough for each side of a partition to declare the other one dead.
-const NOTICED: std::time::Duration = secs(60);
+const DETECTION_DELAY: std::time::Duration = secs(60);
 
 fn claim(services: &Services, name: &str, by: usize) -> Result<Registration, RegisterError> {
     services.claim::<Quote>(name, Desk(by as u32).start())
@@ -59,7 +59,7 @@ async fn until_all_are_alive(world: &World, about: &str) {
 }
 
 #[test]
-fn claim_of_a_node_that_was_cut_off_stays_with_its_successor_and_the_node_is_told() {
+fn claim_stays_with_the_successor_after_a_partition_and_the_old_holder_is_notified() {
     with_cluster(1, 3, async |world, nodes| {
         let stale = claim(&nodes[0], "account/7", 0).unwrap();
         sleep(secs(10)).await;
@@ -79,7 +79,7 @@ fn claim_of_a_node_that_was_cut_off_stays_with_its_successor_and_the_node_is_tol
 }
 
 #[test]
-fn claim_of_a_node_that_was_away_ends_though_its_successor_has_given_the_name_back() {
+fn claim_of_a_partitioned_node_ends_even_if_its_successor_has_released_the_name() {
     with_cluster(2, 4, async |world, nodes| {
         let stale = claim(&nodes[0], "account/7", 0).unwrap();
         sleep(secs(10)).await;
@@ -95,7 +95,7 @@ fn claim_of_a_node_that_was_away_ends_though_its_successor_has_given_the_name_ba
         assert_eq!(holder(&nodes, "account/7", "healed"), None);
         assert_eq!(stale.ended().now_or_never(), Some(Ended::Replaced));
         let _anew = claim(&nodes[0], "account/7", 0).unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(holder(&nodes, "account/7", "claimed again").as_deref(), Some("n000"));
     });
 }
@@ -174,12 +174,12 @@ fn claim_belongs_to_the_side_with_at_least_half_of_the_members_after_any_partiti
 }
 
 #[test]
-fn claim_by_majority_is_refused_and_ends_where_not_more_than_half_of_the_members_are_in_sight() {
+fn claim_by_majority_is_refused_and_ends_without_a_quorum() {
     with_cluster(3, 5, async |world, nodes| {
         let strict: Vec<_> = nodes.iter().map(Services::by_majority).collect();
         let held = claim(&strict[0], "leader", 0).unwrap();
         cut(&world, &[0, 0, 1, 1, 1]);
-        sleep(NOTICED).await;
+        sleep(DETECTION_DELAY).await;
         assert_eq!(held.ended().now_or_never(), Some(Ended::NoMajority));
         assert_eq!(claim(&strict[1], "leader", 1).unwrap_err(), RegisterError::NoMajority);
         let _taken = claim(&strict[2], "leader", 2).unwrap();
@@ -191,7 +191,7 @@ fn claim_by_majority_is_refused_and_ends_where_not_more_than_half_of_the_members
 }
 
 #[test]
-fn registry_is_not_ready_for_claims_before_it_has_the_entries_of_the_others() {
+fn registry_is_not_ready_for_claims_until_it_has_synced() {
     with_cluster(4, 2, async |mut world, nodes| {
         let desk = Desk(0).start();
         let _kept: Vec<_> = (0..20_000)
@@ -213,7 +213,7 @@ fn registry_is_not_ready_for_claims_before_it_has_the_entries_of_the_others() {
 }
 
 #[test]
-fn registry_starts_at_once_where_the_others_have_none() {
+fn registry_starts_immediately_if_peers_have_no_registry() {
     paused(async {
         let world = World::cluster(5, Config::lan(), 4).await;
         for node in &world.nodes {
@@ -229,17 +229,17 @@ fn registry_starts_at_once_where_the_others_have_none() {
 struct Running(Rc<RefCell<Vec<usize>>>, Rc<Cell<usize>>);
 
 /// A guard that counts a node as running the job.
-struct Runs(Running, usize);
+struct RunGuard(Running, usize);
 
 impl Running {
-    fn begin(&self, node: usize) -> Runs {
+    fn begin(&self, node: usize) -> RunGuard {
         self.0.borrow_mut().push(node);
         self.1.set(self.1.get().max(self.0.borrow().len()));
-        Runs(self.clone(), node)
+        RunGuard(self.clone(), node)
     }
 }
 
-impl Drop for Runs {
+impl Drop for RunGuard {
     fn drop(&mut self) {
         self.0.0.borrow_mut().retain(|node| *node != self.1);
     }
@@ -297,7 +297,7 @@ fn job_is_dropped_when_its_node_loses_the_name_and_returns_its_result() {
         assert_eq!(*running.0.borrow(), [1]);
         assert_eq!(nodes[2].standing_by("cron"), [world.id(0)]);
         assert_eq!(nodes[2].while_claimed("once", async || 7).await, Ok(7));
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(holder(&nodes, "once", "done"), None);
     });
 }

@@ -34,7 +34,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 use super::actors::{Desk, Panic, Quote, Stop};
-use super::ledger::{EndWatch, Hearing, Listener, Numbered, Pages, differences};
+use super::ledger::{DeliveryStats, EndWatch, Listener, Numbered, SharedLedger, differences};
 
 /// The number of seeds if `REGISTRY_SEEDS` is not set.
 const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 2000 };
@@ -42,7 +42,7 @@ const SEEDS: u64 = if cfg!(debug_assertions) { 20 } else { 2000 };
 const TOPIC: &str = "prices";
 
 /// The fail points: an internal actor, and the message at which it panics.
-const BLOWS: [(&str, &str); 8] = [
+const FAIL_POINTS: [(&str, &str); 8] = [
     ("Delegates", "events"),
     ("Delegates", "serve"),
     ("Delegates", "share"),
@@ -54,12 +54,12 @@ const BLOWS: [(&str, &str); 8] = [
 ];
 
 /// A node with its registry.
-struct Place {
+struct TestNode {
     id: NodeId,
     services: Services,
     topic: Topic<Numbered>,
     strikes: Strikes,
-    hearing: Rc<RefCell<Hearing>>,
+    stats: Rc<RefCell<DeliveryStats>>,
     _subscribed: Registration,
 }
 
@@ -74,14 +74,14 @@ struct Campaign {
     seed: u64,
     rng: Xoshiro256PlusPlus,
     world: World,
-    places: Vec<Place>,
+    test_nodes: Vec<TestNode>,
     actors: Vec<Registered>,
     watches: Rc<RefCell<Vec<EndWatch>>>,
     /// When each node was first seen holding an entry of an instance that it does not consider a member.
-    ghosts: BTreeMap<(NodeId, String), Instant>,
+    stale_entries: BTreeMap<(NodeId, String), Instant>,
     /// The number of node starts so far.
     runs: u64,
-    pages: Pages,
+    shared_ledger: SharedLedger,
     story: Story,
 }
 
@@ -94,9 +94,20 @@ impl Campaign {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let nodes = rng.random_range(2..=5);
         let world = World::new(seed, Config::lan()).unrecorded();
-        let (places, actors, watches, ghosts, pages) = Default::default();
+        let (test_nodes, actors, watches, stale_entries, shared_ledger) = Default::default();
         let story = Story::new(tell);
-        let mut this = Self { seed, rng, world, places, actors, watches, ghosts, runs: 0, pages, story };
+        let mut this = Self {
+            seed,
+            rng,
+            world,
+            test_nodes,
+            actors,
+            watches,
+            stale_entries,
+            runs: 0,
+            shared_ledger,
+            story,
+        };
         for i in 0..nodes {
             this.start(i).await;
         }
@@ -113,19 +124,19 @@ impl Campaign {
         let node = builder.start().await.expect("the node failed to start");
         let id = node.view().local().id.clone();
         let services = Services::start(&node).await.expect("the registry failed to start");
-        let (hearing, pages) = (Rc::<RefCell<Hearing>>::default(), self.pages.clone());
+        let (stats, shared_ledger) = (Rc::<RefCell<DeliveryStats>>::default(), self.shared_ledger.clone());
         let present = BTreeMap::new();
-        let listener = Listener { at: id.clone(), pages, hearing: hearing.clone(), present }.start();
+        let listener = Listener { at: id.clone(), shared_ledger, stats: stats.clone(), present }.start();
         services.watch("*", listener.clone()).expect("watch failed").detach();
         let topic = services.topic(TOPIC);
         let subscribed = topic.subscribe(listener).expect("subscribe failed");
-        let place = Place { id, services, topic, strikes, hearing, _subscribed: subscribed };
+        let test_node = TestNode { id, services, topic, strikes, stats, _subscribed: subscribed };
         put(&mut self.world.nodes, i, node);
-        put(&mut self.places, i, place);
+        put(&mut self.test_nodes, i, test_node);
     }
 
     fn any(&mut self) -> usize {
-        self.rng.random_range(0..self.places.len())
+        self.rng.random_range(0..self.test_nodes.len())
     }
 
     /// Performs a random application action: registers, claims, stops or watches an actor, or publishes.
@@ -136,13 +147,13 @@ impl Campaign {
             0..3 => {
                 let desk = Desk(0).start();
                 let registration =
-                    self.places[on].services.register::<Quote>(&name, desk.clone()).expect("room");
+                    self.test_nodes[on].services.register::<Quote>(&name, desk.clone()).expect("room");
                 self.story.tell(|| format!("{on} registers {name}"));
                 self.actors.push(Registered { on, desk, registration });
             }
             3 => {
                 let desk = Desk(0).start();
-                let claimed = self.places[on].services.claim::<Quote>("leader", desk.clone());
+                let claimed = self.test_nodes[on].services.claim::<Quote>("leader", desk.clone());
                 self.story.tell(|| format!("{on} claims a name: {claimed:?}"));
                 self.actors.extend(claimed.ok().map(|registration| Registered { on, desk, registration }));
             }
@@ -160,10 +171,10 @@ impl Campaign {
                 registration.detach();
             }
             7 => {
-                let place = &self.places[on];
-                let Some(found) = place.services.all::<Quote>(&name).pop() else { return };
+                let test_node = &self.test_nodes[on];
+                let Some(found) = test_node.services.all::<Quote>(&name).pop() else { return };
                 let (watches, entry, ended) = (self.watches.clone(), found.entry().clone(), found.ended());
-                let by = place.id.clone();
+                let by = test_node.id.clone();
                 watches.borrow_mut().push(EndWatch { by, entry, ended: None });
                 let at = watches.borrow().len() - 1;
                 spawn(async move {
@@ -172,20 +183,20 @@ impl Campaign {
                 });
             }
             _ => {
-                let run = self.places[on].id.run();
+                let run = self.test_nodes[on].id.run();
                 for _ in 0..self.rng.random_range(1..5) {
-                    let mut ledger = self.pages.borrow_mut();
+                    let mut ledger = self.shared_ledger.borrow_mut();
                     let number = ledger.published.entry(run).or_default();
                     *number += 1;
-                    drop(self.places[on].topic.publish(&Numbered(run, *number)).expect("publish failed"));
+                    drop(self.test_nodes[on].topic.publish(&Numbered(run, *number)).expect("publish failed"));
                 }
             }
         }
     }
 
     /// Injects one random fault.
-    async fn trouble(&mut self) {
-        let (one, n) = (self.any(), self.places.len());
+    async fn inject_fault(&mut self) {
+        let (one, n) = (self.any(), self.test_nodes.len());
         let other = (one + self.rng.random_range(1..n)) % n;
         let span = ms(self.rng.random_range(1..30_000));
         let (a, b, network) = (addr(one), addr(other), self.world.network.clone());
@@ -200,9 +211,9 @@ impl Campaign {
                 network.reset_streams(a, b);
             }
             4..6 => {
-                let blow = BLOWS[self.rng.random_range(0..BLOWS.len())];
-                self.story.tell(|| format!("{blow:?} of {one} will panic"));
-                self.places[one].strikes.arm(blow);
+                let fail_point = FAIL_POINTS[self.rng.random_range(0..FAIL_POINTS.len())];
+                self.story.tell(|| format!("{fail_point:?} of {one} will panic"));
+                self.test_nodes[one].strikes.arm(fail_point);
             }
             6 if one > 0 => {
                 self.story.tell(|| format!("{one} leaves, and joins again after {span:?}"));
@@ -214,7 +225,7 @@ impl Campaign {
                     self.pass(secs(1)).await;
                 }
                 let id = node.view().local().id.clone();
-                let before = std::mem::replace(&mut self.places[one].id, id.clone());
+                let before = std::mem::replace(&mut self.test_nodes[one].id, id.clone());
                 let mut watches = self.watches.borrow_mut();
                 watches.iter_mut().filter(|watch| watch.by == before).for_each(|watch| watch.by = id.clone());
             }
@@ -239,30 +250,30 @@ impl Campaign {
         while Instant::now() < end {
             sleep(ms(100).min(end - Instant::now())).await;
             let mut seen = BTreeSet::new();
-            for (place, node) in self.places.iter().zip(&self.world.nodes) {
+            for (test_node, node) in self.test_nodes.iter().zip(&self.world.nodes) {
                 if !node.is_running() {
                     continue;
                 }
                 let view = node.view();
-                for entry in place.services.list("*").expect("invalid pattern") {
+                for entry in test_node.services.list("*").expect("invalid pattern") {
                     // A node keeps its own entries, even after it has left.
-                    if entry.node().name() == place.id.name() {
+                    if entry.node().name() == test_node.id.name() {
                         continue;
                     }
                     let member = view.get(entry.node().name());
                     if member.is_some_and(|m| m.id == *entry.node() && m.state.is_present()) {
                         continue;
                     }
-                    let key = (place.id.clone(), text(&entry));
-                    let since = *self.ghosts.entry(key.clone()).or_insert_with(Instant::now);
+                    let key = (test_node.id.clone(), text(&entry));
+                    let since = *self.stale_entries.entry(key.clone()).or_insert_with(Instant::now);
                     if since.elapsed() > secs(1) {
-                        let fault = format!("stale entry: {} still holds {entry:?}", place.id);
-                        self.pages.borrow_mut().faults.push(fault);
+                        let fault = format!("stale entry: {} still holds {entry:?}", test_node.id);
+                        self.shared_ledger.borrow_mut().faults.push(fault);
                     }
                     seen.insert(key);
                 }
             }
-            self.ghosts.retain(|key, _| seen.contains(key));
+            self.stale_entries.retain(|key, _| seen.contains(key));
         }
     }
 
@@ -270,13 +281,13 @@ impl Campaign {
     async fn settle(&mut self) {
         self.story.tell(|| "the network heals".into());
         self.world.network.heal();
-        self.places.iter().for_each(|place| drop(place.strikes.disarm()));
-        let n = self.places.len();
+        self.test_nodes.iter().for_each(|test_node| drop(test_node.strikes.disarm()));
+        let n = self.test_nodes.len();
         let healed = Instant::now();
         while !(0..n).all(|i| self.world.all_hold(0..n, i, MemberState::Alive)) {
             if healed.elapsed() > secs(300) {
                 let fault = format!("the cluster has not healed: {}", self.world.disagreements(n));
-                return self.pages.borrow_mut().faults.push(fault);
+                return self.shared_ledger.borrow_mut().faults.push(fault);
             }
             self.pass(secs(1)).await;
         }
@@ -289,19 +300,23 @@ impl Campaign {
                 return;
             }
             if agreed.elapsed() > secs(60) {
-                return self.pages.borrow_mut().faults.extend(faults);
+                return self.shared_ledger.borrow_mut().faults.extend(faults);
             }
         }
     }
 
     /// Returns the violated invariants.
     fn audit(&self) -> Vec<String> {
-        let held = |place: &Place| -> BTreeSet<String> {
-            place.services.list("*").expect("invalid pattern").iter().map(|entry| text(entry)).collect()
+        let held = |test_node: &TestNode| -> BTreeSet<String> {
+            test_node.services.list("*").expect("invalid pattern").iter().map(|entry| text(entry)).collect()
         };
-        let all: Vec<_> = self.places.iter().map(|place| (place.id.clone(), held(place))).collect();
-        let mut right: BTreeSet<String> =
-            self.places.iter().map(|place| format!("{TOPIC} numbered/1 of {}", place.id)).collect();
+        let all: Vec<_> =
+            self.test_nodes.iter().map(|test_node| (test_node.id.clone(), held(test_node))).collect();
+        let mut right: BTreeSet<String> = self
+            .test_nodes
+            .iter()
+            .map(|test_node| format!("{TOPIC} numbered/1 of {}", test_node.id))
+            .collect();
         right.extend(
             self.actors
                 .iter()
@@ -320,31 +335,32 @@ impl Campaign {
             ));
         }
         for EndWatch { by, entry, ended } in &*self.watches.borrow() {
-            let place = self.places.iter().find(|place| place.id == *by);
+            let test_node = self.test_nodes.iter().find(|test_node| test_node.id == *by);
             // A local actor survives when the watching node leaves and rejoins as a new instance.
             let is_same = |other: &Arc<Entry>| {
                 let is_own = [other.node(), entry.node()].iter().all(|node| node.name() == by.name());
                 other.number() == entry.number() && (is_own || other.node() == entry.node())
             };
-            let holds = place
-                .is_some_and(|place| place.services.list("*").expect("invalid pattern").iter().any(is_same));
+            let holds = test_node.is_some_and(|test_node| {
+                test_node.services.list("*").expect("invalid pattern").iter().any(is_same)
+            });
             if ended.is_none() && !holds {
                 faults.push(format!("watch: {by} was not notified of the end of {entry:?}"));
             }
         }
-        let ledger = self.pages.borrow();
+        let ledger = self.shared_ledger.borrow();
         let published: u64 = ledger.published.values().sum();
-        for place in &self.places {
-            let hearing = place.hearing.borrow();
+        for test_node in &self.test_nodes {
+            let stats = test_node.stats.borrow();
             // For running publishers, messages after the last received message also count as missing.
-            let last = |run: &u64| hearing.last.get(run).map(|last| ledger.published[run] - last);
-            let late: u64 = self.places.iter().filter_map(|other| last(&other.id.run())).sum();
-            let Hearing { heard, gaps, told, .. } = *hearing;
-            if told < gaps + late || heard + told > published {
-                let id = &place.id;
+            let last = |run: &u64| stats.last.get(run).map(|last| ledger.published[run] - last);
+            let late: u64 = self.test_nodes.iter().filter_map(|other| last(&other.id.run())).sum();
+            let DeliveryStats { received, gaps, reported_missed, .. } = *stats;
+            if reported_missed < gaps + late || received + reported_missed > published {
+                let id = &test_node.id;
                 faults.push(format!(
-                    "gaps: {id} received {heard} of {published}; {gaps} skipped, {late} outstanding, \
-                    {told} reported as missed"
+                    "gaps: {id} received {received} of {published}; {gaps} skipped, {late} outstanding, \
+                    {reported_missed} reported as missed"
                 ));
             }
         }
@@ -359,7 +375,7 @@ async fn campaign(seed: u64, tell: bool) -> Vec<String> {
             this.act();
         }
         if this.rng.random_range(0..4) == 0 {
-            this.trouble().await;
+            this.inject_fault().await;
         }
         let span = ms(this.rng.random_range(0..2000));
         this.pass(span).await;
@@ -371,7 +387,7 @@ async fn campaign(seed: u64, tell: bool) -> Vec<String> {
     // Every watch must end after the shutdown.
     sleep(secs(1)).await;
     let open = this.watches.borrow().iter().filter(|watch| watch.ended.is_none()).count();
-    let mut faults = std::mem::take(&mut this.pages.borrow_mut().faults);
+    let mut faults = std::mem::take(&mut this.shared_ledger.borrow_mut().faults);
     if open > 0 {
         faults.push(format!("watch: {open} watches are still open after their nodes stopped"));
     }
@@ -379,7 +395,7 @@ async fn campaign(seed: u64, tell: bool) -> Vec<String> {
 }
 
 #[test]
-fn registries_agree_after_any_faults_and_tell_each_end_and_gap_once() {
+fn registries_converge_after_faults_and_report_each_end_and_gap_once() {
     let (seeds, is_one) = seeds("REGISTRY", SEEDS);
     let report = |seed| {
         let faults = catch_unwind(AssertUnwindSafe(|| paused(campaign(seed, is_one))));

@@ -9,7 +9,7 @@ use actix_memberlist_services::{NotKnown, Registration, Services};
 use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::time::{Instant, sleep};
 
-use super::actors::{Desk, Ear, Price, Quote, cluster, with_cluster};
+use super::actors::{Desk, Price, Quote, Recorder, cluster, with_cluster};
 
 fn desk(services: &Services, name: &str) -> Registration {
     services.register::<Quote>(name, Desk(1).start()).unwrap()
@@ -31,8 +31,8 @@ fn registration_that_is_known_is_found_and_reached_by_each_member() {
                 assert!(nodes.iter().all(|node| node.find::<Quote>(&name).is_ok()), "seed {seed}");
                 drop(registered);
             }
-            let (ear, _heard) = Ear::start();
-            let subscribed = nodes[0].topic::<Price>("prices").subscribe(ear).unwrap();
+            let (recorder, _heard) = Recorder::start();
+            let subscribed = nodes[0].topic::<Price>("prices").subscribe(recorder).unwrap();
             subscribed.known(secs(20)).await.unwrap();
             for node in &nodes {
                 let reach = node.topic::<Price>("prices").publish(&Price(1)).unwrap().await;
@@ -43,7 +43,7 @@ fn registration_that_is_known_is_found_and_reached_by_each_member() {
 }
 
 #[test]
-fn registration_names_silent_members_and_waits_for_no_dead_one() {
+fn registration_reports_unresponsive_members_and_ignores_dead_members() {
     with_cluster(1, 3, async |world, nodes| {
         world.network.partition(&[addr(0)], &[addr(2)]);
         let registered = desk(&nodes[0], "desk");
@@ -57,7 +57,7 @@ fn registration_names_silent_members_and_waits_for_no_dead_one() {
 }
 
 #[test]
-fn registration_waits_for_no_member_without_a_registry() {
+fn registration_does_not_wait_for_members_without_a_registry() {
     paused(async {
         let world = World::cluster(2, Config::lan(), 2).await;
         let services = Services::start(&world.nodes[0]).await.unwrap();

@@ -10,7 +10,7 @@ use actix_memberlist_services::{Ended, Entry, ServiceEvent, TopicEvent};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
-pub type Pages = Rc<RefCell<Ledger>>;
+pub type SharedLedger = Rc<RefCell<Ledger>>;
 
 /// A published message: the publishing instance and its sequence number.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -28,22 +28,22 @@ pub struct Ledger {
 
 /// The delivery statistics of one subscriber.
 #[derive(Default)]
-pub struct Hearing {
+pub struct DeliveryStats {
     /// The last sequence number from each instance.
     pub last: BTreeMap<u64, u64>,
     /// The number of messages received.
-    pub heard: u64,
+    pub received: u64,
     /// The number of skipped sequence numbers.
     pub gaps: u64,
     /// The number of messages reported as missed.
-    pub told: u64,
+    pub reported_missed: u64,
 }
 
 /// An actor that subscribes to a topic and watches all names.
 pub struct Listener {
     pub at: NodeId,
-    pub pages: Pages,
-    pub hearing: Rc<RefCell<Hearing>>,
+    pub shared_ledger: SharedLedger,
+    pub stats: Rc<RefCell<DeliveryStats>>,
     pub present: BTreeMap<(NodeId, u64), Arc<Entry>>,
 }
 
@@ -53,20 +53,20 @@ impl Actor for Listener {
 
 impl Listener {
     fn fault(&self, text: String) {
-        self.pages.borrow_mut().faults.push(format!("{}: {text}", self.at));
+        self.shared_ledger.borrow_mut().faults.push(format!("{}: {text}", self.at));
     }
 }
 
 impl Handler<TopicEvent<Numbered>> for Listener {
     type Result = ();
     fn handle(&mut self, event: TopicEvent<Numbered>, _: &mut Context<Self>) {
-        let mut hearing = self.hearing.borrow_mut();
+        let mut stats = self.stats.borrow_mut();
         match event {
-            TopicEvent::Missed(count) => hearing.told += count,
+            TopicEvent::Missed(count) => stats.reported_missed += count,
             TopicEvent::Message(m) => {
                 let Numbered(run, number) = *m.msg;
-                hearing.heard += 1;
-                let before = hearing.last.insert(run, number);
+                stats.received += 1;
+                let before = stats.last.insert(run, number);
                 if m.from.run() != run {
                     self.fault(format!("a message of {run} was attributed to {}", m.from));
                 }
@@ -74,7 +74,7 @@ impl Handler<TopicEvent<Numbered>> for Listener {
                     Some(before) if number <= before => {
                         self.fault(format!("order: {number} of {run} after {before}"))
                     }
-                    Some(before) => hearing.gaps += number - before - 1,
+                    Some(before) => stats.gaps += number - before - 1,
                     None => {}
                 }
             }

@@ -9,14 +9,14 @@ use memberlist_tests::listen::heard;
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::sleep;
 
-use super::actors::{Desk, Price, Quote, SOON, Stop, with_cluster};
+use super::actors::{Desk, PROPAGATION_DELAY, Price, Quote, Stop, with_cluster};
 
-const WITHIN: Duration = secs(2);
+const ASK_TIMEOUT: Duration = secs(2);
 
 /// Sends a request to the desk with this name, and returns the desk's number.
 async fn ask(services: &Services, name: &str) -> Option<u32> {
     let found = services.find::<Quote>(name).ok()?;
-    found.ask(&Quote(7), WITHIN).await.ok().map(|(desk, asked)| {
+    found.ask(&Quote(7), ASK_TIMEOUT).await.ok().map(|(desk, asked)| {
         assert_eq!(asked, 7);
         desk
     })
@@ -28,7 +28,7 @@ fn registered_actor_is_found_on_every_node_until_it_stops() {
         let desk = Desk(1).start();
         nodes[0].register::<Quote>("desk/eur", desk.clone()).unwrap().detach();
         let other = nodes[0].register::<Quote>("desk/usd", Desk(2).start()).unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         for services in &nodes {
             assert_eq!(ask(services, "desk/eur").await, Some(1));
             assert_eq!(ask(services, "desk/usd").await, Some(2), "each name should reach its own actor");
@@ -38,7 +38,7 @@ fn registered_actor_is_found_on_every_node_until_it_stops() {
         }
         drop(other);
         desk.send(Stop).await.unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         for services in &nodes {
             assert_eq!((services.list("desk/*").unwrap(), services.size().0), (Vec::new(), 0));
         }
@@ -46,13 +46,13 @@ fn registered_actor_is_found_on_every_node_until_it_stops() {
 }
 
 #[test]
-fn registry_of_a_newcomer_has_all_entries_once_it_has_started() {
+fn registry_of_a_new_node_has_all_entries_once_it_has_started() {
     with_cluster(2, 3, async |mut world, nodes| {
         let mut kept = Vec::new();
         for i in 0..3000 {
             kept.push(nodes[i % 3].register::<Quote>(&format!("desk/{i}"), Desk(i as u32).start()).unwrap());
         }
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         // One node joins before its registry starts, and the other joins afterwards.
         for first in [true, false] {
             world.start(1).await;
@@ -67,7 +67,7 @@ fn registry_of_a_newcomer_has_all_entries_once_it_has_started() {
             } else {
                 node.join(&["10.0.0.1:7946"]).await.unwrap();
             }
-            sleep(SOON).await;
+            sleep(PROPAGATION_DELAY).await;
             assert_eq!(services.list("desk/*").unwrap().len(), 3000);
             assert_eq!(ask(&services, "desk/2999").await, Some(2999));
         }
@@ -78,7 +78,7 @@ fn registry_of_a_newcomer_has_all_entries_once_it_has_started() {
 }
 
 /// Formats the events as strings.
-fn told(events: &[ServiceEvent]) -> Vec<String> {
+fn describe(events: &[ServiceEvent]) -> Vec<String> {
     let of = |entry: &Entry| format!("{} on {}", entry.name(), entry.node().name());
     let text = |event: &ServiceEvent| match event {
         ServiceEvent::Snapshot(all) => {
@@ -100,20 +100,20 @@ fn watch_reports_each_end_once_with_its_reason() {
         for (i, services) in nodes.iter().enumerate().skip(1) {
             kept.push(services.register::<Quote>("desk/eur", Desk(i as u32).start()).unwrap());
         }
-        sleep(SOON).await;
-        let (heard, ear) = heard::<ServiceEvent>();
-        let _watch = nodes[0].watch("desk/*", ear).unwrap();
+        sleep(PROPAGATION_DELAY).await;
+        let (heard, recorder) = heard::<ServiceEvent>();
+        let _watch = nodes[0].watch("desk/*", recorder).unwrap();
         let ends: Vec<_> = nodes[0].all::<Quote>("desk/eur").iter().map(|found| found.ended()).collect();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(
-            told(&heard.take()),
+            describe(&heard.take()),
             [r#"snapshot ["desk/eur on n001", "desk/eur on n002", "desk/eur on n003", "desk/eur on n004"]"#]
         );
         drop(kept.remove(0));
         world.nodes[2].leave(secs(1)).await.unwrap();
         world.kill(3).await;
         sleep(secs(20)).await;
-        let mut all = told(&heard.take());
+        let mut all = describe(&heard.take());
         all.sort();
         assert_eq!(
             all,
@@ -130,7 +130,7 @@ fn watch_reports_each_end_once_with_its_reason() {
         world.network.heal();
         sleep(secs(60)).await;
         assert_eq!(
-            told(&heard.take()),
+            describe(&heard.take()),
             ["unreachable desk/eur on n004", "down desk/eur on n004: NodeDead", "up desk/eur on n004"]
         );
         let ended = futures_util::future::join_all(ends).await;
@@ -144,7 +144,7 @@ fn lookup_returns_one_of_several_actors_by_choice() {
     with_cluster(4, 3, async |_world, nodes| {
         let _kept: Vec<_> =
             (0..3).map(|i| nodes[i].register::<Quote>("desk", Desk(i as u32).start()).unwrap()).collect();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let mut given = Vec::new();
         for _ in 0..6 {
             given.push(ask(&nodes[1], "desk").await.unwrap());
@@ -156,7 +156,7 @@ fn lookup_returns_one_of_several_actors_by_choice() {
         // Two desks have a request in flight, so the third has the least load.
         let busy: Vec<_> = nodes[1].all::<Quote>("desk").into_iter().take(2).collect();
         let mut asking: Vec<_> =
-            busy.iter().map(|service| Box::pin(service.ask(&Quote(1), WITHIN))).collect();
+            busy.iter().map(|service| Box::pin(service.ask(&Quote(1), ASK_TIMEOUT))).collect();
         for ask in &mut asking {
             assert!(futures_util::FutureExt::now_or_never(ask.as_mut()).is_none());
         }
@@ -166,13 +166,13 @@ fn lookup_returns_one_of_several_actors_by_choice() {
 }
 
 #[test]
-fn lookup_prefers_reachable_nodes_and_watchers_hear_which_are_not() {
+fn lookup_prefers_reachable_nodes_and_watches_report_reachability() {
     with_cluster(13, 5, async |world, nodes| {
         let _kept = [(3, "desk"), (4, "desk"), (4, "only")]
             .map(|(i, name)| nodes[i].register::<Quote>(name, Desk(i as u32).start()).unwrap());
-        sleep(SOON).await;
-        let (heard, ear) = heard::<ServiceEvent>();
-        let _watch = nodes[0].watch("desk", ear).unwrap();
+        sleep(PROPAGATION_DELAY).await;
+        let (heard, recorder) = heard::<ServiceEvent>();
+        let _watch = nodes[0].watch("desk", recorder).unwrap();
         let is_unreachable = |world: &World| world.nodes[0].view().is_unreachable("n004");
 
         world.network.unplug(addr(4));
@@ -191,24 +191,24 @@ fn lookup_prefers_reachable_nodes_and_watchers_hear_which_are_not() {
             .await
             .expect("the node should become reachable");
         sleep(ms(10)).await;
-        assert_eq!(told(&heard.take())[1..], ["unreachable desk on n004", "reachable desk on n004"]);
+        assert_eq!(describe(&heard.take())[1..], ["unreachable desk on n004", "reachable desk on n004"]);
         let mut found: Vec<_> = (0..2)
             .map(|_| nodes[0].find::<Quote>("desk").unwrap().entry().node().name().to_owned())
             .collect();
         found.sort_unstable();
         assert_eq!(found, ["n003", "n004"], "lookups should be round-robin");
-        assert_eq!(only.ask(&Quote(1), WITHIN).await.unwrap(), (4, 1), "the handle should remain valid");
+        assert_eq!(only.ask(&Quote(1), ASK_TIMEOUT).await.unwrap(), (4, 1), "the handle should remain valid");
     });
 }
 
 #[test]
-fn claim_of_a_name_on_two_sides_has_one_winner_and_the_loser_is_told() {
+fn conflicting_claims_have_one_winner_and_the_loser_is_notified() {
     with_cluster(5, 3, async |world, nodes| {
         world.network.partition(&[addr(0), addr(1)], &[addr(2)]);
         sleep(secs(60)).await;
         let one = nodes[0].claim::<Quote>("leader", Desk(0).start()).unwrap();
         let other = nodes[2].claim::<Quote>("leader", Desk(2).start()).unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert!(matches!(nodes[1].claim::<Quote>("leader", Desk(1).start()), Err(RegisterError::Taken(_))));
         world.network.heal();
         sleep(secs(60)).await;
@@ -222,19 +222,19 @@ fn claim_of_a_name_on_two_sides_has_one_winner_and_the_loser_is_told() {
 #[test]
 fn recipients_reach_actors_of_other_nodes() {
     with_cluster(6, 2, async |_world, nodes| {
-        let to = nodes[0].recipient::<Quote>("desk", WITHIN).unwrap();
+        let to = nodes[0].recipient::<Quote>("desk", ASK_TIMEOUT).unwrap();
         assert!(to.send(Quote(1)).await.is_err(), "no actor is registered yet");
         let desk = nodes[1].register::<Quote>("desk", Desk(5).start()).unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(to.send(Quote(1)).await, Ok((5, 1)));
         drop(desk);
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert!(to.send(Quote(1)).await.is_err());
     });
 }
 
 #[test]
-fn registration_that_is_refused_says_why() {
+fn refused_registration_reports_the_reason() {
     with_cluster(7, 1, async |_world, nodes| {
         let register = |name: &str| {
             nodes[0].register::<Quote>(name, Desk(1).start()).map(drop).map_err(|e| e.to_string())
@@ -247,7 +247,7 @@ fn registration_that_is_refused_says_why() {
         assert!(register(&"a".repeat(256)).unwrap_err().ends_with("it is longer than 255 bytes"));
         let stopped = Desk(1).start();
         stopped.send(Stop).await.unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(nodes[0].register::<Quote>("a", stopped).unwrap_err(), RegisterError::ActorStopped);
         let small = World::cluster(8, Config::lan(), 1).await;
         let services = Services::start_with(&small.nodes[0], 600).await.unwrap();
@@ -261,14 +261,14 @@ fn registration_that_is_refused_says_why() {
 }
 
 #[test]
-fn registration_spreads_at_once_however_many_came_and_went_before() {
+fn registration_spreads_immediately_after_heavy_churn() {
     with_cluster(9, 2, async |_world, nodes| {
         for _ in 0..1000 {
             drop(nodes[0].register::<Quote>("short", Desk(1).start()).unwrap());
         }
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let _next = nodes[0].register::<Quote>("next", Desk(2).start()).unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(ask(&nodes[1], "next").await, Some(2));
     });
 }
@@ -279,7 +279,7 @@ fn registry_keeps_its_actors_after_a_leave_and_reports_a_stop() {
         let again = Services::start(&world.nodes[1]).await.unwrap();
         let before = again.register::<Quote>("before", Desk(1).start()).unwrap();
         world.nodes[1].leave(secs(1)).await.unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let _later = nodes[1].register::<Quote>("later", Desk(2).start()).unwrap();
         let held = |services: &Services| services.list("*").unwrap().len();
         assert_eq!((held(&nodes[0]), held(&nodes[1])), (0, 2));
@@ -288,9 +288,13 @@ fn registry_keeps_its_actors_after_a_leave_and_reports_a_stop() {
         world.join([1]).await;
         sleep(secs(5)).await;
         assert_eq!((held(&nodes[0]), ask(&nodes[0], "later").await), (2, Some(2)));
-        assert_eq!(found.ask(&Quote(1), WITHIN).await.unwrap(), (2, 1), "the handle should remain valid");
+        assert_eq!(
+            found.ask(&Quote(1), ASK_TIMEOUT).await.unwrap(),
+            (2, 1),
+            "the handle should remain valid"
+        );
         world.nodes[1].shutdown().await;
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(before.ended().await, Ended::Unknown);
         let error = nodes[1].register::<Quote>("late", Desk(3).start()).unwrap_err();
         assert!(matches!(error, RegisterError::Stopped(_)), "{error}");
@@ -299,10 +303,10 @@ fn registry_keeps_its_actors_after_a_leave_and_reports_a_stop() {
 }
 
 #[test]
-fn recipient_of_another_node_loses_nothing_however_much_it_is_given() {
+fn remote_recipient_loses_no_message_under_load() {
     with_cluster(11, 2, async |_world, nodes| {
         let _desk = nodes[1].register::<Quote>("desk", Desk(5).start()).unwrap();
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let to = nodes[0].recipient::<Quote>("desk", secs(60)).unwrap();
         (0..10_000).for_each(|n| to.do_send(Quote(n)));
         let asks: Vec<_> = (0..10_000).map(|n| to.send(Quote(n))).collect();
@@ -314,7 +318,7 @@ fn recipient_of_another_node_loses_nothing_however_much_it_is_given() {
 }
 
 #[test]
-fn claim_whose_actor_has_stopped_is_free_at_once() {
+fn claim_is_released_immediately_when_its_actor_stops() {
     with_cluster(12, 1, async |_world, nodes| {
         let desk = Desk(1).start();
         nodes[0].claim::<Quote>("leader", desk.clone()).unwrap().detach();

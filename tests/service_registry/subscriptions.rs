@@ -36,38 +36,38 @@ const SEEDS: u64 = if cfg!(debug_assertions) { 30 } else { 2000 };
 
 /// The sequence numbers that one subscriber received from each instance, and its count of missed messages.
 #[derive(Default)]
-struct Heard {
+struct Received {
     numbers: BTreeMap<u64, Vec<u64>>,
     /// The messages that were marked as kept.
     kept: Vec<(u64, u64)>,
     missed: u64,
 }
 
-struct Ear(Rc<RefCell<Heard>>);
+struct Recorder(Rc<RefCell<Received>>);
 
-impl Actor for Ear {
+impl Actor for Recorder {
     type Context = Context<Self>;
 }
 
-impl Handler<TopicEvent<Numbered>> for Ear {
+impl Handler<TopicEvent<Numbered>> for Recorder {
     type Result = ();
     fn handle(&mut self, event: TopicEvent<Numbered>, _: &mut Context<Self>) {
-        let mut heard = self.0.borrow_mut();
+        let mut received = self.0.borrow_mut();
         match event {
             TopicEvent::Message(m) => {
-                heard.numbers.entry(m.msg.0).or_default().push(m.msg.1);
+                received.numbers.entry(m.msg.0).or_default().push(m.msg.1);
                 if m.is_kept() {
-                    heard.kept.push((m.msg.0, m.msg.1));
+                    received.kept.push((m.msg.0, m.msg.1));
                 }
             }
-            TopicEvent::Missed(count) => heard.missed += count,
+            TopicEvent::Missed(count) => received.missed += count,
         }
     }
 }
 
 struct Subscriber {
     on: usize,
-    heard: Rc<RefCell<Heard>>,
+    received: Rc<RefCell<Received>>,
     /// How many messages each instance had published when `subscribe` returned.
     before: BTreeMap<u64, u64>,
     at: Instant,
@@ -75,7 +75,7 @@ struct Subscriber {
 }
 
 /// A node with its registry.
-struct Place {
+struct TestNode {
     run: u64,
     services: Services,
     /// The topic handle, or `None` if the application looks the topic up for each message.
@@ -86,7 +86,7 @@ struct Campaign {
     seed: u64,
     rng: Xoshiro256PlusPlus,
     world: World,
-    places: Vec<Place>,
+    test_nodes: Vec<TestNode>,
     subscribers: Vec<Subscriber>,
     /// The number of messages that each publisher retains for later subscribers.
     keep: usize,
@@ -108,14 +108,14 @@ impl Campaign {
         let topic = if self.keep > 0 { topic.keep_last(self.keep) } else { topic };
         let topic = self.rng.random::<bool>().then_some(topic);
         self.story.tell(|| format!("{i} starts as {run:x}"));
-        let place = Place { run, services, topic };
+        let test_node = TestNode { run, services, topic };
         put(&mut self.world.nodes, i, node);
-        put(&mut self.places, i, place);
+        put(&mut self.test_nodes, i, test_node);
     }
 
     fn publish(&mut self) {
-        let on = self.rng.random_range(0..self.places.len());
-        let Place { run, services, topic } = &self.places[on];
+        let on = self.rng.random_range(0..self.test_nodes.len());
+        let TestNode { run, services, topic } = &self.test_nodes[on];
         let all = self.published.entry(*run).or_default();
         all.push(Instant::now());
         let message = Numbered(*run, all.len() as u64);
@@ -124,17 +124,17 @@ impl Campaign {
     }
 
     fn subscribe(&mut self) {
-        let on = self.rng.random_range(0..self.places.len());
-        let heard = Rc::<RefCell<Heard>>::default();
-        let topic = self.places[on].services.topic::<Numbered>("prices");
-        let here = topic.subscribe(Ear(heard.clone()).start()).unwrap();
+        let on = self.rng.random_range(0..self.test_nodes.len());
+        let received = Rc::<RefCell<Received>>::default();
+        let topic = self.test_nodes[on].services.topic::<Numbered>("prices");
+        let here = topic.subscribe(Recorder(received.clone()).start()).unwrap();
         let before = self.published.iter().map(|(run, all)| (*run, all.len() as u64)).collect();
         self.story.tell(|| format!("{on} subscribes"));
-        self.subscribers.push(Subscriber { on, heard, before, at: Instant::now(), _here: here });
+        self.subscribers.push(Subscriber { on, received, before, at: Instant::now(), _here: here });
     }
 
-    async fn trouble(&mut self) {
-        let n = self.places.len();
+    async fn inject_fault(&mut self) {
+        let n = self.test_nodes.len();
         let (one, other) = (self.rng.random_range(0..n), self.rng.random_range(0..n));
         match self.rng.random_range(0..6) {
             0 if n < 6 => self.start(n).await,
@@ -161,16 +161,16 @@ impl Campaign {
     }
 
     /// Checks the invariants. If the run had no faults, no message may be missed.
-    fn audit(&self, is_calm: bool) {
-        for Subscriber { on, heard, before, at, .. } in &self.subscribers {
-            let (heard, mut lacks, mut extra) = (heard.borrow(), 0, 0);
+    fn audit(&self, is_fault_free: bool) {
+        for Subscriber { on, received, before, at, .. } in &self.subscribers {
+            let (received, mut lacks, mut extra) = (received.borrow(), 0, 0);
             let who = format!("SUBSCRIPTION_SEED={}: the subscriber on {on}", self.seed);
-            for Place { run, .. } in &self.places {
+            for TestNode { run, .. } in &self.test_nodes {
                 let (none, published) = (Vec::new(), self.published.get(run).map_or(0, Vec::len) as u64);
                 let (numbers, before) =
-                    (heard.numbers.get(run).unwrap_or(&none), before.get(run).unwrap_or(&0));
+                    (received.numbers.get(run).unwrap_or(&none), before.get(run).unwrap_or(&0));
                 assert!(numbers.is_sorted_by(|one, next| one < next), "{who}, of {run:x}: {numbers:?}");
-                let kept = |number: &u64| heard.kept.contains(&(*run, *number));
+                let kept = |number: &u64| received.kept.contains(&(*run, *number));
                 let late = numbers.iter().find(|number| *number > before && kept(number));
                 assert_eq!(late, None, "{who} received a new message that was marked as kept");
                 let before = before.saturating_sub(self.keep as u64);
@@ -186,25 +186,26 @@ impl Campaign {
                 // The publisher must ask when the node's first subscription began, and may need to connect
                 // first. That takes a few round trips.
                 assert!(
-                    !is_calm || early < secs(1) + self.latency * 12,
+                    !is_fault_free || early < secs(1) + self.latency * 12,
                     "{who} received a message published {early:?} before it subscribed"
                 );
             }
             let all: usize = self.published.values().map(Vec::len).sum();
-            let heard_of = heard.numbers.values().map(Vec::len).sum::<usize>() as u64 + heard.missed;
+            let accounted_for =
+                received.numbers.values().map(Vec::len).sum::<usize>() as u64 + received.missed;
             assert!(
-                heard.missed >= lacks,
+                received.missed >= lacks,
                 "{who} lacks {lacks} messages, but {} were reported as missed",
-                heard.missed
+                received.missed
             );
             assert!(
-                heard_of <= all as u64,
-                "{who} received or missed {heard_of} of {all} messages, {extra} from before it subscribed"
+                accounted_for <= all as u64,
+                "{who} received or missed {accounted_for} of {all} messages, {extra} from before it subscribed"
             );
             assert!(
-                !is_calm || heard.missed == 0,
+                !is_fault_free || received.missed == 0,
                 "{who} missed {} messages in a run without faults",
-                heard.missed
+                received.missed
             );
         }
     }
@@ -213,41 +214,41 @@ impl Campaign {
 async fn campaign(seed: u64, tell: bool) {
     let world = World::new(seed, Config::lan()).unrecorded();
     let story = Story::new(tell);
-    let (places, subscribers, published) = Default::default();
+    let (test_nodes, subscribers, published) = Default::default();
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let keep = [0, 0, 1, 7, 100][rng.random_range(0..5)];
     let latency = ms([2, 20, 300][rng.random_range(0..3)]);
     world.network.set_default(Link { latency: latency / 2..latency, ..Link::default() });
-    let mut this = Campaign { seed, rng, world, places, subscribers, keep, latency, published, story };
+    let mut this = Campaign { seed, rng, world, test_nodes, subscribers, keep, latency, published, story };
     this.story.tell(|| format!("publishers retain {keep} messages; maximum latency {latency:?}"));
     for i in 0..this.rng.random_range(2..5) {
         this.start(i).await;
     }
     // Half of the seeds have no faults, and must not miss any message.
-    let is_calm = seed.is_multiple_of(2);
+    let is_fault_free = seed.is_multiple_of(2);
     for _ in 0..this.rng.random_range(10..300) {
         match this.rng.random_range(0..30) {
             0..3 => this.subscribe(),
-            3 if !is_calm => this.trouble().await,
+            3 if !is_fault_free => this.inject_fault().await,
             _ => this.publish(),
         }
         let longest = [0, 5, 500][this.rng.random_range(0..3)];
         sleep(ms(this.rng.random_range(0..=longest))).await;
     }
     this.world.network.heal();
-    sleep(secs(if is_calm { 5 } else { 200 })).await;
-    this.audit(is_calm);
+    sleep(secs(if is_fault_free { 5 } else { 200 })).await;
+    this.audit(is_fault_free);
 }
 
 #[test]
 fn subscriber_gets_messages_from_before_its_publisher_knew_of_it() {
     with_cluster(1, 2, async |world, nodes| {
-        let heard = Rc::<RefCell<Heard>>::default();
+        let received = Rc::<RefCell<Received>>::default();
         let publish = |n| nodes[1].topic::<Numbered>("room").publish(&Numbered(0, n)).unwrap();
         assert_eq!(publish(1).await.reached.len(), 0);
         sleep(ms(100)).await;
         let topic = nodes[0].topic::<Numbered>("room");
-        let _here = topic.subscribe(Ear(heard.clone()).start()).unwrap();
+        let _here = topic.subscribe(Recorder(received.clone()).start()).unwrap();
         assert_eq!(publish(2).await.reached.len(), 0, "the publisher should not know the subscription yet");
         // Once the publisher knows the subscription, it asks when the node's first subscription began.
         while nodes[1].list("room").unwrap().is_empty() {
@@ -255,12 +256,12 @@ fn subscriber_gets_messages_from_before_its_publisher_knew_of_it() {
         }
         assert_eq!(publish(3).await.reached, [world.id(0)]);
         sleep(ms(10)).await;
-        assert_eq!((heard.borrow().numbers[&0].clone(), heard.borrow().missed), (vec![2, 3], 0));
+        assert_eq!((received.borrow().numbers[&0].clone(), received.borrow().missed), (vec![2, 3], 0));
     });
 }
 
 #[test]
-fn subscriber_that_comes_late_gets_the_last_messages_first() {
+fn late_subscriber_gets_the_retained_messages_first() {
     with_cluster(1, 3, async |_world, nodes| {
         let room = nodes[1].topic::<Numbered>("room").keep_last(3);
         // Retained messages come from the publisher at first, and later from an existing subscriber.
@@ -268,17 +269,18 @@ fn subscriber_that_comes_late_gets_the_last_messages_first() {
         for (i, on) in [0, 0, 1, 1, 2, 0].into_iter().enumerate() {
             drop(room.publish(&Numbered(0, i as u64 + 1)).unwrap());
             sleep(secs(100)).await;
-            let heard = Rc::<RefCell<Heard>>::default();
-            let here = nodes[on].topic::<Numbered>("room").subscribe(Ear(heard.clone()).start()).unwrap();
-            subscribed.push((heard, here));
+            let received = Rc::<RefCell<Received>>::default();
+            let here =
+                nodes[on].topic::<Numbered>("room").subscribe(Recorder(received.clone()).start()).unwrap();
+            subscribed.push((received, here));
         }
         sleep(secs(1)).await;
-        for (i, (heard, _)) in subscribed.iter().enumerate() {
-            let (before, heard) = (i as u64 + 1, heard.borrow());
+        for (i, (received, _)) in subscribed.iter().enumerate() {
+            let (before, received) = (i as u64 + 1, received.borrow());
             let expected: Vec<_> = (before.saturating_sub(2).max(1)..=6).collect();
-            assert_eq!((&heard.numbers[&0], heard.missed), (&expected, 0), "{i}");
-            assert!(heard.kept.iter().all(|(_, n)| *n <= before), "{i}");
-            assert_eq!(heard.kept.len() as u64, before.min(3), "{i}");
+            assert_eq!((&received.numbers[&0], received.missed), (&expected, 0), "{i}");
+            assert!(received.kept.iter().all(|(_, n)| *n <= before), "{i}");
+            assert_eq!(received.kept.len() as u64, before.min(3), "{i}");
         }
     });
 }

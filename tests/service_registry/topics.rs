@@ -8,30 +8,30 @@ use memberlist_tests::{World, addr, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::actors::{Ear, Heard, Numeric, Price, SOON, Stop, with_cluster};
+use super::actors::{Numeric, PROPAGATION_DELAY, Price, Received, Recorder, Stop, with_cluster};
 
-fn price(from: usize, n: u32) -> Heard {
-    Heard::Price(format!("n{from:03}"), n)
+fn price(from: usize, n: u32) -> Received {
+    Received::Price(format!("n{from:03}"), n)
 }
 
 #[test]
-fn subscribers_get_each_message_once_and_so_does_each_node() {
+fn each_message_is_sent_once_per_node_and_delivered_once_per_subscriber() {
     with_cluster(11, 4, async |world, nodes| {
         let topics: Vec<Topic<Price>> = nodes.iter().map(|services| services.topic("prices/eur")).collect();
         let mut subscribers = Vec::new();
         for topic in &topics[..3] {
             for i in 0..10 {
-                let (ear, heard) = Ear::start();
+                let (recorder, received) = Recorder::start();
                 let label = if i == 0 { "first" } else { "" };
-                subscribers.push((topic.subscribe_as(label, ear.clone()).unwrap(), ear, heard));
+                subscribers.push((topic.subscribe_as(label, recorder.clone()).unwrap(), recorder, received));
             }
         }
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(topics[3].presence().len(), 30);
         assert_eq!(topics[3].presence().iter().filter(|entry| entry.label() == "first").count(), 3);
         // The first message gives the nodes the initial sequence number.
         assert_eq!(topics[0].publish(&Price(0)).unwrap().await.reached.len(), 3);
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let sent = || world.nodes[0].metrics().user_messages_sent;
         let before = sent();
         for n in 1..100 {
@@ -43,32 +43,32 @@ fn subscribers_get_each_message_once_and_so_does_each_node() {
             297,
             "expected one message per subscribing node, including the publisher's"
         );
-        for (_, _, heard) in &subscribers {
-            assert_eq!(heard.take(), (0..100).map(|n| price(0, n)).collect::<Vec<_>>());
+        for (_, _, received) in &subscribers {
+            assert_eq!(received.take(), (0..100).map(|n| price(0, n)).collect::<Vec<_>>());
         }
         // A node whose subscribers have stopped gets no more messages.
-        for (_, ear, _) in &subscribers[20..] {
-            ear.send(Stop).await.unwrap();
+        for (_, recorder, _) in &subscribers[20..] {
+            recorder.send(Stop).await.unwrap();
         }
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(topics[0].publish(&Price(1)).unwrap().await.reached.len(), 2);
         drop(subscribers);
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         assert_eq!(topics[0].publish(&Price(1)).unwrap().await, Reach::default());
         assert_eq!(nodes[3].size().0, 0);
     });
 }
 
 #[test]
-fn subscriber_is_told_of_each_lost_message_even_of_the_last_one() {
+fn subscriber_is_notified_of_every_lost_message_including_the_last() {
     with_cluster(12, 3, async |world, nodes| {
         let topics: Vec<Topic<Price>> = nodes.iter().map(|services| services.topic("prices")).collect();
-        let (ear, heard) = Ear::start();
-        let _here = topics[1].subscribe(ear).unwrap();
-        sleep(SOON).await;
+        let (recorder, received) = Recorder::start();
+        let _here = topics[1].subscribe(recorder).unwrap();
+        sleep(PROPAGATION_DELAY).await;
         drop(topics[0].publish(&Price(1)).unwrap());
-        sleep(SOON).await;
-        assert_eq!(heard.take(), [price(0, 1)]);
+        sleep(PROPAGATION_DELAY).await;
+        assert_eq!(received.take(), [price(0, 1)]);
         // The subscriber's node is partitioned for long enough that both sides declare each other dead.
         world.network.partition(&[addr(1)], &[addr(0), addr(2)]);
         drop(topics[0].publish(&Price(2)).unwrap());
@@ -81,23 +81,26 @@ fn subscriber_is_told_of_each_lost_message_even_of_the_last_one() {
         sleep(secs(1)).await;
         world.network.heal();
         sleep(secs(90)).await;
-        let missed: u64 =
-            heard.take().iter().map(|heard| if let Heard::Missed(n) = heard { *n } else { 100 }).sum();
+        let missed: u64 = received
+            .take()
+            .iter()
+            .map(|received| if let Received::Missed(n) = received { *n } else { 100 })
+            .sum();
         assert_eq!(missed, 8 + 1);
         topics[0].publish(&Price(10)).unwrap().await;
         topics[2].publish(&Price(11)).unwrap().await;
-        sleep(SOON).await;
-        assert_eq!(heard.take(), [price(0, 10), price(2, 11)]);
+        sleep(PROPAGATION_DELAY).await;
+        assert_eq!(received.take(), [price(0, 10), price(2, 11)]);
     });
 }
 
 #[test]
-fn subscriber_on_an_unreachable_node_misses_nothing_if_that_is_back_in_time() {
+fn subscriber_misses_nothing_if_its_unreachable_node_recovers_in_time() {
     with_cluster(19, 4, async |world, nodes| {
         let topic: Topic<Price> = nodes[0].topic("prices");
-        let (ear, heard) = Ear::start();
-        let _here = nodes[1].topic::<Price>("prices").subscribe(ear).unwrap();
-        sleep(SOON).await;
+        let (recorder, received) = Recorder::start();
+        let _here = nodes[1].topic::<Price>("prices").subscribe(recorder).unwrap();
+        sleep(PROPAGATION_DELAY).await;
         topic.publish(&Price(0)).unwrap().await;
         let shown = || topic.presence().iter().map(|entry| entry.is_unreachable()).collect::<Vec<_>>();
         assert_eq!(shown(), [false]);
@@ -115,7 +118,7 @@ fn subscriber_on_an_unreachable_node_misses_nothing_if_that_is_back_in_time() {
             );
         }
         sleep(ms(10)).await;
-        assert_eq!((shown(), heard.take()), (vec![true], vec![price(0, 0)]));
+        assert_eq!((shown(), received.take()), (vec![true], vec![price(0, 0)]));
 
         world.network.plug_in(addr(1));
         world
@@ -123,32 +126,32 @@ fn subscriber_on_an_unreachable_node_misses_nothing_if_that_is_back_in_time() {
             .await
             .expect("the node should become reachable");
         assert_eq!(topic.publish(&Price(10)).unwrap().await.reached.len(), 1);
-        sleep(SOON).await;
-        assert_eq!(heard.take(), (1..=10).map(|n| price(0, n)).collect::<Vec<_>>());
+        sleep(PROPAGATION_DELAY).await;
+        assert_eq!(received.take(), (1..=10).map(|n| price(0, n)).collect::<Vec<_>>());
         assert_eq!(shown(), [false]);
     });
 }
 
 #[test]
-fn subscriber_that_is_slow_is_told_what_it_missed_and_delays_no_other() {
+fn slow_subscriber_is_notified_of_losses_and_delays_no_other_subscriber() {
     with_cluster(13, 2, async |_world, nodes| {
         let topic: Topic<Price> = nodes[0].topic("prices");
-        let (quick, heard) = Ear::start();
-        let (slow, late) = Ear::start();
+        let (quick, received) = Recorder::start();
+        let (slow, late) = Recorder::start();
         let _here = [
             nodes[1].topic::<Price>("prices").subscribe(quick),
             nodes[1].topic::<Price>("prices").subscribe(slow.clone()),
         ];
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         slow.do_send(Sleep);
         for n in 0..6000 {
             let reach = topic.publish(&Price(n)).unwrap().await;
             assert_eq!(reach.reached.len(), 1);
         }
-        assert_eq!(heard.borrow().len(), 6000);
+        assert_eq!(received.borrow().len(), 6000);
         sleep(secs(1000)).await;
         let late = late.take();
-        assert_eq!(late.last(), Some(&Heard::Missed(6000 - 4096)));
+        assert_eq!(late.last(), Some(&Received::Missed(6000 - 4096)));
         assert_eq!(late.len(), 4097);
     });
 }
@@ -158,7 +161,7 @@ fn subscriber_that_is_slow_is_told_what_it_missed_and_delays_no_other() {
 #[rtype(result = "()")]
 struct Sleep;
 
-impl Handler<Sleep> for Ear {
+impl Handler<Sleep> for Recorder {
     type Result = ();
     fn handle(&mut self, _: Sleep, ctx: &mut Context<Self>) {
         ctx.wait(sleep(secs(500)).into_actor(self));
@@ -177,14 +180,14 @@ impl Numeric for Blob {
 }
 
 #[test]
-fn long_messages_keep_their_place_among_short_ones() {
+fn large_and_small_messages_stay_in_order() {
     with_cluster(14, 2, async |_world, nodes| {
         let mut all = Vec::new();
         for services in &nodes {
-            let (ear, heard) = Ear::start();
-            all.push((services.topic::<Blob>("blobs").subscribe(ear).unwrap(), heard));
+            let (recorder, received) = Recorder::start();
+            all.push((services.topic::<Blob>("blobs").subscribe(recorder).unwrap(), received));
         }
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let topic = nodes[0].topic::<Blob>("blobs");
         let lengths = [3_000_000, 1, 100_000, 2, 70_000, 65_536, 0, 1_000_000];
         let publish =
@@ -194,10 +197,10 @@ fn long_messages_keep_their_place_among_short_ones() {
             let reach = reach.await;
             assert_eq!((reach.reached.len(), reach.missed), (2, Vec::new()));
         }
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let right: Vec<_> = lengths.iter().enumerate().map(|(n, len)| price(0, (n + len) as u32)).collect();
-        for (_, heard) in &all {
-            assert_eq!(heard.take(), right);
+        for (_, received) in &all {
+            assert_eq!(received.take(), right);
         }
     });
 }
@@ -205,22 +208,22 @@ fn long_messages_keep_their_place_among_short_ones() {
 #[test]
 fn subscriber_that_leaves_and_returns_gets_later_messages() {
     with_cluster(15, 2, async |world, nodes| {
-        let (ear, heard) = Ear::start();
-        let _here = nodes[1].topic::<Price>("prices").subscribe(ear).unwrap();
-        sleep(SOON).await;
+        let (recorder, received) = Recorder::start();
+        let _here = nodes[1].topic::<Price>("prices").subscribe(recorder).unwrap();
+        sleep(PROPAGATION_DELAY).await;
         // The application looks the topic up for each message instead of keeping the handle.
         let publish = |n| nodes[0].topic::<Price>("prices").publish(&Price(n)).unwrap();
         for n in 0..100 {
             publish(n).await;
         }
-        assert_eq!(heard.take().len(), 100);
+        assert_eq!(received.take().len(), 100);
         world.nodes[1].leave(secs(1)).await.unwrap();
         sleep(secs(30)).await;
         world.join([1]).await;
         sleep(secs(5)).await;
         assert_eq!(publish(100).await.reached.len(), 1);
-        sleep(SOON).await;
-        assert_eq!(heard.take(), [price(0, 100)]);
+        sleep(PROPAGATION_DELAY).await;
+        assert_eq!(received.take(), [price(0, 100)]);
     });
 }
 
@@ -250,25 +253,25 @@ impl Numeric for OtherRate {
 #[test]
 fn topic_counts_messages_of_another_type_as_missed() {
     with_cluster(21, 2, async |_world, nodes| {
-        let (ear, heard) = Ear::start();
-        let _here = nodes[1].topic::<OtherRate>("rates").subscribe(ear).unwrap();
-        sleep(SOON).await;
+        let (recorder, received) = Recorder::start();
+        let _here = nodes[1].topic::<OtherRate>("rates").subscribe(recorder).unwrap();
+        sleep(PROPAGATION_DELAY).await;
         let reach = nodes[0].topic::<Rate>("rates").publish(&Rate { buy: 2, sell: 1 }).unwrap().await;
         let why = Missed::NotSent(NotSent::Never(Cause::Undecodable));
         assert_eq!(reach.missed.iter().map(|(_, why)| why).collect::<Vec<_>>(), [&why]);
         sleep(secs(5)).await;
-        assert_eq!(heard.take(), [Heard::Missed(1)]);
+        assert_eq!(received.take(), [Received::Missed(1)]);
     });
 }
 
 #[test]
 fn subscribers_to_another_kind_are_reported_to_the_publisher() {
     with_cluster(22, 2, async |world, nodes| {
-        let (ear, heard) = Ear::start();
+        let (recorder, received) = Recorder::start();
         let before = nodes[0].topic::<Blob>("prices");
         assert_eq!(before.publish(&Blob(1, Bytes::new())).unwrap().await, Reach::default());
-        let here = nodes[1].topic::<Price>("prices").subscribe(ear).unwrap();
-        sleep(SOON).await;
+        let here = nodes[1].topic::<Price>("prices").subscribe(recorder).unwrap();
+        sleep(PROPAGATION_DELAY).await;
         let theirs = [(world.id(1), std::sync::Arc::<str>::from("price/1"))];
         for topic in [before, nodes[0].topic("prices"), nodes[1].topic("prices")] {
             let reach = topic.publish(&Blob(1, Bytes::new())).unwrap().await;
@@ -276,9 +279,9 @@ fn subscribers_to_another_kind_are_reported_to_the_publisher() {
         }
         assert!(nodes[0].topic("prices").publish(&Price(1)).unwrap().await.other_kinds.is_empty());
         drop(here);
-        sleep(SOON).await;
+        sleep(PROPAGATION_DELAY).await;
         let reach = nodes[0].topic("prices").publish(&Blob(1, Bytes::new())).unwrap().await;
         assert_eq!(reach, Reach::default());
-        assert_eq!(heard.take(), [price(0, 1)]);
+        assert_eq!(received.take(), [price(0, 1)]);
     });
 }

@@ -6,7 +6,7 @@ use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::sleep;
 
-use super::{AT_ONCE, join, map_metrics, open_with, soon, ttl};
+use super::{REPLICATION_TIMEOUT, join, map_metrics, open_with, soon, ttl};
 
 #[test]
 fn entry_expires_everywhere_at_its_write_time_plus_the_ttl() {
@@ -114,8 +114,10 @@ fn clear_removes_the_entries_of_all_holders_and_resets_a_counter_once() {
             counters.last().unwrap().add(100).unwrap();
             sets.last().unwrap().insert(sets.len()).unwrap();
         }
-        soon(&world, AT_ONCE, || counters.iter().all(|counter| counter.get() == 300) && sets[0].len() == 3)
-            .await;
+        soon(&world, REPLICATION_TIMEOUT, || {
+            counters.iter().all(|counter| counter.get() == 300) && sets[0].len() == 3
+        })
+        .await;
         world.network.unplug(addr(2));
         counters.iter().for_each(|counter| counter.clear().unwrap());
         sets[0].clear().unwrap();
@@ -128,7 +130,7 @@ fn clear_removes_the_entries_of_all_holders_and_resets_a_counter_once() {
 }
 
 #[test]
-fn close_hands_the_copy_over_and_frees_its_name_and_budget() {
+fn close_hands_off_the_copy_and_frees_its_name_and_budget() {
     with_cluster(6, Config { max_shared_state: 1000, ..Config::lan() }, 2, async |world| {
         let [a, b] = [&world.nodes[0], &world.nodes[1]];
         let kept = b.shared_map::<u32, u32>("map").await.unwrap();
@@ -239,6 +241,6 @@ fn counter_keeps_the_additions_of_nodes_with_one_rng_seed() {
             counters.push(world.nodes[i].shared_counter("n").await.unwrap());
         }
         counters.iter().for_each(|counter| counter.add(10).unwrap());
-        soon(&world, AT_ONCE, || counters.iter().all(|counter| counter.get() == 30)).await;
+        soon(&world, REPLICATION_TIMEOUT, || counters.iter().all(|counter| counter.get() == 30)).await;
     });
 }

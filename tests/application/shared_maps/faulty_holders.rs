@@ -14,7 +14,7 @@ use memberlist_tests::{World, addr, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{AT_ONCE, join, map_metrics, open_all, open_with, soon, ttl};
+use super::{REPLICATION_TIMEOUT, join, map_metrics, open_all, open_with, soon, ttl};
 
 const YEAR: Duration = secs(365 * 24 * 3600);
 
@@ -138,7 +138,7 @@ fn writes_of_a_peer_follow_the_rules_for_size_and_time() {
         let writes =
             vec![empty.write(&[1], Some(&[9]), u64::MAX), empty.write(&[2], Some(&vec![0; 2 << 20]), 1)];
         add_mock(&mut world, Duration::ZERO, move || Page { writes: writes.clone(), next: None }).await;
-        soon(&world, AT_ONCE, || world.nodes[0].metrics().dropped["deferred_write"] > 0).await;
+        soon(&world, REPLICATION_TIMEOUT, || world.nodes[0].metrics().dropped["deferred_write"] > 0).await;
         assert_eq!((map.len(), map.get(&1)), (1, Some(1)));
         map.remove(&1).unwrap();
         assert!(map.is_empty());

@@ -9,7 +9,7 @@ use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, ms, secs};
 use tokio::time::{Instant, sleep};
 
-use super::{AT_ONCE, join, map_metrics, open_all, open_with, soon, ttl};
+use super::{REPLICATION_TIMEOUT, join, map_metrics, open_all, open_with, soon, ttl};
 
 #[test]
 fn lookup_after_a_flush_never_misses_even_on_a_holder_that_has_just_opened() {
@@ -61,7 +61,7 @@ fn flush_does_not_wait_for_an_unreachable_holder() {
 }
 
 #[test]
-fn write_that_a_holder_drops_is_missing_until_the_holder_has_room() {
+fn write_that_a_full_holder_drops_is_missing_until_it_has_capacity() {
     Log::of(async |log| {
         let world = World::cluster(4, Config::lan(), 2).await;
         let large = open_with(&world.nodes[0], ttl(200)).await;
@@ -127,7 +127,7 @@ fn events_name_the_key_and_skip_writes_that_change_nothing() {
         let (mut own, mut events, mut watcher) = (maps[0].events(), maps[1].events(), maps[1].watch());
         let write = async |key, value: Option<u32>| {
             value.map_or_else(|| maps[0].remove(&key), |value| maps[0].insert(key, value)).unwrap();
-            sleep(AT_ONCE).await;
+            sleep(REPLICATION_TIMEOUT).await;
         };
         write(1, Some(1)).await;
         write(2, Some(2)).await;

@@ -7,7 +7,7 @@ use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::{AT_ONCE, join, map_metrics, open_all, open_with, soon};
+use super::{REPLICATION_TIMEOUT, join, map_metrics, open_all, open_with, soon};
 
 async fn large_cluster(members: usize) -> World {
     let mut world = World::new(1, Config::lan()).unrecorded();
@@ -63,11 +63,11 @@ fn map_with_many_holders_is_broadcast_and_can_be_flushed() {
         let sent = || world.nodes[0].metrics().user_messages_sent;
         let before = sent();
         maps[0].insert(1, 1).unwrap();
-        soon(&world, AT_ONCE, || maps.iter().all(|map| map.len() == 1)).await;
+        soon(&world, REPLICATION_TIMEOUT, || maps.iter().all(|map| map.len() == 1)).await;
         assert!(sent() - before < 5, "a write should not be sent to each holder separately");
 
         maps.push(open_with(&join(&mut world).await, MapOptions::new()).await);
-        sleep(AT_ONCE).await;
+        sleep(REPLICATION_TIMEOUT).await;
         for (key, writer) in [(2, 0), (3, 50), (4, 0)] {
             maps[writer].insert(key, key).unwrap();
             assert_eq!(maps[writer].flush(secs(5)).await.confirmed.len(), 50);
@@ -158,7 +158,7 @@ fn new_field_needs_json_or_stops_the_rollout() {
 }
 
 #[test]
-fn last_holder_waits_for_a_late_successor_and_reports_what_nobody_opens() {
+fn last_holder_waits_for_a_late_successor_and_reports_unopened_maps() {
     with_cluster(5, Config::lan(), 2, async |world| {
         let [old, new] = [&world.nodes[0], &world.nodes[1]];
         for name in ["late", "never"] {
@@ -180,7 +180,7 @@ fn last_holder_waits_for_a_late_successor_and_reports_what_nobody_opens() {
 fn holders_that_leave_together_do_not_confirm_each_other() {
     with_cluster(6, Config::lan(), 3, async |world| {
         open_all(&world, MapOptions::new()).await[0].insert(1, 1).unwrap();
-        sleep(AT_ONCE).await;
+        sleep(REPLICATION_TIMEOUT).await;
         let start = Instant::now();
         let leave = async |node: &Cluster| node.leave(secs(30)).await.unwrap().lost_maps;
         assert_eq!(futures_util::future::join_all(world.nodes.iter().map(leave)).await, [["map"]; 3]);
@@ -189,7 +189,7 @@ fn holders_that_leave_together_do_not_confirm_each_other() {
 }
 
 #[test]
-fn successor_with_lower_limits_gets_what_fits_and_confirms_nothing_else() {
+fn successor_with_lower_limits_confirms_only_the_entries_that_fit() {
     let lan = Config::lan;
     for (config, value_len, has_all) in [
         (Config { max_message_size: 128 << 10, ..lan() }, 200, true),
@@ -218,7 +218,7 @@ fn members_of_an_earlier_wire_version_fill_confirm_and_take_over() {
         first.insert(1, 1).unwrap();
         world.add(world.builder(1).of_version_1().seeds(seed(0))).await;
         let old = open_with(&world.nodes[1], MapOptions::new()).await;
-        soon(&world, AT_ONCE, || map_metrics(&world.nodes[0]).holders == 1).await;
+        soon(&world, REPLICATION_TIMEOUT, || map_metrics(&world.nodes[0]).holders == 1).await;
         old.insert(2, 2).unwrap();
         sleep(ms(100)).await;
         first.insert(3, 3).unwrap();

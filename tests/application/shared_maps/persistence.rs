@@ -9,7 +9,7 @@ use memberlist_tests::loopback::{local, started};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::sleep;
 
-use super::{AT_ONCE, map_metrics, open_with, soon, ttl};
+use super::{REPLICATION_TIMEOUT, map_metrics, open_with, soon, ttl};
 
 const RETENTION: u64 = 600;
 
@@ -54,7 +54,10 @@ fn writes_and_removals_survive_a_leave_or_a_flush_and_a_crash_of_all_replicas() 
         let a = world.builder(0).seeds(seed(1)).start().await.unwrap();
         sleep(secs(2)).await;
         let on_a = open_with(&a, in_file(&disks[0])).await;
-        soon(&world, AT_ONCE, || [&on_a, &on_b].iter().all(|map| map.to_vec() == [(2, 2), (3, 3)])).await;
+        soon(&world, REPLICATION_TIMEOUT, || {
+            [&on_a, &on_b].iter().all(|map| map.to_vec() == [(2, 2), (3, 3)])
+        })
+        .await;
     });
 }
 
@@ -66,7 +69,7 @@ fn entry_that_expires_during_the_downtime_does_not_return_with_a_longer_ttl() {
         map.insert(1, 1).unwrap();
         sleep(secs(60)).await;
         map.insert(2, 2).unwrap();
-        sleep(AT_ONCE).await;
+        sleep(REPLICATION_TIMEOUT).await;
         node.shutdown().await;
         sleep(secs(60)).await;
         let (_node, map) = start(&world, 0, &[], ttl(200).persist_in_memory(disk)).await;
