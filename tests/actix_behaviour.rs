@@ -1,4 +1,4 @@
-//! Behaviour of actix that the library relies on, so that a version which behaves otherwise is noticed.
+//! Tests the actix behaviour that the library relies on, to detect changes in new actix versions.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -18,25 +18,24 @@ use tokio::time::{sleep, timeout};
 #[rtype(result = "u32")]
 struct Number(u32);
 
-/// Keeps the numbers that it handles, and rests for `pause` after each. 1,000 makes it stop, 1,001
-/// panic.
+/// Records each number, then sleeps for `pause`. Stops on 1,000 and panics on 1,001.
 #[derive(Default)]
-struct Ear {
-    heard: Rc<RefCell<Vec<u32>>>,
+struct Recorder {
+    received: Rc<RefCell<Vec<u32>>>,
     pause: Duration,
 }
 
-impl Actor for Ear {
+impl Actor for Recorder {
     type Context = Context<Self>;
 }
 
-impl Handler<Number> for Ear {
+impl Handler<Number> for Recorder {
     type Result = u32;
     fn handle(&mut self, Number(n): Number, ctx: &mut Context<Self>) -> u32 {
-        self.heard.borrow_mut().push(n);
+        self.received.borrow_mut().push(n);
         match n {
             1000 => ctx.stop(),
-            1001 => panic!("asked to"),
+            1001 => panic!("injected panic"),
             _ if !self.pause.is_zero() => ctx.wait(sleep(self.pause).into_actor(self)),
             _ => {}
         }
@@ -44,9 +43,9 @@ impl Handler<Number> for Ear {
     }
 }
 
-fn ear(pause: Duration) -> (Rc<RefCell<Vec<u32>>>, Recipient<Number>) {
-    let ear = Ear { pause, ..Ear::default() };
-    (ear.heard.clone(), ear.start().recipient())
+fn recorder(pause: Duration) -> (Rc<RefCell<Vec<u32>>>, Recipient<Number>) {
+    let recorder = Recorder { pause, ..Recorder::default() };
+    (recorder.received.clone(), recorder.start().recipient())
 }
 
 async fn settle() {
@@ -54,31 +53,31 @@ async fn settle() {
 }
 
 #[test]
-fn do_send_knows_no_capacity() {
+fn do_send_ignores_mailbox_capacity() {
     paused(async {
-        let (heard, to) = ear(Duration::ZERO);
+        let (received, to) = recorder(Duration::ZERO);
         (0..5000).for_each(|_| to.do_send(Number(1)));
         settle().await;
-        assert_eq!(heard.borrow().len(), 5000);
+        assert_eq!(received.borrow().len(), 5000);
     });
 }
 
 #[test]
-fn try_send_fills_the_mailbox_of_sixteen_and_has_no_answer() {
+fn try_send_fails_when_the_mailbox_holds_sixteen_messages() {
     paused(async {
-        let (heard, to) = ear(Duration::ZERO);
+        let (received, to) = recorder(Duration::ZERO);
         let taken = |n| matches!(to.try_send(Number(n)), Ok(()));
         assert_eq!((0..500).filter(|n| taken(*n)).count(), 16);
         assert!(matches!(to.try_send(Number(1)), Err(SendError::Full(_))));
         settle().await;
-        assert_eq!(heard.borrow().len(), 16);
+        assert_eq!(received.borrow().len(), 16);
     });
 }
 
 #[test]
-fn request_to_a_full_mailbox_gets_into_it_when_it_is_first_polled() {
+fn request_enters_a_full_mailbox_on_first_poll() {
     paused(async {
-        let (heard, to) = ear(Duration::ZERO);
+        let (received, to) = recorder(Duration::ZERO);
         let mut polled = Vec::new();
         for n in 0..64 {
             let mut request = to.send(Number(n)).boxed_local();
@@ -87,17 +86,22 @@ fn request_to_a_full_mailbox_gets_into_it_when_it_is_first_polled() {
         }
         let unpolled: Vec<_> = (64..70).map(|n| to.send(Number(n))).collect();
         settle().await;
-        assert_eq!(*heard.borrow(), (0..64).collect::<Vec<_>>(), "in order, whatever the capacity");
-        // A request is not woken when there is room: one that is not polled waits for ever.
+        assert_eq!(
+            *received.borrow(),
+            (0..64).collect::<Vec<_>>(),
+            "requests arrive in order regardless of the capacity"
+        );
+        // A request is not woken when the mailbox has capacity again, so an unpolled request is never
+        // delivered.
         assert_eq!(join_all(unpolled).await.len(), 6);
-        assert_eq!(heard.borrow().len(), 70);
+        assert_eq!(received.borrow().len(), 70);
     });
 }
 
 #[test]
 fn request_that_is_dropped_before_it_is_handled_is_not_handled() {
     paused(async {
-        let (heard, to) = ear(secs(1));
+        let (received, to) = recorder(secs(1));
         let mut kept = Vec::new();
         for n in 0..5 {
             let mut request = to.send(Number(n)).boxed_local();
@@ -107,7 +111,7 @@ fn request_that_is_dropped_before_it_is_handled_is_not_handled() {
             }
         }
         assert_eq!(join_all(kept).await, [Ok(0), Ok(2), Ok(4)]);
-        assert_eq!(*heard.borrow(), [0, 2, 4]);
+        assert_eq!(*received.borrow(), [0, 2, 4]);
     });
 }
 
@@ -115,10 +119,10 @@ fn request_that_is_dropped_before_it_is_handled_is_not_handled() {
 fn actor_that_stops_or_panics_is_disconnected_and_closes_its_requests() {
     paused(async {
         for end in [1000, 1001] {
-            let (_, to) = ear(secs(1));
+            let (_, to) = recorder(secs(1));
             assert!(to.connected());
-            let fates = join_all([1, end, 2].map(|n| to.send(Number(n)))).await;
-            assert_eq!((fates[0], fates[2]), (Ok(1), Err(MailboxError::Closed)));
+            let results = join_all([1, end, 2].map(|n| to.send(Number(n)))).await;
+            assert_eq!((results[0], results[2]), (Ok(1), Err(MailboxError::Closed)));
             settle().await;
             assert!(!to.connected());
             assert_eq!(to.send(Number(3)).await, Err(MailboxError::Closed));
@@ -129,29 +133,29 @@ fn actor_that_stops_or_panics_is_disconnected_and_closes_its_requests() {
 #[test]
 fn recipient_keeps_its_actor_alive() {
     paused(async {
-        let (heard, to) = ear(Duration::ZERO);
+        let (received, to) = recorder(Duration::ZERO);
         sleep(secs(1)).await;
-        assert_eq!((to.send(Number(1)).await, Rc::strong_count(&heard)), (Ok(1), 2));
+        assert_eq!((to.send(Number(1)).await, Rc::strong_count(&received)), (Ok(1), 2));
         drop(to);
         settle().await;
-        assert_eq!(Rc::strong_count(&heard), 1, "nobody can reach it");
+        assert_eq!(Rc::strong_count(&received), 1, "the actor stops when its last address is dropped");
     });
 }
 
 #[test]
-fn actor_starts_in_an_arbiter_from_any_thread_and_not_otherwise() {
-    // In real time, since there are two threads.
+fn actor_needs_an_arbiter_to_start_from_another_thread() {
+    // Runs in real time because the test uses two threads.
     System::new().block_on(async {
         let arbiter = Arbiter::new();
         let handle = arbiter.handle();
         let elsewhere = std::thread::spawn(move || {
-            let bare = std::panic::catch_unwind(|| Ear::default().start());
-            (bare.is_err(), Ear::start_in_arbiter(&handle, |_| Ear::default()))
+            let bare = std::panic::catch_unwind(|| Recorder::default().start());
+            (bare.is_err(), Recorder::start_in_arbiter(&handle, |_| Recorder::default()))
         });
-        let (bare, lone) = elsewhere.join().expect("no panic gets out");
+        let (bare, lone) = elsewhere.join().expect("the thread catches the panic");
         assert!(bare);
         assert_eq!(timeout(secs(60), lone.send(Number(4))).await, Ok(Ok(4)));
         arbiter.stop();
-        arbiter.join().expect("it ends");
+        arbiter.join().expect("the arbiter stops");
     });
 }

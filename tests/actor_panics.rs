@@ -1,10 +1,9 @@
-//! Panics in every actor at every message that it handles, and no other node notices: a thousand in a
-//! release build, and else two for each pair of an actor and a message.
+//! Injects a panic into every actor for every message type, and checks that peers are unaffected.
 //!
-//! The actors of one node in a busy cluster are made to panic, again and again, at least 400 ms
-//! apart. Even so, no peer suspects that node, no message is lost but the one whose handler panicked,
-//! and every call gets its answer. The test fails if there is a pair of an actor and a message which
-//! never comes up.
+//! The actors of one node in a busy cluster panic repeatedly, at least 400 ms apart. A release build injects
+//! 1,000 panics, and a debug build two per (actor, message) pair. No peer may suspect the node, only the
+//! message whose handler panicked may be lost, and every call must return. The test also fails if an (actor,
+//! message) pair is never exercised.
 
 use std::cell::RefCell;
 use std::net::SocketAddr;
@@ -33,31 +32,31 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 /// The node whose actors panic.
-const STRUCK: usize = 3;
+const TARGET: usize = 3;
 
-/// The number of nodes that run all the time.
+/// Number of nodes that run for the whole test.
 const NODES: usize = 7;
 
-/// One of them, which sends even short broadcasts over links.
+/// The permanent node that sends even short broadcasts over links.
 const STREAMS: usize = 5;
 
-/// A node that joins and crashes, over and over.
+/// A node that repeatedly joins and crashes.
 const VICTIM: usize = 7;
 
-/// A node that joins and leaves, over and over.
+/// A node that repeatedly joins and leaves.
 const GUEST: usize = 8;
 
-/// A node that the struck one does not admit, and the others do.
+/// A node that the target node rejects and all other nodes admit.
 const REFUSED: usize = 9;
 
-/// The shortest time between two panics.
-const APART: Duration = ms(400);
+/// Minimum time between two panics.
+const PANIC_INTERVAL: Duration = ms(400);
 
-/// The longest that a call may take.
-const PATIENCE: Duration = secs(40);
+/// Maximum duration of a call.
+const CALL_TIMEOUT: Duration = secs(40);
 
-/// The messages that only a node which leaves handles, and whether its leave message gets through
-/// although one of them panics. They come at the end.
+/// Messages that only a leaving node handles, and whether the leave is still announced if the handler panics.
+/// These are tested last.
 const LEAVING: [(Pair, bool); 3] = [
     (("Replicator", "hand_over"), true),
     (("BroadcastQueue", "flush"), true),
@@ -71,7 +70,7 @@ impl Actor for Listener {
     type Context = Context<Self>;
 }
 
-/// A typed message of a program.
+/// A typed application message.
 #[derive(ActixMessage, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Round(usize);
@@ -106,17 +105,17 @@ impl SharedState for Listener {
     const KEY: &'static str = "listener/1";
 }
 
-/// Writes down when a peer suspects the struck node, declares it dead or sees it leave.
-struct Judge {
+/// Records when a peer suspects the target node, declares it dead or sees it leave.
+struct SuspicionRecorder {
     peer: usize,
     verdicts: Rc<RefCell<Vec<String>>>,
 }
 
-impl Actor for Judge {
+impl Actor for SuspicionRecorder {
     type Context = Context<Self>;
 }
 
-impl Handler<MemberEvent> for Judge {
+impl Handler<MemberEvent> for SuspicionRecorder {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
         let of = match &event {
@@ -125,7 +124,7 @@ impl Handler<MemberEvent> for Judge {
             | MemberEvent::Left { member, .. } => member,
             _ => return,
         };
-        if of.name() == format!("n{STRUCK:03}") {
+        if of.name() == format!("n{TARGET:03}") {
             self.verdicts.borrow_mut().push(format!("n{:03}: {event:?}", self.peer));
         }
     }
@@ -136,37 +135,36 @@ fn config(restarts: RestartPolicy) -> Config {
 }
 
 fn key() -> Key {
-    Key::from_bytes(&[1; 32]).expect("long enough")
+    Key::from_bytes(&[1; 32]).expect("a valid key length")
 }
 
-/// Configures a node with the key of the cluster. Each start has a seed of its own, and so is another
-/// instance.
-fn sealed(builder: ClusterBuilder, seed: u64) -> ClusterBuilder {
+/// Configures the cluster key and the RNG seed. Each start needs a distinct seed to become a new instance.
+fn encrypted(builder: ClusterBuilder, seed: u64) -> ClusterBuilder {
     builder.key(key()).seed(seed)
 }
 
-/// The encoder of a message about broadcasts. It is given the sender, the broadcasts, and how many
-/// bytes there may be.
+/// Encodes a message that lists broadcast IDs. The arguments are the sender, the IDs and the size limit in
+/// bytes.
 type EncodeIds = fn(&NodeId, &[BroadcastId], usize) -> (Vec<u8>, usize);
 
-/// Waits for an answer, whatever it is, but not for ever.
+/// Waits for a call to return any result, for at most `CALL_TIMEOUT`.
 async fn answered<T>(what: &str, answer: impl Future<Output = T>) -> Result<T, String> {
-    timeout(PATIENCE, answer).await.map_err(|_| format!("{what}: nobody answers"))
+    timeout(CALL_TIMEOUT, answer).await.map_err(|_| format!("{what}: timed out"))
 }
 
-/// A cluster in which every message between actors comes up.
-struct Stage {
+/// A cluster that exercises every message type between actors.
+struct Fixture {
     world: World,
     strikes: Strikes,
     outsider: Arc<dyn Endpoint>,
-    /// Another port of the first node's host, whose packets count as those of that node.
+    /// A second port on node 0's host. Its packets are attributed to node 0.
     neighbour: Arc<dyn Endpoint>,
-    /// Encrypts the outsider's packets: it has the key, and is no member.
+    /// Encrypts the packets of the outsider, which has the key but is not a member.
     seal: RefCell<PacketCodec>,
     verdicts: Rc<RefCell<Vec<String>>>,
 }
 
-impl Stage {
+impl Fixture {
     async fn set(seed: u64, restarts: RestartPolicy) -> Self {
         let strikes = Strikes::default();
         let config = config(restarts);
@@ -176,8 +174,8 @@ impl Stage {
             if i == STREAMS {
                 builder = builder.config(Config { gossiped_broadcast_size: 0, ..config.clone() });
             }
-            let builder = sealed(builder, i as u64 + 1000 * seed);
-            let builder = if i == STRUCK {
+            let builder = encrypted(builder, i as u64 + 1000 * seed);
+            let builder = if i == TARGET {
                 let gate = Listener.start();
                 builder.strikes(strikes.clone()).admit(gate.recipient())
             } else {
@@ -187,13 +185,16 @@ impl Stage {
         }
         world.join(1..NODES).await;
         let verdicts: Rc<RefCell<Vec<String>>> = Rc::default();
-        for (peer, node) in world.nodes.iter().enumerate().filter(|(i, _)| *i != STRUCK) {
-            assert_eq!(node.ready(Until::Members(NODES), PATIENCE).await, Ok(true));
-            let judge = Judge { peer, verdicts: verdicts.clone() }.start();
-            node.subscribe(judge.recipient(), Replay::None).expect("it runs").detach();
-            node.share(Listener.start()).expect("it runs").detach();
+        for (peer, node) in world.nodes.iter().enumerate().filter(|(i, _)| *i != TARGET) {
+            assert_eq!(node.ready(Until::Members(NODES), CALL_TIMEOUT).await, Ok(true));
+            let judge = SuspicionRecorder { peer, verdicts: verdicts.clone() }.start();
+            node.subscribe(judge.recipient(), Replay::None).expect("the node is running").detach();
+            node.share(Listener.start()).expect("the node is running").detach();
         }
-        world.nodes[STRUCK].subscribe_pings(Listener.start().recipient()).expect("it runs").detach();
+        world.nodes[TARGET]
+            .subscribe_pings(Listener.start().recipient())
+            .expect("the node is running")
+            .detach();
         let outsider =
             world.network.bind(SocketAddr::from(([10, 9, 9, 9], 1))).await.expect("a free address");
         let host = SocketAddr::new(addr(0).ip(), 1);
@@ -204,16 +205,16 @@ impl Stage {
         Self { world, strikes, outsider, neighbour, seal, verdicts }
     }
 
-    fn struck(&self) -> &Cluster {
-        &self.world.nodes[STRUCK]
+    fn target(&self) -> &Cluster {
+        &self.world.nodes[TARGET]
     }
 
-    /// Sends the struck node the suspicion that it has failed, which it refutes.
-    fn accuse(&self) {
-        let local = self.struck().view().local().clone();
+    /// Sends the target node a suspicion of itself, which it refutes.
+    fn send_suspicion(&self) {
+        let local = self.target().view().local().clone();
         let suspect = Suspect {
             id: local.id.clone(),
-            // Its own incarnation may rise before this arrives.
+            // The node's incarnation may increase before this message arrives.
             incarnation: local.incarnation + 5,
             from: "nobody".into(),
             evidence: Evidence::Hearsay,
@@ -221,18 +222,18 @@ impl Stage {
         self.tell(&Message::Suspect(suspect));
     }
 
-    /// Sends the struck node the claim that the outsider has the name of the victim, while that is a
-    /// member.
+    /// Sends the target node a name conflict in which the outsider claims the victim's name. Does nothing
+    /// unless the victim is a member.
     fn claim(&self) {
-        let view = self.struck().view();
+        let view = self.target().view();
         let Some(victim) = view.alive().find(|m| m.name() == format!("n{VICTIM:03}")) else { return };
         let id = NodeId::new(victim.name(), victim.id.run() ^ 1);
         let rival = Member::new(id, self.outsider.local_addr(), 1, victim.since);
         self.tell(&Message::Alive(Alive::of(&rival)));
     }
 
-    /// Tells the struck node of a new member whose host is silent.
-    fn haunt(&self, number: u64) {
+    /// Announces a new member with an unresponsive host to the target node.
+    fn add_unresponsive_member(&self, number: u64) {
         let at = SocketAddr::from(([10, 9, 9, 10], 1000 + (number % 60_000) as u16));
         self.world.network.unplug(at);
         let ghost =
@@ -240,14 +241,13 @@ impl Stage {
         self.tell(&Message::Alive(Alive::of(&ghost)));
     }
 
-    /// Sends the struck node a message from the outsider.
+    /// Sends the target node a message from the outsider.
     fn tell(&self, message: &Message) {
         self.send(&*self.outsider, |packer| packer.push(message));
     }
 
-    /// Sends the struck node a message about a broadcast that nobody has, in the name of the first
-    /// node.
-    fn relate(&self, encode: EncodeIds, number: u64) {
+    /// Sends the target node a message about a nonexistent broadcast, on behalf of node 0.
+    fn send_broadcast_ids(&self, encode: EncodeIds, number: u64) {
         let from = self.world.id(0);
         let broadcast = BroadcastId { origin: from.clone(), number };
         let (message, _) = encode(&from, &[broadcast], usize::MAX);
@@ -255,19 +255,19 @@ impl Stage {
     }
 
     fn send(&self, from: &dyn Endpoint, push: impl FnOnce(&mut Packer<'_>) -> bool) {
-        let local = self.struck().view().local().clone();
+        let local = self.target().view().local().clone();
         let (mut buf, mut out) = ([0; 1400], Vec::new());
         let mut packer = Packer::body(&mut buf);
         assert!(push(&mut packer));
         let body = packer.finish().expect("a message");
         let wrapped = self.seal.borrow_mut().wrap(77, Some(local.id.run()), &body, &mut out);
         wrapped.expect("there is a key");
-        from.try_send(&out, local.addr).expect("there is room");
+        from.try_send(&out, local.addr).expect("the queue has capacity");
     }
 
-    /// Makes one of each call that programs make at the struck node.
-    async fn use_struck(&self, round: usize) -> Result<(), String> {
-        let node = self.struck();
+    /// Calls each application-facing API once on the target node.
+    async fn call_target_api(&self, round: usize) -> Result<(), String> {
+        let node = self.target();
         let meta = Bytes::from(format!("round {round}"));
         let _ = answered("set_meta", node.set_meta(meta)).await?;
         let _ = answered("join", node.join(&["10.0.0.2:7946"])).await?;
@@ -286,11 +286,11 @@ impl Stage {
             node.serve_bytes(listener.clone().recipient()),
             node.serve::<Round>(listener.clone().recipient()),
         );
-        // It replaces the one of the last round.
+        // Replaces the shared state of the previous round.
         if let Ok(sharing) = node.share(listener) {
             sharing.detach();
         }
-        if let Some(peer) = self.world.nodes[round % STRUCK].peer(&self.world.id(STRUCK)) {
+        if let Some(peer) = self.world.nodes[round % TARGET].peer(&self.world.id(TARGET)) {
             peer.cast_bytes(Bytes::from_static(b"cast")).map_err(|e| e.to_string())?;
             let sent = peer.send_bytes(Bytes::from_static(b"sent")).map_err(|e| e.to_string())?;
             let _ = answered("send", sent).await?;
@@ -300,18 +300,18 @@ impl Stage {
         let spread =
             node.broadcast_bytes(Broadcast::new("from the struck one")).map_err(|e| e.to_string())?;
         let _ = answered("broadcast", spread).await?;
-        self.world.nodes[round % STRUCK]
+        self.world.nodes[round % TARGET]
             .broadcast_bytes(Broadcast::new("from another"))
             .map_err(|e| e.to_string())?;
-        let spread = self.world.nodes[round % STRUCK].broadcast(&Round(round));
+        let spread = self.world.nodes[round % TARGET].broadcast(&Round(round));
         spread.map_err(|e| e.to_string())?;
         Ok(())
     }
 
-    /// Sends messages from the struck node to all others, breaks a link, and changes the metadata of
-    /// its peer.
+    /// Sends messages from the target node to all peers, breaks the link to node 0, and changes the metadata
+    /// of node 0.
     async fn talk(&self, round: usize) -> Result<(), String> {
-        let node = self.struck();
+        let node = self.target();
         for peer in node.peers() {
             // A member that has just crashed does not answer.
             drop(peer.send_bytes(Bytes::from_static(b"to all")));
@@ -320,30 +320,30 @@ impl Stage {
         let sent = peer.send_bytes(Bytes::from_static(b"one")).map_err(|e| e.to_string())?;
         let _ = answered("send", sent).await?;
         let _ = answered("upload", peer.upload(&Round(round), futures_util::stream::empty())).await?;
-        self.world.network.reset_streams(addr(STRUCK), addr(0));
+        self.world.network.reset_streams(addr(TARGET), addr(0));
         let news = Bytes::from(format!("talk {round} {:?}", Instant::now()));
         let _ = answered("set_meta", self.world.nodes[0].set_meta(news)).await?;
         sleep(ms(200)).await;
         Ok(())
     }
 
-    /// Lets the victim join and crash, and the guest join and leave, over and over.
+    /// Repeatedly makes the victim join and crash, and the guest join and leave.
     async fn churn(&self) {
         for round in 1.. {
-            // With a gate of its own, its joins end with another message.
+            // With an admission handler, the victim's joins end with a different message.
             let gate = Listener.start();
-            let victim = sealed(self.world.builder(VICTIM), 1_000_000 + round).admit(gate.recipient());
+            let victim = encrypted(self.world.builder(VICTIM), 1_000_000 + round).admit(gate.recipient());
             let victim = victim.start().await.expect("the victim starts");
-            let guest = sealed(self.world.builder(GUEST), 2_000_000 + round);
+            let guest = encrypted(self.world.builder(GUEST), 2_000_000 + round);
             let guest = guest.start().await.expect("the guest starts");
-            // A join may fail because of a panic of the struck node.
+            // A join may fail because the target node panics.
             let _ = victim.join(&["10.0.0.1:7946", "10.0.0.4:7946"]).await;
-            // The struck node learns of the guest from its join, or from others.
+            // The target node learns of the guest either directly or through gossip.
             let seeds = ["10.0.0.5:7946", "10.0.0.4:7946"];
             let _ = guest.join(&seeds[..1 + round as usize % 2]).await;
             sleep(secs(3)).await;
-            // Every other time its whole host is gone: otherwise pings would be refused, and never
-            // remain without an answer.
+            // In every second round, the victim's host disappears too. Otherwise pings would always be
+            // refused and never time out.
             let all: Vec<_> = (0..NODES).map(addr).collect();
             if round % 2 == 0 {
                 self.world.network.partition(&[addr(VICTIM)], &all);
@@ -358,7 +358,7 @@ impl Stage {
 
     fn verdict(&self) -> Result<(), String> {
         match self.verdicts.borrow().first() {
-            Some(verdict) => Err(format!("the struck node was suspected: {verdict}")),
+            Some(verdict) => Err(format!("the target node was suspected: {verdict}")),
             None => Ok(()),
         }
     }
@@ -368,62 +368,61 @@ impl Stage {
         let start = Instant::now();
         let before = self.hits(pair);
         self.strikes.arm(pair);
-        // While this node runs, the struck one sees other members than its peers do.
+        // While the rejected node runs, the target node's view differs from the views of its peers.
         let refused = if pair == ("NodeState", "differs") {
-            let node = sealed(self.world.builder(REFUSED), 3_000_000 + round as u64).start().await;
+            let node = encrypted(self.world.builder(REFUSED), 3_000_000 + round as u64).start().await;
             let node = node.expect("a node starts");
             let _ = node.join(&["10.0.0.1:7946"]).await;
             Some(node)
         } else {
             None
         };
-        // It and the first node can reach each other over streams alone.
+        // The target node and node 0 can reach each other only over streams.
         let is_blocked = ["stream_only", "stream_connected"].contains(&pair.1);
         self.block_datagrams(is_blocked);
-        // Some messages come up only when something is done for them.
+        // Some messages only occur when they are triggered explicitly.
         while self.hits(pair) == before {
             if start.elapsed() > secs(120) {
-                return Err(format!("{pair:?} is never heard, in round {round}"));
+                return Err(format!("{pair:?} did not occur in round {round}"));
             }
             let number = round as u64 * 1_000_000 + start.elapsed().as_millis() as u64;
             match pair {
-                ("FailureDetector", "doubt") | ("NodeState", "suspect") => self.accuse(),
-                // The second one follows from the first, when the victim is declared dead.
+                ("FailureDetector", "doubt") | ("NodeState", "suspect") => self.send_suspicion(),
+                // "claimant" follows "claimed" when the victim is declared dead.
                 ("FailureDetector", "claimed" | "claimant") => self.claim(),
-                // Helpers send one only if the struck node pings a silent member before it hears that
-                // this is dead, and the victim gives it few chances.
+                // Peers send a nack only if the target node pings an unresponsive member before it learns
+                // that the member is dead. The victim alone rarely causes that.
                 ("FailureDetector", "nack") => {
-                    self.haunt(number);
+                    self.add_unresponsive_member(number);
                     sleep(secs(2)).await;
                 }
                 ("NodeState", "differs") => {
-                    // Meanwhile no node has any changes.
+                    // No membership changes may happen in the meantime.
                     sleep(secs(1)).await;
                     continue;
                 }
                 ("FailureDetector", "send_failed") => {
-                    // Its network accepts nothing for a moment, too short for a suspicion, and there
-                    // are more packets than are kept until it does.
-                    self.world.network.pause(addr(STRUCK));
-                    let pings = (0..80).map(|_| self.struck().ping("n000", addr(0)));
+                    // Block the node's network too briefly for a suspicion, and overflow its packet buffer.
+                    self.world.network.pause(addr(TARGET));
+                    let pings = (0..80).map(|_| self.target().ping("n000", addr(0)));
                     let _ = timeout(ms(20), join_all(pings)).await;
-                    self.world.network.resume(addr(STRUCK));
+                    self.world.network.resume(addr(TARGET));
                 }
                 ("Transport", "order") => {
-                    // The caller gets an error, and asks again.
+                    // The caller gets an error and retries.
                     let within = secs(3);
-                    let report = answered("orders", self.struck().seal_cluster(within)).await?;
+                    let report = answered("orders", self.target().seal_cluster(within)).await?;
                     let report = report.unwrap_or_else(|report| report);
                     // Only nodes that have crashed or not joined yet may be missing.
                     let stay = report.failed.keys().filter(|id| id.name() < "n007");
                     if let Some(missing) = stay.into_iter().next() {
-                        return Err(format!("{missing} was not given an order: {report}"));
+                        return Err(format!("{missing} did not receive the command: {report}"));
                     }
                 }
-                ("BroadcastQueue", "missing") => self.relate(encode_i_have, number),
-                ("BroadcastQueue", "graft") => self.relate(encode_graft, number),
+                ("BroadcastQueue", "missing") => self.send_broadcast_ids(encode_i_have, number),
+                ("BroadcastQueue", "graft") => self.send_broadcast_ids(encode_graft, number),
                 ("BroadcastQueue", "forward") => {
-                    // As it is gossiped by nodes that know no relays.
+                    // This is how nodes without relay support gossip a broadcast.
                     let origin = NodeId::new("old", 1);
                     let bytes = Bytes::from_static(b"gossip");
                     self.tell(&Message::User(UserBroadcast { origin, id: number, kind: "".into(), bytes }));
@@ -440,13 +439,13 @@ impl Stage {
                 ("Replicator", _) => self.use_map(number).await?,
                 ("PeerLink", _) | ("Transport", "link" | "upload") => self.talk(round).await?,
                 ("NodeState", "leave") => {
-                    let report = answered("leave", self.struck().leave(secs(5))).await?;
-                    assert!(report.is_ok_and(|report| !report.announced), "its leave was lost");
+                    let report = answered("leave", self.target().leave(secs(5))).await?;
+                    assert!(report.is_ok_and(|report| !report.announced), "the leave must not be announced");
                 }
                 _ => {}
             }
             if round.is_multiple_of(4) || start.elapsed() > secs(1) {
-                self.use_struck(round).await?;
+                self.call_target_api(round).await?;
             }
             sleep(ms(20)).await;
         }
@@ -455,16 +454,17 @@ impl Stage {
             let _ = node.leave(secs(1)).await;
             node.shutdown().await;
         }
-        sleep(APART).await;
+        sleep(PANIC_INTERVAL).await;
         self.verdict()
     }
 
-    /// Opens, flushes, refreshes and closes a map with a TTL on the struck node. Each step must survive a panic.
+    /// Opens, flushes, refreshes and closes a map with a TTL on the target node. Each step must survive a
+    /// panic.
     async fn use_map(&self, key: u64) -> Result<(), String> {
         let options = MapOptions::new().ttl(ms(300));
         let open = async |node: &Cluster| node.shared_map_with::<u64, ()>("map", options.clone()).await;
         let other = answered("open", open(&self.world.nodes[0])).await?.map_err(|error| error.to_string())?;
-        let own = answered("open", open(self.struck())).await?.map_err(|error| error.to_string())?;
+        let own = answered("open", open(self.target())).await?.map_err(|error| error.to_string())?;
         own.insert(key, ()).map_err(|error| error.to_string())?;
         let report = answered("flush", own.flush(secs(5))).await?;
         assert!(report.confirmed.len() == 1 && other.contains_key(&key), "{report:?}");
@@ -472,14 +472,14 @@ impl Stage {
         let report = answered("refresh", own.refresh(secs(5))).await?;
         assert!(report.is_complete() && report.confirmed.len() == 1, "{report:?}");
         answered("close", own.close(secs(5))).await?;
-        assert!(self.struck().metrics().maps.is_empty());
+        assert!(self.target().metrics().maps.is_empty());
         Ok(())
     }
 
-    /// Lets no datagram pass between the first node and the struck one.
+    /// Blocks or unblocks datagrams between node 0 and the target node.
     fn block_datagrams(&self, is_blocked: bool) {
         let loss = if is_blocked { 1.0 } else { 0.0 };
-        for (from, to) in [(0, STRUCK), (STRUCK, 0)] {
+        for (from, to) in [(0, TARGET), (TARGET, 0)] {
             self.world.network.set_link(addr(from), addr(to), Link { loss, ..Link::default() });
         }
     }
@@ -488,9 +488,9 @@ impl Stage {
         self.strikes.hits().get(&pair).copied().unwrap_or(0)
     }
 
-    /// Checks that each message to an actor was handled, waits, or was lost in one of the panics.
+    /// Checks that each actor message was handled, is still queued, or was lost in an injected panic.
     fn account(&self) -> Result<(), String> {
-        let metrics = self.struck().metrics();
+        let metrics = self.target().metrics();
         for (actor, inbox) in &metrics.inboxes {
             if inbox.dropped + inbox.refused > 0 {
                 return Err(format!("{actor} lost messages: {inbox:?}"));
@@ -509,50 +509,50 @@ impl Stage {
 }
 
 async fn chaos(seed: u64, panics: usize, restarts: RestartPolicy) -> Result<(), String> {
-    let stage = Stage::set(seed, restarts).await;
+    let fixture = Fixture::set(seed, restarts).await;
     let pairs: Vec<Pair> = Strikes::pairs()
         .into_iter()
         .filter(|pair| LEAVING.iter().all(|(leaving, _)| leaving != pair))
         .collect();
     let strikes = async {
         for round in 0..panics - LEAVING.len() {
-            stage.strike(pairs[round % pairs.len()], round).await?;
+            fixture.strike(pairs[round % pairs.len()], round).await?;
         }
-        stage.account()
+        fixture.account()
     };
     tokio::select! {
         biased;
-        () = stage.churn() => unreachable!("churn never ends"),
+        () = fixture.churn() => unreachable!("churn never ends"),
         done = strikes => done?,
     }
-    answered("open", stage.struck().shared_counter("count")).await?.map_err(|error| error.to_string())?;
-    // Now it leaves, with one more panic on the way for each message of a leave, and once without.
+    answered("open", fixture.target().shared_counter("count")).await?.map_err(|error| error.to_string())?;
+    // Leave once with a panic for each leave-related message, and once without a panic.
     for (pair, announced) in
         LEAVING.map(|(pair, heard)| (Some(pair), heard)).into_iter().chain([(None, true)])
     {
         // The broadcast is sent before the leave message.
-        drop(stage.struck().broadcast_bytes(Broadcast::new("last words")));
+        drop(fixture.target().broadcast_bytes(Broadcast::new("last words")));
         if let Some(pair) = pair {
-            stage.strikes.arm(pair);
+            fixture.strikes.arm(pair);
         }
-        let report = answered("leave", stage.struck().leave(secs(5))).await?;
+        let report = answered("leave", fixture.target().leave(secs(5))).await?;
         assert_eq!(report.map(|report| report.announced), Ok(announced), "{pair:?}");
-        sleep(APART).await;
+        sleep(PANIC_INTERVAL).await;
     }
-    stage.account()?;
-    let never: Vec<_> = Strikes::pairs().into_iter().filter(|pair| stage.hits(*pair) == 0).collect();
-    if never.is_empty() { Ok(()) } else { Err(format!("never struck: {never:?}")) }
+    fixture.account()?;
+    let never: Vec<_> = Strikes::pairs().into_iter().filter(|pair| fixture.hits(*pair) == 0).collect();
+    if never.is_empty() { Ok(()) } else { Err(format!("never panicked: {never:?}")) }
 }
 
 #[test]
-fn panics_in_every_actor_at_every_message_harm_nobody() {
+fn panics_in_every_actor_and_message_do_not_affect_peers() {
     let panics = if cfg!(debug_assertions) { 2 * Strikes::pairs().len() } else { 1000 };
     let outcome = paused(chaos(11, panics, RestartPolicy::default()));
     assert_eq!(outcome, Ok(()));
 }
 
 #[test]
-fn panics_without_restarts_are_noticed_by_everybody() {
+fn panics_without_restarts_are_detected() {
     let outcome = paused(chaos(11, 20, RestartPolicy::never()));
     assert!(outcome.is_err(), "the test above would pass without restarts");
 }

@@ -1,6 +1,6 @@
-//! Whole clusters on an in-memory network, in virtual time. See `README.md` in this directory.
+//! Cluster tests on an in-memory network, in virtual time. See `README.md` in this directory.
 //!
-//! Plain `cargo test` runs this program. Modules that take long to compile or to run require the feature `full`,
+//! Plain `cargo test` runs this binary. Modules that are slow to compile or run require the `full` feature,
 //! which `cargo test --workspace` enables.
 
 mod actix_behaviour;

@@ -1,9 +1,9 @@
-//! Partitions: nodes that were apart, for minutes or for a day, are one cluster soon after the
-//! network is back, without anybody's help.
+//! Partition healing. After a partition of minutes or a day, the cluster must merge again promptly and
+//! without intervention.
 //!
-//! A release build has larger clusters and more seeds; `HEAL_SEEDS` says how many are apart for ten
-//! minutes. The longest test runs only with
-//! `cargo test --release -p memberlist-tests --features full partitions:: -- --ignored`.
+//! A release build uses larger clusters and more seeds. `HEAL_SEEDS` sets the number of seeds for the
+//! ten-minute partitions. The longest test runs only with `cargo test --release -p memberlist-tests
+//! --features full partitions:: -- --ignored`.
 
 use std::net::SocketAddr;
 use std::sync::Mutex;
@@ -18,18 +18,18 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::SliceRandom;
 use tokio::time::sleep;
 
-/// All views are the same within this time after the network is back.
-const SOON: Duration = secs(30);
+/// Maximum time for views to converge after the network heals.
+const HEAL_TIMEOUT: Duration = secs(30);
 
 const MINUTE: Duration = secs(60);
 
-/// Longer than a member that left is remembered, and than the last incarnation of one that was forgotten.
+/// Exceeds the retention of members that left, and of the last incarnation of reaped members.
 const DAY: Duration = secs(25 * 3600);
 
-/// Worlds that run at once.
+/// Number of simulations that run in parallel.
 const THREADS: usize = 2;
 
-/// A partition: so many nodes, of which some are apart from the others for a time.
+/// A partition that separates `apart` of `nodes` nodes from the rest for `time`.
 #[derive(Clone, Copy, Debug)]
 struct Split {
     nodes: usize,
@@ -41,16 +41,16 @@ struct Split {
 #[derive(Debug)]
 struct Outcome {
     seed: u64,
-    /// From the network's return until all views agreed.
+    /// Time from the end of the partition until all views converged.
     healed: Option<Duration>,
-    /// Suspicions that began until then, and in the half minute after.
+    /// Number of suspicions raised before convergence, and in the following 30 seconds.
     suspected: [u64; 2],
-    /// Datagrams until then, and each push/pull that somebody began.
+    /// Number of datagrams sent, and of push/pulls started, before convergence.
     datagrams: u64,
     exchanges: u64,
 }
 
-/// The sum of something over all nodes.
+/// Sums a metric over all nodes.
 fn sum(world: &World, of: impl Fn(&actix_memberlist::Metrics) -> u64) -> u64 {
     world.nodes.iter().map(|node| of(&node.metrics())).sum()
 }
@@ -59,7 +59,7 @@ fn suspicions(world: &World) -> u64 {
     sum(world, |metrics| metrics.suspect_messages)
 }
 
-/// Whether each of `alive` holds each of them, and nobody else, for alive, at the incarnation that it has itself.
+/// Returns whether each node in `alive` sees exactly those nodes as alive, at their current incarnations.
 fn agree(world: &World, alive: &[usize]) -> bool {
     let own: Vec<_> = alive.iter().map(|i| world.nodes[*i].view().local().clone()).collect();
     alive.iter().all(|i| {
@@ -85,11 +85,11 @@ async fn cluster(seed: u64, config: Config, nodes: usize) -> World {
     for node in &world.nodes[1..] {
         node.join(&["10.0.0.1:7946"]).await.expect("a node joins");
     }
-    world.wait_until(MINUTE, |world| agree(world, &all(world))).await.expect("all know each other");
+    world.wait_until(MINUTE, |world| agree(world, &all(world))).await.expect("the cluster forms");
     world
 }
 
-/// Some of the nodes, by chance, and the others.
+/// Splits the nodes into two random sides.
 fn sides(seed: u64, split: Split) -> [Vec<usize>; 2] {
     let mut one: Vec<_> = (0..split.nodes).collect();
     one.shuffle(&mut Xoshiro256PlusPlus::seed_from_u64(seed));
@@ -107,17 +107,17 @@ fn run(seed: u64, split: Split) -> Outcome {
         let [one, other] = sides(seed, split);
         world.network.partition(&addrs(&one), &addrs(&other));
         sleep(split.time).await;
-        // A node that is alone takes longer: it lowers its own health score first.
+        // Skip an isolated node, which converges more slowly because its local health degrades first.
         for side in [&one, &other].into_iter().filter(|side| side.len() > 1) {
-            assert!(agree(&world, side), "seed {seed}: a side is not whole after {:?}", split.time);
+            assert!(agree(&world, side), "seed {seed}: a side has not converged after {:?}", split.time);
         }
         let exchanges = |world: &World| sum(world, |metrics| metrics.states_dialled);
         let before = (suspicions(&world), world.network.stats().datagrams, exchanges(&world));
         world.network.heal();
         let all = all(&world);
-        let healed = world.wait_until(SOON, |world| agree(world, &all)).await;
+        let healed = world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all)).await;
         let then = (suspicions(&world), world.network.stats().datagrams, exchanges(&world));
-        sleep(SOON).await;
+        sleep(HEAL_TIMEOUT).await;
         Outcome {
             seed,
             healed: healed.filter(|_| agree(&world, &all)),
@@ -128,16 +128,16 @@ fn run(seed: u64, split: Split) -> Outcome {
     })
 }
 
-/// Waits until all agree, and checks that they go on to without a suspicion.
+/// Waits for views to converge, and asserts that they stay converged without new suspicions.
 async fn heals(world: &World, seed: u64) {
-    let healed = world.wait_until(SOON, |world| agree(world, &all(world))).await;
+    let healed = world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all(world))).await;
     assert!(healed.is_some(), "seed {seed}: {}", world.disagreements(world.nodes.len()));
     let before = suspicions(world);
-    sleep(SOON).await;
+    sleep(HEAL_TIMEOUT).await;
     assert!(agree(world, &all(world)) && suspicions(world) == before, "seed {seed}");
 }
 
-/// The same from many seeds. Of a hundred one may take longer.
+/// Runs a partition with many seeds. At most one seed in 100 may miss the expectations.
 fn campaign(split: Split, seeds: u64) {
     let (clock, next, outcomes) = (Clock::now(), AtomicU64::new(1), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -149,12 +149,12 @@ fn campaign(split: Split, seeds: u64) {
                         return;
                     }
                     let outcome = run(seed, split);
-                    outcomes.lock().expect("no world has failed").push(outcome);
+                    outcomes.lock().expect("no simulation panicked").push(outcome);
                 }
             });
         }
     });
-    let outcomes = outcomes.into_inner().expect("no world has failed");
+    let outcomes = outcomes.into_inner().expect("no simulation panicked");
     let mut times: Vec<_> = outcomes.iter().filter_map(|outcome| outcome.healed).collect();
     times.sort();
     let most = |of: fn(&Outcome) -> u64| outcomes.iter().map(of).max();
@@ -171,7 +171,7 @@ fn campaign(split: Split, seeds: u64) {
         most(|outcome| outcome.exchanges),
         clock.elapsed(),
     );
-    // In halves nobody has a reason to suspect anybody. One that was alone may still be suspecting the others.
+    // Healing two halves must cause no suspicions. An isolated node may still suspect its peers.
     let halves = split.apart > 1;
     let is_good = |outcome: &Outcome| {
         let [during, after] = outcome.suspected;
@@ -182,7 +182,7 @@ fn campaign(split: Split, seeds: u64) {
     assert!(bad.len() as u64 <= seeds / 100, "{bad:#?}");
 }
 
-/// Nodes and seeds of a campaign of ten minutes.
+/// Returns the number of nodes and of seeds for the ten-minute partitions.
 fn ten_minutes() -> (usize, u64) {
     let (nodes, usual) = if cfg!(debug_assertions) { (16, 3) } else { (100, 100) };
     let seeds =
@@ -190,18 +190,18 @@ fn ten_minutes() -> (usize, u64) {
     (nodes, seeds)
 }
 
-/// Whether a node that is cut off for two seconds, in which a member changes its metadata, gets
-/// them soon after.
+/// Isolates a node for two seconds while a member changes its metadata. Returns whether the node catches up
+/// within five seconds.
 fn catches_up(seed: u64, compare_views: bool) -> bool {
     paused(async move {
-        // What gossip misses would wait for an hour.
+        // An update that gossip misses would otherwise wait an hour for the next push/pull.
         let config = Config { compare_views, push_pull_interval: 60 * MINUTE, ..Config::lan() };
         let world = cluster(seed, config, 8).await;
-        // The push/pull that follows a join is over.
-        sleep(SOON).await;
-        assert_eq!(sum(&world, |metrics| metrics.settlings), 0, "nobody has missed anything");
+        // Wait for the push/pull that follows a join.
+        sleep(HEAL_TIMEOUT).await;
+        assert_eq!(sum(&world, |metrics| metrics.settlings), 0, "no node has missed an update");
         world.network.partition(&addrs(&[7]), &addrs(&[0, 1, 2, 3, 4, 5, 6]));
-        world.nodes[0].set_meta("new".into()).await.expect("it runs");
+        world.nodes[0].set_meta("new".into()).await.expect("the node is running");
         sleep(secs(2)).await;
         world.network.heal();
         let all = all(&world);
@@ -216,32 +216,32 @@ fn catches_up(seed: u64, compare_views: bool) -> bool {
 #[test]
 fn a_node_that_has_missed_updates_asks_for_them_when_view_digests_differ() {
     let [with, without] = [true, false].map(|on| (1..=8).filter(|seed| catches_up(*seed, on)).count());
-    // Without digests some get the update all the same: they suspect its sender, which refutes.
+    // Even without digests, the node may get the update, because it suspects the member, which then refutes.
     assert!(with == 8 && without <= 4, "{with} and {without} of 8");
 }
 
 #[test]
-fn halves_are_one_cluster_half_a_minute_after_ten_minutes_apart() {
+fn halves_merge_within_30s_after_a_ten_minute_partition() {
     let (nodes, seeds) = ten_minutes();
     campaign(Split { nodes, apart: nodes / 2, time: 10 * MINUTE }, seeds);
 }
 
 #[test]
-fn lone_node_is_back_half_a_minute_after_ten_minutes_apart() {
+fn isolated_node_rejoins_within_30s_after_a_ten_minute_partition() {
     let (nodes, seeds) = ten_minutes();
     campaign(Split { nodes, apart: 1, time: 10 * MINUTE }, seeds);
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "takes minutes when it is not built for speed")]
-fn ten_nodes_are_one_cluster_half_a_minute_after_25_hours_apart() {
+#[cfg_attr(debug_assertions, ignore = "takes minutes in a debug build")]
+fn ten_nodes_merge_within_30s_after_a_25_hour_partition() {
     campaign(Split { nodes: 10, apart: 5, time: DAY }, 2);
     campaign(Split { nodes: 10, apart: 1, time: DAY }, 2);
 }
 
 #[test]
 #[ignore = "takes minutes: `.ci/run nightly` runs it"]
-fn hundred_nodes_are_one_cluster_half_a_minute_after_25_hours_apart() {
+fn hundred_nodes_merge_within_30s_after_a_25_hour_partition() {
     paused(async {
         let world = cluster(1, Config::lan(), 100).await;
         let (alone, one, other) = ([0], (1..50).collect::<Vec<_>>(), (50..100).collect::<Vec<_>>());
@@ -254,7 +254,8 @@ fn hundred_nodes_are_one_cluster_half_a_minute_after_25_hours_apart() {
     });
 }
 
-/// Without reconnects the halves stay apart, so what the other tests see is no chance.
+/// Control test: without reconnection attempts, the halves stay apart. Healing in the other tests is
+/// therefore not accidental.
 #[test]
 fn halves_do_not_meet_again_with_a_heal_interval_of_zero() {
     paused(async {
@@ -269,7 +270,7 @@ fn halves_do_not_meet_again_with_a_heal_interval_of_zero() {
 }
 
 #[test]
-fn a_partition_in_one_direction_ends_as_well() {
+fn one_way_partition_heals() {
     for seed in 1..=3 {
         paused(async move {
             let world = cluster(seed, Config::lan(), 10).await;
@@ -279,7 +280,7 @@ fn a_partition_in_one_direction_ends_as_well() {
                 }
             }
             sleep(10 * MINUTE).await;
-            assert!(!agree(&world, &all(&world)), "seed {seed}: it was no partition");
+            assert!(!agree(&world, &all(&world)), "seed {seed}: the cut had no effect");
             world.network.heal();
             heals(&world, seed).await;
         });
@@ -294,12 +295,12 @@ fn deaths_leaves_and_restarts_during_a_partition_are_known_to_all_after_it() {
             let (one, other): (Vec<_>, Vec<_>) = (0..12).partition(|i| i % 2 == 0);
             world.network.partition(&addrs(&one), &addrs(&other));
             sleep(3 * MINUTE).await;
-            // Of each side one dies, one leaves, and one is restarted.
+            // On each side, one node crashes, one leaves and one restarts.
             for i in [2, 3] {
                 world.kill(i).await;
             }
             for i in [4, 5] {
-                world.nodes[i].leave(secs(5)).await.expect("it runs");
+                world.nodes[i].leave(secs(5)).await.expect("the node is running");
                 world.kill(i).await;
             }
             for i in [6, 7] {
@@ -308,19 +309,19 @@ fn deaths_leaves_and_restarts_during_a_partition_are_known_to_all_after_it() {
                 world.nodes[i] = world.builder(i).rng_seed(seed + 1000).start().await.expect("a node starts");
                 assert_ne!(world.nodes[i].view().local().id, run);
                 let seed_of_its_side = addr(i - 6).to_string();
-                world.nodes[i].join(&[&seed_of_its_side]).await.expect("it joins its side");
+                world.nodes[i].join(&[&seed_of_its_side]).await.expect("the node joins its side");
             }
             sleep(7 * MINUTE).await;
             world.network.heal();
             let alive = [0, 1, 6, 7, 8, 9, 10, 11];
-            // Those that were restarted have never heard of those that were gone by then.
+            // Restarted nodes never learn of members that were already gone.
             let stayed = [0, 1, 8, 9, 10, 11];
             let right = |world: &World| {
                 agree(world, &alive)
                     && [2, 3].iter().all(|i| world.all_hold(stayed, *i, MemberState::Dead))
                     && [4, 5].iter().all(|i| world.all_hold(stayed, *i, MemberState::Left))
             };
-            let healed = world.wait_until(SOON, right).await;
+            let healed = world.wait_until(HEAL_TIMEOUT, right).await;
             assert!(healed.is_some(), "seed {seed}: {}", world.disagreements(12));
             sleep(MINUTE).await;
             assert!(right(&world), "seed {seed}: {}", world.disagreements(12));
@@ -329,22 +330,22 @@ fn deaths_leaves_and_restarts_during_a_partition_are_known_to_all_after_it() {
 }
 
 #[test]
-fn restarted_node_that_joins_nobody_is_found() {
+fn restarted_node_without_seeds_is_found() {
     paused(async {
         let mut world = cluster(1, Config::lan(), 5).await;
         world.kill(2).await;
         let gone = world.wait_until(MINUTE, |world| world.all_hold([0, 1, 3, 4], 2, MemberState::Dead)).await;
         assert!(gone.is_some());
         world.nodes[2] = world.builder(2).rng_seed(1000).start().await.expect("a node starts");
-        let found = world.wait_until(SOON, |world| agree(world, &all(world))).await;
+        let found = world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all(world))).await;
         assert!(found.is_some(), "{}", world.disagreements(5));
     });
 }
 
 #[test]
-fn a_seed_that_was_out_of_reach_is_joined_once_it_is_there() {
+fn unreachable_seed_is_joined_once_it_is_reachable() {
     paused(async {
-        // Only nodes that are alone ask a source of seeds, so it is not the source that reunites these.
+        // Only isolated nodes query their seed source, so discovery cannot be what heals this partition.
         let config = Config { discover_interval: Duration::ZERO, ..Config::lan() };
         let mut world = World::new(1, config).unrecorded();
         world.network.partition(&addrs(&[0, 1]), &addrs(&[2, 3]));
@@ -356,25 +357,25 @@ fn a_seed_that_was_out_of_reach_is_joined_once_it_is_there() {
         sleep(10 * MINUTE).await;
         assert!(agree(&world, &[0, 1]) && agree(&world, &[2, 3]));
         world.network.heal();
-        assert!(world.wait_until(SOON, |world| agree(world, &all(world))).await.is_some());
+        assert!(world.wait_until(HEAL_TIMEOUT, |world| agree(world, &all(world))).await.is_some());
     });
 }
 
 #[test]
-fn a_whole_cluster_looks_for_nobody_and_never_for_one_that_left() {
+fn reconnects_target_only_dead_members() {
     paused(async {
         let world = cluster(1, Config::lan(), 6).await;
         sleep(10 * MINUTE).await;
-        world.nodes[5].leave(secs(5)).await.expect("it runs");
+        world.nodes[5].leave(secs(5)).await.expect("the node is running");
         sleep(10 * MINUTE).await;
         assert_eq!(sum(&world, |metrics| metrics.heal_attempts), 0);
         world.kill(4).await;
         sleep(10 * MINUTE).await;
-        // Four nodes, each with 120 intervals less the time in which the death was found.
+        // Four nodes each retry for 120 intervals, minus the time to detect the crash.
         let tried = sum(&world, |metrics| metrics.heal_attempts);
         assert!((400..=490).contains(&tried), "{tried} attempts");
         assert_eq!(sum(&world, |metrics| metrics.heals), 0);
-        assert_eq!(world.nodes[5].metrics().heal_attempts, 0, "it has left");
+        assert_eq!(world.nodes[5].metrics().heal_attempts, 0, "a node that has left does not reconnect");
     });
 }
 
@@ -385,7 +386,7 @@ fn dead_members_are_forgotten_in_time_and_not_revived_by_push_pull() {
         let config = Config { dead_retention: kept, left_retention: kept, ..Config::lan() };
         let world = cluster(1, config, 6).await;
         world.kill(4).await;
-        world.nodes[5].leave(secs(5)).await.expect("it runs");
+        world.nodes[5].leave(secs(5)).await.expect("the node is running");
         world.kill(5).await;
         sleep(kept - MINUTE).await;
         assert!(world.all_hold(0..4, 4, MemberState::Dead) && world.all_hold(0..4, 5, MemberState::Left));
@@ -394,11 +395,16 @@ fn dead_members_are_forgotten_in_time_and_not_revived_by_push_pull() {
             assert!((0..4).all(|i| world.state(i, 4).is_none() && world.state(i, 5).is_none()));
             sleep(secs(5)).await;
         }
-        // A member that was forgotten can join like any other node.
+        // A reaped member can join like any other node.
         let back = world.builder(4).rng_seed(1000).start().await.expect("a node starts");
-        back.join(&["10.0.0.1:7946"]).await.expect("it joins");
-        assert_eq!(back.ready(Until::Members(5), SOON).await, Ok(true));
-        assert!(world.wait_until(SOON, |world| world.all_hold(0..4, 4, MemberState::Alive)).await.is_some());
+        back.join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
+        assert_eq!(back.ready(Until::Members(5), HEAL_TIMEOUT).await, Ok(true));
+        assert!(
+            world
+                .wait_until(HEAL_TIMEOUT, |world| world.all_hold(0..4, 4, MemberState::Alive))
+                .await
+                .is_some()
+        );
     });
 }
 
@@ -413,8 +419,11 @@ fn a_join_merges_two_halves_that_have_forgotten_each_other() {
         assert!(world.state(0, 1).is_none() && world.state(1, 0).is_none());
         world.network.heal();
         sleep(MINUTE).await;
-        assert!(world.state(0, 1).is_none() && world.state(1, 0).is_none(), "nobody looks for the other");
-        let joined = world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("it joins");
+        assert!(
+            world.state(0, 1).is_none() && world.state(1, 0).is_none(),
+            "neither node tries to reconnect"
+        );
+        let joined = world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
         assert_eq!(joined.reached.len(), 1);
         assert!(agree(&world, &all(&world)), "{}", world.disagreements(2));
     });
@@ -423,7 +432,7 @@ fn a_join_merges_two_halves_that_have_forgotten_each_other() {
 #[test]
 fn new_nodes_find_the_other_half_of_a_partition_through_their_seeds() {
     paused(async {
-        // As above: the source of seeds is not asked again.
+        // Disable periodic queries of the seed source.
         let config = Config { discover_interval: Duration::ZERO, ..Config::lan() };
         let mut world = cluster(1, config, 6).await;
         world.network.partition(&addrs(&[0, 1, 2, 6, 7]), &addrs(&[3, 4, 5]));
@@ -438,10 +447,13 @@ fn new_nodes_find_the_other_half_of_a_partition_through_their_seeds() {
         }
         sleep(5 * MINUTE).await;
         assert!(agree(&world, &[6, 7]) && agree(&world, &[3, 4, 5]));
-        assert!([3, 4, 5].iter().all(|old| world.state(6, *old).is_none()), "it has heard of them");
+        assert!(
+            [3, 4, 5].iter().all(|old| world.state(6, *old).is_none()),
+            "the new node must not know the other side"
+        );
         world.network.heal();
         let alive = [3, 4, 5, 6, 7];
-        let found = world.wait_until(SOON, |world| agree(world, &alive)).await;
+        let found = world.wait_until(HEAL_TIMEOUT, |world| agree(world, &alive)).await;
         assert!(found.is_some(), "{}", world.disagreements(8));
     });
 }

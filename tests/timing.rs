@@ -6,7 +6,7 @@ use actix_memberlist::{Config, MemberState};
 use memberlist_protocol::membership::suspicion::Bounds;
 use memberlist_tests::{World, addr, paused, secs};
 
-/// From a crash to the moment at which the last survivor holds the node for dead.
+/// Crashes a node, and returns the time until the last survivor declares it dead.
 async fn crash(seed: u64, config: &Config, n: usize) -> Duration {
     let world = World::cluster(seed, config.clone(), n).await;
     world.kill(n - 1).await;
@@ -14,7 +14,7 @@ async fn crash(seed: u64, config: &Config, n: usize) -> Duration {
     let took = world.wait_until(secs(300), dead).await.expect("a crash is noticed");
     for node in &world.nodes {
         let wrong = node.view().all().filter(|m| m.state == MemberState::Dead).count();
-        assert!(wrong <= 1, "seed {seed}: somebody alive is held for dead");
+        assert!(wrong <= 1, "seed {seed}: a live node was declared dead");
     }
     took
 }
@@ -32,22 +32,23 @@ fn crash_is_known_to_all_within_the_bounds_of_the_paper() {
             "{n} nodes: median {:?} of at most {median:?}, worst {:?} of {worst:?}",
             times[10], times[19]
         );
-        assert!(times[19] <= worst, "{n} nodes: {:?} is more than {worst:?}", times[19]);
-        assert!(times[10] <= median, "{n} nodes: {:?} is more than {median:?}", times[10]);
+        assert!(times[19] <= worst, "{n} nodes: {:?} exceeds {worst:?}", times[19]);
+        assert!(times[10] <= median, "{n} nodes: {:?} exceeds {median:?}", times[10]);
     }
 }
 
-/// A process ends while one node is cut off, until the gossip of that is over. Returns the time from
-/// then until that node holds it for dead, too. It may have heard `one_accusation`.
-async fn missed_verdict(seed: u64, one_accusation: bool) -> Duration {
+/// Crashes a node while another node is isolated and misses the resulting gossip. Returns the time from the
+/// end of the partition until the isolated node declares the crashed node dead. If `has_suspicion` is set,
+/// the isolated node has already received one suspicion.
+async fn missed_dead_message(seed: u64, has_suspicion: bool) -> Duration {
     const NODES: usize = 40;
     let (late, ended) = (NODES - 2, NODES - 1);
     let world = World::cluster(seed, Config::lan(), NODES).await;
-    // The push/pulls that follow a join are over.
+    // Wait for the push/pulls that follow a join.
     tokio::time::sleep(secs(10)).await;
     let others: Vec<_> = (0..NODES).filter(|i| *i != late).map(addr).collect();
     world.network.partition(&[addr(late)], &others);
-    if one_accusation {
+    if has_suspicion {
         world.accuse(late, ended, "n000");
     }
     world.kill(ended).await;
@@ -58,9 +59,9 @@ async fn missed_verdict(seed: u64, one_accusation: bool) -> Duration {
 }
 
 #[test]
-fn node_that_has_missed_a_verdict_does_not_wait_out_its_suspicion() {
-    for one_accusation in [true, false] {
-        let times: Vec<_> = (0..8).map(|seed| paused(missed_verdict(seed, one_accusation))).collect();
+fn node_that_missed_a_dead_message_does_not_wait_for_the_suspicion_timeout() {
+    for has_suspicion in [true, false] {
+        let times: Vec<_> = (0..8).map(|seed| paused(missed_dead_message(seed, has_suspicion))).collect();
         println!("{times:?}");
         assert!(times.iter().all(|time| *time < secs(10)), "{times:?}");
     }

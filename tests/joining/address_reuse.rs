@@ -1,5 +1,5 @@
-//! Addresses that another cluster, or a member with a new name, has taken over: two clusters without
-//! labels or keys stay two.
+//! Address reuse by another cluster, or by a member with a new name. Two clusters must stay separate even
+//! without labels or keys.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn names(node: &Cluster) -> Vec<String> {
     names
 }
 
-/// Starts a node under that name, which joins node `seed` if there is one.
+/// Starts a node with the given name, and joins node `seed` if given.
 async fn started(world: &World, i: usize, name: &str, seed: Option<usize>) -> Cluster {
     let node = world.renamed(i, name).rng_seed(900 + i as u64).start().await.expect("a node starts");
     if let Some(seed) = seed {
@@ -28,28 +28,29 @@ async fn started(world: &World, i: usize, name: &str, seed: Option<usize>) -> Cl
     node
 }
 
-/// How a node gets the DNS name of the others.
+/// How a node is given the DNS name of its peers.
 #[derive(Clone, Copy, Debug)]
-enum Told {
-    ByProgram,
+enum Discovery {
+    ByApplication,
     BySource,
 }
 
-/// A cluster of nodes 1 and 2, to which the name "db" leads, and of node 0, which was given that name.
-async fn three(seed: u64, told: Told) -> (World, Names) {
-    // Only a node that is alone asks a source again, so its first answer has to last.
+/// Starts a cluster of three. The DNS name "db" resolves to nodes 1 and 2, and node 0 joins through that
+/// name.
+async fn three(seed: u64, told: Discovery) -> (World, Names) {
+    // Only an isolated node queries its seed source again, so the first result stays in use.
     let config = Config { discover_interval: Duration::ZERO, ..Config::lan() };
     let (mut world, names) = (World::new(seed, config).unrecorded(), Names::default());
     names.set("db", [1, 2].map(addr));
     let builder = world.builder(0).resolver(names.clone());
     let others = [started(&world, 1, "n001", None).await, started(&world, 2, "n002", Some(1)).await];
     let node = match told {
-        Told::ByProgram => {
+        Discovery::ByApplication => {
             let node = builder.start().await.expect("a node starts");
-            node.join(&["db"]).await.expect("they answer");
+            node.join(&["db"]).await.expect("the seeds answer");
             node
         }
-        Told::BySource => builder.seeds(FromDns::new("db")).start().await.expect("a node starts"),
+        Discovery::BySource => builder.seeds(FromDns::new("db")).start().await.expect("a node starts"),
     };
     assert_eq!(node.ready(Until::Members(3), MINUTE).await, Ok(true));
     world.nodes.push(node);
@@ -59,7 +60,7 @@ async fn three(seed: u64, told: Told) -> (World, Names) {
 
 #[test]
 fn former_address_of_a_dns_name_is_not_joined_again() {
-    for told in [Told::ByProgram, Told::BySource] {
+    for told in [Discovery::ByApplication, Discovery::BySource] {
         paused(async move {
             let (world, db) = three(1, told).await;
             world.kill(2).await;
@@ -80,15 +81,18 @@ fn former_address_of_a_dns_name_is_not_joined_again() {
 
 #[test]
 fn cluster_with_all_new_names_and_addresses_is_found_by_its_dns_name() {
-    for (told, places) in [(Told::ByProgram, [11, 12]), (Told::BySource, [11, 12]), (Told::ByProgram, [1, 2])]
-    {
+    for (told, places) in [
+        (Discovery::ByApplication, [11, 12]),
+        (Discovery::BySource, [11, 12]),
+        (Discovery::ByApplication, [1, 2]),
+    ] {
         paused(async move {
             let (world, db) = three(2, told).await;
             world.kill(1).await;
             world.kill(2).await;
             let alone = |world: &World| world.nodes[0].view().alive_count() == 1;
             assert!(world.wait_until(2 * MINUTE, alone).await.is_some());
-            // For a while the name is not known at all.
+            // The name temporarily fails to resolve.
             db.forget("db");
             sleep(2 * MINUTE).await;
             let [one, other] = places;
@@ -102,7 +106,7 @@ fn cluster_with_all_new_names_and_addresses_is_found_by_its_dns_name() {
     }
 }
 
-/// A cluster of three nodes, all of them killed, and the rejoin file of the first.
+/// Starts and kills a cluster of three. Returns the world and the rejoin file of node 0.
 async fn killed(seed: u64, config: Config) -> (World, MemoryStore) {
     let (mut world, store) = (World::new(seed, config).unrecorded(), MemoryStore::new());
     world.add(world.builder(0).memory_store(&store)).await;
@@ -120,14 +124,14 @@ fn rejoin_file_leads_only_to_members_of_its_own_cluster() {
     for wire in [Wire::Native, Wire::HashiCorp] {
         paused(async move {
             let (world, store) = killed(3, Config { wire, ..Config::lan() }).await;
-            // Another cluster gets the address of one of them.
+            // Another cluster takes over the address of node 1.
             let strangers = [started(&world, 1, "x0", None).await, started(&world, 12, "x1", Some(1)).await];
             let node =
                 world.builder(0).memory_store(&store).rng_seed(7).start().await.expect("a node starts");
             sleep(5 * MINUTE).await;
             assert_eq!(names(&node), ["n000"], "{wire:?}");
             assert!(strangers.iter().all(|node| names(node) == ["x0", "x1"]), "{wire:?}");
-            // The other one comes back, as another run, and is found where it was.
+            // Node 2 restarts as a new instance, and is found at its old address.
             let back = started(&world, 2, "n002", None).await;
             assert_eq!(node.ready(Until::Members(2), MINUTE).await, Ok(true), "{wire:?}");
             sleep(5 * MINUTE).await;
@@ -142,7 +146,7 @@ fn seed_address_is_joined_again_whatever_node_has_it_now() {
     paused(async {
         let mut world = World::new(4, Config::lan()).unrecorded();
         world.start(2).await;
-        world.nodes[0].join(&[&addr(1).to_string()]).await.expect("it answers");
+        world.nodes[0].join(&[&addr(1).to_string()]).await.expect("the peer answers");
         world.kill(1).await;
         let dead = |world: &World| world.state(0, 1) == Some(MemberState::Dead);
         assert!(world.wait_until(2 * MINUTE, dead).await.is_some());

@@ -1,5 +1,5 @@
-//! Admission to a cluster: allowed networks, versions that understand each other, other wire versions, and the address by
-//! which a node is known that is bound to all addresses of its host.
+//! Cluster admission: allowed networks, version compatibility, other wire versions, and the advertised
+//! address of a node that binds to all interfaces.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +20,7 @@ fn allowing(nets: &[&str]) -> Config {
     Config { cidrs_allowed: Some(nets), ..Config::lan() }
 }
 
-/// A node with settings of its own, somewhere in a world.
+/// Starts a node with the given name, address and configuration.
 async fn node(world: &World, name: &str, at: &str, config: Config) -> Cluster {
     let node = world.renamed(0, name).config(config).bind(at.parse().expect("an address"));
     node.rng_seed(name.bytes().map(u64::from).sum()).start().await.expect("a node starts")
@@ -42,7 +42,7 @@ fn dropped(node: &Cluster, reason: &str) -> u64 {
 }
 
 #[test]
-fn members_of_different_networks_that_one_list_covers_meet() {
+fn nodes_in_different_allowed_networks_can_join() {
     paused(async {
         let world = World::new(14, Config::lan());
         let a = node(&world, "a", "10.1.0.1:7946", allowing(&["10.0.0.0/8"])).await;
@@ -63,22 +63,22 @@ fn packets_and_members_outside_the_allowed_networks_are_dropped() {
         let b = node(&world, "b", "10.2.0.1:7946", allowing(&list)).await;
         join(&b, "10.1.0.1").await.expect("b is allowed");
 
-        // A rogue allows everybody, and is let in by nobody.
+        // The rogue node allows all networks, but no member allows the rogue's network.
         let rogue = node(&world, "rogue", "10.3.0.1:7946", Config::lan()).await;
         let refused = join(&rogue, "10.1.0.1").await;
         assert!(matches!(refused, Err(JoinError::NoAnswer(_))), "{refused:?}");
-        assert_eq!(names(&rogue), ["rogue"], "it is told nothing either");
+        assert_eq!(names(&rogue), ["rogue"], "the rogue must not learn of any member");
         assert_eq!(dropped(&a, "not_allowed_stream"), 1);
-        assert_eq!(a.metrics().streams_accepted, 1, "that of b; nothing of the other was read");
+        assert_eq!(a.metrics().streams_accepted, 1, "only the stream from b is accepted");
 
-        // Those inside do not dial outside.
+        // Members do not dial addresses outside the allowed networks.
         let outside = "10.3.0.1:7946".parse().expect("an address");
         assert_eq!(join(&a, "10.3.0.1").await, Err(JoinError::NotAllowed(outside)));
 
-        // A member without a list accepts the rogue, but brings it into no other member's table.
+        // A member without an allow list accepts the rogue, but does not spread it to other members.
         let open = node(&world, "open", "10.2.0.2:7946", Config::lan()).await;
-        join(&open, "10.1.0.1").await.expect("it is allowed");
-        join(&rogue, "10.2.0.2").await.expect("it takes everybody");
+        join(&open, "10.1.0.1").await.expect("the address is allowed");
+        join(&rogue, "10.2.0.2").await.expect("the seed allows all networks");
         tokio::time::sleep(secs(60)).await;
         assert_eq!(names(&open), ["a", "b", "open", "rogue"]);
         for node in [&a, &b] {
@@ -114,7 +114,7 @@ fn empty_network_list_isolates_a_node_and_self_denial_stops_its_start() {
         assert_eq!((names(&alone), alone.view().local().state), (vec!["alone".into()], MemberState::Alive));
 
         let denied = world.builder(3).config(allowing(&["192.168.0.0/16"])).start().await;
-        let Err(StartError::Config(error)) = denied else { panic!("it starts") };
+        let Err(StartError::Config(error)) = denied else { panic!("the start must fail") };
         assert_eq!(error.field, "cidrs_allowed");
         assert!(error.limit.contains("10.0.0.4"), "{error}");
     });
@@ -133,7 +133,7 @@ fn incompatible_version_is_refused_on_both_sides() {
         for (dialler, at) in [(&new, "10.0.0.1"), (&old, "10.0.0.2")] {
             assert_eq!(join(dialler, at).await, Err(JoinError::Refused(Refusal::Version)));
         }
-        // Each has refused once as the one that was dialled.
+        // Each node has refused one incoming join.
         assert_eq!([&old, &new].map(|node| dropped(node, "refused_version")), [1, 1]);
         assert_eq!([&old, &new].map(names), [["old"], ["new"]]);
     });
@@ -146,21 +146,25 @@ fn member_between_two_versions_spreads_neither_to_the_other() {
         let old = node(&world, "old", "10.0.0.1:7946", speaking(1, 1, 1)).await;
         let both = node(&world, "both", "10.0.0.2:7946", speaking(1, 2, 1)).await;
         let new = node(&world, "new", "10.0.0.3:7946", speaking(1, 2, 2)).await;
-        join(&both, "10.0.0.1").await.expect("they understand each other");
-        join(&new, "10.0.0.2").await.expect("they understand each other");
+        join(&both, "10.0.0.1").await.expect("the versions are compatible");
+        join(&new, "10.0.0.2").await.expect("the versions are compatible");
         tokio::time::sleep(secs(120)).await;
         let expected = [vec!["both", "old"], vec!["both", "new", "old"], vec!["both", "new"]];
         assert_eq!([&old, &both, &new].map(names), expected);
         assert!(dropped(&old, "incompatible") > 0 && dropped(&new, "incompatible") > 0);
         for node in [&old, &both, &new] {
-            assert_eq!(dropped(node, "refused_version"), 0, "a push/pull counts, whoever else is in it");
+            assert_eq!(
+                dropped(node, "refused_version"),
+                0,
+                "a push/pull is accepted even if it lists incompatible members"
+            );
             assert!(node.view().all().all(|m| m.state == MemberState::Alive), "{:?}", node.view());
         }
         assert_eq!(both.view().get("new").map(|m| m.versions.delegate.current), Some(2));
     });
 }
 
-/// A connection that takes nothing any more, but still has an answer to be read.
+/// A connection that rejects writes but still has a response to read.
 struct HalfClosed(&'static [u8]);
 
 impl AsyncRead for HalfClosed {
@@ -186,7 +190,7 @@ impl AsyncWrite for HalfClosed {
     }
 }
 
-/// Has every dial of a network give a [`HalfClosed`] connection.
+/// Makes every dial return a [`HalfClosed`] connection.
 #[derive(Clone)]
 struct HalfClosing(&'static [u8]);
 
@@ -213,7 +217,7 @@ fn a_peer_that_is_refused_while_it_still_writes_reads_the_reason() {
     });
 }
 
-/// A network with a host that the test describes.
+/// A network with host interfaces that the test defines.
 struct On<N>(N, Host);
 
 impl<N: Network> Network for On<N> {
@@ -232,18 +236,18 @@ fn host(ips: &[&str]) -> Host {
 }
 
 #[test]
-fn node_bound_to_all_addresses_is_known_by_one_of_its_host() {
+fn node_bound_to_all_interfaces_advertises_a_host_address() {
     paused(async {
         let world = World::new(1, Config::lan());
         let start = |host| {
             let anywhere = "0.0.0.0:7946".parse().expect("an address");
             world.builder(0).bind(anywhere).network(On(world.network.clone(), host)).start()
         };
-        let node = start(host(&["127.0.0.1", "169.254.0.1", "192.168.7.7"])).await.expect("it starts");
+        let node = start(host(&["127.0.0.1", "169.254.0.1", "192.168.7.7"])).await.expect("the node starts");
         assert_eq!(node.view().local().addr, "192.168.7.7:7946".parse().expect("an address"));
 
         let nowhere = start(host(&["127.0.0.1", "169.254.0.1"])).await;
-        let Err(StartError::Config(error)) = nowhere else { panic!("it starts") };
+        let Err(StartError::Config(error)) = nowhere else { panic!("the start must fail") };
         assert!(error.field == "advertise" && error.limit.contains(".advertise_addr(..)"), "{error}");
     });
 }

@@ -1,5 +1,5 @@
-//! Two clusters on one network, which never become one: not by seeds that lead to the wrong place, not when one takes over
-//! the other's addresses, and not by a man in the middle who relays what they say.
+//! Two clusters on one network must never merge, even with wrong seeds, reused addresses, or a man in the
+//! middle that relays their traffic.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,44 +15,44 @@ use tokio::time::{sleep, timeout};
 
 use super::names;
 
-/// A node whose seeds are all addresses of both clusters, for ever.
-async fn node(world: &World, i: usize, name: &str, at: SocketAddr, mark: Mark) -> Cluster {
+/// Starts a node whose seeds are the addresses of both clusters.
+async fn node(world: &World, i: usize, name: &str, at: SocketAddr, mark: Credentials) -> Cluster {
     let seeds: Vec<_> = (0..20).map(|i| addr(i).to_string()).collect();
     let builder = world.renamed(i, name).bind(at).seeds(seeds);
-    marked(builder, mark).start().await.expect("it starts")
+    with_credentials(builder, mark).start().await.expect("the node starts")
 }
 
-/// Members of each cluster.
+/// Number of members per cluster.
 const NODES: usize = 5;
 
-/// The members of the first cluster that are killed, and whose addresses nodes of the second take.
+/// Members of the first cluster that are killed. Nodes of the second cluster take over their addresses.
 const TAKEN: [usize; 2] = [3, 4];
 
-/// What keeps two clusters apart.
+/// The label and key that separate two clusters.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct Credentials {
     label: &'static str,
     key: Option<u8>,
 }
 
-const MARKS: [[Mark; 2]; 4] = [
-    [Mark { label: "ours", key: None }, Mark { label: "them", key: None }],
-    [Mark { label: "", key: Some(1) }, Mark { label: "", key: Some(2) }],
-    [Mark { label: "ours", key: Some(1) }, Mark { label: "them", key: Some(1) }],
-    [Mark { label: "ours", key: Some(1) }, Mark { label: "them", key: Some(2) }],
+const CREDENTIALS: [[Credentials; 2]; 4] = [
+    [Credentials { label: "ours", key: None }, Credentials { label: "them", key: None }],
+    [Credentials { label: "", key: Some(1) }, Credentials { label: "", key: Some(2) }],
+    [Credentials { label: "ours", key: Some(1) }, Credentials { label: "them", key: Some(1) }],
+    [Credentials { label: "ours", key: Some(1) }, Credentials { label: "them", key: Some(2) }],
 ];
 
-fn marked(builder: ClusterBuilder, mark: Mark) -> ClusterBuilder {
+fn with_credentials(builder: ClusterBuilder, mark: Credentials) -> ClusterBuilder {
     let builder = builder.label(mark.label);
     match mark.key {
-        Some(n) => builder.key(Key::from_bytes(&[n; 32]).expect("long enough")),
+        Some(n) => builder.key(Key::from_bytes(&[n; 32]).expect("a valid key length")),
         None => builder,
     }
 }
 
 #[test]
-fn two_clusters_never_merge_also_when_one_takes_over_the_others_addresses() {
-    for (seed, [ours, theirs]) in (1..).zip(MARKS) {
+fn two_clusters_never_merge_even_when_addresses_are_reused() {
+    for (seed, [ours, theirs]) in (1..).zip(CREDENTIALS) {
         paused(async move {
             let mut world = World::new(seed, Config { push_pull_interval: secs(5), ..Config::lan() });
             for i in 0..NODES {
@@ -69,14 +69,17 @@ fn two_clusters_never_merge_also_when_one_takes_over_the_others_addresses() {
             }
             for i in TAKEN {
                 world.nodes[i].shutdown().await;
-                // One takes the name as well.
+                // One node takes over the name as well.
                 let name = if i == TAKEN[0] { format!("n{i:03}") } else { format!("m{i:03}") };
                 others.push(node(&world, 10 + i, &name, addr(i), theirs).await);
             }
             let formed = |_: &World| others.iter().all(|node| node.view().alive_count() == NODES);
             world.wait_until(secs(60), formed).await.expect("the second cluster forms");
             let dead = |w: &World| TAKEN.iter().all(|i| w.all_hold(0..3, *i, MemberState::Dead));
-            world.wait_until(secs(60), dead).await.expect("those who vanished are dead to the first one");
+            world
+                .wait_until(secs(60), dead)
+                .await
+                .expect("the first cluster declares the killed members dead");
             for _ in 0..60 {
                 sleep(secs(5)).await;
                 assert!(dead(&world), "{ours:?} {theirs:?}");
@@ -89,7 +92,7 @@ fn two_clusters_never_merge_also_when_one_takes_over_the_others_addresses() {
                     assert_eq!(names(node), ["m000", "m001", "m002", "m004", "n003"]);
                 }
             }
-            // Their packets have reached each other all the time.
+            // Confirm that the clusters did receive each other's packets.
             let (reason, refusal) = match ours.label == theirs.label {
                 true => ("sealed", Refusal::Key),
                 false => ("label", Refusal::Label),
@@ -97,20 +100,26 @@ fn two_clusters_never_merge_also_when_one_takes_over_the_others_addresses() {
             let met: u64 = world.nodes[..3].iter().map(|node| node.metrics().dropped[reason]).sum();
             assert!(met > 10, "{reason}: {met}");
             assert!(world.nodes[0].peer(&others[0].view().local().id.clone()).is_none());
-            let why = world.nodes[0].join(&[&addr(TAKEN[0]).to_string()]).await.expect_err("a stranger");
+            let why = world.nodes[0]
+                .join(&[&addr(TAKEN[0]).to_string()])
+                .await
+                .expect_err("the seed belongs to another cluster");
             assert_eq!(why, JoinError::Refused(refusal));
             let sent = world.nodes[0].send_to_address(addr(TAKEN[0]), Bytes::from_static(b"x"));
-            assert!(!matches!(sent, Err(SendError::Gone)), "an address is an address");
+            assert!(
+                !matches!(sent, Err(SendError::Gone)),
+                "sending to an address does not require membership"
+            );
         });
     }
 }
 
-/// Passes streams on from one address to another, with one label in place of the other.
+/// Proxies streams from `at` to `to`, replacing the first label with the second.
 async fn between(world: &World, at: SocketAddr, to: SocketAddr, labels: [&[u8]; 2]) {
     let endpoint = world.network.bind(at).await.expect("a free address");
     loop {
         let accepted = std::future::poll_fn(|cx| endpoint.poll_accept(cx)).await;
-        let (mut one, _) = accepted.expect("it works");
+        let (mut one, _) = accepted.expect("accept succeeds");
         let Ok(mut other) = endpoint.dial(to).await else { continue };
         let mut first = [0; 64];
         let Ok(len) = one.read(&mut first).await else { continue };
@@ -125,18 +134,18 @@ async fn between(world: &World, at: SocketAddr, to: SocketAddr, labels: [&[u8]; 
 }
 
 #[test]
-fn man_in_the_middle_who_changes_labels_merges_no_clusters_of_one_key() {
+fn rewriting_labels_cannot_merge_clusters_that_share_a_key() {
     paused(async {
-        let [_, _, [ours, theirs], _] = MARKS;
+        let [_, _, [ours, theirs], _] = CREDENTIALS;
         let mut world = World::new(7, Config::lan());
-        world.add(marked(world.builder(0), ours)).await;
-        world.add(marked(world.builder(1), theirs)).await;
+        world.add(with_credentials(world.builder(0), ours)).await;
+        world.add(with_credentials(world.builder(1), theirs)).await;
         let relay = SocketAddr::from(([10, 9, 9, 9], 7946));
         let change = between(&world, relay, addr(0), [b"them", b"ours"]);
         let joined = async {
             let joined = world.nodes[1].join(&["10.9.9.9:7946"]).await;
             // The stream cannot be decrypted, and no member was added.
-            assert_eq!(joined.expect_err("it does not open"), JoinError::Refused(Refusal::Key));
+            assert_eq!(joined.expect_err("decryption fails"), JoinError::Refused(Refusal::Key));
             assert_eq!(world.nodes[0].metrics().dropped["seal"], 1);
             assert!(world.nodes.iter().all(|node| node.view().all().count() == 1));
         };
@@ -151,39 +160,39 @@ fn man_in_the_middle_who_changes_labels_merges_no_clusters_of_one_key() {
 #[test]
 fn man_in_the_middle_who_relays_streams_in_one_cluster_changes_nothing() {
     paused(async {
-        let [_, _, [ours, _], _] = MARKS;
+        let [_, _, [ours, _], _] = CREDENTIALS;
         let mut world = World::new(8, Config::lan());
         for i in 0..2 {
-            world.add(marked(world.builder(i), ours)).await;
+            world.add(with_credentials(world.builder(i), ours)).await;
         }
         let relay = SocketAddr::from(([10, 9, 9, 9], 7946));
         tokio::select! {
             biased;
-            // As through any other router.
-            joined = world.nodes[1].join(&["10.9.9.9:7946"]) => drop(joined.expect("it joins")),
+            // The relay acts like any router.
+            joined = world.nodes[1].join(&["10.9.9.9:7946"]) => drop(joined.expect("the join succeeds")),
             () = between(&world, relay, addr(0), [b"none", b"none"]) => {}
         }
     });
 }
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
 #[test]
-fn nodes_join_only_others_of_their_own_label() {
+fn nodes_join_only_peers_with_the_same_label() {
     paused(async {
         let world = World::new(1, Config::lan());
-        let a = world.builder(0).label("one").start().await.expect("it starts");
-        let b = world.builder(1).label("another").start().await.expect("it starts");
+        let a = world.builder(0).label("one").start().await.expect("the node starts");
+        let b = world.builder(1).label("another").start().await.expect("the node starts");
         assert_eq!(b.join(&["10.0.0.1:7946"]).await.unwrap_err(), JoinError::Refused(Refusal::Label));
         assert!(a.metrics().dropped["label"] > 0);
-        let none = world.builder(2).start().await.expect("it starts");
+        let none = world.builder(2).start().await.expect("the node starts");
         assert!(none.join(&["10.0.0.1:7946"]).await.is_err() && a.join(&["10.0.0.3:7946"]).await.is_err());
-        let c = world.builder(3).label("one").start().await.expect("it starts");
-        c.join(&["10.0.0.1:7946"]).await.expect("it is the same label");
+        let c = world.builder(3).label("one").start().await.expect("the node starts");
+        c.join(&["10.0.0.1:7946"]).await.expect("the labels match");
         for node in [&a, &c] {
-            assert_eq!(node.ready(Until::Members(2), SOON).await, Ok(true));
+            assert_eq!(node.ready(Until::Members(2), TIMEOUT).await, Ok(true));
         }
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         assert_eq!([&a, &b, &none, &c].map(|node| node.view().all().count()), [2, 1, 1, 2]);
     });
 }

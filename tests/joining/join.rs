@@ -1,5 +1,5 @@
-//! Joining through seeds: each node is counted once, a taken name is refused on both sides, and seeds that never answer hold
-//! up nobody, however many they are.
+//! Joining through seeds. Each node is counted once, both sides refuse a duplicate name, and any number of
+//! unresponsive seeds does not delay a join.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +8,7 @@ use actix_memberlist::{Cluster, Config, JoinError, MemberEvent, MemberState, Ref
 use memberlist_tests::{AT_ONCE, World, addr, drain, events, ms, paused, secs, seed, silent};
 use tokio::time::{Instant, sleep, timeout};
 
-/// The members that a node knows, by name: state, run, address.
+/// Returns the state, instance ID and address of each known member, by name.
 fn table(node: &Cluster) -> BTreeMap<String, (MemberState, u64, SocketAddr)> {
     node.view().all().map(|m| (m.name().to_owned(), (m.state, m.id.run(), m.addr))).collect()
 }
@@ -48,11 +48,15 @@ fn seed_without_a_port_means_the_default_one_to_a_node_on_a_random_port() {
 fn unreachable_seed_without_a_port_is_reported_with_the_port_tried() {
     paused(async {
         let world = World::cluster(16, Config::lan(), 1).await;
-        let node =
-            world.builder(1).bind(SocketAddr::new(addr(1).ip(), 8000)).start().await.expect("it starts");
-        let told = node.join(&["10.0.0.1"]).await.expect_err("nobody has that port").to_string();
+        let node = world
+            .builder(1)
+            .bind(SocketAddr::new(addr(1).ip(), 8000))
+            .start()
+            .await
+            .expect("the node starts");
+        let told = node.join(&["10.0.0.1"]).await.expect_err("no node listens on that port").to_string();
         assert!(told.contains("10.0.0.1:8000") && told.ends_with("(did you mean 7946?)"), "{told}");
-        let told = node.join(&["10.0.0.1:8000"]).await.expect_err("nobody has that port").to_string();
+        let told = node.join(&["10.0.0.1:8000"]).await.expect_err("no node listens on that port").to_string();
         assert!(!told.contains("7946"), "{told}");
     });
 }
@@ -61,7 +65,7 @@ fn unreachable_seed_without_a_port_is_reported_with_the_port_tried() {
 fn join_of_no_seeds_or_of_the_node_itself_is_an_error() {
     paused(async {
         let world = World::new(15, Config::lan());
-        // The others know it by an address that is not the one it is bound to.
+        // The advertised address differs from the bind address.
         let away = addr(400);
         let node = world.builder(0).advertise(away).start().await.expect("a node starts");
         assert_eq!(node.view().local().addr, away);
@@ -69,7 +73,8 @@ fn join_of_no_seeds_or_of_the_node_itself_is_an_error() {
         for own in [away.to_string(), seed(0), "[::ffff:10.0.0.1]:7946".into(), format!("n000/{away}")] {
             assert_eq!(node.join(&[&own]).await.err(), Some(JoinError::Oneself), "{own}");
         }
-        let both = node.join(&[&seed(0), &away.to_string()]).await.expect_err("it is alone");
+        let both =
+            node.join(&[&seed(0), &away.to_string()]).await.expect_err("both seeds are the node itself");
         assert!(matches!(both, JoinError::NoneReached(failed) if failed.len() == 2));
         assert_eq!(node.view().all().count(), 1);
     });
@@ -81,7 +86,7 @@ fn joiner_with_a_taken_name_is_refused_on_both_sides() {
         let world = World::cluster(17, Config::lan(), 3).await;
         let before: Vec<_> = world.nodes.iter().map(table).collect();
         let mut watch = events(&world.nodes[0], Replay::None);
-        // Another n001.
+        // A second node named n001.
         let rival = world.builder(1).bind(addr(7)).rng_seed(1).start().await.expect("a node starts");
         for at in [0, 1, 2] {
             let error = rival.join(&[&seed(at)]).await.expect_err("the name is taken");
@@ -109,14 +114,14 @@ fn node_with_a_taken_name_cannot_be_joined_either() {
             let joined = world.nodes[joiner].join(&[&seed(7)]).await;
             sleep(secs(120)).await;
             assert_eq!(world.nodes.iter().map(table).collect::<Vec<_>>(), before);
-            assert_eq!(rival.view().all().count(), 1, "one-sided: {:?}", rival.view());
+            assert_eq!(rival.view().all().count(), 1, "the join succeeded on one side: {:?}", rival.view());
             assert_eq!(joined.err(), Some(JoinError::Refused(Refusal::NameTaken)), "by n{joiner:03}");
         }
     });
 }
 
-/// A node alone, and 200 seeds: ten live ones at the end, before them some that refuse, and before those
-/// `cut` that never answer.
+/// Returns a world of unjoined nodes and 200 seeds. The first `cut` seeds never answer, the last ten are
+/// live, and the rest refuse connections.
 async fn with_seeds(cut: usize) -> (World, Vec<String>) {
     let mut world = World::new(32, silent());
     world.start(11).await;
@@ -128,11 +133,11 @@ async fn with_seeds(cut: usize) -> (World, Vec<String>) {
 }
 
 #[test]
-fn join_tries_its_seeds_side_by_side_and_reports_on_each() {
+fn join_tries_seeds_concurrently_and_reports_each_result() {
     paused(async {
         let (world, seeds) = with_seeds(20).await;
         let start = Instant::now();
-        let joined = world.nodes[0].join_seeds(&seeds).await.expect("ten live");
+        let joined = world.nodes[0].join_seeds(&seeds).await.expect("ten seeds are live");
         assert!(start.elapsed() <= Config::lan().join_timeout + AT_ONCE, "{:?}", start.elapsed());
         assert_eq!(joined.reached.len(), 10);
         assert!(joined.failed.iter().map(|(seed, _)| seed).eq(&seeds[..190]), "{:?}", joined.failed);
@@ -143,7 +148,7 @@ fn join_tries_its_seeds_side_by_side_and_reports_on_each() {
 }
 
 #[test]
-fn seeds_that_never_answer_do_not_keep_a_join_from_those_that_do() {
+fn unresponsive_seeds_do_not_block_live_seeds() {
     paused(async {
         let (world, seeds) = with_seeds(190).await;
         let joined = world.nodes[0].join_seeds(&seeds).await;
@@ -152,7 +157,7 @@ fn seeds_that_never_answer_do_not_keep_a_join_from_those_that_do() {
 }
 
 #[test]
-fn dropped_join_dials_nobody_any_more() {
+fn cancelled_join_stops_dialling() {
     paused(async {
         let (world, mut seeds) = with_seeds(190).await;
         seeds.reverse();
@@ -160,7 +165,7 @@ fn dropped_join_dials_nobody_any_more() {
             world.network.cut(addr(0), addr(i));
         }
         assert!(timeout(secs(1), world.nodes[0].join_seeds(&seeds)).await.is_err());
-        // The node's actors are told of it by a message.
+        // The cancellation reaches the node's actors asynchronously.
         sleep(AT_ONCE).await;
         let before = world.network.stats();
         assert!(before.dials > 0);
@@ -182,7 +187,7 @@ fn a_thousand_seeds_of_which_half_are_dead_are_joined_within_two_seconds() {
         for i in black.clone() {
             world.network.cut(addr(0), addr(i));
         }
-        // 250 that never answer come first, then 250 that refuse, then 500 for fifty nodes that live.
+        // The seeds are 250 unresponsive addresses, 250 that refuse connections, and 500 for 50 live nodes.
         let dead = black.chain(450..700);
         let alive = (0..500).map(|i| 1 + i % live);
         let seeds: Vec<String> = dead.chain(alive).map(seed).collect();
@@ -192,14 +197,14 @@ fn a_thousand_seeds_of_which_half_are_dead_are_joined_within_two_seconds() {
             start.elapsed()
         });
         assert!(took <= secs(2), "{took:?}");
-        let joined = joined.expect("half of them answer");
+        let joined = joined.expect("half of the seeds answer");
         assert!(start.elapsed() <= Config::lan().join_timeout + ms(10), "{:?}", start.elapsed());
         assert_eq!((joined.reached.len(), joined.failed.len()), (live, 500));
     });
 }
 
 #[test]
-fn many_silent_seeds_do_not_use_up_the_streams_of_a_node() {
+fn unresponsive_seeds_do_not_exhaust_streams() {
     paused(async {
         let mut world = World::new(6, silent());
         world.start(2).await;
@@ -207,7 +212,7 @@ fn many_silent_seeds_do_not_use_up_the_streams_of_a_node() {
             world.network.cut(addr(0), addr(i));
         }
         let seeds: Vec<String> = (200..1100).chain([1]).map(seed).collect();
-        let joined = world.nodes[0].join_seeds(&seeds).await.expect("the last one answers");
+        let joined = world.nodes[0].join_seeds(&seeds).await.expect("the last seed answers");
         assert_eq!((joined.reached.len(), joined.failed.len()), (1, 900));
         assert!(joined.failed.iter().all(|(_, error)| *error == JoinError::Timeout));
         assert_eq!(world.nodes[0].metrics().dropped["too_many_streams"], 0);
@@ -215,13 +220,13 @@ fn many_silent_seeds_do_not_use_up_the_streams_of_a_node() {
 }
 
 #[test]
-fn a_bad_seed_is_named_and_the_good_ones_count() {
+fn invalid_seed_is_reported_and_valid_seeds_are_joined() {
     paused(async {
         let world = World::cluster(4, Config::lan(), 2).await;
-        let error = world.nodes[1].join(&["no-host!"]).await.expect_err("it is no seed");
+        let error = world.nodes[1].join(&["no-host!"]).await.expect_err("the seed is invalid");
         assert!(matches!(&error, JoinError::BadSeed { seed, .. } if seed == "no-host!"), "{error}");
         let long = "x!".repeat(10_000);
-        let joined = world.nodes[1].join(&[&long, "10.0.0.1:0", &seed(0)]).await.expect("one is good");
+        let joined = world.nodes[1].join(&[&long, "10.0.0.1:0", &seed(0)]).await.expect("one seed is valid");
         assert_eq!(joined.reached, [world.nodes[0].view().local().id.clone()]);
         let [(_, JoinError::BadSeed { seed, .. }), (_, JoinError::BadSeed { reason, .. })] =
             &joined.failed[..]

@@ -1,4 +1,4 @@
-//! Joining: seeds and where they come from, who is let in, and restarts.
+//! Joining: seeds, seed sources, admission and restarts.
 
 use actix_memberlist::Cluster;
 
@@ -12,7 +12,7 @@ mod resolver;
 mod restart;
 mod seed_restart;
 
-/// The names of all members that a node knows, in order.
+/// Returns the sorted names of all members that a node knows.
 fn names(node: &Cluster) -> Vec<String> {
     let mut names: Vec<_> = node.view().all().map(|member| member.name().to_owned()).collect();
     names.sort();

@@ -1,4 +1,4 @@
-//! Seeds that are names, with a resolver that the test controls.
+//! Host names as seeds, with a mock resolver.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -14,7 +14,7 @@ use memberlist_tests::loopback::started;
 use memberlist_tests::{World, addr, ms, paused, secs, silent};
 use tokio::time::{Instant, sleep, timeout};
 
-/// A resolver with the names that a test sets. It counts all calls, and those that are running.
+/// A mock resolver with configurable names. Counts total and in-flight calls.
 #[derive(Clone, Default)]
 pub(super) struct Names {
     hosts: Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>,
@@ -70,10 +70,10 @@ fn a_name_with_dead_addresses_is_joined_as_soon_as_one_answers() {
         for i in 500..520 {
             world.network.cut(addr(1), addr(i));
         }
-        // Twenty that never answer, twenty that refuse, and one.
+        // Twenty addresses never answer, twenty refuse connections, and one is live.
         names.set("some", (500..540).map(addr).chain([addr(0)]));
         let start = Instant::now();
-        let joined = node.join(&["some"]).await.expect("one answers");
+        let joined = node.join(&["some"]).await.expect("one address answers");
         assert_eq!(joined.reached, [world.nodes[0].view().local().id.clone()]);
         assert!(start.elapsed() < secs(1), "{:?}", start.elapsed());
     });
@@ -87,19 +87,19 @@ fn name_with_very_many_addresses_is_tried_in_part_and_the_rest_counted() {
         names.set("all", (1..=300).map(addr));
         assert!(node.join(&["all"]).await.is_err());
         assert_eq!((world.network.stats().dials, node.metrics().dropped["too_many_addresses"]), (64, 236));
-        // Each join tries other ones, so that a few joins together try them all.
+        // Each join tries a different subset, so repeated joins eventually try all addresses.
         let one = started(world.builder(300)).await;
         let mut joins = 0;
         while node.join(&["all"]).await.is_err() {
             joins += 1;
-            assert!(joins < 60, "the last of them is never tried");
+            assert!(joins < 60, "the last address is never tried");
         }
         one.shutdown().await;
     });
 }
 
 #[test]
-fn a_join_that_is_dropped_leaves_no_name_behind_that_is_being_resolved() {
+fn cancelled_join_cancels_name_resolution() {
     paused(async {
         let (world, names) = (World::new(3, silent()), Names::default());
         let node = started(world.builder(0).resolver(names.clone())).await;
@@ -111,9 +111,9 @@ fn a_join_that_is_dropped_leaves_no_name_behind_that_is_being_resolved() {
         assert!(calls > 64, "{calls}");
         sleep(secs(30)).await;
         assert_eq!(names.calls.load(SeqCst), calls);
-        // And one that is not dropped ends in its time.
+        // A join that is not cancelled ends at its timeout.
         let start = Instant::now();
-        let error = node.join(&seeds).await.expect_err("nobody answers").to_string();
+        let error = node.join(&seeds).await.expect_err("resolution times out").to_string();
         assert!(start.elapsed() <= Config::lan().join_timeout + ms(10), "{:?}", start.elapsed());
         assert!(error.contains("hangs: cannot resolve hangs: timed out after 7.5s"), "{error}");
         assert_eq!(names.running.load(SeqCst), 0);
@@ -121,22 +121,22 @@ fn a_join_that_is_dropped_leaves_no_name_behind_that_is_being_resolved() {
 }
 
 #[test]
-fn a_resolver_that_panics_fails_its_seed_alone() {
+fn resolver_panic_fails_only_its_seed() {
     paused(async {
         let (mut world, names) = (World::new(4, silent()), Names::default());
         world.start(1).await;
         let node = started(world.builder(1).resolver(names).seeds(["panics", "10.0.0.1"])).await;
         assert_eq!(node.ready(Until::Members(2), secs(5)).await, Ok(true));
-        let joined = node.join(&["panics", "10.0.0.1"]).await.expect("one answers");
+        let joined = node.join(&["panics", "10.0.0.1"]).await.expect("one seed answers");
         let [(seed, JoinError::Resolve(why))] = &joined.failed[..] else { panic!("{:?}", joined.failed) };
         assert!(seed == "panics" && why.contains("a resolver of the test's own"), "{why}");
-        let nobody = node.join(&["unknown"]).await.expect_err("there is none");
+        let nobody = node.join(&["unknown"]).await.expect_err("the name is unknown");
         assert!(nobody.to_string().contains("unknown"), "{nobody}");
     });
 }
 
 #[test]
-fn a_name_that_moves_is_followed_by_a_source() {
+fn seed_source_follows_dns_changes() {
     paused(async {
         let (mut world, names) = (World::new(9, Config::lan()), Names::default());
         world.start(2).await;

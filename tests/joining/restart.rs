@@ -1,5 +1,4 @@
-//! Restarts, of one node of a hundred or of all at once: with their rejoin file or without, at their
-//! old address or at another one.
+//! Restarts of one node or of a whole cluster, with or without rejoin files, at old or new addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,64 +13,69 @@ use futures_util::future::join_all;
 use memberlist_tests::{World, addr, drain, events, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
-/// The random seed, which a failed test prints.
+/// Returns the RNG seed. A failed test prints it.
 fn first_seed() -> u64 {
     std::env::var("RESTART_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(2)
 }
 
-/// Members of the large clusters: a hundred, if they are built for speed.
+/// Size of the large clusters.
 const MANY: usize = if cfg!(debug_assertions) { 50 } else { 100 };
 
-/// How a node that starts finds the others.
+/// How a starting node finds its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
-    /// Its rejoin file.
+enum Discovery {
+    /// Through its rejoin file.
     File,
-    /// Two or three seeds.
+    /// Through two or three seeds.
     Seeds,
 }
 
-/// Nodes that are started more than once.
+/// A cluster whose nodes can be restarted.
 struct Fleet {
     world: World,
     stores: Vec<MemoryStore>,
-    /// Where each of them is.
+    /// The address index of each node.
     places: Vec<usize>,
-    told: Told,
+    told: Discovery,
     starts: u64,
 }
 
 impl Fleet {
-    async fn new(n: usize, told: Told) -> Self {
+    async fn new(n: usize, told: Discovery) -> Self {
         let seed = first_seed();
         println!("RESTART_SEED={seed}");
         let world = World::new(seed, Config::lan());
         let stores = (0..n).map(|_| MemoryStore::new()).collect();
-        let mut fleet =
-            Self { world, stores, places: (0..n).collect(), told: Told::Seeds, starts: seed * 1_000_000 };
+        let mut fleet = Self {
+            world,
+            stores,
+            places: (0..n).collect(),
+            told: Discovery::Seeds,
+            starts: seed * 1_000_000,
+        };
         for i in 0..n {
             let node = fleet.builder(i).memory_store(&fleet.stores[i]).start().await.expect("a node starts");
             fleet.world.nodes.push(node);
         }
         assert!(fleet.agreement(secs(60)).await.is_some(), "{}", fleet.disagreement());
         fleet.told = told;
-        // The files are written, and follow-ups of the joins are over.
+        // Wait until the rejoin files are written and the push/pulls after the joins have finished.
         sleep(secs(30)).await;
         fleet
     }
 
-    /// A builder of node `i` at its place, with a random seed that it has not had before.
+    /// Returns a builder for node `i` at its current address, with a fresh RNG seed.
     fn builder(&mut self, i: usize) -> ClusterBuilder {
         self.starts += 1;
         let builder = self.world.builder(i).bind(addr(self.places[i])).rng_seed(self.starts);
         match self.told {
-            Told::File => builder.memory_store(&self.stores[i]),
-            // All nodes have the same seeds, also those that are seeds themselves.
-            Told::Seeds => builder.seeds([0, 1, 2].map(|seed| addr(self.places[seed]).to_string())),
+            Discovery::File => builder.memory_store(&self.stores[i]),
+            // All nodes have the same seeds, including the seeds themselves.
+            Discovery::Seeds => builder.seeds([0, 1, 2].map(|seed| addr(self.places[seed]).to_string())),
         }
     }
 
-    /// Lets nodes crash, each with its file as it is then, and starts them anew after a while.
+    /// Crashes the given nodes and restarts them after `gap`, with their rejoin files as of the crash.
     async fn restart(&mut self, who: &[usize], places: impl Fn(usize) -> usize, gap: Duration) {
         let files: Vec<_> = who.iter().map(|i| self.stores[*i].record()).collect();
         assert!(files.iter().all(Option::is_some));
@@ -86,45 +90,45 @@ impl Fleet {
         }
     }
 
-    /// The instances that run now, each with its place.
+    /// Returns the running instances with their address indices.
     fn all(&self) -> BTreeMap<NodeId, usize> {
         let local = |node: &Cluster| node.view().local().id.clone();
         self.world.nodes.iter().map(local).zip(self.places.iter().copied()).collect()
     }
 
-    /// What is wrong in the views of all nodes: another number of members, or one that is not alive
-    /// or not at its place.
-    fn strays(&self) -> Vec<String> {
+    /// Returns all errors in the nodes' views: wrong member counts, and members that are not alive or have
+    /// the wrong address.
+    fn view_errors(&self) -> Vec<String> {
         let all = self.all();
-        let mut strays = Vec::new();
+        let mut view_errors = Vec::new();
         for node in &self.world.nodes {
             let view = node.view();
             if view.all().count() != all.len() {
-                strays.push(format!("{}: {} members", view.local().id, view.all().count()));
+                view_errors.push(format!("{}: {} members", view.local().id, view.all().count()));
             }
             for member in view.all() {
                 let place = all.get(&member.id).map(|place| addr(*place));
                 if place != Some(member.addr) || member.state != MemberState::Alive {
                     let own = &view.local().id;
-                    strays.push(format!(
-                        "{own}: {} {} at {}, is at {place:?}",
+                    view_errors.push(format!(
+                        "{own}: {} {} at {}, expected at {place:?}",
                         member.id, member.state, member.addr
                     ));
                 }
             }
         }
-        strays
+        view_errors
     }
 
     fn disagreement(&self) -> String {
-        let strays = self.strays();
-        format!("{} strays: {:#?}", strays.len(), &strays[..strays.len().min(20)])
+        let view_errors = self.view_errors();
+        format!("{} view errors: {:#?}", view_errors.len(), &view_errors[..view_errors.len().min(20)])
     }
 
-    /// Waits until all views are the same and show each node as it is; says how long that took.
+    /// Waits until all views are correct, and returns the time taken.
     async fn agreement(&self, within: Duration) -> Option<Duration> {
         let start = Instant::now();
-        while !self.strays().is_empty() {
+        while !self.view_errors().is_empty() {
             if start.elapsed() >= within {
                 return None;
             }
@@ -133,27 +137,27 @@ impl Fleet {
         Some(start.elapsed())
     }
 
-    /// Suspicions and deaths that anybody has seen.
-    fn accusations(&self) -> u64 {
+    /// Returns the number of suspect and dead messages, summed over all nodes.
+    fn suspicion_count(&self) -> u64 {
         let seen = |node: &Cluster| node.metrics().suspect_messages + node.metrics().dead_messages;
         self.world.nodes.iter().map(seen).sum()
     }
 
-    /// All agree within 30 s, and for two minutes after that nobody accuses anybody or sees a ghost.
+    /// Asserts that views converge within 30 s, and then stay correct without suspicions for two minutes.
     async fn settles(&self) {
         let took = self.agreement(secs(30)).await;
         println!("agreement after {took:?}");
         assert!(took.is_some(), "{}", self.disagreement());
-        let accusations = self.accusations();
+        let suspicion_count = self.suspicion_count();
         for _ in 0..24 {
             sleep(secs(5)).await;
-            assert_eq!(self.strays(), Vec::<String>::new());
+            assert_eq!(self.view_errors(), Vec::<String>::new());
         }
-        assert_eq!(self.accusations(), accusations);
+        assert_eq!(self.suspicion_count(), suspicion_count);
     }
 }
 
-fn restarted(told: Told, who: &[usize], places: impl Fn(usize) -> usize, gap: Duration) {
+fn restarted(told: Discovery, who: &[usize], places: impl Fn(usize) -> usize, gap: Duration) {
     println!("{told:?}: {} nodes from {} at {}, after {gap:?}", who.len(), who[0], places(who[0]));
     paused(async {
         let mut fleet = Fleet::new(MANY, told).await;
@@ -162,31 +166,31 @@ fn restarted(told: Told, who: &[usize], places: impl Fn(usize) -> usize, gap: Du
     });
 }
 
-/// A place that no node has had.
+/// An address index that no node has used.
 const NEW: usize = 500;
 
 #[test]
-fn one_restarted_node_of_a_hundred_is_back_soon_wherever_it_is() {
+fn restarted_node_rejoins_a_large_cluster_at_any_address() {
     for (told, place, gap) in [
-        (Told::File, 42, ms(100)),
-        (Told::Seeds, 42, ms(100)),
-        (Told::File, NEW, ms(100)),
-        (Told::Seeds, NEW, ms(100)),
-        // After its death.
-        (Told::File, NEW, secs(60)),
+        (Discovery::File, 42, ms(100)),
+        (Discovery::Seeds, 42, ms(100)),
+        (Discovery::File, NEW, ms(100)),
+        (Discovery::Seeds, NEW, ms(100)),
+        // Restart after the node has been declared dead.
+        (Discovery::File, NEW, secs(60)),
     ] {
         restarted(told, &[42], |_| place, gap);
     }
 }
 
 #[test]
-fn hundred_nodes_restarted_at_once_are_one_cluster_again_wherever_they_are() {
+fn large_cluster_recovers_from_a_full_restart_at_any_addresses() {
     type Place = fn(usize) -> usize;
-    let places: [(Told, Place); 4] = [
-        (Told::File, |i| i),
-        (Told::Seeds, |i| i),
-        (Told::File, |i| (i * 37 + 11) % MANY),
-        (Told::Seeds, |i| NEW + i),
+    let places: [(Discovery, Place); 4] = [
+        (Discovery::File, |i| i),
+        (Discovery::Seeds, |i| i),
+        (Discovery::File, |i| (i * 37 + 11) % MANY),
+        (Discovery::Seeds, |i| NEW + i),
     ];
     let all: Vec<_> = (0..MANY).collect();
     for (told, place) in places {
@@ -195,19 +199,19 @@ fn hundred_nodes_restarted_at_once_are_one_cluster_again_wherever_they_are() {
 }
 
 #[test]
-fn twenty_of_a_hundred_come_back_each_at_the_place_of_another() {
+fn restarted_nodes_rejoin_with_swapped_addresses() {
     let who: Vec<_> = (0..MANY).step_by(5).collect();
-    restarted(Told::File, &who, |i| (i + 35) % MANY, ms(100));
+    restarted(Discovery::File, &who, |i| (i + 35) % MANY, ms(100));
 }
 
-/// Whether these nodes hold an instance for alive, at its address.
+/// Returns whether all given nodes see `member` as alive, with the same instance and address.
 fn hold(world: &World, whom: impl IntoIterator<Item = usize>, member: &Member) -> bool {
     let is_it = |m: &Arc<Member>| (&m.id, m.addr, m.state) == (&member.id, member.addr, MemberState::Alive);
     whom.into_iter().all(|i| world.nodes[i].view().get(member.name()).is_some_and(is_it))
 }
 
-/// Restarts the last node of a cluster at `at`: at once or, if it `dies_first`, once the others
-/// hold it for dead.
+/// Restarts the last node of a cluster at `at`. If `dies_first` is set, waits until its peers have declared
+/// it dead.
 async fn restart(dies_first: bool, at: SocketAddr) {
     let world = World::cluster(44, Config::lan(), 5).await;
     let mut watch = events(&world.nodes[0], Replay::None);
@@ -220,10 +224,10 @@ async fn restart(dies_first: bool, at: SocketAddr) {
     let again = world.builder(4).bind(at).rng_seed(4).start().await.expect("the address is free");
     let new = again.view().local().clone();
     assert_ne!(old, new.id);
-    again.join(&[&seed(1)]).await.expect("it joins");
+    again.join(&[&seed(1)]).await.expect("the join succeeds");
     let known = |w: &World| hold(w, 0..4, &new);
     assert!(world.wait_until(secs(5), known).await.is_some(), "{}", world.disagreements(4));
-    // Old gossip about the old run does no harm.
+    // Stale gossip about the old instance has no effect.
     for _ in 0..60 {
         sleep(secs(1)).await;
         assert!(known(&world), "{}", world.disagreements(4));
@@ -243,7 +247,7 @@ async fn restart(dies_first: bool, at: SocketAddr) {
 }
 
 #[test]
-fn a_node_that_restarts_at_once_takes_the_place_of_its_old_instance() {
+fn immediate_restart_replaces_the_old_instance() {
     paused(restart(false, addr(4)));
 }
 
@@ -252,8 +256,8 @@ fn a_node_that_was_declared_dead_comes_back_at_another_address() {
     paused(restart(true, addr(9)));
 }
 
-/// The instances of a node that is started four times with one seed: twice with a rejoin file, then with a new one, then with
-/// none. The others know each of them.
+/// Restarts a node four times with the same RNG seed: twice with one rejoin file, then with a new file, then
+/// without a file. Checks that its peers learn of each instance, and returns all instance IDs.
 async fn instances() -> Vec<NodeId> {
     let mut world = World::cluster(78, Config::lan(), 3).await;
     let mut seen = vec![world.nodes[1].view().local().id.clone()];
@@ -262,9 +266,9 @@ async fn instances() -> Vec<NodeId> {
         world.kill(1).await;
         let builder = world.builder(1).seeds([seed(0)]);
         let builder = store.into_iter().fold(builder, |builder, store| builder.memory_store(store));
-        world.nodes[1] = builder.start().await.expect("it starts again");
+        world.nodes[1] = builder.start().await.expect("the node restarts");
         let new = world.nodes[1].view().local().clone();
-        world.wait_until(secs(5), |w| hold(w, [0, 2], &new)).await.expect("the others know it");
+        world.wait_until(secs(5), |w| hold(w, [0, 2], &new)).await.expect("peers know the new instance");
         seen.push(new.id.clone());
     }
     seen
@@ -278,16 +282,16 @@ fn restart_with_the_same_seed_is_a_new_instance_and_repeatable() {
 }
 
 #[test]
-fn a_node_that_restarts_while_its_old_instance_is_suspected_is_back_at_once() {
+fn restart_during_a_suspicion_rejoins_immediately() {
     paused(async {
         let mut world = World::cluster(77, Config::lan(), 3).await;
         world.kill(1).await;
         let suspected = |w: &World| w.state(0, 1) == Some(MemberState::Suspect);
-        world.wait_until(secs(20), suspected).await.expect("it is suspected");
-        world.nodes[1] = world.builder(1).rng_seed(4242).start().await.expect("it starts again");
-        world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("it joins");
+        world.wait_until(secs(20), suspected).await.expect("the node is suspected");
+        world.nodes[1] = world.builder(1).rng_seed(4242).start().await.expect("the node restarts");
+        world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
         let new = world.nodes[1].view().local().clone();
-        // The suspicion of the last run would have gone on for four seconds.
-        world.wait_until(ms(1500), |w| hold(w, [0, 2], &new)).await.expect("everybody has the new run");
+        // The suspicion of the old instance would have lasted four seconds.
+        world.wait_until(ms(1500), |w| hold(w, [0, 2], &new)).await.expect("all peers know the new instance");
     });
 }

@@ -1,5 +1,4 @@
-//! A record of all messages: what their senders were told, and which handlers got them; and the check
-//! that both fit together.
+//! Records the outcome and the deliveries of every message, and checks that they are consistent.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,7 +8,7 @@ use std::time::Duration;
 use actix_memberlist::{Cause, NodeId};
 use tokio::time::Instant;
 
-/// What the sender of a message was told.
+/// The outcome reported to the sender of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The message is in the handler's queue, or the request was answered.
@@ -18,104 +17,107 @@ pub enum Outcome {
     Never(Cause),
     /// Delivery unknown.
     Unknown(Cause),
-    /// No answer in time, or none because the handler is gone.
+    /// The request timed out, or its handler is gone.
     Unanswered,
 }
 
-/// One message.
+/// The record of one message.
 pub struct Entry {
     pub from: NodeId,
     pub to: NodeId,
-    /// Messages of one kind that go by the same lane keep their order.
+    /// Messages with the same kind and lane keep their order.
     pub kind: &'static str,
     pub bulk: bool,
     pub size: usize,
     pub taken: Instant,
     pub outcome: Option<Outcome>,
-    pub heard: usize,
+    pub received: usize,
 }
 
-/// All messages, and the faults that were found so far.
+/// All messages, and the violations found so far.
 #[derive(Default)]
-pub struct Book {
-    /// In the order in which they were sent.
+pub struct Ledger {
+    /// Messages in send order.
     pub entries: Vec<Entry>,
-    /// The last message that a handler got, by sender, handler, kind and whether it went by the bulk
-    /// lane.
+    /// The last delivered message, keyed by sender, handler, kind and use of the bulk lane.
     last: BTreeMap<(NodeId, usize, &'static str, bool), usize>,
-    /// How many handlers there have been.
-    pub ears: usize,
-    /// Instances that have ended, or whose handler has.
-    pub bereft: BTreeSet<NodeId>,
-    /// Messages without bytes have no number, and are only counted.
+    /// Number of handlers started so far.
+    pub recorders: usize,
+    /// Instances that have stopped, or whose handler has stopped.
+    pub stopped: BTreeSet<NodeId>,
+    /// Empty messages carry no number, so they are only counted.
     pub empties_sent: usize,
     pub empties_done: usize,
-    pub empties_heard: usize,
-    /// Broken rules.
+    pub empties_received: usize,
+    /// Invariant violations.
     pub faults: Vec<String>,
 }
 
-pub type Pages = Rc<RefCell<Book>>;
+pub type SharedLedger = Rc<RefCell<Ledger>>;
 
-impl Book {
-    /// Records that handler `ear` of the node `at` got a message.
-    pub fn heard(&mut self, number: usize, at: &NodeId, ear: usize) {
+impl Ledger {
+    /// Records that handler `recorder` on node `at` received a message.
+    pub fn received(&mut self, number: usize, at: &NodeId, recorder: usize) {
         let Some(entry) = self.entries.get_mut(number) else {
-            return self.faults.push(format!("{at} has heard {number}, which nobody has sent"));
+            return self.faults.push(format!("{at} received {number}, which was never sent"));
         };
-        entry.heard += 1;
-        if entry.heard > 1 {
-            self.faults.push(format!("no duplicate: {at} has heard {number} again: {entry:?}"));
+        entry.received += 1;
+        if entry.received > 1 {
+            self.faults.push(format!("duplicate: {at} received {number} again: {entry:?}"));
         }
         if entry.to != *at {
-            self.faults.push(format!("{at} has heard {number}: {entry:?}"));
+            self.faults.push(format!("wrong receiver: {at} received {number}: {entry:?}"));
         }
         if let Some(Outcome::Never(_)) = entry.outcome {
-            self.faults.push(format!("never: {at} has heard {number} all the same: {entry:?}"));
+            self.faults
+                .push(format!("{at} received {number}, which was reported as not delivered: {entry:?}"));
         }
-        let key = (entry.from.clone(), ear, entry.kind, entry.bulk);
+        let key = (entry.from.clone(), recorder, entry.kind, entry.bulk);
         let before = self.last.insert(key, number);
         if before.is_some_and(|before| before > number) {
-            self.faults.push(format!("order: {at} has heard {number} after {before:?}: {entry:?}"));
+            self.faults.push(format!("out of order: {at} received {number} after {before:?}: {entry:?}"));
         }
     }
 
-    /// Records what the sender of a message was told.
+    /// Records the outcome reported to the sender of a message.
     pub fn ended(&mut self, number: usize, outcome: Outcome) {
         let entry = &mut self.entries[number];
         if let Outcome::Never(_) = outcome
-            && entry.heard > 0
+            && entry.received > 0
         {
-            self.faults.push(format!("never: {number} was heard before {outcome:?} was said: {entry:?}"));
+            self.faults.push(format!("{number} was received, and then reported as {outcome:?}: {entry:?}"));
         }
         entry.outcome = Some(outcome);
     }
 
-    /// How many messages have no outcome.
+    /// Returns the number of messages without an outcome.
     pub fn open(&self) -> usize {
         self.entries.iter().filter(|entry| entry.outcome.is_none()).count()
     }
 
-    /// The broken rules, once no message is under way any more.
+    /// Returns all invariant violations. Call this when no message is in flight.
     pub fn audit(&mut self) -> Vec<String> {
         let mut faults = std::mem::take(&mut self.faults);
         for (number, entry) in self.entries.iter().enumerate() {
             match entry.outcome {
-                None => faults.push(format!("conservation: {number} has no outcome: {entry:?}")),
-                Some(Outcome::Done) if entry.heard != 1 && !self.bereft.contains(&entry.to) => {
-                    faults.push(format!("done: {number} was heard {} times: {entry:?}", entry.heard));
+                None => faults.push(format!("{number} has no outcome: {entry:?}")),
+                Some(Outcome::Done) if entry.received != 1 && !self.stopped.contains(&entry.to) => {
+                    faults.push(format!(
+                        "{number} was reported as delivered, but received {} times: {entry:?}",
+                        entry.received
+                    ));
                 }
                 Some(_) => {}
             }
         }
-        let (sent, done, heard) = (self.empties_sent, self.empties_done, self.empties_heard);
-        if heard > sent || (heard < done && self.bereft.is_empty()) {
-            faults.push(format!("empty bytes: {sent} sent, {done} taken, {heard} heard"));
+        let (sent, done, received) = (self.empties_sent, self.empties_done, self.empties_received);
+        if received > sent || (received < done && self.stopped.is_empty()) {
+            faults.push(format!("empty messages: {sent} sent, {done} acknowledged, {received} received"));
         }
         faults
     }
 
-    /// How many messages have each outcome.
+    /// Returns the number of messages per outcome.
     pub fn outcomes(&self) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
         for entry in &self.entries {
@@ -128,11 +130,12 @@ impl Book {
 
 impl std::fmt::Debug for Entry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { from, to, kind, bulk, size, taken, outcome, heard } = self;
+        let Self { from, to, kind, bulk, size, taken, outcome, received } = self;
         let ago: Duration = taken.elapsed();
         write!(
             f,
-            "{from} to {to}, {kind:?}, bulk {bulk}, {size} bytes, {ago:?} ago, heard {heard} times, {outcome:?}"
+            "{from} to {to}, {kind:?}, bulk {bulk}, {size} bytes, {ago:?} ago, received {received} \
+                times, {outcome:?}"
         )
     }
 }

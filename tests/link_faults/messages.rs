@@ -10,9 +10,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::delivery_ledger::Pages;
+use super::delivery_ledger::SharedLedger;
 
-/// A message, by the lane that its type names.
+/// A one-way message on lane `LANE`.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 pub struct Tell<const LANE: usize> {
@@ -20,7 +20,7 @@ pub struct Tell<const LANE: usize> {
     pub body: Bytes,
 }
 
-/// A request. Its answer has the same number, and `answer` bytes.
+/// A request. The reply contains the same number and `answer` bytes.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "(usize, Bytes)")]
 pub struct Ask<const LANE: usize> {
@@ -39,83 +39,89 @@ impl<const LANE: usize> PeerMessage for Ask<LANE> {
     const LANE: Lane = Lane::ALL[LANE];
 }
 
-/// Bytes that begin with their number.
+/// Returns a payload of `number` followed by `size` bytes of padding.
 pub fn numbered(number: usize, size: usize) -> Bytes {
     let mut bytes = number.to_le_bytes().to_vec();
     bytes.resize(bytes.len() + size, 7);
     bytes.into()
 }
 
-/// Records the messages that it handles, and rests for `pause` after each.
-pub struct Ear {
+/// Records each message, then sleeps for `pause`.
+pub struct Recorder {
     at: NodeId,
-    /// Tells it from its successor: an actor that stops may still handle the messages in its mailbox.
+    /// Distinguishes this handler from its replacement, because a stopping actor may still handle queued
+    /// messages.
     number: usize,
-    pages: Pages,
+    shared_ledger: SharedLedger,
     pause: Rc<Cell<Duration>>,
 }
 
-impl Ear {
-    /// Starts a handler for all messages to this node, which ends with the message [`Stop`].
-    pub fn listen(node: &Cluster, pages: &Pages, pause: &Rc<Cell<Duration>>) -> actix::Addr<Self> {
+impl Recorder {
+    /// Starts a handler for all messages to this node. Send [`Stop`] to stop the handler.
+    pub fn listen(
+        node: &Cluster,
+        shared_ledger: &SharedLedger,
+        pause: &Rc<Cell<Duration>>,
+    ) -> actix::Addr<Self> {
         let at = node.view().local().id.clone();
-        pages.borrow_mut().ears += 1;
-        let number = pages.borrow().ears;
-        let ear = Self { at, number, pages: pages.clone(), pause: pause.clone() }.start();
-        let to = || ear.clone();
-        node.serve_bytes(to().recipient()).expect("it runs").detach();
-        node.serve::<Tell<0>>(to().recipient()).expect("it runs").detach();
-        node.serve::<Tell<1>>(to().recipient()).expect("it runs").detach();
-        node.serve::<Tell<2>>(to().recipient()).expect("it runs").detach();
-        node.serve::<Ask<0>>(to().recipient()).expect("it runs").detach();
-        node.serve::<Ask<1>>(to().recipient()).expect("it runs").detach();
-        node.serve::<Ask<2>>(to().recipient()).expect("it runs").detach();
-        ear
+        shared_ledger.borrow_mut().recorders += 1;
+        let number = shared_ledger.borrow().recorders;
+        let recorder =
+            Self { at, number, shared_ledger: shared_ledger.clone(), pause: pause.clone() }.start();
+        let to = || recorder.clone();
+        node.serve_bytes(to().recipient()).expect("the node is running").detach();
+        node.serve::<Tell<0>>(to().recipient()).expect("the node is running").detach();
+        node.serve::<Tell<1>>(to().recipient()).expect("the node is running").detach();
+        node.serve::<Tell<2>>(to().recipient()).expect("the node is running").detach();
+        node.serve::<Ask<0>>(to().recipient()).expect("the node is running").detach();
+        node.serve::<Ask<1>>(to().recipient()).expect("the node is running").detach();
+        node.serve::<Ask<2>>(to().recipient()).expect("the node is running").detach();
+        recorder
     }
 
-    fn hear(&self, number: usize, ctx: &mut Context<Self>) {
-        self.pages.borrow_mut().heard(number, &self.at, self.number);
+    fn record(&self, number: usize, ctx: &mut Context<Self>) {
+        self.shared_ledger.borrow_mut().received(number, &self.at, self.number);
         if !self.pause.get().is_zero() {
             ctx.wait(sleep(self.pause.get()).into_actor(self));
         }
     }
 }
 
-impl Actor for Ear {
+impl Actor for Recorder {
     type Context = Context<Self>;
 }
 
-impl<const LANE: usize> Handler<Tell<LANE>> for Ear {
+impl<const LANE: usize> Handler<Tell<LANE>> for Recorder {
     type Result = ();
     fn handle(&mut self, m: Tell<LANE>, ctx: &mut Context<Self>) {
-        self.hear(m.number, ctx);
+        self.record(m.number, ctx);
     }
 }
 
-impl<const LANE: usize> Handler<Ask<LANE>> for Ear {
+impl<const LANE: usize> Handler<Ask<LANE>> for Recorder {
     type Result = MessageResult<Ask<LANE>>;
     fn handle(&mut self, m: Ask<LANE>, ctx: &mut Context<Self>) -> Self::Result {
-        self.hear(m.number, ctx);
+        self.record(m.number, ctx);
         MessageResult((m.number, vec![3; m.answer].into()))
     }
 }
 
-impl Handler<UserBytes> for Ear {
+impl Handler<UserBytes> for Recorder {
     type Result = ();
     fn handle(&mut self, m: UserBytes, ctx: &mut Context<Self>) {
         match m.bytes.first_chunk() {
-            Some(number) => self.hear(usize::from_le_bytes(*number), ctx),
-            None => self.pages.borrow_mut().empties_heard += 1,
+            Some(number) => self.record(usize::from_le_bytes(*number), ctx),
+            None => self.shared_ledger.borrow_mut().empties_received += 1,
         }
     }
 }
 
-/// Ends the handler, with all messages in its mailbox.
+/// Stops the handler and discards its mailbox.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub struct Stop;
 
-impl Handler<Stop> for Ear {
+impl Handler<Stop> for Recorder {
     type Result = ();
     fn handle(&mut self, _: Stop, ctx: &mut Context<Self>) {
         ctx.stop();

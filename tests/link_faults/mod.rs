@@ -1,10 +1,11 @@
-//! Links under all kinds of faults, for many seeds. Each seed is a cluster of two to five nodes that
-//! send each other messages and requests of all sizes and lanes, while the connections between them
-//! are cut, stalled and broken, nodes are killed, leave and come back, actors panic, and handlers are
-//! slow or stop. Then all faults end, and what was sent, what the senders were told and what was
-//! handled has to fit together (see `delivery_ledger.rs`).
+//! Randomized fault injection for links.
 //!
-//! `LINK_SEED=17` runs one seed and prints what happens in it, `LINK_SEEDS=10000` runs ten thousand:
+//! Each seed runs a cluster of two to five nodes that exchange messages and requests of all sizes on all
+//! lanes. Meanwhile, connections are cut, stalled and reset; nodes crash, leave and restart; actors panic;
+//! and handlers slow down or stop. After the faults end, the reported outcomes must be consistent with the
+//! actual deliveries (see `delivery_ledger.rs`).
+//!
+//! `LINK_SEEDS=10000` runs 10,000 seeds. `LINK_SEED=17` runs one seed and prints its events:
 //!
 //! ```text
 //! LINK_SEED=17 cargo test -p memberlist-tests --features full link_faults:: -- --nocapture
@@ -33,22 +34,21 @@ use tokio::time::{Instant, sleep, timeout};
 mod delivery_ledger;
 mod messages;
 
-use delivery_ledger::{Entry, Outcome, Pages};
-use messages::{Ask, Ear, Stop, Tell, numbered};
+use delivery_ledger::{Entry, Outcome, SharedLedger};
+use messages::{Ask, Recorder, Stop, Tell, numbered};
 
 /// The number of seeds without `LINK_SEEDS`.
 const SEEDS: u64 = if cfg!(debug_assertions) { 60 } else { 2000 };
 
-/// Larger messages go by the bulk lane.
+/// Maximum size on the ordered lane, in bytes. Larger messages use the bulk lane.
 const ORDERED: usize = 64 << 10;
 
-/// The longest that a message may wait for its outcome after all faults have ended, beyond the window
-/// of the links: until a broken connection is noticed (four silences of 5 s), the longest pause
-/// before a dial (5 s) and its timeout (10 s).
-const BEYOND: Duration = secs(40);
+/// Time that an outcome may take after all faults have ended, in addition to the link window. It covers
+/// detecting a broken connection (4 × 5 s), the maximum dial backoff (5 s) and the dial timeout (10 s).
+const OUTCOME_GRACE: Duration = secs(40);
 
-/// The actors that are made to panic, each at a message.
-const BLOWS: [(&str, &str); 10] = [
+/// The (actor, message) pairs at which panics are injected.
+const PANIC_POINTS: [(&str, &str); 10] = [
     ("PeerLink", "wanted"),
     ("PeerLink", "up"),
     ("PeerLink", "ended"),
@@ -61,12 +61,12 @@ const BLOWS: [(&str, &str); 10] = [
     ("NodeState", "dead"),
 ];
 
-/// What belongs to a node.
-struct Place {
+/// The test state of one node.
+struct NodeFixture {
     strikes: Strikes,
-    /// The time for which its handler rests after each message.
+    /// Time that the node's handler sleeps after each message.
     pause: Rc<Cell<Duration>>,
-    ear: Addr<Ear>,
+    recorder: Addr<Recorder>,
 }
 
 struct Campaign {
@@ -74,10 +74,10 @@ struct Campaign {
     rng: Xoshiro256PlusPlus,
     config: Config,
     world: World,
-    places: Vec<Place>,
-    /// How many nodes have been started.
+    fixtures: Vec<NodeFixture>,
+    /// Number of node starts so far.
     runs: u64,
-    pages: Pages,
+    shared_ledger: SharedLedger,
     story: Story,
 }
 
@@ -89,26 +89,26 @@ impl Campaign {
             peer_queue_depth: [8, 200, 4096][rng.random_range(0..3)],
             peer_queue_bytes: [100_000, 1 << 20, 32 << 20][rng.random_range(0..3)],
             max_ordered_size: ORDERED,
-            // Otherwise a peer would be declared dead before the shortest window ends, in most cases.
+            // Otherwise a peer would usually be declared dead before the shortest link window ends.
             early_verdicts: false,
             count_refusals: false,
             ..Config::lan()
         };
         let nodes = rng.random_range(2..=5);
         let world = World::new(seed, config.clone()).unrecorded();
-        let (places, pages) = Default::default();
+        let (fixtures, shared_ledger) = Default::default();
         let story = Story::new(tell);
-        let mut this = Self { seed, rng, config, world, places, runs: 0, pages, story };
+        let mut this = Self { seed, rng, config, world, fixtures, runs: 0, shared_ledger, story };
         for i in 0..nodes {
             this.start(i).await;
         }
         this.world.join(1..nodes).await;
         let all = |w: &World| (0..nodes).all(|i| (0..nodes).all(|of| w.state(i, of).is_some()));
-        this.world.wait_until(secs(30), all).await.expect("all know each other");
+        this.world.wait_until(secs(30), all).await.expect("the cluster forms");
         this
     }
 
-    /// Starts node `i`, for the first time or again.
+    /// Starts or restarts node `i`.
     async fn start(&mut self, i: usize) {
         self.runs += 1;
         let strikes = Strikes::default();
@@ -116,19 +116,19 @@ impl Campaign {
         let node = self.world.builder(i).seed(seed).strikes(strikes.clone()).start().await;
         let node = node.expect("a node starts");
         let pause = Rc::<Cell<Duration>>::default();
-        let ear = Ear::listen(&node, &self.pages, &pause);
+        let recorder = Recorder::listen(&node, &self.shared_ledger, &pause);
         put(&mut self.world.nodes, i, node);
-        put(&mut self.places, i, Place { strikes, pause, ear });
+        put(&mut self.fixtures, i, NodeFixture { strikes, pause, recorder });
     }
 
-    /// Two different nodes.
+    /// Picks two different nodes at random.
     fn two(&mut self) -> (usize, usize) {
         let n = self.world.nodes.len();
         let one = self.rng.random_range(0..n);
         (one, (one + self.rng.random_range(1..n)) % n)
     }
 
-    /// A time that is mostly shorter than the window of the links, and sometimes longer.
+    /// Returns a random duration that is usually shorter than the link window.
     fn span(&mut self) -> Duration {
         let window = self.config.link_window.as_millis() as u64;
         match self.rng.random_range(0..6) {
@@ -145,35 +145,35 @@ impl Campaign {
         }
     }
 
-    fn say_some(&mut self) {
+    fn send_batch(&mut self) {
         let (from, to) = self.two();
         let count = self.rng.random_range(1..20);
-        self.story.tell(|| format!("{from} says {count} to {to}"));
+        self.story.tell(|| format!("{from} sends {count} messages to {to}"));
         for _ in 0..count {
-            self.say(from, to);
+            self.send_random(from, to);
         }
     }
 
-    fn say(&mut self, from: usize, to: usize) {
-        // The instance that this node knows.
+    fn send_random(&mut self, from: usize, to: usize) {
+        // Send to the instance that the sender knows, which may be stale.
         let record = self.world.nodes[from].view().get(&format!("n{to:03}")).cloned();
         let Some(peer) = record.and_then(|record| self.world.nodes[from].peer(&record.id)) else { return };
         let (size, answer) = (self.size(), self.size());
         let within = ms(self.rng.random_range(1..30_000));
         match self.rng.random_range(0..8) {
-            0 => self.told::<0>(from, &peer, size),
-            1..3 => self.told::<1>(from, &peer, size),
-            3 => self.told::<2>(from, &peer, size),
+            0 => self.send_one_way::<0>(from, &peer, size),
+            1..3 => self.send_one_way::<1>(from, &peer, size),
+            3 => self.send_one_way::<2>(from, &peer, size),
             4 => self.ask::<0>(from, &peer, size, answer, within),
             5 => self.ask::<1>(from, &peer, size, answer, within),
             6 => self.ask::<2>(from, &peer, size, answer, within),
             _ if size % 8 == 0 => {
                 if let Ok(sent) = peer.send_bytes(bytes::Bytes::new()) {
-                    let pages = self.pages.clone();
-                    pages.borrow_mut().empties_sent += 1;
+                    let shared_ledger = self.shared_ledger.clone();
+                    shared_ledger.borrow_mut().empties_sent += 1;
                     spawn(async move {
                         let done = sent.await.is_ok();
-                        pages.borrow_mut().empties_done += usize::from(done);
+                        shared_ledger.borrow_mut().empties_done += usize::from(done);
                     });
                 }
             }
@@ -185,72 +185,77 @@ impl Campaign {
         }
     }
 
-    /// Enters a message into the book, and returns its number.
+    /// Adds a message to the ledger, and returns its number.
     fn enter(&self, from: usize, peer: &Peer, kind: &'static str, bulk: bool, size: usize) -> usize {
         let (from, to) = (self.world.id(from), peer.id().clone());
         let bulk = bulk || size > ORDERED;
-        let mut book = self.pages.borrow_mut();
+        let mut ledger = self.shared_ledger.borrow_mut();
         let taken = Instant::now();
-        book.entries.push(Entry { from, to, kind, bulk, size, taken, outcome: None, heard: 0 });
-        book.entries.len() - 1
+        ledger.entries.push(Entry { from, to, kind, bulk, size, taken, outcome: None, received: 0 });
+        ledger.entries.len() - 1
     }
 
-    fn told<const LANE: usize>(&self, from: usize, peer: &Peer, size: usize) {
+    fn send_one_way<const LANE: usize>(&self, from: usize, peer: &Peer, size: usize) {
         let number = self.enter(from, peer, Tell::<LANE>::KIND, LANE == 2, size);
         let sent = peer.send(&Tell::<LANE> { number, body: vec![1; size].into() });
         self.follow(number, sent);
     }
 
-    /// Writes down the outcome of a message.
+    /// Records the outcome of a message once it is known.
     fn follow(&self, number: usize, sent: Result<actix_memberlist::Sent, SendError>) {
-        let pages = self.pages.clone();
+        let shared_ledger = self.shared_ledger.clone();
         match sent {
             Ok(sent) => drop(spawn(async move {
                 let outcome = sent.await.map_or_else(not_sent, |()| Outcome::Done);
-                pages.borrow_mut().ended(number, outcome);
+                shared_ledger.borrow_mut().ended(number, outcome);
             })),
-            Err(error) => refused(&pages, number, &error),
+            Err(error) => refused(&shared_ledger, number, &error),
         }
     }
 
     fn ask<const LANE: usize>(&self, from: usize, peer: &Peer, size: usize, answer: usize, within: Duration) {
         let number = self.enter(from, peer, Ask::<LANE>::KIND, LANE == 2, size);
-        let (pages, peer) = (self.pages.clone(), peer.clone());
+        let (shared_ledger, peer) = (self.shared_ledger.clone(), peer.clone());
         let ask = async move {
             let ask = Ask::<LANE> { number, answer, body: vec![2; size].into() };
             match timeout(within + ms(1), peer.ask(&ask, within)).await {
-                Err(_) => pages.borrow_mut().faults.push(format!("{number} waits beyond its {within:?}")),
+                Err(_) => shared_ledger
+                    .borrow_mut()
+                    .faults
+                    .push(format!("{number} exceeded its timeout of {within:?}")),
                 Ok(Ok((same, body))) if (same, body.len()) == (number, answer) => {
-                    let mut book = pages.borrow_mut();
-                    if book.entries[number].heard != 1 {
-                        book.faults.push(format!("{number} was answered and not heard"));
+                    let mut ledger = shared_ledger.borrow_mut();
+                    if ledger.entries[number].received != 1 {
+                        ledger.faults.push(format!("{number} was answered, but not received exactly once"));
                     }
-                    book.ended(number, Outcome::Done);
+                    ledger.ended(number, Outcome::Done);
                 }
                 Ok(Ok((other, _))) => {
-                    pages.borrow_mut().faults.push(format!("{number} got the answer to {other}"));
+                    shared_ledger.borrow_mut().faults.push(format!("{number} got the answer to {other}"));
                 }
-                Ok(Err(AskError::Send(error))) => refused(&pages, number, &error),
-                Ok(Err(AskError::NotSent(error))) => pages.borrow_mut().ended(number, not_sent(error)),
+                Ok(Err(AskError::Send(error))) => refused(&shared_ledger, number, &error),
+                Ok(Err(AskError::NotSent(error))) => {
+                    shared_ledger.borrow_mut().ended(number, not_sent(error))
+                }
                 Ok(Err(AskError::Timeout | AskError::HandlerGone)) => {
-                    pages.borrow_mut().ended(number, Outcome::Unanswered);
+                    shared_ledger.borrow_mut().ended(number, Outcome::Unanswered);
                 }
-                // The request was handled, and there was no room for its answer.
+                // The request was handled, but the reply queue was full.
                 Ok(Err(AskError::Reply(why))) if why.contains("too many unread answers") => {
-                    pages.borrow_mut().ended(number, Outcome::Unanswered);
+                    shared_ledger.borrow_mut().ended(number, Outcome::Unanswered);
                 }
-                Ok(Err(error)) => pages.borrow_mut().faults.push(format!("{number}: {error}")),
+                Ok(Err(error)) => shared_ledger.borrow_mut().faults.push(format!("{number}: {error}")),
             }
         };
-        // The first poll queues it, in this place among the others.
+        // The first poll queues the request. Poll here to preserve the send order.
         let mut ask = Box::pin(ask);
         if ask.as_mut().now_or_never().is_none() {
             spawn(ask);
         }
     }
 
-    /// One fault.
-    async fn trouble(&mut self) {
+    /// Injects one random fault.
+    async fn inject_fault(&mut self) {
         let (one, other) = self.two();
         let (a, b, span) = (addr(one), addr(other), self.span());
         let network = self.world.network.clone();
@@ -266,7 +271,7 @@ impl Campaign {
             }
             6 => {
                 let span = span.min(ms(1500));
-                self.story.tell(|| format!("{one} stands still for {span:?}"));
+                self.story.tell(|| format!("{one} is paused for {span:?}"));
                 network.pause(a);
                 spawn(async move {
                     sleep(span).await;
@@ -275,7 +280,7 @@ impl Campaign {
             }
             7 => {
                 let pause = ms(self.rng.random_range(10..2000));
-                let kept = self.places[one].pause.clone();
+                let kept = self.fixtures[one].pause.clone();
                 let span = span.min(ms(5000));
                 self.story.tell(|| format!("the handler of {one} takes {pause:?} for {span:?}"));
                 kept.set(pause);
@@ -285,21 +290,21 @@ impl Campaign {
                 });
             }
             8..10 => {
-                let blow = BLOWS[self.rng.random_range(0..BLOWS.len())];
-                self.story.tell(|| format!("{blow:?} of {one} will panic"));
-                self.places[one].strikes.arm(blow);
+                let panic_point = PANIC_POINTS[self.rng.random_range(0..PANIC_POINTS.len())];
+                self.story.tell(|| format!("{panic_point:?} of {one} will panic"));
+                self.fixtures[one].strikes.arm(panic_point);
             }
             10 if self.rng.random_range(0..3) == 0 => {
                 self.story.tell(|| format!("the handler of {one} stops"));
-                self.pages.borrow_mut().bereft.insert(self.world.id(one));
-                let place = &mut self.places[one];
-                place.ear.do_send(Stop);
-                place.ear = Ear::listen(&self.world.nodes[one], &self.pages, &place.pause);
+                self.shared_ledger.borrow_mut().stopped.insert(self.world.id(one));
+                let place = &mut self.fixtures[one];
+                place.recorder.do_send(Stop);
+                place.recorder = Recorder::listen(&self.world.nodes[one], &self.shared_ledger, &place.pause);
             }
             _ if one > 0 && self.rng.random::<bool>() => {
                 let leaves = self.rng.random::<bool>();
-                self.story.tell(|| format!("{one} ends, with a word: {leaves}; it is back after {span:?}"));
-                self.pages.borrow_mut().bereft.insert(self.world.id(one));
+                self.story.tell(|| format!("{one} stops (graceful: {leaves}) and restarts after {span:?}"));
+                self.shared_ledger.borrow_mut().stopped.insert(self.world.id(one));
                 if leaves {
                     let _ = self.world.nodes[one].leave(secs(2)).await;
                 }
@@ -316,14 +321,17 @@ impl Campaign {
         }
     }
 
-    /// Reports queues that hold more than they may.
+    /// Records a violation for each queue that exceeds its limits.
     fn bound(&self) {
         for node in &self.world.nodes {
             for peer in node.peers() {
                 let status = peer.status();
                 let bytes = self.config.peer_queue_bytes.max(400_000);
                 if status.queued > self.config.peer_queue_depth || status.queued_bytes > bytes {
-                    self.pages.borrow_mut().faults.push(format!("bounds: {peer:?}: {status:?}"));
+                    self.shared_ledger
+                        .borrow_mut()
+                        .faults
+                        .push(format!("queue limit exceeded: {peer:?}: {status:?}"));
                 }
             }
         }
@@ -332,13 +340,13 @@ impl Campaign {
     /// Ends all faults, waits until the cluster has recovered and all messages have an outcome, and
     /// sends some more.
     async fn settle(&mut self) -> Result<(), String> {
-        self.story.tell(|| "all heals".into());
+        self.story.tell(|| "all faults end".into());
         self.world.network.heal();
         let n = self.world.nodes.len();
         for i in 0..n {
             self.world.network.resume(addr(i));
-            self.places[i].pause.set(Duration::ZERO);
-            self.places[i].strikes.disarm();
+            self.fixtures[i].pause.set(Duration::ZERO);
+            self.fixtures[i].strikes.disarm();
         }
         let healed = Instant::now();
         let well = |w: &World| (0..n).all(|i| w.all_hold(0..n, i, MemberState::Alive));
@@ -351,17 +359,17 @@ impl Campaign {
             }
             sleep(ms(500)).await;
         }
-        self.story.tell(|| "all know each other".into());
-        let bound = self.config.link_window + BEYOND;
-        while self.pages.borrow().open() > 0 && healed.elapsed() < bound {
+        self.story.tell(|| "membership has converged".into());
+        let bound = self.config.link_window + OUTCOME_GRACE;
+        while self.shared_ledger.borrow().open() > 0 && healed.elapsed() < bound {
             sleep(ms(100)).await;
         }
-        if self.pages.borrow().open() > 0 {
+        if self.shared_ledger.borrow().open() > 0 {
             return Ok(());
         }
-        // Until the queues of the handlers are empty.
+        // Wait for the handler queues to drain.
         sleep(secs(10)).await;
-        // Now each node has to get answers from all others.
+        // Every node must get replies from every peer.
         for from in 0..n {
             for to in (0..n).filter(|to| *to != from) {
                 let Some(peer) = self.world.nodes[from].peer(&self.world.id(to)) else {
@@ -371,18 +379,18 @@ impl Campaign {
                 self.ask::<2>(from, &peer, 10, 10, secs(20));
             }
         }
-        let asked = self.pages.borrow().entries.len() - 2 * n * (n - 1);
+        let asked = self.shared_ledger.borrow().entries.len() - 2 * n * (n - 1);
         sleep(secs(21)).await;
-        let book = self.pages.borrow();
-        let deaf = book.entries.iter().skip(asked).find(|entry| entry.outcome != Some(Outcome::Done));
-        if let Some(entry) = deaf {
-            return Err(format!("alive: when all is well again, this is not answered: {entry:?}"));
+        let ledger = self.shared_ledger.borrow();
+        let unanswered = ledger.entries.iter().skip(asked).find(|entry| entry.outcome != Some(Outcome::Done));
+        if let Some(entry) = unanswered {
+            return Err(format!("request not answered after recovery: {entry:?}"));
         }
         for node in &self.world.nodes {
             for peer in node.peers() {
                 let status = peer.status();
                 if status.queued > 0 || status.queued_bytes > 0 {
-                    return Err(format!("memory: {peer:?} has said all: {status:?}"));
+                    return Err(format!("the queue of {peer:?} is not empty at the end: {status:?}"));
                 }
             }
         }
@@ -392,17 +400,17 @@ impl Campaign {
     async fn run(mut self) -> Result<BTreeMap<String, usize>, String> {
         for _ in 0..self.rng.random_range(10..50) {
             match self.rng.random_range(0..5) {
-                0..2 => self.trouble().await,
-                _ => self.say_some(),
+                0..2 => self.inject_fault().await,
+                _ => self.send_batch(),
             }
             let pause = if self.rng.random::<bool>() { 100 } else { 3000 };
             sleep(ms(self.rng.random_range(0..pause))).await;
             self.bound();
         }
         let settled = self.settle().await;
-        let mut faults = self.pages.borrow_mut().audit();
+        let mut faults = self.shared_ledger.borrow_mut().audit();
         faults.extend(settled.err());
-        let outcomes = self.pages.borrow().outcomes();
+        let outcomes = self.shared_ledger.borrow().outcomes();
         self.story.tell(|| format!("{outcomes:?}"));
         for node in &self.world.nodes {
             node.shutdown().await;
@@ -428,27 +436,32 @@ fn not_sent(error: NotSent) -> Outcome {
     }
 }
 
-/// Writes down that a message was not accepted, so that nobody may handle it.
-fn refused(pages: &Pages, number: usize, error: &SendError) {
+/// Records that a message was rejected, so it must never be delivered.
+fn refused(shared_ledger: &SharedLedger, number: usize, error: &SendError) {
     let cause = match error {
         SendError::Full => Cause::Busy,
         SendError::Gone | SendError::Leaving => Cause::PeerDead,
         SendError::Stopped => Cause::Stopped,
-        other => return pages.borrow_mut().faults.push(format!("{number} was not taken: {other}")),
+        other => {
+            return shared_ledger
+                .borrow_mut()
+                .faults
+                .push(format!("{number} was rejected unexpectedly: {other}"));
+        }
     };
-    pages.borrow_mut().ended(number, Outcome::Never(cause));
+    shared_ledger.borrow_mut().ended(number, Outcome::Never(cause));
 }
 
 /// Runs a seed, and counts the outcomes. A panic is an error.
 fn run(seed: u64, tell: bool) -> Result<BTreeMap<String, usize>, String> {
     let seed_of = AssertUnwindSafe(|| paused(async { Campaign::begin(seed, tell).await.run().await }));
     catch_unwind(seed_of).unwrap_or_else(|panic| {
-        Err(panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "it panicked".into()))
+        Err(panic.downcast_ref::<String>().cloned().unwrap_or_else(|| "panicked".into()))
     })
 }
 
 #[test]
-fn messages_over_links_have_one_true_outcome_whatever_fails() {
+fn link_messages_have_one_accurate_outcome_under_faults() {
     let (seeds, is_one) = seeds("LINK", SEEDS);
     let next = AtomicU64::new(seeds.start);
     let failed = Mutex::new(BTreeMap::new());
@@ -492,6 +505,6 @@ fn messages_over_links_have_one_true_outcome_whatever_fails() {
         Outcome::Unanswered,
     ];
     for outcome in expected.map(|outcome| format!("{outcome:?}")) {
-        assert!(is_one || totals.contains_key(&outcome), "{outcome} never came: {totals:?}");
+        assert!(is_one || totals.contains_key(&outcome), "{outcome} never occurred: {totals:?}");
     }
 }

@@ -6,8 +6,8 @@ use actix_memberlist::{Cluster, Config, MemberState, Until};
 use memberlist_tests::{ms, secs};
 use tokio::time::Instant;
 
-/// Nodes on loopback that have joined the first, and how long that took from the first join call
-/// until each sees all.
+/// Starts `n` nodes on loopback and joins them to node 0. Returns the nodes and the time from the first join
+/// call until all views are complete.
 async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
     let mut nodes = Vec::new();
     for i in 0..n {
@@ -27,11 +27,11 @@ async fn cluster(config: &Config, n: usize) -> (Vec<Cluster>, Duration) {
     (nodes, start.elapsed())
 }
 
-/// How long it takes until all others hold the last node for left.
+/// Makes the last node leave, and returns the time until all peers see it as left.
 async fn leave(nodes: &[Cluster]) -> Duration {
     let Some((last, others)) = nodes.split_last() else { return Duration::ZERO };
     let (name, start) = (last.view().local().name().to_owned(), Instant::now());
-    let report = last.leave(secs(5)).await.expect("it runs");
+    let report = last.leave(secs(5)).await.expect("the node is running");
     assert!(report.announced);
     let seen = |node: &Cluster| node.view().get(&name).is_some_and(|m| m.state == MemberState::Left);
     while !others.iter().all(seen) {

@@ -1,9 +1,8 @@
-//! No head-of-line blocking: peers that are dead or stuck, large uploads and slow handlers do not
-//! delay other messages.
+//! Dead or stalled peers, large uploads and slow handlers must not cause head-of-line blocking.
 //!
-//! The rules are tested in virtual time, where each run has the same figures. The cost of threads and
-//! sockets is measured over loopback, in rounds with and without the disturbance in turns, and
-//! compared by the medians of the rounds. Limits of time hold for the release build:
+//! The guarantees are tested deterministically in virtual time. The cost of threads and sockets is measured
+//! over loopback, by comparing the medians of alternating rounds with and without the disturbance. Time
+//! limits apply only to the release build:
 //!
 //! ```text
 //! cargo test --release -p memberlist-tests --test load head_of_line:: -- --nocapture
@@ -48,7 +47,7 @@ use tokio::time::{Instant, sleep, timeout};
 #[rtype(result = "()")]
 struct Small(Bytes);
 
-/// A message that takes its handler ten seconds.
+/// A message that takes ten seconds to handle.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Slow(Bytes);
@@ -59,32 +58,32 @@ struct Slow(Bytes);
 struct Store;
 
 #[derive(Default)]
-struct Desk {
+struct Receiver {
     small: Rc<RefCell<u64>>,
 }
 
-impl Actor for Desk {
+impl Actor for Receiver {
     type Context = Context<Self>;
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.set_mailbox_capacity(1024);
     }
 }
 
-impl Handler<Small> for Desk {
+impl Handler<Small> for Receiver {
     type Result = ();
     fn handle(&mut self, _: Small, _: &mut Context<Self>) {
         *self.small.borrow_mut() += 1;
     }
 }
 
-impl Handler<Slow> for Desk {
+impl Handler<Slow> for Receiver {
     type Result = ResponseFuture<()>;
     fn handle(&mut self, _: Slow, _: &mut Context<Self>) -> Self::Result {
         Box::pin(sleep(secs(10)))
     }
 }
 
-impl Handler<Upload<Store>> for Desk {
+impl Handler<Upload<Store>> for Receiver {
     type Result = ResponseFuture<u64>;
     fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
         Box::pin(async move {
@@ -98,16 +97,16 @@ impl Handler<Upload<Store>> for Desk {
 }
 
 fn serve(node: &Cluster) {
-    let desk = Desk::default().start();
-    node.serve::<Small>(desk.clone().recipient()).unwrap().detach();
-    node.serve_upload::<Store>(desk.recipient()).unwrap().detach();
+    let receiver = Receiver::default().start();
+    node.serve::<Small>(receiver.clone().recipient()).unwrap().detach();
+    node.serve_upload::<Store>(receiver.recipient()).unwrap().detach();
 }
 
 fn peer(from: &Cluster, to: &Cluster) -> Peer {
-    from.peer(&to.view().local().id).expect("it is there")
+    from.peer(&to.view().local().id).expect("the peer is known")
 }
 
-/// The 99th percentile.
+/// Returns the 99th percentile.
 fn p99(times: &mut [Duration]) -> Duration {
     times.sort_unstable();
     times[(times.len() * 99).div_ceil(100) - 1]
@@ -118,77 +117,76 @@ fn median(times: &mut [Duration]) -> Duration {
     times[times.len() / 2]
 }
 
-/// How long the acknowledgement of a short message takes.
+/// Sends a short message, and returns the time until it is acknowledged.
 async fn acknowledged(peer: &Peer) -> Duration {
     let start = Instant::now();
-    let sent = peer.send(&Small(Bytes::from_static(&[1; 64]))).expect("there is room");
-    assert_eq!(timeout(secs(60), sent).await.expect("in time"), Ok(()));
+    let sent = peer.send(&Small(Bytes::from_static(&[1; 64]))).expect("the queue has capacity");
+    assert_eq!(timeout(secs(60), sent).await.expect("no timeout"), Ok(()));
     start.elapsed()
 }
 
-/// Sends messages until the queue is full or has accepted `most`, and ignores their outcomes. Returns
-/// how many it has accepted.
-fn stuff(peer: &Peer, len: usize, most: usize) -> usize {
+/// Sends up to `most` messages, stopping when the queue is full. Returns the number of accepted messages, and
+/// ignores their outcomes.
+fn fill_queue(peer: &Peer, len: usize, most: usize) -> usize {
     let large = Small(Bytes::from(vec![2; len]));
     (0..most).take_while(|_| peer.send(&large).is_ok()).count()
 }
 
-/// Settings without probes, with which a node that does not answer stays a member.
-fn unwatched() -> Config {
+/// Returns a configuration without probes, so that an unresponsive node stays a member.
+fn without_probes() -> Config {
     Config { probe_interval: Duration::ZERO, push_pull_interval: secs(5), ..Config::lan() }
 }
 
 #[test]
-fn dead_and_stalled_peers_among_fifty_delay_no_other() {
+fn dead_and_stalled_peers_do_not_delay_healthy_peers() {
     let mut all: BTreeMap<bool, Vec<Duration>> = BTreeMap::new();
-    with_cluster(1, unwatched(), 51, async |world| {
+    with_cluster(1, without_probes(), 51, async |world| {
         world.nodes.iter().for_each(serve);
         let peers: Vec<_> = world.nodes[1..].iter().map(|node| peer(&world.nodes[0], node)).collect();
         let (others, bad) = peers.split_at(48);
         for round in 0..10 {
-            let trouble = round % 2 == 1;
-            if trouble {
-                // No packet reaches the first one. The second one is paused: it accepts connections,
-                // and never reads.
+            let disturbance = round % 2 == 1;
+            if disturbance {
+                // Node 49 is unreachable. Node 50 is paused, so it accepts connections but never reads.
                 world.network.partition(&[addr(0)], &[addr(49)]);
                 world.network.pause(addr(50));
             }
             let mut times = Vec::new();
             for _ in 0..20 {
                 for peer in bad {
-                    let taken = stuff(peer, 50_000, 50);
-                    assert!(taken == 50 || trouble, "a healthy one takes what it is sent");
+                    let taken = fill_queue(peer, 50_000, 50);
+                    assert!(taken == 50 || disturbance, "a healthy peer accepts all messages");
                 }
                 times.extend(join_all(others.iter().map(acknowledged)).await);
                 sleep(ms(100)).await;
             }
-            if trouble {
-                assert!(bad.iter().all(|peer| peer.status().queued_bytes > 30 << 20), "both are full");
+            if disturbance {
+                assert!(bad.iter().all(|peer| peer.status().queued_bytes > 30 << 20), "both queues are full");
                 world.network.heal();
                 world.network.resume(addr(50));
-                // Until all messages that wait for them have arrived.
+                // Wait until the queues for both peers have drained.
                 let settled = |_: &World| bad.iter().all(|peer| peer.status().queued == 0);
-                world.wait_until(secs(120), settled).await.expect("they are back");
+                world.wait_until(secs(120), settled).await.expect("the queues drain");
             }
-            all.entry(trouble).or_default().push(p99(&mut times));
+            all.entry(disturbance).or_default().push(p99(&mut times));
         }
     });
-    let [calm, trouble] = [false, true].map(|trouble| median(all.get_mut(&trouble).unwrap()));
-    println!("p99: {calm:?}, with a dead and a stalled peer {trouble:?}");
-    // The figures differ only by the latencies of 1 to 2 ms in the network. A message that is blocked
-    // would take seconds.
-    assert!(trouble.as_secs_f64() <= calm.as_secs_f64() * 1.1, "{calm:?}, {trouble:?}");
+    let [baseline, disturbance] = [false, true].map(|disturbance| median(all.get_mut(&disturbance).unwrap()));
+    println!("p99: {baseline:?}, with a dead and a stalled peer {disturbance:?}");
+    // The results should differ only by the network latency of 1 to 2 ms. A blocked message would take
+    // seconds.
+    assert!(disturbance.as_secs_f64() <= baseline.as_secs_f64() * 1.1, "{baseline:?}, {disturbance:?}");
 }
 
 #[test]
 fn dead_peers_beyond_the_limit_of_dials_do_not_block_the_others() {
-    with_cluster(2, Config { tcp_timeout: secs(10), ..unwatched() }, 60, async |world| {
+    with_cluster(2, Config { tcp_timeout: secs(10), ..without_probes() }, 60, async |world| {
         world.nodes.iter().for_each(serve);
         // Forty nodes do not answer a dial, and are dialled first.
         let dead: Vec<_> = (20..60).map(addr).collect();
         world.network.partition(&[addr(0)], &dead);
         for node in &world.nodes[20..] {
-            assert_eq!(stuff(&peer(&world.nodes[0], node), 100, 1), 1);
+            assert_eq!(fill_queue(&peer(&world.nodes[0], node), 100, 1), 1);
         }
         sleep(ms(100)).await;
         let times = join_all(
@@ -196,21 +194,21 @@ fn dead_peers_beyond_the_limit_of_dials_do_not_block_the_others() {
         );
         let longest = times.await.into_iter().max().unwrap();
         println!("the slowest first message took {longest:?}");
-        // A dial without an answer keeps its turn for half a second, and 32 run at once.
+        // An unanswered dial holds its slot for half a second, and there are 32 slots.
         assert!(longest <= ms(600), "{longest:?}");
     });
 }
 
 #[test]
-fn slow_handler_delays_its_own_kind_alone_and_nobody_is_suspected() {
+fn slow_handler_delays_only_its_own_kind_and_causes_no_suspicion() {
     let minutes = 10;
     let memory = measure(|| {
         with_cluster(3, Config::lan(), 4, async |world| {
-            let desk = Desk::default();
-            let small = desk.small.clone();
-            let desk = desk.start();
-            world.nodes[0].serve::<Small>(desk.clone().recipient()).unwrap().detach();
-            world.nodes[0].serve::<Slow>(desk.recipient()).unwrap().detach();
+            let receiver = Receiver::default();
+            let small = receiver.small.clone();
+            let receiver = receiver.start();
+            world.nodes[0].serve::<Small>(receiver.clone().recipient()).unwrap().detach();
+            world.nodes[0].serve::<Slow>(receiver.recipient()).unwrap().detach();
             let mut told: Vec<_> = world.nodes.iter().map(|node| events(node, Replay::None)).collect();
             let peers: Vec<_> = world.nodes[1..].iter().map(|node| peer(node, &world.nodes[0])).collect();
             let (mut busy, mut full, mut sent) = (0, 0, 0);
@@ -224,7 +222,7 @@ fn slow_handler_delays_its_own_kind_alone_and_nobody_is_suspected() {
                             Err(error) => panic!("{error}"),
                         }
                     }
-                    assert!(acknowledged(peer).await < ms(20), "another kind flows");
+                    assert!(acknowledged(peer).await < ms(20), "other message kinds are not delayed");
                     sent += 1;
                 }
                 sleep(ms(900)).await;
@@ -237,7 +235,7 @@ fn slow_handler_delays_its_own_kind_alone_and_nobody_is_suspected() {
                 }
             }
             assert_eq!(*small.borrow(), sent);
-            assert!(busy > sent, "{busy} were refused, {full} not even sent");
+            assert!(busy > sent, "{busy} refused by the peer, {full} rejected by the send queue");
             for events in &mut told {
                 let mut told = drain(events).await;
                 told.retain(|e| matches!(e, MemberEvent::Suspected { .. } | MemberEvent::Dead { .. }));
@@ -245,15 +243,15 @@ fn slow_handler_delays_its_own_kind_alone_and_nobody_is_suspected() {
             }
         });
     });
-    // The queue and the mailbox of the handler, and four nodes.
+    // The limit covers the handler's queue and mailbox, and four nodes.
     assert!(memory.bytes_max <= 40 << 20, "{memory:?}");
 }
 
 #[test]
-fn upload_has_64_kib_a_millisecond_beside_small_messages() {
+fn upload_is_paced_to_64_kib_per_ms_alongside_small_messages() {
     const MIB: u64 = 16;
-    with_cluster(4, unwatched(), 2, async |world| {
-        // Without latency only the pauses between pieces take time.
+    with_cluster(4, without_probes(), 2, async |world| {
+        // Without latency, only the pacing between chunks takes time.
         world.network.set_default(Link { latency: Duration::ZERO..Duration::ZERO, ..Link::default() });
         serve(&world.nodes[1]);
         let to = peer(&world.nodes[0], &world.nodes[1]);
@@ -277,9 +275,9 @@ fn upload_has_64_kib_a_millisecond_beside_small_messages() {
     });
 }
 
-// Over loopback.
+// The remaining tests use real sockets on loopback.
 
-/// Makes a node take in a member at this address, whatever is there.
+/// Adds a fake member at address `at` to the node's view.
 async fn introduce(node: &Cluster, name: &str, at: std::net::SocketAddr) -> Peer {
     let id = NodeId::new(name, 7);
     let header = StateHeader {
@@ -297,16 +295,16 @@ async fn introduce(node: &Cluster, name: &str, at: std::net::SocketAddr) -> Peer
     let mut stream = tokio::net::TcpStream::connect(node.view().local().addr).await.unwrap();
     stream.write_all(&[&head[..], &(body.len() as u32).to_le_bytes(), &body].concat()).await.unwrap();
     stream.read_u32_le().await.unwrap();
-    wait_until("the member is taken in", || node.peer(&id).is_some()).await;
-    node.peer(&id).expect("it is there")
+    wait_until("the member is added", || node.peer(&id).is_some()).await;
+    node.peer(&id).expect("the peer is known")
 }
 
-/// Nodes on loopback. The first one has a thread of its own, and all others share one.
+/// Starts `n` nodes on loopback. Node 0 has its own thread, and the other nodes share one thread.
 async fn loopback(n: usize) -> Vec<Cluster> {
     let shared = Arbiter::new();
     let mut nodes: Vec<Cluster> = Vec::new();
     for i in 0..n {
-        let builder = local(&format!("n{i}")).config(unwatched());
+        let builder = local(&format!("n{i}")).config(without_probes());
         let node = started(if i == 0 { builder } else { builder.arbiter(shared.handle()) }).await;
         if i > 0 {
             node.join(&[&nodes[0].view().local().addr.to_string()]).await.unwrap();
@@ -319,40 +317,40 @@ async fn loopback(n: usize) -> Vec<Cluster> {
     nodes
 }
 
-/// Measures with and without disturbances in turns. Returns the 99th percentile of each round, for
-/// each disturbance.
+/// Runs `round` with each disturbance alternately. Returns the 99th percentile of each round, per
+/// disturbance.
 async fn in_turns<const N: usize>(
     rounds: usize,
-    under: [Trouble; N],
-    round: impl AsyncFn(Trouble) -> Vec<Duration>,
+    under: [Disturbance; N],
+    round: impl AsyncFn(Disturbance) -> Vec<Duration>,
 ) -> [Vec<Duration>; N] {
     let mut all = [const { Vec::new() }; N];
     // The first round is for warming up.
     for n in 0..=rounds {
-        for (trouble, all) in under.iter().zip(&mut all) {
-            let mut times = round(*trouble).await;
+        for (disturbance, all) in under.iter().zip(&mut all) {
+            let mut times = round(*disturbance).await;
             if n > 0 {
                 all.push(p99(&mut times));
             }
         }
     }
-    for (trouble, all) in under.iter().zip(&all) {
-        println!("{trouble:?}: {all:?}");
+    for (disturbance, all) in under.iter().zip(&all) {
+        println!("{disturbance:?}: {all:?}");
     }
     all
 }
 
-/// What may delay messages.
+/// A disturbance that might delay messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Trouble {
+enum Disturbance {
     None,
-    /// Peers that do not read what they are sent.
+    /// Peers that do not read their messages.
     Peers,
     Upload,
 }
 
 #[actix::test]
-async fn dead_and_stalled_peers_delay_no_other_over_sockets_either() {
+async fn dead_and_stalled_peers_do_not_delay_healthy_peers_over_sockets() {
     let nodes = loopback(51).await;
     nodes.iter().for_each(serve);
     let closed = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
@@ -364,35 +362,35 @@ async fn dead_and_stalled_peers_delay_no_other_over_sockets_either() {
     let good = [peer(&nodes[0], &nodes[49]), peer(&nodes[0], &nodes[50])];
     let others: Vec<_> = nodes[1..49].iter().map(|node| peer(&nodes[0], node)).collect();
     let rounds = if cfg!(debug_assertions) { 2 } else { 15 };
-    let times = in_turns(rounds, [Trouble::None, Trouble::Peers], async |trouble| {
+    let times = in_turns(rounds, [Disturbance::None, Disturbance::Peers], async |disturbance| {
         let mut times = Vec::new();
         for _ in 0..if cfg!(debug_assertions) { 3 } else { 30 } {
-            for peer in if trouble == Trouble::Peers { &bad } else { &good } {
-                stuff(peer, 10_000, 20);
+            for peer in if disturbance == Disturbance::Peers { &bad } else { &good } {
+                fill_queue(peer, 10_000, 20);
             }
             times.extend(join_all(others.iter().map(acknowledged)).await);
         }
         times
     })
     .await;
-    let [calm, trouble] = times.map(|mut times| median(&mut times));
-    println!("{calm:?}, with a dead and a stalled peer {trouble:?}");
+    let [baseline, disturbance] = times.map(|mut times| median(&mut times));
+    println!("{baseline:?}, with a dead and a stalled peer {disturbance:?}");
     for node in nodes {
         node.shutdown().await;
     }
-    // These are medians of fifteen rounds each, in turns, so that other load on the machine affects
-    // both. A message that is blocked by one of the two peers would take seconds.
-    assert!(cfg!(debug_assertions) || trouble <= calm * 2, "{calm:?}, {trouble:?}");
+    // These are medians of 15 alternating rounds, so background load affects both equally. A message blocked
+    // by a bad peer would take seconds.
+    assert!(cfg!(debug_assertions) || disturbance <= baseline * 2, "{baseline:?}, {disturbance:?}");
 }
 
-/// The delay of small messages beside an upload is printed here and has no limit, since it depends on
-/// the free cores of the machine. The pace of uploads, which keeps it low, is tested in virtual time.
+/// Prints the latency of small messages during an upload, but does not assert on it because it depends on the
+/// number of idle cores. Upload pacing, which keeps the latency low, is tested in virtual time.
 #[actix::test]
 async fn upload_of_half_a_gib_arrives_whole_beside_small_messages() {
     const PIECE: u64 = 64 << 10;
     let rounds: u64 = if cfg!(debug_assertions) { 1 } else { 31 };
     let all: u64 = if cfg!(debug_assertions) { 32 << 20 } else { 512 << 20 };
-    // Each round sends an equal part, the first one included. In between the body waits.
+    // Each round, including the warm-up, sends an equal part. The body stream waits between rounds.
     let part = all.div_ceil(rounds + 1).next_multiple_of(PIECE);
     let nodes = loopback(2).await;
     serve(&nodes[1]);
@@ -417,37 +415,44 @@ async fn upload_of_half_a_gib_arrives_whole_beside_small_messages() {
     let uploading = async {
         let read = timeout(secs(600), to.upload(&Store, Box::pin(body))).await;
         over.store(true, Relaxed);
-        read.expect("in time").unwrap()
+        read.expect("no timeout").unwrap()
     };
     let measuring = async {
-        let medians = in_turns(rounds as usize, [Trouble::None, Trouble::Upload], async |trouble| {
-            let mut times = Vec::new();
-            let (until, begun) = (*allowed.borrow() + part, Instant::now());
-            if trouble == Trouble::Upload {
-                allowed.send_replace(until);
-            }
-            let going = |asked: usize| match trouble {
-                Trouble::Upload => sent.load(Relaxed) < until.min(all) && !over.load(Relaxed),
-                // About as long as a part of the upload takes, so that other load on the machine
-                // affects both equally.
-                _ => asked < 300 || !cfg!(debug_assertions) && begun.elapsed() < ms(250),
-            };
-            while going(times.len()) {
-                times.push(acknowledged(&to).await);
-            }
-            times
-        })
-        .await;
+        let medians =
+            in_turns(rounds as usize, [Disturbance::None, Disturbance::Upload], async |disturbance| {
+                let mut times = Vec::new();
+                let (until, begun) = (*allowed.borrow() + part, Instant::now());
+                if disturbance == Disturbance::Upload {
+                    allowed.send_replace(until);
+                }
+                let going = |asked: usize| match disturbance {
+                    Disturbance::Upload => sent.load(Relaxed) < until.min(all) && !over.load(Relaxed),
+                    // Run about as long as an upload round, so that background load affects both equally.
+                    _ => asked < 300 || !cfg!(debug_assertions) && begun.elapsed() < ms(250),
+                };
+                while going(times.len()) {
+                    times.push(acknowledged(&to).await);
+                }
+                times
+            })
+            .await;
         allowed.send_replace(u64::MAX);
         medians
     };
-    let (read, [mut calm, mut trouble]) = tokio::join!(uploading, measuring);
-    // Each round is compared with the one right before it, when the machine had the same load.
-    let ratios = calm.iter().zip(&trouble).map(|(calm, trouble)| trouble.as_secs_f64() / calm.as_secs_f64());
+    let (read, [mut baseline, mut disturbance]) = tokio::join!(uploading, measuring);
+    // Compare each round with the preceding round, which ran under similar background load.
+    let ratios = baseline
+        .iter()
+        .zip(&disturbance)
+        .map(|(baseline, disturbance)| disturbance.as_secs_f64() / baseline.as_secs_f64());
     let mut ratios: Vec<_> = ratios.collect();
     ratios.sort_by(f64::total_cmp);
     let ratio = ratios[ratios.len() / 2];
-    println!("{:?}, beside an upload {:?}, {ratio:.2} times", median(&mut calm), median(&mut trouble));
+    println!(
+        "{:?}, beside an upload {:?}, {ratio:.2} times",
+        median(&mut baseline),
+        median(&mut disturbance)
+    );
     assert!(read >= all, "{read} bytes have arrived");
     for node in nodes {
         node.shutdown().await;

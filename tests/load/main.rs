@@ -1,5 +1,5 @@
-//! Nodes under load on loopback. These tests belong to the slow tier: they measure the memory and the latency of their
-//! process, so the stage `load` of `.ci/run` runs them one at a time.
+//! Load tests on loopback. They belong to the slow tier. The `load` stage of `.ci/run` runs them one at a
+//! time, because they measure the memory and latency of their process.
 
 mod formation;
 mod head_of_line;

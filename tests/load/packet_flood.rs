@@ -1,5 +1,5 @@
-//! A flood over real sockets: a hundred thousand hostile packets a second, and the members notice nothing.
-//! The release build sends a million, the debug build fewer, and more slowly:
+//! Floods a node with 100,000 hostile packets per second over real sockets, and checks that the cluster is
+//! unaffected. A release build sends a million packets. A debug build sends fewer, at a lower rate.
 //!
 //! ```text
 //! cargo test --release -p memberlist-tests --test load packet_flood:: -- --nocapture
@@ -35,26 +35,26 @@ use tracing::{Event, Level, Metadata, Subscriber, span};
 
 const LABEL: &str = "flooded";
 
-/// Packets in all.
+/// Total number of packets.
 const PACKETS: usize = if cfg!(debug_assertions) { 30_000 } else { 1_000_000 };
 
-/// Packets in a second. At full speed one core may send more than another can read; the host then drops packets before
-/// anybody sees them, whoever has sent them.
+/// Packets per second. The rate is limited because one core can send faster than another can read, and the
+/// kernel would then drop legitimate packets too.
 const RATE: usize = if cfg!(debug_assertions) { 10_000 } else { 100_000 };
 
-/// Packets that come at once.
+/// Packets per burst.
 const BURST: usize = 100;
 
-/// Memory that the process may grow by.
+/// Maximum memory growth of the process, in bytes.
 const MAX_GROWTH: usize = 16 << 20;
 
-/// Lines of the log, from `debug` up, from all nodes.
+/// Maximum number of log lines at `debug` level or above, from all nodes.
 const MAX_LINES: usize = 100;
 
-/// Packets of each kind that are created beforehand.
+/// Number of pregenerated packets per kind.
 const EACH: usize = 200;
 
-/// A builder of a node with a label and, if there is one, a key.
+/// Returns a builder for a node with a label and an optional key.
 fn node(name: &str, key: Option<&Key>) -> ClusterBuilder {
     let loopback = SocketAddr::from(([127, 0, 0, 1], 0));
     let builder = Cluster::builder(name).config(Config::lan()).label(LABEL).bind(loopback);
@@ -64,7 +64,8 @@ fn node(name: &str, key: Option<&Key>) -> ClusterBuilder {
     }
 }
 
-/// Packets of an attacker that has recorded some, and knows the format of encryption but not the key.
+/// Returns packets from an attacker that has recorded traffic and knows the encryption format, but not the
+/// key.
 fn sealed(key: &Key, target: &Member) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(21);
     let ring = Some(std::slice::from_ref(key));
@@ -98,10 +99,10 @@ fn sealed(key: &Key, target: &Member) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     ]
 }
 
-/// Keeps all lines but those of `trace`, of all threads.
-struct Loud(Log);
+/// Records all log lines above `trace` level, from all threads.
+struct DebugLog(Log);
 
-impl Subscriber for Loud {
+impl Subscriber for DebugLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::DEBUG && self.0.enabled(metadata)
     }
@@ -120,7 +121,7 @@ impl Subscriber for Loud {
     fn exit(&self, _: &span::Id) {}
 }
 
-/// The memory of this process in bytes, or nothing where the system does not report it.
+/// Returns the resident memory of this process in bytes, or `None` if the system does not report it.
 fn resident() -> Option<usize> {
     let pages: usize = std::fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(1)?.parse().ok()?;
     Some(pages * 4096)
@@ -134,7 +135,7 @@ fn packet(label: &str, messages: &[Message]) -> Vec<u8> {
     })
 }
 
-/// A packet of encoded messages.
+/// Builds a packet from encoded messages.
 fn encoded(messages: &[&[u8]]) -> Vec<u8> {
     packed(LABEL, |packer| messages.iter().for_each(|message| assert!(packer.push_encoded(message))))
 }
@@ -147,8 +148,8 @@ fn packed(label: &str, fill: impl FnOnce(&mut Packer<'_>)) -> Vec<u8> {
     packer.finish().unwrap().to_vec()
 }
 
-/// Hostile packets of each kind. None claims anything about a member that could be true: without
-/// keys a node would accept it.
+/// Returns hostile packets of each kind. They contain no plausible membership updates, because a node without
+/// keys would accept those.
 fn hostile(target: &Member, peer: &Member) -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(20);
     let nobody =
@@ -230,8 +231,8 @@ fn hostile(target: &Member, peer: &Member) -> Vec<(&'static str, Vec<Vec<u8>>)> 
     ]
 }
 
-/// Pings a member every few milliseconds until it is `over`. Returns the number of pings, how many
-/// had no answer, and the longest time to one.
+/// Pings a member every few milliseconds until `over` is set. Returns the number of pings, the number of
+/// unanswered pings, and the maximum round-trip time.
 async fn pings(from: Cluster, to: Member, over: Arc<AtomicBool>) -> (usize, usize, Duration) {
     let (mut asked, mut missed, mut longest) = (0, 0, Duration::ZERO);
     while !over.load(Relaxed) {
@@ -246,9 +247,9 @@ async fn pings(from: Cluster, to: Member, over: Arc<AtomicBool>) -> (usize, usiz
 }
 
 #[actix::test]
-async fn hostile_packets_cost_no_member_a_ping_and_the_node_little_memory() {
+async fn packet_flood_causes_no_lost_pings_and_little_memory_growth() {
     let log = Log::default();
-    tracing::subscriber::set_global_default(Loud(log.clone())).unwrap();
+    tracing::subscriber::set_global_default(DebugLog(log.clone())).unwrap();
     flood(None, &log).await;
     flood(Some(Key::from_bytes(&[7; 32]).unwrap()), &log).await;
 }
@@ -288,7 +289,7 @@ async fn flood(key: Option<Key>, log: &Log) {
             let (start, mut buf) = (Instant::now(), [0; 2048]);
             for n in 0..PACKETS {
                 let _ = socket.send_to(&packets[n % packets.len()], at);
-                // Answers are of no interest; they are taken so that none is refused.
+                // Drain and discard replies, so that the socket does not refuse any.
                 if n % 64 == 0 {
                     while socket.recv(&mut buf).is_ok() {}
                 }
@@ -306,7 +307,7 @@ async fn flood(key: Option<Key>, log: &Log) {
             most = most.max(resident());
             tokio::time::sleep(ms(20)).await;
         }
-        // What was missed shows within two probe intervals.
+        // Missed probes become visible within two probe intervals.
         tokio::time::sleep(secs(3)).await;
         over.store(true, Relaxed);
         (most, attacker.join().unwrap())
@@ -358,7 +359,7 @@ async fn flood(key: Option<Key>, log: &Log) {
     for reason in reasons {
         assert!(after[0].dropped[reason] > 0, "{reason}");
     }
-    assert!(growth <= MAX_GROWTH, "{growth} bytes more");
+    assert!(growth <= MAX_GROWTH, "memory grew by {growth} bytes");
     assert!(lines.len() < MAX_LINES, "{} lines: {lines:?}", lines.len());
     for node in nodes {
         node.shutdown().await;

@@ -1,4 +1,4 @@
-//! A node detects a suspension of its host by its network's wall clock, and recovers from steps of that clock.
+//! A node uses its network's wall clock to detect that its host was suspended, and recovers from clock steps.
 
 use actix_memberlist::{Cluster, Config};
 use memberlist_tests::log::Log;

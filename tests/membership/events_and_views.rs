@@ -1,5 +1,5 @@
-//! Events and views of the members: events have no gap and lead to the view, views never change, and
-//! metadata and tags reach all.
+//! Member events and views. Events have no gaps and reproduce the view, views are immutable, and metadata and
+//! tags reach all members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -18,9 +18,9 @@ use memberlist_tests::{World, addr, drain, events, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use super::{SOON, next};
+use super::{TIMEOUT, next};
 
-/// What events report of a member. A higher incarnation alone causes no event.
+/// Formats the member fields that events report. An incarnation change alone causes no event.
 fn seen(member: &Member) -> String {
     let Member { id, addr, state, meta, tags, .. } = member;
     format!("{id} {addr} {state} {meta:?} {tags:?}")
@@ -30,7 +30,7 @@ pub(super) fn all_seen<'a>(members: impl Iterator<Item = &'a Arc<Member>>) -> BT
     members.map(|m| (m.name().to_owned(), seen(m))).collect()
 }
 
-/// The members as a subscriber derives them from events. It also checks that no event is missing.
+/// Reconstructs the member list from events, and checks that no event is missing.
 #[derive(Default)]
 struct Ledger {
     members: BTreeMap<String, String>,
@@ -47,7 +47,7 @@ impl Ledger {
     fn take(&mut self, event: &MemberEvent) {
         let snapshot = matches!(event, MemberEvent::Snapshot(_));
         let next = self.rev.map(|rev| rev + 1);
-        assert!(snapshot || next == Some(event.rev()), "{next:?} is not there, but {event:?}");
+        assert!(snapshot || next == Some(event.rev()), "expected revision {next:?}, got {event:?}");
         self.rev = Some(event.rev());
         match event {
             MemberEvent::Snapshot(view) => {
@@ -65,7 +65,7 @@ impl Ledger {
             MemberEvent::Dead { member, .. } => self.put("dead", member),
             MemberEvent::Reaped { id, .. } => {
                 *self.kinds.entry("reaped").or_default() += 1;
-                assert!(self.members.remove(id.name()).is_some(), "{id} was not there");
+                assert!(self.members.remove(id.name()).is_some(), "reaped unknown member {id}");
             }
             other => assert!(matches!(other, MemberEvent::Conflict { .. }), "{other:?}"),
         }
@@ -87,17 +87,17 @@ fn events_after_a_snapshot_follow_each_other_and_lead_to_the_view() {
         world.network.set_default(Link { loss: 0.35, ..Link::default() });
         let mut ledger = Ledger::default();
         for round in 0..12 {
-            world.nodes[1].set_meta(format!("{round}").into()).await.expect("it runs");
+            world.nodes[1].set_meta(format!("{round}").into()).await.expect("the node is running");
             world.start(1).await;
-            let newest = world.nodes.last().expect("it was started");
+            let newest = world.nodes.last().expect("a node was started");
             let _ = newest.join(&[&seed(0), &seed(1)]).await;
             sleep(secs(10)).await;
             if round % 2 == 0 {
-                newest.leave(secs(1)).await.map(drop).expect("it runs")
+                newest.leave(secs(1)).await.map(drop).expect("the node is running")
             }
             newest.shutdown().await;
             sleep(secs(10)).await;
-            // A member that is paused is suspected, and refutes.
+            // A paused member is suspected, and refutes the suspicion.
             world.network.pause(addr(3));
             sleep(secs(4)).await;
             world.network.resume(addr(3));
@@ -112,10 +112,10 @@ fn events_after_a_snapshot_follow_each_other_and_lead_to_the_view() {
         assert_eq!(ledger.members, all_seen(view.all()));
         let kinds: Vec<_> = ledger.kinds.keys().copied().collect();
         let all = ["dead", "joined", "left", "reaped", "refuted", "snapshot", "suspected", "updated"];
-        assert_eq!(kinds, all, "the run has too little in it: {:?}", ledger.kinds);
+        assert_eq!(kinds, all, "the run did not produce every kind of event: {:?}", ledger.kinds);
         assert_eq!(ledger.kinds["snapshot"], 1);
 
-        // A subscriber that reads all events at the end gets the same.
+        // A subscriber that only reads at the end gets the same events.
         let mut late = Ledger::default();
         drain(&mut streams[1]).await.iter().for_each(|event| late.take(event));
         assert_eq!((late.rev, late.members, late.kinds), (ledger.rev, ledger.members, ledger.kinds));
@@ -132,7 +132,7 @@ fn replay_of_events_gives_each_living_member_and_no_replay_gives_none() {
         let mut replayed = events(&world.nodes[0], Replay::Events);
         let mut nothing = events(&world.nodes[0], Replay::None);
         sleep(ms(10)).await;
-        world.nodes[3].leave(secs(1)).await.expect("it runs");
+        world.nodes[3].leave(secs(1)).await.expect("the node is running");
         sleep(secs(1)).await;
 
         let replayed = drain(&mut replayed).await;
@@ -162,7 +162,7 @@ fn subscriber_that_never_reads_costs_little_and_gets_a_snapshot_later() {
         let mut stream = events(reader, Replay::Snapshot);
         let mut records: Vec<Weak<Member>> = Vec::new();
         let update = async |text: String| {
-            writer.set_meta(text.clone().into()).await.expect("it runs");
+            writer.set_meta(text.clone().into()).await.expect("the node is running");
             let known = |w: &World| w.nodes[0].view().get("n001").is_some_and(|m| m.meta == text);
             assert!(world.wait_until(secs(5), known).await.is_some(), "{text}");
             reader.view().get("n001").map(Arc::downgrade)
@@ -203,10 +203,10 @@ fn view_and_its_members_never_change_under_their_reader() {
         let before = picture();
 
         world.start(1).await;
-        world.nodes[5].join(&[&seed(0)]).await.expect("it joins");
-        world.nodes[0].set_meta("own".into()).await.expect("it runs");
-        world.nodes[1].set_meta("of another".into()).await.expect("it runs");
-        world.nodes[2].leave(secs(1)).await.expect("it runs");
+        world.nodes[5].join(&[&seed(0)]).await.expect("the join succeeds");
+        world.nodes[0].set_meta("own".into()).await.expect("the node is running");
+        world.nodes[1].set_meta("of another".into()).await.expect("the node is running");
+        world.nodes[2].leave(secs(1)).await.expect("the node is running");
         world.kill(3).await;
         sleep(secs(60)).await;
         let now = world.nodes[0].view();
@@ -225,14 +225,14 @@ fn metadata_and_tags_reach_everybody() {
     paused(async {
         let world = World::cluster(3, Config::lan(), 10).await;
         let mut seen = events(&world.nodes[9], Replay::None);
-        world.nodes[0].set_meta(Bytes::from_static(b"meta")).await.expect("it fits");
-        world.nodes[0].set_tags([("role".into(), "web".into())].into()).await.expect("they fit");
+        world.nodes[0].set_meta(Bytes::from_static(b"meta")).await.expect("within the size limit");
+        world.nodes[0].set_tags([("role".into(), "web".into())].into()).await.expect("within the size limit");
         let has = |world: &World| {
             world.nodes.iter().all(|node| {
                 node.view().get("n000").is_some_and(|m| m.meta == "meta" && m.tags.contains_key("role"))
             })
         };
-        world.wait_until(SOON, has).await.expect("everybody sees it");
+        world.wait_until(TIMEOUT, has).await.expect("all nodes see the update");
         assert!(matches!(seen.next().await, Some(MemberEvent::Updated { .. })));
         let error = world.nodes[0].set_meta(vec![0; 513].into()).await.unwrap_err();
         assert_eq!(
@@ -253,7 +253,7 @@ fn node_reports_restarts_of_its_actors_and_its_own_end() {
             },
         );
         let strikes = Strikes::default();
-        let node = world.builder(0).strikes(strikes.clone()).start().await.expect("it starts");
+        let node = world.builder(0).strikes(strikes.clone()).start().await.expect("the node starts");
         let mut told = node_events(&node);
         let mut stream = events(&node, Replay::None);
         let mut restarted = 0;
@@ -272,24 +272,24 @@ fn node_reports_restarts_of_its_actors_and_its_own_end() {
         }
         assert!(matches!(next(&mut told).await, NodeEvent::Stopped));
         assert!(told.recv().await.is_none());
-        assert!(restarted >= 3, "{restarted} restarts before it gave up");
-        assert!(stream.next().await.is_none(), "the events end");
+        assert!(restarted >= 3, "only {restarted} restarts before the node stopped");
+        assert!(stream.next().await.is_none(), "the event stream ends");
         assert!(node.set_meta(Bytes::new()).await.is_err());
     });
 }
 
 #[test]
-fn events_that_a_panic_swallows_are_made_good_by_a_snapshot() {
+fn events_lost_in_a_panic_are_replaced_by_a_snapshot() {
     paused(async {
         let world = World::new(6, Config::lan());
         let strikes = Strikes::default();
-        let node = world.builder(0).strikes(strikes.clone()).start().await.expect("it starts");
+        let node = world.builder(0).strikes(strikes.clone()).start().await.expect("the node starts");
         let mut seen = events(&node, Replay::None);
         for round in 1..4 {
             if round == 2 {
                 strikes.arm(("Delegates", "events"));
             }
-            node.set_meta(Bytes::from(vec![round])).await.expect("it fits");
+            node.set_meta(Bytes::from(vec![round])).await.expect("within the size limit");
             match seen.next().await {
                 Some(MemberEvent::Updated { rev, member, .. }) => {
                     assert!(round != 2 && member.meta == [round][..]);
@@ -306,7 +306,7 @@ fn events_that_a_panic_swallows_are_made_good_by_a_snapshot() {
 }
 
 #[test]
-fn metadata_and_tags_that_come_at_once_do_not_exceed_their_room_together() {
+fn concurrent_metadata_and_tag_updates_share_one_size_limit() {
     paused(async {
         let world = World::cluster(7, Config::lan(), 2).await;
         let node = &world.nodes[0];
@@ -314,7 +314,7 @@ fn metadata_and_tags_that_come_at_once_do_not_exceed_their_room_together() {
         let both = futures_util::future::join(node.set_meta(vec![0; 400].into()), node.set_tags(tags)).await;
         assert!(both.0.is_ok() && both.1.is_err(), "{both:?}");
         let has = |world: &World| world.nodes[1].view().get("n000").is_some_and(|m| m.meta.len() == 400);
-        world.wait_until(SOON, has).await.expect("the other sees it");
+        world.wait_until(TIMEOUT, has).await.expect("the peer sees the update");
     });
 }
 
@@ -331,7 +331,7 @@ fn handlers_given_to_the_builder_miss_no_message_and_no_event() {
     paused(async {
         let mut world = World::new(1, Config::lan());
         world.start(1).await;
-        // It says hello to each newcomer, as soon as it sees it.
+        // Sends `Hello` to each new member as soon as it joins.
         struct Greeter(Cluster);
         impl Actor for Greeter {
             type Context = Context<Self>;
@@ -340,21 +340,21 @@ fn handlers_given_to_the_builder_miss_no_message_and_no_event() {
             type Result = ();
             fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
                 if let MemberEvent::Joined { member, .. } = event {
-                    let peer = self.0.peer(&member.id).expect("it is there");
-                    peer.cast(&Hello(1)).expect("it is taken");
-                    drop(peer.send(&Hello(2)).expect("it is taken"));
+                    let peer = self.0.peer(&member.id).expect("the peer is known");
+                    peer.cast(&Hello(1)).expect("the call is accepted");
+                    drop(peer.send(&Hello(2)).expect("the call is accepted"));
                 }
             }
         }
         let greeter = Greeter(world.nodes[0].clone()).start();
-        world.nodes[0].subscribe(greeter.recipient(), Replay::None).expect("it runs").detach();
+        world.nodes[0].subscribe(greeter.recipient(), Replay::None).expect("the node is running").detach();
 
         let (hellos, hello) = heard::<Hello>();
         let (events, event) = heard::<MemberEvent>();
         let builder =
             world.builder(1).serve::<Hello>(hello.recipient()).subscribe(event.recipient(), Replay::Snapshot);
         world.add(builder.seeds(seed(0))).await;
-        world.wait_until(SOON, |_| hellos.borrow().len() == 2).await.expect("both arrive");
+        world.wait_until(TIMEOUT, |_| hellos.borrow().len() == 2).await.expect("both arrive");
         let events = events.borrow();
         assert!(matches!(&events[0], MemberEvent::Snapshot(view) if view.alive_count() == 1), "{events:?}");
         let MemberEvent::Joined { member, .. } = &events[1] else { panic!("{events:?}") };
@@ -363,7 +363,7 @@ fn handlers_given_to_the_builder_miss_no_message_and_no_event() {
 }
 
 #[test]
-fn an_actor_that_does_not_run_is_an_error_of_the_start() {
+fn stopped_handler_actor_fails_the_start() {
     paused(async {
         let world = World::new(2, Config::lan());
         let (_, actor) = heard::<Hello>();
@@ -372,7 +372,7 @@ fn an_actor_that_does_not_run_is_an_error_of_the_start() {
             std::thread::spawn(|| actix::System::new().block_on(async { heard::<Hello>().1.recipient() }));
         let gone = gone.join().expect("an actor whose system has ended");
         let started = world.builder(0).serve::<Hello>(to).serve::<Hello>(gone).start().await;
-        let error = started.expect_err("one of them is gone");
+        let error = started.expect_err("one actor has stopped");
         assert!(matches!(&error, StartError::ActorStopped(purpose) if purpose == "hello/1"), "{error}");
         assert!(error.to_string().contains("actix system"), "{error}");
     });

@@ -1,4 +1,5 @@
-//! The loops of the protocol (probes, gossip, push/pull): what each costs, and that an interval of zero switches it off.
+//! The protocol's periodic tasks (probes, gossip, push/pull): their cost, and disabling them with a zero
+//! interval.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use bytes::Bytes;
 use memberlist_tests::{World, ms, paused, secs, seed, silent};
 use tokio::time::{Instant, sleep};
 
-/// A cluster of four, of which the first has other settings; it takes part for a minute.
+/// Runs a cluster of four for a minute. Only node 0 uses `config`.
 async fn with_one_that_differs(config: Config) -> World {
     let mut world =
         World::new(20, Config { disable_tcp_pings: true, push_pull_interval: secs(5), ..Config::lan() });
@@ -18,20 +19,20 @@ async fn with_one_that_differs(config: Config) -> World {
         node.join(&[&seed(1)]).await.expect("a node joins");
     }
     for i in 0..30 {
-        world.nodes[0].set_meta(format!("{i}").into()).await.expect("it runs");
+        world.nodes[0].set_meta(format!("{i}").into()).await.expect("the node is running");
         sleep(secs(2)).await;
     }
     for i in 0..4 {
         assert!(world.all_hold(0..4, i, MemberState::Alive), "{}", world.disagreements(4));
         let told =
             world.wait_until(secs(30), |w| w.nodes[i].view().get("n000").is_some_and(|m| m.meta == "29"));
-        assert!(told.await.is_some(), "n{i:03} has missed news");
+        assert!(told.await.is_some(), "n{i:03} missed an update");
         assert_eq!(world.nodes[i].metrics().refutations, 0);
     }
     world
 }
 
-/// Packets of gossip: all that were not sent for one message.
+/// Returns the number of gossip packets, which are all packets not sent for a single message.
 fn gossip_packets(node: &Cluster) -> u64 {
     let metrics = node.metrics();
     metrics.packets_sent - metrics.messages_sent.values().sum::<u64>()
@@ -43,7 +44,7 @@ fn an_interval_of_zero_switches_probing_off() {
         let world = with_one_that_differs(Config { probe_interval: Duration::ZERO, ..Config::lan() }).await;
         let [off, on] = [0, 1].map(|i| world.nodes[i].metrics().messages_sent);
         assert_eq!(off["ping"], 0);
-        assert!(off["ack"] > 30, "it answers");
+        assert!(off["ack"] > 30, "the node still answers pings");
         assert!(on["ping"] > 30);
     });
 }
@@ -56,7 +57,7 @@ fn an_interval_of_zero_switches_gossip_off() {
         paused(async {
             let world = with_one_that_differs(config).await;
             assert_eq!(gossip_packets(&world.nodes[0]), 0);
-            assert!(world.nodes[0].metrics().messages_sent["ping"] > 30, "it probes");
+            assert!(world.nodes[0].metrics().messages_sent["ping"] > 30, "the node still probes");
             assert!(gossip_packets(&world.nodes[1]) > 30);
         });
     }
@@ -68,14 +69,14 @@ fn an_interval_of_zero_switches_push_pull_off() {
         let world =
             with_one_that_differs(Config { push_pull_interval: Duration::ZERO, ..Config::lan() }).await;
         let [off, on] = [0, 1].map(|i| world.nodes[i].metrics());
-        assert_eq!(off.streams_dialled, 1, "its own join");
-        assert!(off.streams_accepted > 3, "it answers");
+        assert_eq!(off.streams_dialled, 1, "the node dials only to join");
+        assert!(off.streams_accepted > 3, "the node still accepts push/pulls");
         assert!(on.streams_dialled > 10);
     });
 }
 
 #[test]
-fn nodes_whose_loops_are_all_off_say_nothing() {
+fn nodes_with_all_intervals_zero_send_nothing() {
     paused(async {
         let mut world = World::new(20, silent());
         world.start(2).await;
@@ -121,6 +122,6 @@ fn an_update_is_gossiped_before_the_next_round_and_no_more_often() {
         })
     };
     let ((late, usual), (soon, packets)) = (run(false), run(true));
-    assert!(soon <= ms(60), "{soon:?}, {late:?} without");
-    assert!(packets <= usual + 4, "{packets} packets, {usual} without");
+    assert!(soon <= ms(60), "{soon:?}, versus {late:?} without gossip_at_once");
+    assert!(packets <= usual + 4, "{packets} packets, versus {usual} without gossip_at_once");
 }

@@ -1,4 +1,4 @@
-//! Leaving a cluster, declaring that a dead member has left, and coming back as a new instance.
+//! Leaving, force-leaving a dead member, and rejoining as a new instance.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +17,9 @@ fn leave_returns_when_its_message_is_sent() {
         let world = World::cluster(16, Config::lan(), 12).await;
         for _ in 0..2 {
             let start = Instant::now();
-            let report = world.nodes[11].leave(secs(10)).await.expect("it runs");
+            let report = world.nodes[11].leave(secs(10)).await.expect("the node is running");
             assert!(report.announced);
-            // The whole budget of transmissions takes some rounds of gossip, of 200 ms each.
+            // Waiting for all retransmissions would take several gossip rounds of 200 ms.
             assert!(start.elapsed() < AT_ONCE, "{:?}", start.elapsed());
         }
         let told = world.wait_until(AT_ONCE, |w| w.all_hold(0..11, 11, MemberState::Left)).await;
@@ -28,7 +28,7 @@ fn leave_returns_when_its_message_is_sent() {
 }
 
 #[test]
-fn leave_of_a_node_alone_returns_at_once() {
+fn leave_without_peers_returns_immediately() {
     paused(async {
         let world = World::cluster(16, Config::lan(), 2).await;
         world.kill(1).await;
@@ -36,7 +36,7 @@ fn leave_of_a_node_alone_returns_at_once() {
         let alone = world.builder(5).start().await.expect("a node starts");
         for node in [&alone, &world.nodes[0]] {
             let start = Instant::now();
-            assert!(node.leave(secs(10)).await.expect("it runs").announced);
+            assert!(node.leave(secs(10)).await.expect("the node is running").announced);
             assert!(start.elapsed() < AT_ONCE);
             assert_eq!(node.view().local().state, MemberState::Left);
         }
@@ -50,8 +50,8 @@ fn leave_message_that_the_network_refuses_is_not_reported_as_sent() {
         world.network.pause(addr(0));
         let before = world.network.stats().datagrams;
         for _ in 0..2 {
-            let report = world.nodes[0].leave(secs(1)).await.expect("it runs");
-            assert_eq!(world.network.stats().datagrams, before, "nothing has left");
+            let report = world.nodes[0].leave(secs(1)).await.expect("the node is running");
+            assert_eq!(world.network.stats().datagrams, before, "no datagram was sent");
             assert!(!report.announced, "{report:?}");
         }
     });
@@ -61,7 +61,7 @@ fn id(node: &Cluster) -> NodeId {
     node.view().local().id.clone()
 }
 
-/// Whether each of `whom` holds node `of` for alive, in its present run.
+/// Returns whether all nodes in `whom` see the current instance of node `of` as alive.
 fn all_know(w: &World, whom: impl IntoIterator<Item = usize>, of: usize) -> bool {
     let (id, name) = (id(&w.nodes[of]), format!("n{of:03}"));
     whom.into_iter().all(|i| w.nodes[i].view().get(&name).is_some_and(|m| m.id == id && m.state == Alive))
@@ -81,19 +81,19 @@ fn force_leave_of_a_dead_member_reaches_all_and_lets_it_come_back() {
         let mut watches: Vec<_> = (0..5).map(|i| events(&world.nodes[i], Replay::None)).collect();
 
         let word = ForceLeave { name: name.into() };
-        assert_eq!(operator.addr().send(word).await.expect("it runs"), Ok(()));
-        assert_eq!(world.state(0, 5), Some(Left), "the answer follows the view");
+        assert_eq!(operator.addr().send(word).await.expect("the node is running"), Ok(()));
+        assert_eq!(world.state(0, 5), Some(Left), "the view is updated before the call returns");
         let left = |w: &World| w.all_hold(0..5, 5, Left);
         assert!(world.wait_until(secs(5), left).await.is_some(), "{}", world.disagreements(5));
-        assert_eq!(operator.force_leave(name).await, Ok(()), "once more is fine");
-        // No push/pull brings the death back.
+        assert_eq!(operator.force_leave(name).await, Ok(()), "force_leave is idempotent");
+        // Push/pull must not revert the state to dead.
         sleep(secs(120)).await;
         assert!(left(&world), "{}", world.disagreements(5));
         for (i, watch) in watches.iter_mut().enumerate() {
             let told = drain(watch).await;
             let [MemberEvent::Left { member, why, .. }] = &told[..] else { panic!("n{i:03}: {told:?}") };
             assert_eq!((member.name(), &*why.by, why.evidence), (name, "n000", Evidence::ForceLeave));
-            let why = world.nodes[i].why(name).expect("it was accused");
+            let why = world.nodes[i].why(name).expect("the member has a suspicion history");
             let [.., (first, first_end), (last, last_end)] = &why.accusations[..] else { panic!("{why:?}") };
             assert!(matches!(first_end, AccusationOutcome::Dead(_)), "{why:?}");
             assert!(!matches!(first.evidence, Evidence::ForceLeave), "{why:?}");
@@ -101,8 +101,8 @@ fn force_leave_of_a_dead_member_reaches_all_and_lets_it_come_back() {
             assert!(matches!(last_end, AccusationOutcome::Left(_)), "{why:?}");
         }
 
-        let again = world.builder(5).bind(addr(9)).rng_seed(5).start().await.expect("it starts");
-        again.join(&[&seed(2)]).await.expect("nothing keeps it out");
+        let again = world.builder(5).bind(addr(9)).rng_seed(5).start().await.expect("the node starts");
+        again.join(&[&seed(2)]).await.expect("the node can rejoin");
         let back = |w: &World| w.all_hold(0..5, 5, Alive);
         assert!(world.wait_until(secs(5), back).await.is_some(), "{}", world.disagreements(5));
     });
@@ -120,15 +120,15 @@ fn force_leave_on_one_side_of_a_partition_ends_when_the_sides_meet() {
         assert_eq!(world.nodes[0].force_leave("n005").await, Ok(()));
         let left = |w: &World| w.all_hold(0..3, 5, Left);
         assert!(world.wait_until(secs(5), left).await.is_some(), "{}", world.disagreements(6));
-        assert!(world.all_hold(3..6, 5, Alive), "they have not heard");
+        assert!(world.all_hold(3..6, 5, Alive), "the other side has not received the update");
 
         world.network.heal();
-        world.nodes[0].join(&[&seed(3)]).await.expect("it is reached");
+        world.nodes[0].join(&[&seed(3)]).await.expect("the seed is reachable");
         let one = |w: &World| (0..6).all(|i| w.all_hold(0..6, i, Alive));
         assert!(world.wait_until(secs(60), one).await.is_some(), "{}", world.disagreements(6));
         sleep(secs(60)).await;
         assert!(one(&world), "{}", world.disagreements(6));
-        assert_eq!(world.nodes.iter().map(id).collect::<Vec<_>>(), runs, "nobody had to start again");
+        assert_eq!(world.nodes.iter().map(id).collect::<Vec<_>>(), runs, "no node needed a new instance");
     });
 }
 
@@ -138,16 +138,16 @@ fn node_that_left_answers_with_errors_and_rejoins_as_a_new_instance() {
         let world = World::cluster(7, Config::lan(), 5).await;
         let node = &world.nodes[4];
         let tags = BTreeMap::from([("rack".to_owned(), "7".to_owned())]);
-        node.set_meta("meta".into()).await.expect("it runs");
+        node.set_meta("meta".into()).await.expect("the node is running");
         let set = SetTags { tags: tags.clone() };
-        node.addr().send(set).await.expect("it runs").expect("they fit");
+        node.addr().send(set).await.expect("the node is running").expect("within the size limit");
         sleep(secs(5)).await;
         let mut watch = events(&world.nodes[0], Replay::None);
         let mut own = events(node, Replay::None);
         let old = node.view().local().clone();
 
         for _ in 0..2 {
-            assert!(node.leave(secs(5)).await.expect("it runs").announced);
+            assert!(node.leave(secs(5)).await.expect("the node is running").announced);
         }
         assert!(world.wait_until(secs(5), |w| w.all_hold(0..5, 4, Left)).await.is_some());
         sleep(secs(60)).await;
@@ -155,21 +155,21 @@ fn node_that_left_answers_with_errors_and_rejoins_as_a_new_instance() {
         assert_eq!(node.set_meta("late".into()).await, Err(UpdateError::Left));
         assert_eq!(node.set_tags(BTreeMap::new()).await, Err(UpdateError::Left));
         assert_eq!(node.force_leave("n001").await, Err(UpdateError::Left));
-        assert!(node.ping("n001", addr(1)).await.is_ok(), "it still talks");
-        // A join without a valid seed does not bring it back.
+        assert!(node.ping("n001", addr(1)).await.is_ok(), "ping works after a leave");
+        // A join without a valid seed does not create a new instance.
         assert_eq!(node.join(&[]).await.err(), Some(JoinError::NoSeeds));
         assert!(matches!(node.join(&["a:b"]).await, Err(JoinError::BadSeed { .. })));
         assert_eq!(id(node), old.id);
 
-        node.join(&[&seed(1)]).await.expect("it joins");
+        node.join(&[&seed(1)]).await.expect("the join succeeds");
         let new = node.view().local().clone();
         assert_ne!(new.id, old.id);
         assert_eq!((new.state, &*new.tags, &new.meta[..], new.addr), (Alive, &tags, &b"meta"[..], old.addr));
         assert!(new.incarnation > old.incarnation);
         let back = |w: &World| all_know(w, 0..5, 4);
         assert!(world.wait_until(secs(5), back).await.is_some(), "{}", world.disagreements(5));
-        node.set_meta("again".into()).await.expect("it is back");
-        // Nothing of the old run disturbs it.
+        node.set_meta("again".into()).await.expect("the node has rejoined");
+        // Stale gossip about the old instance has no effect.
         for _ in 0..60 {
             sleep(secs(1)).await;
             assert!(back(&world), "{}", world.disagreements(5));
@@ -184,7 +184,7 @@ fn node_that_left_answers_with_errors_and_rejoins_as_a_new_instance() {
             assert_eq!((&member.id, &*member.tags), (&new.id, &tags));
             assert_eq!(rest.len(), updates, "{told:?}");
         }
-        let why = world.nodes[0].why("n004").expect("it left");
+        let why = world.nodes[0].why("n004").expect("the leave is recorded");
         let Some((said, AccusationOutcome::Left(_))) = why.accusations.last() else { panic!("{why:?}") };
         assert_eq!(said.evidence, Evidence::Announced);
         assert_eq!(node.metrics().refutations, 0);
@@ -192,7 +192,7 @@ fn node_that_left_answers_with_errors_and_rejoins_as_a_new_instance() {
 }
 
 #[test]
-fn later_call_wins_when_a_leave_and_a_join_run_at_once() {
+fn later_call_wins_when_leave_and_join_run_concurrently() {
     paused(async {
         let world = World::cluster(8, Config::lan(), 4).await;
         let node = &world.nodes[3];
@@ -222,7 +222,7 @@ fn node_that_left_comes_back_to_known_members_though_no_seed_answers() {
     paused(async {
         let world = World::cluster(9, Config::lan(), 4).await;
         let node = &world.nodes[3];
-        node.leave(secs(5)).await.expect("it runs");
+        node.leave(secs(5)).await.expect("the node is running");
         sleep(secs(5)).await;
         assert!(node.join(&[&seed(99)]).await.is_err());
         assert_eq!(node.view().local().state, Alive);
@@ -239,17 +239,17 @@ fn broadcasts_name_the_instance_that_sent_them_after_a_rejoin() {
         let mut heard: Vec<_> = world.nodes.iter().map(user_bytes).collect();
         let old = id(node);
         for i in 0..20 {
-            drop(node.broadcast_bytes(Broadcast::new(format!("old {i}"))).expect("there is room"));
+            drop(node.broadcast_bytes(Broadcast::new(format!("old {i}"))).expect("the queue has capacity"));
         }
-        node.leave(secs(5)).await.expect("it runs");
-        node.join(&[&seed(0)]).await.expect("it joins");
+        node.leave(secs(5)).await.expect("the node is running");
+        node.join(&[&seed(0)]).await.expect("the join succeeds");
         let new = id(node);
-        drop(node.broadcast_bytes(Broadcast::new("new")).expect("there is room"));
+        drop(node.broadcast_bytes(Broadcast::new("new")).expect("the queue has capacity"));
         sleep(secs(30)).await;
         for (i, heard) in heard.iter_mut().enumerate() {
             let mut by_run = BTreeMap::new();
             while let Ok(bytes) = heard.try_recv() {
-                // The last broadcasts of the old run arrive when the new one has taken its place.
+                // The old instance's last broadcasts arrive after the new instance has replaced it.
                 let (Sender::Member(from) | Sender::Stranger(from)) = bytes.from else { panic!() };
                 *by_run.entry(from).or_insert(0) += 1;
             }

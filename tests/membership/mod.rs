@@ -1,4 +1,4 @@
-//! Membership: a node's start and end, probes and pings, leaves, events and views.
+//! Membership: startup and shutdown, probes and pings, leaving, events and views.
 
 use std::time::Duration;
 
@@ -15,10 +15,10 @@ mod reachability;
 mod socket_errors;
 mod start_and_shutdown;
 
-/// The limit for what happens soon.
-const SOON: Duration = Duration::from_secs(10);
+/// Timeout for events that are expected promptly.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The next event of a subscription.
+/// Returns the next event of a subscription.
 async fn next<T>(events: &mut UnboundedReceiver<T>) -> T {
-    timeout(SOON, events.recv()).await.expect("in time").expect("there is one")
+    timeout(TIMEOUT, events.recv()).await.expect("no timeout").expect("the channel is open")
 }

@@ -1,4 +1,4 @@
-//! Pings that an operator sends, with their round-trip times and payloads.
+//! Manual pings, round-trip times and ping payloads.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use memberlist_tests::{World, addr, ms, paused, secs, seed, silent};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
-/// The members that a node knows, by name: id, state, incarnation.
+/// Returns the ID, state and incarnation of each known member, by name.
 fn table(node: &Cluster) -> BTreeMap<String, (NodeId, MemberState, u32)> {
     node.view().all().map(|m| (m.name().to_owned(), (m.id.clone(), m.state, m.incarnation))).collect()
 }
@@ -25,27 +25,27 @@ fn a_ping_measures_members_and_unknown_nodes_and_changes_no_state() {
         let silent = silent();
         let mut world = World::new(1, silent.clone());
         world.start(3).await;
-        world.nodes[1].join(&[&seed(0)]).await.expect("it joins");
+        world.nodes[1].join(&[&seed(0)]).await.expect("the join succeeds");
         sleep(secs(1)).await;
         let before: Vec<_> = world.nodes.iter().map(table).collect();
         let node = &world.nodes[0];
 
         for i in [0, 1, 2] {
             let start = Instant::now();
-            let rtt = node.ping(&format!("n{i:03}"), addr(i)).await.expect("it answers");
+            let rtt = node.ping(&format!("n{i:03}"), addr(i)).await.expect("the peer answers");
             assert!(rtt <= start.elapsed() && rtt < ms(50), "{rtt:?}");
             assert!(i == 0 || rtt > Duration::ZERO);
         }
         let asked = Ping { name: "n002".into(), addr: addr(2) };
-        assert!(node.addr().send(asked).await.expect("it runs").is_ok());
+        assert!(node.addr().send(asked).await.expect("the node is running").is_ok());
         let mapped: SocketAddr = "[::ffff:10.0.0.2]:7946".parse().expect("an address");
         assert!(node.ping("n001", mapped).await.is_ok());
 
-        // A wrong name is not answered, and the right one at another place neither.
+        // A ping with the wrong name or the wrong address gets no answer.
         for (name, at) in [("n001", 2), ("n009", 1), ("n001", 99)] {
             let start = Instant::now();
             let answer = timeout(secs(60), node.ping(name, addr(at))).await.expect("no ping hangs");
-            let silence = answer.expect_err("nobody answers");
+            let silence = answer.expect_err("the ping times out");
             assert_eq!(silence, AskError::Timeout, "{name} at {at}");
             let waited = start.elapsed();
             assert!(silent.probe_timeout <= waited && waited < silent.probe_timeout + ms(10), "{waited:?}");
@@ -99,20 +99,22 @@ fn ping_payload_reaches_subscribers_with_each_answer() {
         assert!(matches!(start, Err(StartError::Config(error)) if error.field == "ping_payload"));
         let load = vec![7; 512];
         let set = SetPingPayload { payload: load.clone().into() };
-        assert_eq!(world.nodes[1].addr().send(set).await.expect("it runs"), Ok(()));
+        assert_eq!(world.nodes[1].addr().send(set).await.expect("the node is running"), Ok(()));
 
         let (sender, mut heard) = mpsc::unbounded_channel();
-        let listening = world.nodes[0].subscribe_pings(Ear(sender).start().recipient()).expect("it runs");
+        let listening =
+            world.nodes[0].subscribe_pings(Ear(sender).start().recipient()).expect("the node is running");
         let mut payloads = BTreeMap::new();
         while payloads.len() < 2 {
-            let pinged = timeout(secs(10), heard.recv()).await.expect("in time").expect("there is one");
+            let pinged =
+                timeout(secs(10), heard.recv()).await.expect("no timeout").expect("the channel is open");
             assert!(Duration::ZERO < pinged.rtt && pinged.rtt < ms(50), "{pinged:?}");
             payloads.insert(pinged.member.name().to_owned(), pinged.payload);
         }
         assert_eq!(payloads["n001"], load);
         assert_eq!(payloads["n002"], "from the start");
 
-        // Only answers to probes are reported, and nothing after the end of the subscription.
+        // Only probe acks are reported, and only while the subscription exists.
         assert!(world.nodes[0].ping("n001", addr(1)).await.is_ok());
         drop(listening);
         let ended = async { while heard.recv().await.is_some() {} };
@@ -122,10 +124,10 @@ fn ping_payload_reaches_subscribers_with_each_answer() {
 }
 
 #[test]
-fn acks_over_helpers_or_streams_are_not_reported_as_round_trip_times() {
+fn indirect_and_tcp_acks_are_not_reported_as_round_trip_times() {
     paused(async {
         let world = World::cluster(4, Config::lan(), 4).await;
-        // Straight datagrams between the two take longer than a probe waits.
+        // Direct datagrams between nodes 0 and 1 take longer than the probe timeout.
         let slow =
             actix_memberlist::network::memory::Link { latency: ms(400)..ms(401), ..Default::default() };
         for (a, b) in [(0, 1), (1, 0)] {
@@ -133,7 +135,8 @@ fn acks_over_helpers_or_streams_are_not_reported_as_round_trip_times() {
         }
         sleep(secs(2)).await;
         let (sender, mut heard) = mpsc::unbounded_channel();
-        let _listening = world.nodes[0].subscribe_pings(Ear(sender).start().recipient()).expect("it runs");
+        let _listening =
+            world.nodes[0].subscribe_pings(Ear(sender).start().recipient()).expect("the node is running");
         sleep(secs(60)).await;
         let mut names: Vec<String> = Vec::new();
         while let Ok(pinged) = heard.try_recv() {
@@ -141,6 +144,6 @@ fn acks_over_helpers_or_streams_are_not_reported_as_round_trip_times() {
         }
         assert!(names.len() > 20, "{names:?}");
         assert!(!names.contains(&"n001".into()), "{names:?}");
-        assert_eq!(world.state(0, 1), Some(Alive), "it is not accused: it answers others");
+        assert_eq!(world.state(0, 1), Some(Alive), "indirect probes keep the member alive");
     });
 }

@@ -1,5 +1,5 @@
-//! The protocol as seen by a peer that is written by hand: acks, push/pull, refutations, and members with impossible names,
-//! addresses or incarnations.
+//! Tests the protocol with a mock peer: acks, push/pull, refutations, and invalid names, addresses or
+//! incarnations.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,52 +19,53 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{sleep, timeout};
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
-/// A peer that speaks the protocol by hand, and is no node.
-struct Stranger {
+/// A mock peer that sends raw protocol messages.
+struct MockPeer {
     endpoint: Arc<dyn Endpoint>,
     id: NodeId,
     envelope: Envelope,
 }
 
-impl Stranger {
+impl MockPeer {
     async fn at(world: &World, addr: SocketAddr) -> Self {
         let endpoint = world.network.bind(addr).await.expect("a free address");
         Self { endpoint, id: NodeId::new("stranger", 1), envelope: Envelope::new("").expect("no label") }
     }
 
-    /// A world with one node and a stranger.
+    /// Returns a world with one real node, and a mock peer.
     async fn beside_a_node(seed: u64, config: Config) -> (World, Self) {
         let mut world = World::new(seed, config);
         world.start(1).await;
-        let stranger = Self::at(&world, addr(9)).await;
-        (world, stranger)
+        let mock = Self::at(&world, addr(9)).await;
+        (world, mock)
     }
 
     fn send(&self, to: SocketAddr, messages: &[Message]) {
         let mut buf = vec![0; 1400];
         let mut packer = Packer::new(&self.envelope, &mut buf);
         assert!(messages.iter().all(|message| packer.push(message)));
-        self.endpoint.try_send(&packer.finish().expect("messages"), to).expect("the network takes it");
+        self.endpoint.try_send(&packer.finish().expect("messages"), to).expect("the send succeeds");
     }
 
-    /// The messages that have arrived.
-    fn heard(&self) -> Vec<Message> {
-        let (mut heard, mut buf) = (Vec::new(), vec![0; 65_536]);
+    /// Returns the messages received since the last call.
+    fn received(&self) -> Vec<Message> {
+        let (mut received, mut buf) = (Vec::new(), vec![0; 65_536]);
         while let Ok((len, _)) = self.endpoint.try_recv(&mut buf) {
             let parts = self.envelope.parts(&buf[..len]).expect("a packet");
-            heard.extend(parts.map(|part| codec::decode(part.expect("a part")).expect("a message")));
+            received.extend(parts.map(|part| codec::decode(part.expect("a part")).expect("a message")));
         }
-        heard
+        received
     }
 
-    /// A member that it has made up.
+    /// Returns an `Alive` message for a fake member.
     fn claim(name: &str, at: SocketAddr) -> Alive {
         Alive::of(&Member::new(NodeId::new(name, 1), at, 1, std::time::Instant::now()))
     }
 
-    /// Sends a state of these members, itself first. Returns the answer, if there is one, and the stream.
+    /// Starts a push/pull with `members`, which must list this peer first. Returns the response and the
+    /// stream, or `None` without a response.
     async fn ask(&self, to: SocketAddr, members: &[Alive]) -> Option<(State, Box<dyn Connection>)> {
         let header = StateHeader {
             from: self.id.clone(),
@@ -77,20 +78,20 @@ impl Stranger {
         let members =
             members.iter().map(|alive| Remembered { alive: alive.clone(), state: MemberState::Alive });
         let body = State::encode(header, members, &[]);
-        let mut stream = self.endpoint.dial(to).await.expect("it listens");
-        let len = u32::try_from(body.len()).expect("short").to_le_bytes();
+        let mut stream = self.endpoint.dial(to).await.expect("the node is listening");
+        let len = u32::try_from(body.len()).expect("the length fits in u32").to_le_bytes();
         let question = [&self.envelope.open_stream(StreamKind::PushPull)[..], &len, &body].concat();
-        stream.write_all(&question).await.expect("it reads");
+        stream.write_all(&question).await.expect("the write succeeds");
         let mut answer = vec![0; stream.read_u32_le().await.ok()? as usize];
-        stream.read_exact(&mut answer).await.expect("it answers");
+        stream.read_exact(&mut answer).await.expect("the peer answers");
         Some((State::decode(answer.into(), "me").expect("a state").expect("no refusal"), stream))
     }
 
-    /// Joins with these members. Returns whether the node has answered.
+    /// Joins with `members`. Returns whether the node responded.
     async fn join(&self, to: SocketAddr, members: &[Alive]) -> bool {
         let Some((_, mut stream)) = self.ask(to, members).await else { return false };
-        // A joiner ends the push/pull with an empty message, by which it agrees.
-        stream.write_all(&[0; 4]).await.expect("it listens");
+        // The joining node confirms the push/pull with an empty message.
+        stream.write_all(&[0; 4]).await.expect("the node is listening");
         true
     }
 }
@@ -98,13 +99,13 @@ impl Stranger {
 #[test]
 fn three_pings_in_one_packet_get_three_acks() {
     paused(async {
-        let (world, stranger) = Stranger::beside_a_node(1, Config::lan()).await;
+        let (world, mock) = MockPeer::beside_a_node(1, Config::lan()).await;
         let target = world.nodes[0].view().local().id.clone();
-        let ping = |seq| Message::Ping(Ping { seq, target: target.clone(), from: stranger.id.clone() });
-        stranger.send(addr(0), &[ping(7), ping(8), ping(9)]);
+        let ping = |seq| Message::Ping(Ping { seq, target: target.clone(), from: mock.id.clone() });
+        mock.send(addr(0), &[ping(7), ping(8), ping(9)]);
         sleep(secs(1)).await;
         let seq = |m| if let Message::Ack(ack) = m { ack.seq } else { 0 };
-        let mut acks: Vec<_> = stranger.heard().into_iter().map(seq).collect();
+        let mut acks: Vec<_> = mock.received().into_iter().map(seq).collect();
         acks.sort_unstable();
         assert_eq!(acks, [7, 8, 9]);
     });
@@ -113,22 +114,25 @@ fn three_pings_in_one_packet_get_three_acks() {
 #[test]
 fn push_pull_answers_with_the_old_state_before_it_merges_the_new_one() {
     paused(async {
-        let (world, stranger) = Stranger::beside_a_node(2, Config::lan()).await;
-        let told = [Stranger::claim("stranger", addr(9)), Stranger::claim("friend", addr(8))];
-        let (mut state, mut stream) = stranger.ask(addr(0), &told).await.expect("it answers");
-        assert!(world.nodes[0].view().get("stranger").is_none(), "a joiner has the last word");
-        stream.write_all(&[0; 4]).await.expect("it listens");
-        assert_eq!(state.header.members, 1, "its own record alone");
+        let (world, mock) = MockPeer::beside_a_node(2, Config::lan()).await;
+        let told = [MockPeer::claim("stranger", addr(9)), MockPeer::claim("friend", addr(8))];
+        let (mut state, mut stream) = mock.ask(addr(0), &told).await.expect("the peer answers");
+        assert!(
+            world.nodes[0].view().get("stranger").is_none(),
+            "nothing is merged before the joining node confirms"
+        );
+        stream.write_all(&[0; 4]).await.expect("the node is listening");
+        assert_eq!(state.header.members, 1, "the response lists only the node itself");
         let first = state.next_member().expect("one member");
         assert_eq!(first.alive.id, world.nodes[0].view().local().id);
         let both = |world: &World| {
             ["stranger", "friend"].iter().all(|name| world.nodes[0].view().get(name).is_some())
         };
-        assert!(world.wait_until(SOON, both).await.is_some(), "what was sent has been taken in");
+        assert!(world.wait_until(TIMEOUT, both).await.is_some(), "the sent members are merged");
     });
 }
 
-/// Two nodes between which datagrams are lost, in both directions.
+/// Returns two nodes that lose all datagrams between them, in both directions.
 async fn without_datagrams(seed: u64, config: Config) -> World {
     let world = World::cluster(seed, config, 2).await;
     for (from, to) in [(0, 1), (1, 0)] {
@@ -144,16 +148,21 @@ fn member_without_datagrams_stays_alive_by_streams_until_these_fail() {
         let start = world.nodes[0].metrics().streams_dialled;
         for _ in 0..600 {
             sleep(ms(100)).await;
-            assert!(world.all_hold([0], 1, MemberState::Alive), "streams still answer");
+            assert!(world.all_hold([0], 1, MemberState::Alive), "TCP pings keep the member alive");
         }
-        assert!(world.nodes[0].metrics().streams_dialled >= start + 20, "one ping each second or two");
+        assert!(
+            world.nodes[0].metrics().streams_dialled >= start + 20,
+            "one TCP ping every one or two seconds"
+        );
 
         world.network.cut(addr(0), addr(1));
-        assert!(world.wait_until(SOON, |world| world.all_hold([0], 1, MemberState::Suspect)).await.is_some());
-        assert_eq!(world.nodes[0].view().alive_count(), 2, "a suspect counts");
+        assert!(
+            world.wait_until(TIMEOUT, |world| world.all_hold([0], 1, MemberState::Suspect)).await.is_some()
+        );
+        assert_eq!(world.nodes[0].view().alive_count(), 2, "a suspect counts as alive");
         let dead = |world: &World| world.all_hold([0], 1, MemberState::Dead);
         assert!(world.wait_until(secs(60), dead).await.is_some());
-        assert_eq!(world.nodes[0].view().alive_count(), 1, "a dead member does not");
+        assert_eq!(world.nodes[0].view().alive_count(), 1, "a dead member does not count as alive");
         assert_eq!(world.nodes[0].view().alive().count(), 1);
         assert_eq!(world.nodes[0].view().all().count(), 2);
     });
@@ -163,12 +172,14 @@ fn member_without_datagrams_stays_alive_by_streams_until_these_fail() {
 fn member_without_datagrams_is_suspected_where_stream_pings_are_off() {
     paused(async {
         let world = without_datagrams(4, Config { disable_tcp_pings: true, ..Config::lan() }).await;
-        assert!(world.wait_until(SOON, |world| world.all_hold([0], 1, MemberState::Suspect)).await.is_some());
+        assert!(
+            world.wait_until(TIMEOUT, |world| world.all_hold([0], 1, MemberState::Suspect)).await.is_some()
+        );
     });
 }
 
 #[test]
-fn a_node_that_starts_is_its_only_member_and_says_which_versions_it_speaks() {
+fn new_node_is_its_only_member_and_reports_its_versions() {
     paused(async {
         let mut world = World::new(5, Config::lan());
         world.start(1).await;
@@ -183,8 +194,8 @@ fn a_node_that_starts_is_its_only_member_and_says_which_versions_it_speaks() {
 }
 
 #[test]
-fn three_members_that_one_node_hears_of_reach_the_other_by_gossip_alone() {
-    // Nothing but gossip spreads the news, and three in four of its receivers do not exist.
+fn new_members_spread_by_gossip_alone() {
+    // Only gossip spreads the updates, and three of four gossip targets do not exist.
     let quiet = Config {
         probe_interval: Duration::ZERO,
         push_pull_interval: Duration::ZERO,
@@ -196,28 +207,28 @@ fn three_members_that_one_node_hears_of_reach_the_other_by_gossip_alone() {
         paused(async {
             let mut world = World::new(8, config);
             world.start(2).await;
-            world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("it joins");
-            sleep(SOON).await;
-            let stranger = Stranger::at(&world, addr(9)).await;
-            let claims = [20, 21, 22].map(|i| Message::Alive(Stranger::claim(&format!("n{i:03}"), addr(i))));
-            stranger.send(addr(0), &claims);
-            sleep(SOON).await;
+            world.nodes[1].join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
+            sleep(TIMEOUT).await;
+            let mock = MockPeer::at(&world, addr(9)).await;
+            let claims = [20, 21, 22].map(|i| Message::Alive(MockPeer::claim(&format!("n{i:03}"), addr(i))));
+            mock.send(addr(0), &claims);
+            sleep(TIMEOUT).await;
             assert_eq!([0, 1].map(|i| world.nodes[i].view().alive_count()), [5, known]);
         });
     }
 }
 
 #[test]
-fn a_node_that_has_to_refute_doubts_its_health() {
+fn refuting_degrades_local_health() {
     paused(async {
-        let (world, stranger) = Stranger::beside_a_node(9, Config::lan()).await;
+        let (world, mock) = MockPeer::beside_a_node(9, Config::lan()).await;
         let local = world.nodes[0].view().local().clone();
-        let (from, by) = (stranger.id.shared_name().clone(), stranger.id.shared_name().clone());
+        let (from, by) = (mock.id.shared_name().clone(), mock.id.shared_name().clone());
         let (id, incarnation, evidence) = (local.id.clone(), local.incarnation, Evidence::Hearsay);
         let suspect = Suspect { id: id.clone(), incarnation, from: from.clone(), evidence };
         let dead = Dead { id, incarnation: incarnation + 1, from, by, confirmed_by: Vec::new(), evidence };
         for (i, said) in [(1, Message::Suspect(suspect)), (2, Message::Dead(dead))] {
-            stranger.send(addr(0), &[said]);
+            mock.send(addr(0), &[said]);
             sleep(ms(100)).await;
             let local = world.nodes[0].view().local().clone();
             assert_eq!((local.state, local.incarnation), (MemberState::Alive, incarnation + u32::from(i)));
@@ -226,8 +237,8 @@ fn a_node_that_has_to_refute_doubts_its_health() {
     });
 }
 
-/// Places where no member can be, for a node that is not on loopback itself.
-const NOWHERE: [&str; 7] = [
+/// Invalid member addresses, for a node that is not on loopback.
+const INVALID_ADDRESSES: [&str; 7] = [
     "0.0.0.0:1",
     "255.255.255.255:1",
     "224.0.0.1:1",
@@ -238,21 +249,22 @@ const NOWHERE: [&str; 7] = [
 ];
 
 #[test]
-fn accusation_with_a_far_incarnation_hides_none_that_counts() {
-    // Of the accusations that wait only the highest is kept. It must not be one that is refused.
+fn suspicion_with_an_invalid_incarnation_does_not_hide_a_valid_one() {
+    // Only the pending suspicion with the highest incarnation is kept. An invalid suspicion must not displace
+    // a valid one.
     for incarnations in [&[u32::MAX, 1][..], &[1, u32::MAX, 0]] {
         paused(async {
-            let (world, stranger) = Stranger::beside_a_node(38, Config::lan()).await;
+            let (world, mock) = MockPeer::beside_a_node(38, Config::lan()).await;
             let accusation = |incarnation: &u32| {
                 Message::Suspect(Suspect {
                     id: world.nodes[0].view().local().id.clone(),
                     incarnation: *incarnation,
-                    from: stranger.id.shared_name().clone(),
+                    from: mock.id.shared_name().clone(),
                     evidence: Evidence::Hearsay,
                 })
             };
             assert_eq!(world.nodes[0].view().local().incarnation, 1);
-            stranger.send(addr(0), &incarnations.iter().map(accusation).collect::<Vec<_>>());
+            mock.send(addr(0), &incarnations.iter().map(accusation).collect::<Vec<_>>());
             sleep(secs(1)).await;
             let metrics = world.nodes[0].metrics();
             assert_eq!((metrics.refutations, metrics.dropped["incarnation_step"]), (1, 1));
@@ -264,15 +276,15 @@ fn accusation_with_a_far_incarnation_hides_none_that_counts() {
 #[test]
 fn members_with_impossible_addresses_are_dropped() {
     paused(async {
-        let (world, stranger) = Stranger::beside_a_node(44, Config::lan()).await;
-        let nowhere: Vec<_> = NOWHERE
+        let (world, mock) = MockPeer::beside_a_node(44, Config::lan()).await;
+        let nowhere: Vec<_> = INVALID_ADDRESSES
             .iter()
             .enumerate()
-            .map(|(i, at)| Stranger::claim(&format!("x{i}"), at.parse().expect("an address")))
+            .map(|(i, at)| MockPeer::claim(&format!("x{i}"), at.parse().expect("an address")))
             .collect();
         let mut said: Vec<_> = nowhere.iter().cloned().map(Message::Alive).collect();
-        said.push(Message::Alive(Stranger::claim("good", addr(8))));
-        stranger.send(addr(0), &said);
+        said.push(Message::Alive(MockPeer::claim("good", addr(8))));
+        mock.send(addr(0), &said);
         sleep(secs(1)).await;
         let names = |world: &World| {
             world.nodes[0]
@@ -285,9 +297,9 @@ fn members_with_impossible_addresses_are_dropped() {
         assert_eq!(names(&world), of(&["n000", "good"]));
         assert_eq!(world.nodes[0].metrics().dropped["address"], 7);
 
-        let own = Stranger::claim("stranger", addr(9));
-        let told = [&[own][..], &nowhere, &[Stranger::claim("better", addr(7))]].concat();
-        assert!(stranger.join(addr(0), &told).await);
+        let own = MockPeer::claim("stranger", addr(9));
+        let told = [&[own][..], &nowhere, &[MockPeer::claim("better", addr(7))]].concat();
+        assert!(mock.join(addr(0), &told).await);
         sleep(secs(1)).await;
         assert_eq!(names(&world), of(&["n000", "good", "stranger", "better"]));
         assert_eq!(world.nodes[0].metrics().dropped["address"], 14);
@@ -297,13 +309,13 @@ fn members_with_impossible_addresses_are_dropped() {
 #[test]
 fn packets_and_states_with_impossible_names_are_dropped() {
     paused(async {
-        let (world, stranger) = Stranger::beside_a_node(44, Config::lan()).await;
+        let (world, mock) = MockPeer::beside_a_node(44, Config::lan()).await;
         let mut dropped = 0;
         for name in ["", "a\nb", "a\u{1b}[2J", &"x".repeat(256)] {
-            let bad = Stranger::claim(name, addr(8));
-            stranger.send(addr(0), &[Message::Alive(bad.clone())]);
-            let told = [Stranger::claim("stranger", addr(9)), bad];
-            assert!(!stranger.join(addr(0), &told).await, "{name:?} is not dealt with");
+            let bad = MockPeer::claim(name, addr(8));
+            mock.send(addr(0), &[Message::Alive(bad.clone())]);
+            let told = [MockPeer::claim("stranger", addr(9)), bad];
+            assert!(!mock.join(addr(0), &told).await, "{name:?} must be rejected");
             sleep(secs(1)).await;
             dropped += 2;
             assert_eq!(world.nodes[0].metrics().dropped["name"], dropped, "{name:?}");
@@ -317,16 +329,16 @@ fn state_of_too_many_members_fills_the_table_and_no_more() {
     paused(async {
         let config = Config { max_members: 20, ..Config::lan() };
         let mut world = World::cluster(45, config, 3).await;
-        let stranger = Stranger::at(&world, addr(9)).await;
-        let flood: Vec<_> = [Stranger::claim("stranger", addr(9))]
+        let mock = MockPeer::at(&world, addr(9)).await;
+        let flood: Vec<_> = [MockPeer::claim("stranger", addr(9))]
             .into_iter()
-            .chain((0..5000).map(|i| Stranger::claim(&format!("x{i}"), addr(10 + i))))
+            .chain((0..5000).map(|i| MockPeer::claim(&format!("x{i}"), addr(10 + i))))
             .collect();
-        assert!(stranger.join(addr(0), &flood).await);
+        assert!(mock.join(addr(0), &flood).await);
         let counted = |w: &World| w.nodes[0].metrics().dropped["table_full"] >= 5001 - 17;
-        assert!(world.wait_until(SOON, counted).await.is_some(), "what finds no room is counted");
+        assert!(world.wait_until(TIMEOUT, counted).await.is_some(), "excess members are counted");
         assert_eq!(world.nodes[0].view().all().count(), 20);
-        assert!((0..3).all(|i| world.all_hold([0], i, MemberState::Alive)), "nobody had to make room");
+        assert!((0..3).all(|i| world.all_hold([0], i, MemberState::Alive)), "no existing member is evicted");
         world.start(1).await;
         assert!(world.nodes[3].join(&["10.0.0.1:7946"]).await.is_ok(), "the node still answers");
     });
@@ -335,15 +347,16 @@ fn state_of_too_many_members_fills_the_table_and_no_more() {
 #[test]
 fn a_frame_that_is_longer_than_allowed_ends_its_stream_unread() {
     paused(async {
-        let (world, stranger) =
-            Stranger::beside_a_node(10, Config { max_ordered_size: 2000, ..Config::lan() }).await;
-        // A hello has at most 1 KiB, what an upload begins with as much and an ordered message.
+        let (world, mock) =
+            MockPeer::beside_a_node(10, Config { max_ordered_size: 2000, ..Config::lan() }).await;
+        // A hello is limited to 1 KiB. The first frame of an upload is limited to 1 KiB plus one ordered
+        // message.
         for (kind, longest) in [(StreamKind::Link, 1024), (StreamKind::Upload, 1024 + 2000)] {
             for (len, ends) in [(longest, false), (longest + 1, true), (u32::MAX, true)] {
-                let mut stream = stranger.endpoint.dial(addr(0)).await.expect("it listens");
-                let claim = [&stranger.envelope.open_stream(kind)[..], &len.to_le_bytes()].concat();
-                stream.write_all(&claim).await.expect("it reads");
-                // A reader that waits for the rest waits for ten seconds.
+                let mut stream = mock.endpoint.dial(addr(0)).await.expect("the node is listening");
+                let claim = [&mock.envelope.open_stream(kind)[..], &len.to_le_bytes()].concat();
+                stream.write_all(&claim).await.expect("the write succeeds");
+                // If the node waited for the rest of the frame, the stream would stay open for ten seconds.
                 let end = timeout(secs(1), stream.read(&mut [0; 8])).await;
                 assert_eq!(end.is_ok(), ends, "{kind:?} {len}: {end:?}");
             }

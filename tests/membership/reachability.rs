@@ -1,5 +1,4 @@
-//! Reachability: hosts whose addresses change, a node that no other can reach, and sockets that
-//! report what has become of a peer.
+//! Reachability: changing host addresses, unreachable nodes, and socket errors caused by peers.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -18,15 +17,15 @@ use memberlist_tests::moving_host::{Machine, anywhere, eth, host};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{sleep, timeout};
 
-/// From a change of a host's addresses until the others know of it: three looks, and some gossip.
-const MOVE: Duration = secs(20);
+/// Maximum time until peers learn of an address change: three interface checks, plus gossip.
+const ADDRESS_CHANGE_TIMEOUT: Duration = secs(20);
 
-/// From the start of a node until it knows that nobody can reach it.
-const ALARM: Duration = secs(180);
+/// Maximum time from startup until a node detects that it is unreachable.
+const UNREACHABLE_TIMEOUT: Duration = secs(180);
 
 const DOCKER: (&str, IpAddr) = ("docker0", IpAddr::V4(std::net::Ipv4Addr::new(172, 17, 0, 1)));
 
-/// Whether all others know a node by that address, as one that is alive.
+/// Returns whether all nodes see node `of` as alive at address `at`.
 fn is_at(world: &World, of: usize, at: SocketAddr) -> bool {
     let name = format!("n{of:03}");
     (0..world.nodes.len()).all(|i| {
@@ -47,8 +46,8 @@ fn node_started_before_its_host_has_an_address_is_soon_known_by_it() {
         sleep(secs(60)).await;
         machine.moves(0, host(&[eth(3), DOCKER]));
         let run = own(&world).id.clone();
-        assert!(world.wait_until(MOVE, |world| is_at(world, 3, addr(3))).await.is_some());
-        assert_eq!(own(&world).id, run, "the same run");
+        assert!(world.wait_until(ADDRESS_CHANGE_TIMEOUT, |world| is_at(world, 3, addr(3))).await.is_some());
+        assert_eq!(own(&world).id, run, "the instance is unchanged");
         sleep(secs(60)).await;
         assert!(is_at(&world, 3, addr(3)), "{}", world.disagreements(4));
         assert!(world.nodes[3].join_state() == JoinState::Joined);
@@ -67,7 +66,7 @@ fn node_announces_a_new_host_address_unless_its_own_was_configured() {
         }
         let met = |world: &World| is_at(world, 3, addr(3)) && is_at(world, 4, addr(4));
         assert!(world.wait_until(secs(10), met).await.is_some());
-        // An address that a host has only while its network is set up anew changes nothing.
+        // A transient address during network reconfiguration is ignored.
         machines[0].moves(0, host(&[eth(99)]));
         sleep(secs(5)).await;
         machines[0].moves(0, host(&[eth(3), DOCKER]));
@@ -85,14 +84,18 @@ fn node_announces_a_new_host_address_unless_its_own_was_configured() {
                     .is_some_and(|m| m.addr == addr(13) && m.state == MemberState::Alive)
             })
         };
-        assert!(world.wait_until(MOVE, moved).await.is_some(), "{}", world.disagreements(5));
+        assert!(
+            world.wait_until(ADDRESS_CHANGE_TIMEOUT, moved).await.is_some(),
+            "{}",
+            world.disagreements(5)
+        );
         sleep(secs(60)).await;
         assert!(moved(&world));
         assert_eq!(world.nodes[4].view().local().addr, addr(4));
     });
 }
 
-/// The events of a node that say whether it can be reached.
+/// Returns the `Reachable` and `Unreachable` events.
 fn reports(events: &RefCell<Vec<NodeEvent>>) -> Vec<NodeEvent> {
     let mut events = events.borrow().clone();
     events.retain(|event| matches!(event, NodeEvent::Unreachable { .. } | NodeEvent::Reachable));
@@ -100,23 +103,26 @@ fn reports(events: &RefCell<Vec<NodeEvent>>) -> Vec<NodeEvent> {
 }
 
 #[test]
-fn a_node_that_nobody_reaches_says_so_and_is_well_again_once_somebody_does() {
+fn unreachable_node_reports_it_and_recovers() {
     paused(async {
         let mut world = World::cluster(3, Config::lan(), 5).await;
-        // Its advertised address is mistyped. Later on that address is forwarded to it.
+        // The advertised address is wrong at first. Later, that address is forwarded to the node.
         let machine = Machine::new(&world, &[5, 55], host(&[eth(5)]));
         world.network.unplug(addr(55));
         let (events, listener) = heard();
         let node = world.builder(5).advertise(addr(55)).network(machine);
         world.add(node.subscribe_node(listener.recipient()).seeds(seed(0))).await;
         let is_ready = |world: &World| world.nodes[5].join_state().is_ready();
-        assert!(world.wait_until(secs(5), is_ready).await.is_some(), "nobody knows better yet");
-        assert!(world.wait_until(ALARM, |world| !is_ready(world)).await.is_some());
+        assert!(world.wait_until(secs(5), is_ready).await.is_some(), "the problem is not detected yet");
+        assert!(world.wait_until(UNREACHABLE_TIMEOUT, |world| !is_ready(world)).await.is_some());
 
         let state = world.nodes[5].join_state();
         assert!(matches!(state, JoinState::Unreachable { .. }), "{state}");
         let says = format!("peers try to reach it at {}, which is not an address of this host", addr(55));
-        for text in [state.to_string(), world.nodes[5].why("n005").expect("it knows").to_string()] {
+        for text in [
+            state.to_string(),
+            world.nodes[5].why("n005").expect("the node records the suspicion").to_string(),
+        ] {
             assert!(text.contains(&says), "{text}");
         }
         assert!(!world.nodes[5].is_oldest() && (0..5).all(|i| world.nodes[i].join_state().is_ready()));
@@ -138,12 +144,12 @@ fn node_behind_loss_a_cut_or_a_pause_does_not_report_itself_unreachable() {
             let world = World::cluster(seed, Config::lan(), 6).await;
             let (events, listener) = heard();
             for node in &world.nodes {
-                node.subscribe_node(listener.clone().recipient()).expect("it runs").detach();
+                node.subscribe_node(listener.clone().recipient()).expect("the node is running").detach();
             }
             let deaths =
                 |world: &World| -> u64 { world.nodes.iter().map(|node| node.metrics().dead_messages).sum() };
             let all: Vec<_> = (0..6).map(addr).collect();
-            // One of them can hardly be reached.
+            // Node 5 loses most incoming packets.
             world.network.set_inward(addr(5), Some(Link::lossy(0.8)));
             sleep(secs(600)).await;
             world.network.set_inward(addr(5), None);
@@ -157,29 +163,29 @@ fn node_behind_loss_a_cut_or_a_pause_does_not_report_itself_unreachable() {
             sleep(secs(120)).await;
             world.network.resume(addr(2));
             sleep(secs(120)).await;
-            assert!(deaths(&world) > 0, "there was a reason for one");
+            assert!(deaths(&world) > 0, "the faults must cause dead messages");
             assert!(reports(&events).is_empty(), "seed {seed}: {:?}", reports(&events));
         });
     }
 }
 
-/// The errors of a socket on Windows: each datagram to a closed port comes back as an error of another call.
+/// Simulates Windows sockets, where a datagram to a closed port makes a later call fail.
 #[derive(Clone, Default)]
-struct Answers {
+struct WindowsErrors {
     /// The addresses whose ports are closed.
     closed: Arc<Mutex<BTreeSet<SocketAddr>>>,
-    /// Errors that the next reads report.
+    /// Number of upcoming reads that fail.
     waiting: Arc<AtomicU64>,
-    /// Errors that the next sends report.
+    /// Number of upcoming sends that fail.
     unsent: Arc<AtomicU64>,
-    /// Streams that end before they are accepted.
+    /// Number of streams that close before they are accepted.
     ended: Arc<AtomicU64>,
     calls: Arc<AtomicU64>,
 }
 
-impl Answers {
+impl WindowsErrors {
     fn closed(&self) -> MutexGuard<'_, BTreeSet<SocketAddr>> {
-        self.closed.lock().expect("nobody panics")
+        self.closed.lock().expect("lock poisoned")
     }
 
     fn tell(&self, errors: &AtomicU64) -> io::Result<()> {
@@ -192,7 +198,7 @@ impl Answers {
     }
 }
 
-impl Alteration for Answers {
+impl Alteration for WindowsErrors {
     fn is_readable(&self) -> bool {
         self.waiting.load(Relaxed) > 0
     }
@@ -214,9 +220,9 @@ impl Alteration for Answers {
     }
 }
 
-/// A cluster whose first node has such a socket.
-async fn with_windows(nodes: usize) -> (World, Answers) {
-    let (mut world, answers) = (World::new(7, Config::lan()), Answers::default());
+/// Starts a cluster in which node 0 has a simulated Windows socket.
+async fn with_windows(nodes: usize) -> (World, WindowsErrors) {
+    let (mut world, answers) = (World::new(7, Config::lan()), WindowsErrors::default());
     let network = Altered(world.network.clone(), answers.clone());
     world.add(world.builder(0).network(network)).await;
     world.start(nodes - 1).await;
@@ -238,8 +244,8 @@ fn socket_errors_for_closed_ports_of_peers_do_not_delay_reading() {
             let answer = world.nodes[1].ping("n000", addr(0)).await;
             assert!(matches!(answer, Ok(rtt) if rtt < ms(20)), "ping {i}: {answer:?}");
         }
-        assert!(answers.calls.load(Relaxed) > 20, "it was told of them");
-        // Nor do streams that end before they are accepted.
+        assert!(answers.calls.load(Relaxed) > 20, "the socket reported errors");
+        // Streams that close before they are accepted cause no delay either.
         answers.ended.store(20, Relaxed);
         let joined = timeout(ms(50), world.nodes[1].join(&[&seed(0)])).await;
         assert!(matches!(joined, Ok(Ok(_))), "{joined:?}");
@@ -248,7 +254,7 @@ fn socket_errors_for_closed_ports_of_peers_do_not_delay_reading() {
 }
 
 #[test]
-fn socket_that_reports_only_errors_of_peers_is_polled_with_pauses() {
+fn socket_with_only_peer_errors_is_polled_with_backoff() {
     paused(async {
         let (_world, answers) = with_windows(2).await;
         for errors in [&answers.waiting, &answers.ended] {

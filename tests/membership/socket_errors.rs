@@ -10,17 +10,17 @@ use memberlist_tests::altered_network::{Alteration, Altered};
 use memberlist_tests::{World, drain, events, paused, secs, seed};
 use tokio::time::sleep;
 
-/// Has the sockets of a network report errors instead of datagrams, or instead of streams.
+/// Makes sockets return errors instead of datagrams or streams.
 #[derive(Clone, Default)]
 struct Faults {
     of_datagrams: Arc<AtomicBool>,
     of_streams: Arc<AtomicBool>,
-    /// Calls that ended in an error.
+    /// Number of failed calls.
     calls: Arc<AtomicU64>,
 }
 
 impl Faults {
-    /// After so many calls the fault ends, so that a node that calls without a pause does not hang the test.
+    /// Number of calls after which the fault ends, so that a busy loop does not hang the test.
     const ENOUGH: u64 = 100_000;
 
     fn strikes(&self, fault: &AtomicBool) -> bool {
@@ -50,7 +50,7 @@ impl Alteration for Faults {
     }
 }
 
-/// A cluster of three whose first node has a faulty network.
+/// Starts a cluster of three in which node 0 has a faulty network.
 async fn with_faults(config: Config) -> (World, Faults) {
     let (mut world, faults) = (World::new(31, config), Faults::default());
     let network = Altered(world.network.clone(), faults.clone());
@@ -61,7 +61,7 @@ async fn with_faults(config: Config) -> (World, Faults) {
 }
 
 #[test]
-fn socket_that_reports_errors_is_polled_with_pauses() {
+fn failing_socket_is_polled_with_backoff() {
     paused(async {
         let (world, faults) = with_faults(Config::lan()).await;
         faults.of_datagrams.store(true, Relaxed);

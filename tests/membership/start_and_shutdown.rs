@@ -1,4 +1,4 @@
-//! The beginning and the end of a node: a start that fails leaves nothing bound, and nothing runs after a shutdown.
+//! Startup and shutdown. A failed start leaves no socket bound, and nothing runs after a shutdown.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -30,7 +30,7 @@ fn failed_start_names_the_setting_and_leaves_nothing_bound() {
         let nobody: SocketAddr = "255.255.255.255:7946".parse().expect("an address");
         let group: SocketAddr = "224.0.0.1:7946".parse().expect("an address");
         let half = Config { gossip_verify_incoming: false, ..Config::lan() };
-        let key = || Key::from_bytes(&[7; 32]).expect("long enough");
+        let key = || Key::from_bytes(&[7; 32]).expect("a valid key length");
         let named = |name: &str| {
             Cluster::builder(name)
                 .network(world.network.clone())
@@ -67,14 +67,14 @@ fn failed_start_names_the_setting_and_leaves_nothing_bound() {
             }
         }
 
-        // Nor is anything left bound by a start whose future is dropped.
+        // A cancelled start leaves no socket bound either.
         assert!(node().start().now_or_never().is_none());
         sleep(ms(10)).await;
-        let started = node().start().await.expect("it is free");
-        let taken = node().start().await.expect_err("it is taken");
+        let started = node().start().await.expect("the address is free");
+        let taken = node().start().await.expect_err("the address is in use");
         assert!(matches!(&taken, StartError::Bind(at, _) if *at == addr(0)), "{taken}");
         started.shutdown().await;
-        drop(world.network.bind(addr(0)).await.expect("it is free again"));
+        drop(world.network.bind(addr(0)).await.expect("the address is free again"));
     });
 }
 
@@ -83,9 +83,9 @@ fn node_starts_and_leaves_without_any_actix_system() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime").block_on(async {
         let (a, b) = (local("a").start().await.expect("a node"), local("b").start().await.expect("a node"));
-        b.join_seeds([a.view().local().addr.to_string()]).await.expect("it joins");
+        b.join_seeds([a.view().local().addr.to_string()]).await.expect("the join succeeds");
         assert_eq!(a.ready(Until::Members(2), secs(10)).await, Ok(true));
-        assert!(b.leave(secs(10)).await.expect("it runs").announced);
+        assert!(b.leave(secs(10)).await.expect("the node is running").announced);
         b.shutdown().await;
         assert!(a.is_running() && !b.is_running());
         a.shutdown().await;
@@ -99,9 +99,9 @@ fn calls_after_a_shutdown_are_errors_and_the_view_is_the_last() {
         let node = world.nodes.remove(0);
         let last = node.view();
         let addr = node.addr();
-        let waiting = node.broadcast_bytes(Broadcast::new("never sent")).expect("it runs");
+        let waiting = node.broadcast_bytes(Broadcast::new("never sent")).expect("the node is running");
         let joining = node.join(&["10.0.9.9:7946"]);
-        // Two at once, and one after them.
+        // Shut down twice concurrently, then once more.
         tokio::join!(node.shutdown(), node.shutdown());
         node.shutdown().await;
 
@@ -121,7 +121,7 @@ fn calls_after_a_shutdown_are_errors_and_the_view_is_the_last() {
             assert!(node.subscribe_node(heard().1.recipient()).is_err());
             assert!(node.serve_bytes(heard().1.recipient()).is_err());
             assert!(events(&node, Replay::Snapshot).next().await.is_none());
-            let refused = node.broadcast_bytes(Broadcast::new("x")).expect_err("it has stopped");
+            let refused = node.broadcast_bytes(Broadcast::new("x")).expect_err("the node has stopped");
             assert_eq!(refused, SendError::Stopped);
             assert!(addr.send(Members).await.is_err());
             assert!(addr.send(Leave { within: secs(1) }).await.is_err());
@@ -162,14 +162,14 @@ fn calls_that_wait_at_the_shutdown_are_answered() {
 }
 
 #[test]
-fn node_ends_with_its_last_handle_and_the_others_find_it_dead() {
+fn dropping_the_last_handle_stops_the_node_and_peers_declare_it_dead() {
     paused(async {
         let mut world = World::cluster(7, Config::lan(), 4).await;
         let mut own = events(&world.nodes[3], Replay::None);
         let (first, second) = (world.nodes[3].clone(), world.nodes.remove(3));
         drop(first);
         sleep(secs(30)).await;
-        assert!(world.all_hold(0..3, 3, MemberState::Alive), "a handle is left");
+        assert!(world.all_hold(0..3, 3, MemberState::Alive), "one handle keeps the node running");
         assert!(world.network.bind(addr(3)).await.is_err());
         drop(second);
         assert_eq!(timeout(ms(10), own.next()).await.ok().map(|event| event.is_none()), Some(true));
@@ -179,19 +179,19 @@ fn node_ends_with_its_last_handle_and_the_others_find_it_dead() {
     });
 }
 
-/// Shuts all nodes down, and checks that they send nothing any more.
+/// Shuts down all nodes, and asserts that they stop sending.
 async fn assert_quiet_after_shutdown(world: &World) {
     for node in &world.nodes {
         node.shutdown().await;
     }
-    // What was on its way has arrived.
+    // Wait for in-flight packets to arrive.
     sleep(secs(1)).await;
     let said = || {
         let Stats { datagrams, bytes, dials, chunks, .. } = world.network.stats();
         (datagrams, bytes, dials, chunks)
     };
     let before = said();
-    // Peers that were out of reach can be reached again.
+    // Make unreachable peers reachable again, to expose pending retries.
     world.network.heal();
     sleep(secs(120)).await;
     assert_eq!(said(), before);
@@ -202,39 +202,39 @@ fn node_with_push_pull_alone_runs_and_stops() {
     paused(async {
         let config = Config { push_pull_interval: secs(2), ..silent() };
         let world = World::cluster(20, config, 4).await;
-        world.nodes[3].set_meta("new".into()).await.expect("it runs");
+        world.nodes[3].set_meta("new".into()).await.expect("the node is running");
         let knows = |w: &World, i: usize| w.nodes[i].view().get("n003").is_some_and(|m| m.meta == "new");
         assert!(world.wait_until(secs(60), |w| (0..3).all(|i| knows(w, i))).await.is_some());
         let dials = world.network.stats().dials;
         sleep(secs(60)).await;
-        assert!(world.network.stats().dials > dials + 4 * 20, "it no longer exchanges states");
+        assert!(world.network.stats().dials > dials + 4 * 20, "periodic push/pull has stopped");
         assert_quiet_after_shutdown(&world).await;
     });
 }
 
-/// Settings with which a node that is shut down is a suspect for a while, although its host reports
-/// that nothing listens there.
-fn patient() -> Config {
+/// Returns a configuration that ignores refused connections, so that a stopped node stays suspect for a
+/// while.
+fn ignore_refusals() -> Config {
     Config { count_refusals: false, ..Config::lan() }
 }
 
 #[test]
 fn shutdown_leaves_nothing_of_a_node_running() {
     paused(async {
-        let world = World::cluster(28, patient(), 5).await;
-        // Probes, gossip, a suspicion, a push/pull and a join are all under way.
+        let world = World::cluster(28, ignore_refusals(), 5).await;
+        // Probes, gossip, a suspicion, a push/pull and a join are all in flight.
         world.kill(3).await;
         assert!(world.wait_until(secs(30), |w| w.state(0, 3) == Some(MemberState::Suspect)).await.is_some());
         world.network.cut(addr(0), addr(1));
         let _ = timeout(ms(100), world.nodes[0].join(&[&seed(1)])).await;
-        // An endpoint that listens, and can be reached again when the node has ended.
+        // This endpoint becomes reachable only after the node has stopped.
         let _listening = world.network.bind(addr(50)).await.expect("a free address");
         world.network.cut(addr(0), addr(50));
         let joiner = world.nodes[0].clone();
         Arbiter::current().spawn(async move { drop(joiner.join(&[&seed(50)]).await) });
         sleep(ms(10)).await;
-        world.nodes[4].set_meta("news".into()).await.expect("it runs");
-        world.nodes[4].broadcast_bytes(Broadcast::new("more news")).expect("it runs");
+        world.nodes[4].set_meta("news".into()).await.expect("the node is running");
+        world.nodes[4].broadcast_bytes(Broadcast::new("more news")).expect("the node is running");
         assert_quiet_after_shutdown(&world).await;
     });
 }
@@ -242,18 +242,18 @@ fn shutdown_leaves_nothing_of_a_node_running() {
 #[test]
 fn suspicion_that_runs_at_the_shutdown_never_fires() {
     paused(async {
-        let world = World::cluster(28, patient(), 4).await;
+        let world = World::cluster(28, ignore_refusals(), 4).await;
         let (member_events, listener) = heard::<MemberEvent>();
-        world.nodes[0].subscribe(listener.recipient(), Replay::None).expect("it runs").detach();
+        world.nodes[0].subscribe(listener.recipient(), Replay::None).expect("the node is running").detach();
         let (node_events, listener) = heard::<NodeEvent>();
-        world.nodes[0].subscribe_node(listener.recipient()).expect("it runs").detach();
+        world.nodes[0].subscribe_node(listener.recipient()).expect("the node is running").detach();
         let mut stream = events(&world.nodes[0], Replay::None);
         world.kill(2).await;
         let suspected = |_: &World| matches!(member_events.borrow()[..], [MemberEvent::Suspected { .. }]);
         assert!(world.wait_until(secs(30), suspected).await.is_some());
         world.kill(0).await;
         let last = world.nodes[0].view();
-        // A peer that lives goes on, and finds the dead.
+        // A running peer still declares node 2 dead.
         assert!(world.wait_until(secs(120), |w| w.state(1, 2) == Some(MemberState::Dead)).await.is_some());
         sleep(secs(120)).await;
 

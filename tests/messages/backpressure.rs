@@ -1,5 +1,4 @@
-//! Backpressure: queues that are bounded for all peers together, and peers that accept only short
-//! messages.
+//! Backpressure: the queue limit shared by all peers, and peers with lower message size limits.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,9 +13,9 @@ use memberlist_tests::{World, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-const SOON: Duration = secs(20);
+const TIMEOUT: Duration = secs(20);
 
-/// Bytes, and how many bytes the answer is to have.
+/// A request with a payload and the desired reply size in bytes.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Bytes")]
 struct Load {
@@ -24,15 +23,15 @@ struct Load {
     back: usize,
 }
 
-/// Keeps the lengths of the messages that it handles.
+/// Records the length of each message.
 #[derive(Default)]
-struct Scales(Rc<RefCell<Vec<usize>>>);
+struct LengthRecorder(Rc<RefCell<Vec<usize>>>);
 
-impl Actor for Scales {
+impl Actor for LengthRecorder {
     type Context = Context<Self>;
 }
 
-impl Handler<Load> for Scales {
+impl Handler<Load> for LengthRecorder {
     type Result = MessageResult<Load>;
     fn handle(&mut self, load: Load, _: &mut Context<Self>) -> Self::Result {
         self.0.borrow_mut().push(load.bytes.len());
@@ -41,9 +40,9 @@ impl Handler<Load> for Scales {
 }
 
 fn serve(node: &Cluster) -> Rc<RefCell<Vec<usize>>> {
-    let scales = Scales::default();
+    let scales = LengthRecorder::default();
     let heard = scales.0.clone();
-    node.serve::<Load>(scales.start().recipient()).expect("it runs").detach();
+    node.serve::<Load>(scales.start().recipient()).expect("the node is running").detach();
     heard
 }
 
@@ -51,13 +50,13 @@ fn load(len: usize) -> Load {
     Load { bytes: vec![7; len].into(), back: 0 }
 }
 
-/// Two nodes, the second of which accepts shorter messages than the first.
+/// Starts two nodes. Node 1 uses `small`, which has lower message size limits.
 async fn unequal(small: Config) -> World {
     let mut world = World::new(1, Config::lan());
     world.start(1).await;
     world.nodes.push(started(world.builder(1).config(small)).await);
     world.join([1]).await;
-    world.all_see(2, SOON).await;
+    world.all_see(2, TIMEOUT).await;
     world
 }
 
@@ -66,39 +65,39 @@ fn queues_of_all_peers_share_one_bound() {
     with_cluster(3, Config { total_queue_bytes: 100_000, ..Config::lan() }, 4, async |world| {
         world.nodes.iter().for_each(|node| drop(serve(node)));
         let peers: Vec<_> = (1..4).map(|to| world.peer(0, to)).collect();
-        // Nothing is sent before this turn ends.
+        // Nothing is sent until this task yields.
         let sent: Vec<_> =
-            peers.iter().map(|peer| peer.send(&load(30_000)).expect("there is room")).collect();
+            peers.iter().map(|peer| peer.send(&load(30_000)).expect("the queue has capacity")).collect();
         assert!(matches!(peers[0].send(&load(30_000)), Err(SendError::Full)));
         let waiting = world.nodes[0].metrics().links_queued_bytes;
         assert!((90_000..=100_000).contains(&waiting), "{waiting}");
-        let last = peers[0].send(&load(5_000)).expect("there is room");
-        // A message that leaves for any peer makes room for the others.
+        let last = peers[0].send(&load(5_000)).expect("the queue has capacity");
+        // Sending a message to any peer frees capacity for all peers.
         let large = load(60_000);
         let more = peers[1].send_wait(&large);
-        let (more, _) = timeout(SOON, async { tokio::join!(more, last) }).await.expect("in time");
-        let more = more.expect("there is room");
+        let (more, _) = timeout(TIMEOUT, async { tokio::join!(more, last) }).await.expect("no timeout");
+        let more = more.expect("the queue has capacity");
         for sent in sent.into_iter().chain([more]) {
-            assert_eq!(timeout(SOON, sent).await.expect("in time"), Ok(()));
+            assert_eq!(timeout(TIMEOUT, sent).await.expect("no timeout"), Ok(()));
         }
         let metrics = world.nodes[0].metrics();
         assert_eq!((metrics.links, metrics.links_queued_bytes), (3, 0));
-        // A message that is larger than the whole queue goes alone.
-        let sent = peers[2].send(&load(300_000)).expect("nothing else waits");
+        // A message larger than the queue limit is accepted if the queue is empty.
+        let sent = peers[2].send(&load(300_000)).expect("the queue is empty");
         assert!(matches!(peers[0].send(&load(0)), Err(SendError::Full)));
-        assert_eq!(timeout(SOON, sent).await.expect("in time"), Ok(()));
+        assert_eq!(timeout(TIMEOUT, sent).await.expect("no timeout"), Ok(()));
     });
 }
 
 #[test]
-fn broadcasts_take_no_room_from_messages() {
+fn broadcasts_do_not_use_the_message_queue_capacity() {
     with_cluster(4, Config { total_queue_bytes: 100_000, ..Config::lan() }, 4, async |world| {
         world.nodes.iter().for_each(|node| drop(serve(node)));
         let spread = world.nodes[0].broadcast_bytes(actix_memberlist::Broadcast::new(vec![1; 90_000]));
-        let sent = world.peer(0, 1).send(&load(90_000)).expect("there is room");
-        assert_eq!(timeout(SOON, sent).await.expect("in time"), Ok(()));
-        let spread = timeout(SOON, spread.expect("taken")).await.expect("in time");
-        assert_eq!(spread, Err(NotSent::Never(Cause::NoHandler)), "it has been everywhere");
+        let sent = world.peer(0, 1).send(&load(90_000)).expect("the queue has capacity");
+        assert_eq!(timeout(TIMEOUT, sent).await.expect("no timeout"), Ok(()));
+        let spread = timeout(TIMEOUT, spread.expect("the message is accepted")).await.expect("no timeout");
+        assert_eq!(spread, Err(NotSent::Never(Cause::NoHandler)), "the broadcast reached all members");
         assert_eq!(world.nodes[0].metrics().links_queued_bytes, 0);
     });
 }
@@ -110,44 +109,49 @@ fn message_too_large_for_its_peer_is_refused_and_delays_nothing() {
         let world = unequal(small).await;
         let heard = serve(&world.nodes[1]);
         let peer = world.peer(0, 1);
-        // Before the first connection it is not known what the peer accepts.
-        let all = [10, 20_000, 200_000, 1_000].map(|len| peer.send(&load(len)).expect("it is queued"));
+        // The peer's limits are unknown before the first connection.
+        let all =
+            [10, 20_000, 200_000, 1_000].map(|len| peer.send(&load(len)).expect("the message is queued"));
         let mut outcomes = Vec::new();
         for sent in all {
-            outcomes.push(timeout(SOON, sent).await.expect("in time"));
+            outcomes.push(timeout(TIMEOUT, sent).await.expect("no timeout"));
         }
         let large = Err(NotSent::Never(Cause::TooLarge));
         assert_eq!(outcomes, [Ok(()), Ok(()), large, Ok(())]);
-        let too_large = peer.send(&load(200_000)).expect_err("it is known now");
+        let too_large = peer.send(&load(200_000)).expect_err("the peer's limit is known");
         assert!(
             matches!(too_large, SendError::TooLarge { max: 100_000, len } if len > 200_000),
             "{too_large}"
         );
-        let sent = peer.send(&load(4_000)).expect("it goes by the bulk lane");
-        assert_eq!(timeout(SOON, sent).await.expect("in time"), Ok(()));
+        let sent = peer.send(&load(4_000)).expect("the message uses the bulk lane");
+        assert_eq!(timeout(TIMEOUT, sent).await.expect("no timeout"), Ok(()));
         let mut heard = heard.borrow().clone();
         heard.sort_unstable();
         assert_eq!(heard, [10, 1_000, 4_000, 20_000]);
         let lanes = world.nodes[1].metrics().lanes;
         assert_eq!((lanes["ordered"].received, lanes["bulk"].received), (2, 2), "{lanes:?}");
         let lanes = world.nodes[0].metrics().lanes;
-        assert_eq!((lanes["ordered"].queued, lanes["bulk"].queued), (3, 2), "as they were taken: {lanes:?}");
+        assert_eq!(
+            (lanes["ordered"].queued, lanes["bulk"].queued),
+            (3, 2),
+            "messages are counted by the lane in which they were queued: {lanes:?}"
+        );
         let (delivered, lost) = (lanes.values().map(|l| l.delivered).sum::<u64>(), lanes["bulk"].undelivered);
         assert_eq!((delivered, lost), (4, 1), "{lanes:?}");
     });
 }
 
 #[test]
-fn answer_too_large_for_its_asker_is_an_error_and_delays_nothing() {
+fn reply_too_large_for_the_caller_fails_and_delays_nothing() {
     paused(async {
         let small = Config { max_message_size: 100_000, ..Config::lan() };
         let world = unequal(small).await;
         serve(&world.nodes[0]);
         let peer = world.peer(1, 0);
-        let ask = async |back| peer.ask(&Load { bytes: Bytes::new(), back }, SOON).await;
+        let ask = async |back| peer.ask(&Load { bytes: Bytes::new(), back }, TIMEOUT).await;
         let (short, long, last) = tokio::join!(ask(10), ask(400_000), ask(20));
-        assert_eq!(short.expect("it fits").len(), 10);
-        assert_eq!(last.expect("it fits").len(), 20);
+        assert_eq!(short.expect("within the size limit").len(), 10);
+        assert_eq!(last.expect("within the size limit").len(), 20);
         let Err(AskError::Reply(why)) = long else { panic!("{long:?}") };
         assert!(why.contains("400") && why.contains("100000"), "{why}");
     });

@@ -1,5 +1,5 @@
-//! Restricted networks: UDP is blocked, packets may be no longer than IPv6 guarantees, or a host
-//! sends from another address than the one at which it is reached.
+//! Restricted networks: blocked UDP, the minimum IPv6 MTU, and hosts whose source address differs from their
+//! advertised address.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -27,10 +27,10 @@ use tokio::time::{sleep, timeout};
 
 use super::listener::broadcast;
 
-/// A path of 1,280 bytes, less the headers of IPv6 and UDP.
+/// Maximum datagram size for an MTU of 1,280 bytes, after IPv6 and UDP headers.
 const NARROW: usize = 1280 - 40 - 8;
 
-/// Settings with which gossip is repeated so often that it misses nobody by chance.
+/// Returns a configuration with enough retransmissions that gossip reliably reaches every member.
 fn settings() -> Config {
     Config { retransmit_mult: 16, ..Config::lan() }
 }
@@ -40,20 +40,20 @@ fn settings() -> Config {
 #[peer_message(kind = "paths.note/1")]
 struct Note(Bytes);
 
-/// The messages that a node has received: how often each, and whether the last time over a stream.
-type Heard = Rc<RefCell<BTreeMap<Bytes, (usize, bool)>>>;
+/// For each received payload, the delivery count and whether the last delivery used a stream.
+type Received = Rc<RefCell<BTreeMap<Bytes, (usize, bool)>>>;
 
 #[derive(Clone, Default)]
-struct Ear {
-    heard: Heard,
+struct Recorder {
+    heard: Received,
     senders: Rc<RefCell<Vec<NodeId>>>,
 }
 
-impl Actor for Ear {
+impl Actor for Recorder {
     type Context = Context<Self>;
 }
 
-impl Handler<UserBytes> for Ear {
+impl Handler<UserBytes> for Recorder {
     type Result = ();
     fn handle(&mut self, m: UserBytes, _: &mut Context<Self>) {
         let mut heard = self.heard.borrow_mut();
@@ -62,7 +62,7 @@ impl Handler<UserBytes> for Ear {
     }
 }
 
-impl Handler<FromPeer<Note>> for Ear {
+impl Handler<FromPeer<Note>> for Recorder {
     type Result = ();
     fn handle(&mut self, m: FromPeer<Note>, _: &mut Context<Self>) {
         self.senders.borrow_mut().push(m.from);
@@ -70,15 +70,15 @@ impl Handler<FromPeer<Note>> for Ear {
     }
 }
 
-fn listen(node: &Cluster) -> Ear {
-    let ear = Ear::default();
+fn listen(node: &Cluster) -> Recorder {
+    let ear = Recorder::default();
     let to = ear.clone().start();
-    node.serve_bytes(to.clone().recipient()).expect("it runs").detach();
-    node.serve_from::<Note>(to.recipient()).expect("it runs").detach();
+    node.serve_bytes(to.clone().recipient()).expect("the node is running").detach();
+    node.serve_from::<Note>(to.recipient()).expect("the node is running").detach();
     ear
 }
 
-impl Ear {
+impl Recorder {
     fn times(&self, what: &Bytes) -> usize {
         self.heard.borrow().get(what).map_or(0, |heard| heard.0)
     }
@@ -88,19 +88,26 @@ fn text(what: impl std::fmt::Display) -> Bytes {
     Bytes::from(format!("{what:.<80}"))
 }
 
-/// Drops all datagrams that a node sends, or that are sent to it, or both. Streams pass.
+/// Drops a node's outgoing datagrams, incoming datagrams, or both. Streams are unaffected.
 fn block_udp(world: &World, i: usize, [out, into]: [bool; 2]) {
     let blocked = Link { loss: 1.0, ..Link::default() };
     world.network.set_outward(addr(i), out.then(|| blocked.clone()));
     world.network.set_inward(addr(i), into.then_some(blocked));
 }
 
-/// Broadcasts from a node, waits until all others have received it, and checks the result that the
-/// sender gets.
-async fn broadcast_to_all(world: &World, ears: &[Ear], origin: usize, what: Bytes, within: Duration) {
+/// Broadcasts from node `origin`, waits until all peers have received the message, and checks the sender's
+/// result.
+async fn broadcast_to_all(
+    world: &World,
+    recorders: &[Recorder],
+    origin: usize,
+    what: Bytes,
+    within: Duration,
+) {
     let spread = broadcast(&world.nodes[origin], what.clone());
-    let missing =
-        || (0..ears.len()).filter(|i| *i != origin && ears[*i].times(&what) == 0).collect::<Vec<_>>();
+    let missing = || {
+        (0..recorders.len()).filter(|i| *i != origin && recorders[*i].times(&what) == 0).collect::<Vec<_>>()
+    };
     let all = world.wait_until(within, |_| missing().is_empty()).await;
     assert!(all.is_some(), "{what:?} has not reached {:?}", missing());
     assert_eq!(timeout(within, spread).await, Ok(Ok(())));
@@ -110,17 +117,17 @@ async fn broadcast_to_all(world: &World, ears: &[Ear], origin: usize, what: Byte
 fn member_with_blocked_udp_gets_each_broadcast_once_and_can_broadcast() {
     for (seed, ways) in [[true, true], [true, false], [false, true]].into_iter().enumerate() {
         with_cluster(seed as u64, settings(), 5, async |world| {
-            let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+            let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
             block_udp(&world, 4, ways);
-            // Nobody has noticed yet that its UDP is blocked.
-            broadcast_to_all(&world, &ears, 0, text("at once"), secs(5)).await;
-            broadcast_to_all(&world, &ears, 4, text("at once, from there"), secs(5)).await;
+            // No peer has detected the blocked UDP yet.
+            broadcast_to_all(&world, &recorders, 0, text("at once"), secs(5)).await;
+            broadcast_to_all(&world, &recorders, 4, text("at once, from there"), secs(5)).await;
             sleep(secs(10)).await;
             for n in 0..20 {
-                broadcast_to_all(&world, &ears, n % 5, text(n), secs(1)).await;
+                broadcast_to_all(&world, &recorders, n % 5, text(n), secs(1)).await;
             }
             sleep(secs(10)).await;
-            for ear in &ears {
+            for ear in &recorders {
                 assert!(ear.heard.borrow().values().all(|heard| heard.0 == 1), "{ways:?}");
             }
             assert!(world.nodes.iter().all(|node| node.view().alive_count() == 5));
@@ -133,18 +140,18 @@ fn member_with_blocked_udp_gets_few_copies_in_a_large_cluster() {
     paused(async {
         const NODES: usize = 120;
         let world = World::cluster(4, settings(), NODES).await;
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         let deaf = NODES - 1;
         block_udp(&world, deaf, [true, true]);
         sleep(secs(10)).await;
         let copies = || {
             let metrics = world.nodes[deaf].metrics();
-            metrics.dropped["seen_broadcast"] + ears[deaf].heard.borrow().len() as u64
+            metrics.dropped["seen_broadcast"] + recorders[deaf].heard.borrow().len() as u64
         };
         let before = copies();
         let origins = (0..20).map(|n| if n % 4 == 0 { deaf } else { n * 5 });
         for (n, origin) in origins.enumerate() {
-            broadcast_to_all(&world, &ears, origin, text(n), secs(5)).await;
+            broadcast_to_all(&world, &recorders, origin, text(n), secs(5)).await;
         }
         sleep(secs(10)).await;
         let copies = copies() - before;
@@ -154,10 +161,10 @@ fn member_with_blocked_udp_gets_few_copies_in_a_large_cluster() {
         block_udp(&world, deaf, [false, false]);
         sleep(secs(10)).await;
         for n in 20..30 {
-            broadcast_to_all(&world, &ears, n, text(n), secs(5)).await;
+            broadcast_to_all(&world, &recorders, n, text(n), secs(5)).await;
         }
         sleep(secs(5)).await;
-        for ear in &ears {
+        for ear in &recorders {
             let heard = ear.heard.borrow();
             assert!(heard.values().all(|heard| heard.0 == 1));
             assert!((20..30).filter(|n| heard.get(&text(n)).is_none_or(|heard| heard.1)).count() <= 1);
@@ -168,11 +175,11 @@ fn member_with_blocked_udp_gets_few_copies_in_a_large_cluster() {
 #[test]
 fn broadcasts_go_over_streams_where_no_datagram_gets_through() {
     with_cluster(5, settings(), 30, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         world.network.set_default(Link { loss: 1.0, ..Link::default() });
         sleep(secs(10)).await;
         for n in 0..5 {
-            broadcast_to_all(&world, &ears, n * 5, text(n), secs(10)).await;
+            broadcast_to_all(&world, &recorders, n * 5, text(n), secs(10)).await;
         }
     });
 }
@@ -180,7 +187,7 @@ fn broadcasts_go_over_streams_where_no_datagram_gets_through() {
 #[test]
 fn distant_member_with_blocked_udp_keeps_up_with_many_broadcasts() {
     with_cluster(9, settings(), 4, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         let far = ms(50);
         world.network.set_default(Link { latency: far..far, ..Link::default() });
         let blocked = Link { latency: far..far, loss: 1.0, ..Link::default() };
@@ -190,9 +197,13 @@ fn distant_member_with_blocked_udp_keeps_up_with_many_broadcasts() {
         for n in 0..400 {
             broadcast(&world.nodes[0], text(n));
         }
-        // Sent one after the other, they would take a round trip each.
-        let all = |_: &World| (0..400).all(|n| ears[3].times(&text(n)) == 1);
-        assert!(world.wait_until(secs(5), all).await.is_some(), "{} of 400", ears[3].heard.borrow().len());
+        // Without pipelining, each broadcast would take a round trip.
+        let all = |_: &World| (0..400).all(|n| recorders[3].times(&text(n)) == 1);
+        assert!(
+            world.wait_until(secs(5), all).await.is_some(),
+            "{} of 400",
+            recorders[3].heard.borrow().len()
+        );
     });
 }
 
@@ -201,7 +212,7 @@ fn member_with_blocked_udp_is_seen_to_leave() {
     with_cluster(10, settings(), 5, async |world| {
         block_udp(&world, 4, [true, true]);
         sleep(secs(10)).await;
-        world.nodes[4].leave(secs(5)).await.expect("it runs");
+        world.nodes[4].leave(secs(5)).await.expect("the node is running");
         world.nodes[4].shutdown().await;
         sleep(secs(60)).await;
         assert!(world.all_hold(0..4, 4, MemberState::Left));
@@ -215,8 +226,8 @@ fn member_with_blocked_udp_learns_of_changes_and_its_own_spread() {
         sleep(secs(10)).await;
         world.start(1).await;
         world.join([5]).await;
-        world.nodes[0].set_meta(text("of 0")).await.expect("it is taken");
-        world.nodes[4].set_meta(text("of 4")).await.expect("it is taken");
+        world.nodes[0].set_meta(text("of 0")).await.expect("the call is accepted");
+        world.nodes[4].set_meta(text("of 4")).await.expect("the call is accepted");
         let meta =
             |node: &Cluster, of: &str| node.view().get(of).map(|m| m.meta.to_vec()).unwrap_or_default();
         let known = |world: &World| {
@@ -229,8 +240,8 @@ fn member_with_blocked_udp_learns_of_changes_and_its_own_spread() {
     });
 }
 
-/// Nodes on networks with short packets, whose metadata and ping payloads are as long as they can be.
-async fn narrow(seed: u64, config: Config, key: bool, label: &str) -> (World, Vec<Ear>) {
+/// Starts nodes on a network with a small MTU, with metadata and ping payloads of the maximum size.
+async fn narrow(seed: u64, config: Config, key: bool, label: &str) -> (World, Vec<Recorder>) {
     let mut world = World::new(seed, config);
     world.network.set_default(Link { largest: NARROW, ..Link::default() });
     for i in 0..12 {
@@ -238,20 +249,20 @@ async fn narrow(seed: u64, config: Config, key: bool, label: &str) -> (World, Ve
         if key {
             node = node.key(Key::from_bytes(&[3; 32]).expect("a key"));
         }
-        world.nodes.push(node.start().await.expect("it starts"));
+        world.nodes.push(node.start().await.expect("the node starts"));
     }
     for joined in join_all(world.nodes[1..].iter().map(|node| node.join(&["10.0.0.1:7946"]))).await {
-        joined.expect("it joins");
+        joined.expect("the join succeeds");
     }
     world.all_see(12, secs(30)).await;
     for node in &world.nodes {
-        node.set_ping_payload(vec![7; 512].into()).expect("it fits");
-        node.set_meta(vec![7; 512].into()).await.expect("it fits");
+        node.set_ping_payload(vec![7; 512].into()).expect("within the size limit");
+        node.set_meta(vec![7; 512].into()).await.expect("within the size limit");
     }
-    // Gossip about members takes precedence over messages, and there is much of it.
+    // Wait for the membership gossip to finish, because it takes precedence over messages.
     sleep(secs(10)).await;
-    let ears = world.nodes.iter().map(listen).collect();
-    (world, ears)
+    let recorders = world.nodes.iter().map(listen).collect();
+    (world, recorders)
 }
 
 #[test]
@@ -270,41 +281,41 @@ fn narrow_paths_carry_all_messages_and_no_packet_is_too_long() {
     for (seed, (config, key, label)) in cases.into_iter().enumerate() {
         let typed = config.wire == Wire::Native;
         paused(async {
-            let (world, ears) = narrow(seed as u64, config, key, label).await;
+            let (world, recorders) = narrow(seed as u64, config, key, label).await;
             let to = world.peer(0, 1);
             for n in 0..20 {
-                to.cast_bytes(text(n)).expect("there is room");
-                world.nodes[2].send_to_address(addr(1), text(100 + n)).expect("there is room");
+                to.cast_bytes(text(n)).expect("the queue has capacity");
+                world.nodes[2].send_to_address(addr(1), text(100 + n)).expect("the queue has capacity");
                 if typed {
-                    to.cast(&Note(text(200 + n))).expect("there is room");
+                    to.cast(&Note(text(200 + n))).expect("the queue has capacity");
                 }
             }
             let cast: Vec<_> =
                 (0..20).chain(100..120).chain((200..220).filter(|_| typed)).map(text).collect();
-            let all = |_: &World| cast.iter().all(|what| ears[1].times(what) == 1);
+            let all = |_: &World| cast.iter().all(|what| recorders[1].times(what) == 1);
             let arrived = world.wait_until(secs(5), all).await;
-            assert!(arrived.is_some(), "case {seed}: {:?}", ears[1].heard.borrow().len());
+            assert!(arrived.is_some(), "case {seed}: {:?}", recorders[1].heard.borrow().len());
 
             let spreads: Vec<_> = (0..20).map(|n| broadcast(&world.nodes[3], text(300 + n))).collect();
             assert!(join_all(spreads).await.iter().all(Result::is_ok));
             let all = |_: &World| {
-                let others = ears.iter().enumerate().filter(|(i, _)| *i != 3);
+                let others = recorders.iter().enumerate().filter(|(i, _)| *i != 3);
                 others.clone().all(|(_, ear)| (300..320).all(|n| ear.times(&text(n)) > 0))
             };
-            // On HashiCorp's wire members do not forward broadcasts.
+            // With the HashiCorp wire format, members do not forward broadcasts.
             assert!(!typed || world.wait_until(secs(5), all).await.is_some(), "case {seed}");
 
-            // Messages of many lengths, up to the longest that a packet has room for.
+            // Try many lengths, up to the maximum that fits into a packet.
             let Err(SendError::TooLarge { max, .. }) = to.cast_bytes(vec![1; 5000].into()) else { panic!() };
             for len in (700..max).step_by(50).chain([max]) {
                 let what = Bytes::from(vec![1; len]);
-                to.cast_bytes(what.clone()).expect("it fits");
-                world.nodes[2].send_to_address(addr(1), what.clone()).expect("it fits");
-                let twice = |_: &World| ears[1].times(&what) == 2;
+                to.cast_bytes(what.clone()).expect("within the size limit");
+                world.nodes[2].send_to_address(addr(1), what.clone()).expect("within the size limit");
+                let twice = |_: &World| recorders[1].times(&what) == 2;
                 assert!(world.wait_until(secs(5), twice).await.is_some(), "case {seed}: {len} bytes");
                 let what = Bytes::from(vec![2; len]);
                 if typed {
-                    broadcast_to_all(&world, &ears, 4, what, secs(5)).await;
+                    broadcast_to_all(&world, &recorders, 4, what, secs(5)).await;
                 }
             }
             assert_eq!(world.network.stats().too_large, 0, "case {seed}");
@@ -315,20 +326,20 @@ fn narrow_paths_carry_all_messages_and_no_packet_is_too_long() {
 #[test]
 fn long_broadcast_of_an_earlier_release_is_passed_on() {
     with_cluster(7, settings(), 30, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         let bytes = Bytes::from(vec![7; 1300]);
         let origin = world.id(29);
         let said = UserBroadcast { origin, id: 1 << 40, kind: "".into(), bytes: bytes.clone() };
-        world.network.forge(&packet("", &Said::User(said)), addr(29), addr(0)).expect("it is taken");
-        let all = |_: &World| ears[..29].iter().all(|ear| ear.times(&bytes) == 1);
+        world.network.forge(&packet("", &Said::User(said)), addr(29), addr(0)).expect("the call is accepted");
+        let all = |_: &World| recorders[..29].iter().all(|ear| ear.times(&bytes) == 1);
         assert!(world.wait_until(secs(5), all).await.is_some());
     });
 }
 
-/// The network of a host that is reached at one address, and whose packets leave from another one.
+/// The network of a host whose source address differs from its advertised address.
 struct TwoAddresses(MemoryNetwork, SocketAddr);
 
-/// The endpoint at which the host is reached, and the one from which it sends.
+/// The receiving and sending endpoints of a host with two addresses.
 struct Both {
     reached: Arc<dyn Endpoint>,
     speaks: Arc<dyn Endpoint>,
@@ -383,24 +394,24 @@ fn member_that_sends_from_another_address_is_known_by_its_name() {
                 if key {
                     node = node.key(Key::from_bytes(&[3; 32]).expect("a key"));
                 }
-                let node = node.start().await.expect("it starts");
+                let node = node.start().await.expect("the node starts");
                 world.nodes.push(node);
             }
             world.join(1..4).await;
             assert_eq!(world.nodes[1].ready(Until::Members(4), secs(30)).await, Ok(true));
-            let ears: Vec<_> = world.nodes.iter().map(listen).collect();
-            // Before the first ping: in datagrams to one member, and over links to the other two.
+            let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
+            // Send before the first ping: datagrams to one member, and link messages to the other two.
             for n in 0..50 {
-                world.peer(1, 0).cast(&Note(text(n))).expect("there is room");
+                world.peer(1, 0).cast(&Note(text(n))).expect("the queue has capacity");
             }
             for to in [2, 3] {
-                let sent = world.peer(1, to).send(&Note(text("sent"))).expect("there is room");
-                assert_eq!(timeout(secs(5), sent).await, Ok(Ok(())), "with a key: {key}");
+                let sent = world.peer(1, to).send(&Note(text("sent"))).expect("the queue has capacity");
+                assert_eq!(timeout(secs(5), sent).await, Ok(Ok(())), "encrypted: {key}");
             }
-            let all = |_: &World| (0..50).all(|n| ears[0].times(&text(n)) == 1);
-            assert!(world.wait_until(secs(5), all).await.is_some(), "with a key: {key}");
+            let all = |_: &World| (0..50).all(|n| recorders[0].times(&text(n)) == 1);
+            assert!(world.wait_until(secs(5), all).await.is_some(), "encrypted: {key}");
             let id = world.id(1);
-            for ear in [&ears[0], &ears[2], &ears[3]] {
+            for ear in [&recorders[0], &recorders[2], &recorders[3]] {
                 assert!(ear.senders.borrow().iter().all(|from| *from == id));
             }
         });

@@ -1,5 +1,4 @@
-//! Broadcasts of bytes: by gossip where they are small, and over a stream to each member where they
-//! are large.
+//! Byte broadcasts. Small broadcasts use gossip, and large broadcasts use a stream to each member.
 
 use std::time::Duration;
 
@@ -11,20 +10,20 @@ use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, ms, paused, secs};
 use tokio::time::{sleep, timeout};
 
-use super::listener::{LONG, SOON, broadcast, listen, until};
+use super::listener::{CRASH_TIMEOUT, TIMEOUT, broadcast, listen, until};
 
 #[test]
-fn small_cluster_delivers_many_broadcasts_at_once_to_all() {
+fn small_cluster_delivers_many_concurrent_broadcasts() {
     for seed in 0..8 {
         with_cluster(seed, Config::lan(), 3 + seed as usize % 2, async |world| {
-            let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+            let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
             for node in &world.nodes {
                 for n in 0..100 {
                     broadcast(node, format!("{n:.<40}"));
                 }
             }
-            for heard in &ears {
-                until(heard, 100 * (ears.len() - 1)).await;
+            for heard in &recorders {
+                until(heard, 100 * (recorders.len() - 1)).await;
             }
         });
     }
@@ -33,15 +32,15 @@ fn small_cluster_delivers_many_broadcasts_at_once_to_all() {
 #[test]
 fn broadcast_too_large_for_gossip_goes_to_each_member_once_by_stream() {
     with_cluster(8, Config::lan(), 40, async |world| {
-        let ears: Vec<_> = world.nodes[1..].iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes[1..].iter().map(listen).collect();
         let large = Bytes::from(vec![5; 100_000]);
         let spread = broadcast(&world.nodes[0], large.clone());
-        assert_eq!(timeout(SOON, spread).await.expect("in time"), Ok(()));
-        for heard in &ears {
+        assert_eq!(timeout(TIMEOUT, spread).await.expect("no timeout"), Ok(()));
+        for heard in &recorders {
             until(heard, 1).await;
         }
-        sleep(SOON).await;
-        for heard in &ears {
+        sleep(TIMEOUT).await;
+        for heard in &recorders {
             let heard = heard.borrow();
             assert_eq!((heard.len(), &heard[0].bytes, heard[0].reliable), (1, &large, true));
             assert_eq!(heard[0].from, Sender::Member(world.id(0)));
@@ -53,57 +52,67 @@ fn broadcast_too_large_for_gossip_goes_to_each_member_once_by_stream() {
 #[test]
 fn large_broadcast_counts_unreached_members_and_yields_to_a_newer_one() {
     with_cluster(9, Config::lan(), 5, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         world.kill(4).await;
         let named = |byte: u8| Broadcast { name: Some("table".into()), ..Broadcast::new(vec![byte; 10_000]) };
-        let old = world.nodes[0].broadcast_bytes(named(1)).expect("taken");
-        let new = world.nodes[0].broadcast_bytes(named(2)).expect("taken");
-        assert_eq!(timeout(SOON, old).await.expect("in time"), Err(NotSent::Never(Cause::Invalidated)));
+        let old = world.nodes[0].broadcast_bytes(named(1)).expect("the message is accepted");
+        let new = world.nodes[0].broadcast_bytes(named(2)).expect("the message is accepted");
+        assert_eq!(timeout(TIMEOUT, old).await.expect("no timeout"), Err(NotSent::Never(Cause::Invalidated)));
         // The outcome for the crashed member is known once its crash is detected.
-        assert_eq!(timeout(LONG, new).await.expect("in time"), Ok(()));
-        for heard in &ears[1..4] {
+        assert_eq!(timeout(CRASH_TIMEOUT, new).await.expect("no timeout"), Ok(()));
+        for heard in &recorders[1..4] {
             until(heard, 1).await;
             assert_eq!(heard.borrow()[0].bytes[0], 2);
         }
-        assert!(world.nodes[0].metrics().dropped["undelivered"] >= 1, "the dead one");
-        // A small broadcast replaces a large one of the same name, too, and a large one replaces a
-        // small one.
-        let large = world.nodes[0].broadcast_bytes(named(3)).expect("taken");
+        assert!(world.nodes[0].metrics().dropped["undelivered"] >= 1, "the dead member is counted");
+        // Small and large broadcasts with the same name replace each other too.
+        let large = world.nodes[0].broadcast_bytes(named(3)).expect("the message is accepted");
         let small = Broadcast { name: Some("table".into()), ..Broadcast::new("small") };
-        let small = world.nodes[0].broadcast_bytes(small).expect("taken");
-        assert_eq!(timeout(SOON, large).await.expect("in time"), Err(NotSent::Never(Cause::Invalidated)));
-        let last = world.nodes[0].broadcast_bytes(named(4)).expect("taken");
-        assert_eq!(timeout(SOON, small).await.expect("in time"), Err(NotSent::Never(Cause::Invalidated)));
-        assert_eq!(timeout(SOON, last).await.expect("in time"), Ok(()));
+        let small = world.nodes[0].broadcast_bytes(small).expect("the message is accepted");
+        assert_eq!(
+            timeout(TIMEOUT, large).await.expect("no timeout"),
+            Err(NotSent::Never(Cause::Invalidated))
+        );
+        let last = world.nodes[0].broadcast_bytes(named(4)).expect("the message is accepted");
+        assert_eq!(
+            timeout(TIMEOUT, small).await.expect("no timeout"),
+            Err(NotSent::Never(Cause::Invalidated))
+        );
+        assert_eq!(timeout(TIMEOUT, last).await.expect("no timeout"), Ok(()));
     });
 }
 
 #[test]
-fn large_broadcast_reaches_survivors_at_once_though_a_third_just_died() {
+fn large_broadcast_is_not_delayed_by_crashed_members() {
     with_cluster(11, Config::lan(), 30, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         for i in (1..30).step_by(3) {
             world.kill(i).await;
         }
         let dead = |i: usize| i % 3 == 1;
         let spread = broadcast(&world.nodes[0], vec![5; 100_000]);
         sleep(secs(1)).await;
-        for (i, heard) in ears.iter().enumerate().skip(1).filter(|(i, _)| !dead(*i)) {
-            assert_eq!(heard.borrow().len(), 1, "n{i:03} does not wait for those who are dead");
+        for (i, heard) in recorders.iter().enumerate().skip(1).filter(|(i, _)| !dead(*i)) {
+            assert_eq!(heard.borrow().len(), 1, "dead members must not delay n{i:03}");
         }
-        assert_eq!(timeout(LONG, spread).await.expect("once all are known to be dead"), Ok(()));
+        assert_eq!(
+            timeout(CRASH_TIMEOUT, spread)
+                .await
+                .expect("the broadcast completes once the crashes are detected"),
+            Ok(())
+        );
         assert_eq!(world.nodes[0].metrics().dropped["undelivered"], 10);
     });
 }
 
 #[test]
-fn large_broadcasts_at_once_are_bounded() {
+fn concurrent_large_broadcasts_are_bounded() {
     with_cluster(10, Config { peer_queue_bytes: 100_000, ..Config::lan() }, 3, async |world| {
         world.nodes.iter().for_each(|node| drop(listen(node)));
         let spreads: Vec<_> = (0..5).map(|n| broadcast(&world.nodes[0], vec![n; 40_000])).collect();
         let mut outcomes = Vec::new();
         for spread in spreads {
-            outcomes.push(timeout(SOON, spread).await.expect("in time"));
+            outcomes.push(timeout(TIMEOUT, spread).await.expect("no timeout"));
         }
         let busy = outcomes.iter().filter(|o| **o == Err(NotSent::Never(Cause::Busy))).count();
         assert_eq!((busy, outcomes.iter().filter(|o| o.is_ok()).count()), (3, 2), "{outcomes:?}");
@@ -116,9 +125,9 @@ fn broadcast_reaches_each_node_once_and_a_newer_one_replaces_it() {
         let mut heard: Vec<_> = world.nodes.iter().map(user_bytes).collect();
         sleep(secs(1)).await;
         let named = |text: &'static str| Broadcast { name: Some("n".into()), ..Broadcast::new(text) };
-        let old = world.nodes[0].broadcast_bytes(named("old")).expect("it fits");
-        let new = world.nodes[0].broadcast_bytes(named("new")).expect("it fits");
-        assert!(old.await.is_err(), "replaced before it left");
+        let old = world.nodes[0].broadcast_bytes(named("old")).expect("within the size limit");
+        let new = world.nodes[0].broadcast_bytes(named("new")).expect("within the size limit");
+        assert!(old.await.is_err(), "the broadcast is replaced before it is sent");
         assert_eq!(new.await, Ok(()));
         sleep(secs(5)).await;
         for (i, heard) in heard.iter_mut().enumerate() {
@@ -126,7 +135,7 @@ fn broadcast_reaches_each_node_once_and_a_newer_one_replaces_it() {
             let expected: &[&[u8]] = if i == 0 { &[] } else { &[b"new"] };
             assert_eq!(all, expected, "node {i}");
         }
-        // The sender's address goes in front of the payload, and takes some bytes.
+        // The sender's address precedes the payload and counts towards the limit.
         let error = world.nodes[0].broadcast_bytes(Broadcast::new(vec![0; 5000])).unwrap_err();
         assert!(error.to_string().contains("5000 bytes (max 39"), "{error}");
     });
@@ -136,24 +145,24 @@ fn broadcast_reaches_each_node_once_and_a_newer_one_replaces_it() {
 fn broadcast_of_a_lone_node_is_done_soon() {
     with_cluster(9, Config::lan(), 1, async |world| {
         let spread = broadcast(&world.nodes[0], "hello?");
-        assert_eq!(timeout(SOON, spread).await.expect("in time"), Ok(()));
+        assert_eq!(timeout(TIMEOUT, spread).await.expect("no timeout"), Ok(()));
         assert_eq!(world.nodes[0].metrics().broadcasts_queued, 0);
     });
 }
 
-/// More broadcasts than the count of messages in one packet can express.
+/// Sends more broadcasts than a packet's message count field can represent.
 #[test]
-fn three_hundred_tiny_broadcasts_at_once_all_arrive_and_each_is_done() {
+fn three_hundred_concurrent_tiny_broadcasts_all_complete() {
     with_cluster(6, Config { udp_buffer_size: 65_000, ..Config::lan() }, 3, async |world| {
-        let ears: Vec<_> = world.nodes[1..].iter().map(user_bytes).collect();
-        sleep(SOON).await;
+        let recorders: Vec<_> = world.nodes[1..].iter().map(user_bytes).collect();
+        sleep(TIMEOUT).await;
         let tiny = |i: u16| i.to_be_bytes().to_vec();
         let broadcasts: Vec<_> = (0..300).map(|i| broadcast(&world.nodes[0], tiny(i))).collect();
         for done in futures_util::future::join_all(broadcasts).await {
             assert_eq!(done, Ok(()));
         }
         sleep(secs(2)).await;
-        for mut ear in ears {
+        for mut ear in recorders {
             let mut heard: Vec<_> =
                 std::iter::from_fn(|| ear.try_recv().ok()).map(|heard| heard.bytes).collect();
             heard.sort();
@@ -165,17 +174,16 @@ fn three_hundred_tiny_broadcasts_at_once_all_arrive_and_each_is_done() {
 #[test]
 fn broadcasts_beyond_the_bounds_push_out_the_oldest_and_are_counted() {
     paused(async {
-        // Limited by number, and by bytes: 64 KiB have room for 50 broadcasts of 1,300 bytes with
-        // their headers.
+        // Test the count limit and the byte limit. 64 KiB holds 49 broadcasts of 1,300 bytes with their
+        // headers.
         for (max_user_broadcasts, len, fit) in [(16, 10, 16), (1000, 1300, 49)] {
             let config = Config {
                 max_user_broadcasts,
                 max_user_broadcast_bytes: 64 << 10,
-                gossip_interval: SOON,
+                gossip_interval: TIMEOUT,
                 probe_interval: Duration::ZERO,
                 gossiped_broadcast_size: 1400,
-                // Packets may be long enough for these broadcasts: they go by gossip, and not over
-                // links.
+                // Allow packets large enough that these broadcasts use gossip instead of links.
                 udp_buffer_size: 1500,
                 ..Config::lan()
             };
@@ -190,27 +198,30 @@ fn broadcasts_beyond_the_bounds_push_out_the_oldest_and_are_counted() {
     });
 }
 
-/// How many payloads of broadcasts all nodes together have received.
+/// Returns the number of broadcast payloads received, summed over all nodes.
 fn payloads(world: &World) -> u64 {
     world.nodes.iter().map(|node| node.metrics().messages_received["user"]).sum()
 }
 
 #[test]
-fn broadcast_is_relayed_to_all_at_once_for_one_payload_each() {
+fn broadcast_is_relayed_immediately_with_one_copy_per_member() {
     with_cluster(21, Config::lan(), 100, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         for n in 0..10 {
             let spread = broadcast(&world.nodes[n * 7], vec![n as u8]);
-            // Five hops of at most 2 ms. Gossip would take up to 200 ms, and the repair of a loss 100
-            // ms.
+            // Relaying takes five hops of at most 2 ms. Gossip would take up to 200 ms, and a retransmission
+            // 100 ms.
             sleep(ms(30)).await;
-            let heard = ears.iter().filter(|heard| heard.borrow().iter().any(|m| m.bytes[0] == n as u8));
+            let heard = recorders.iter().filter(|heard| heard.borrow().iter().any(|m| m.bytes[0] == n as u8));
             assert_eq!(heard.count(), 99, "broadcast {n}");
             assert_eq!(timeout(ms(30), spread).await.expect("all relays are acknowledged"), Ok(()));
         }
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         assert_eq!(payloads(&world), 10 * 99);
-        assert!(ears.iter().all(|heard| (9..=10).contains(&heard.borrow().len())), "each once");
+        assert!(
+            recorders.iter().all(|heard| (9..=10).contains(&heard.borrow().len())),
+            "each broadcast is delivered once"
+        );
     });
 }
 
@@ -218,7 +229,7 @@ fn broadcast_is_relayed_to_all_at_once_for_one_payload_each() {
 fn broadcast_relays_repair_lost_datagrams_and_dead_relays() {
     for (loss, dead) in [(0.3, 0), (0.0, 10), (0.1, 5)] {
         with_cluster(22, Config::lan(), 100, async |world| {
-            let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+            let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
             world.network.set_default(Link { loss, ..Link::default() });
             for i in 0..dead {
                 world.kill(99 - i * 9).await;
@@ -229,7 +240,7 @@ fn broadcast_relays_repair_lost_datagrams_and_dead_relays() {
                 sleep(ms(200)).await;
             }
             sleep(secs(5)).await;
-            for (i, heard) in ears.iter().enumerate().skip(1).filter(|(i, _)| lives(*i)) {
+            for (i, heard) in recorders.iter().enumerate().skip(1).filter(|(i, _)| lives(*i)) {
                 assert_eq!(heard.borrow().len(), 10, "n{i:03}, loss {loss}, {dead} dead");
             }
             let least = 10 * (99 - dead as u64);
@@ -241,45 +252,45 @@ fn broadcast_relays_repair_lost_datagrams_and_dead_relays() {
 #[test]
 fn broadcasts_go_by_gossip_while_a_member_is_of_the_first_release() {
     with_cluster(23, Config::lan(), 12, async |mut world| {
-        let old = world.builder(12).of_version_1().start().await.expect("it starts");
-        old.join(&["10.0.0.1:7946"]).await.expect("it joins");
+        let old = world.builder(12).of_version_1().start().await.expect("the node starts");
+        old.join(&["10.0.0.1:7946"]).await.expect("the join succeeds");
         world.nodes.push(old);
-        world.all_see(13, SOON).await;
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        world.all_see(13, TIMEOUT).await;
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         let relayed =
             |world: &World| -> u64 { world.nodes.iter().map(|node| node.metrics().broadcasts_relayed).sum() };
         for node in &world.nodes {
             broadcast(node, "from each");
         }
-        for heard in &ears {
+        for heard in &recorders {
             until(heard, 12).await;
         }
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         let unknown = world.nodes[12].metrics().dropped["kind"];
-        assert_eq!((relayed(&world), unknown), (0, 0), "the old one is sent nothing that it does not know");
-        // Once it has left, broadcasts are relayed.
-        world.nodes[12].leave(SOON).await.expect("it leaves");
-        sleep(SOON).await;
+        assert_eq!((relayed(&world), unknown), (0, 0), "the old node must not receive unknown message kinds");
+        // Once the old node has left, broadcasts are relayed.
+        world.nodes[12].leave(TIMEOUT).await.expect("the node leaves");
+        sleep(TIMEOUT).await;
         broadcast(&world.nodes[3], "to the others");
-        for (i, heard) in ears[..12].iter().enumerate().filter(|(i, _)| *i != 3) {
+        for (i, heard) in recorders[..12].iter().enumerate().filter(|(i, _)| *i != 3) {
             until(heard, 13).await;
             assert_eq!(heard.borrow().len(), 13, "n{i:03}");
         }
-        assert_eq!(relayed(&world), 4, "one member in each part has others to tell");
+        assert_eq!(relayed(&world), 4, "one member per group relays the broadcast");
     });
 }
 
 #[test]
 fn broadcasts_beyond_the_relay_rate_go_by_gossip() {
     with_cluster(24, Config::lan(), 3, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         for n in 0..2500_u32 {
             let broadcast = Broadcast::new(n.to_be_bytes().to_vec());
             while world.nodes[0].broadcast_bytes(broadcast.clone()).is_err() {
                 sleep(ms(1)).await;
             }
         }
-        for heard in &ears[1..] {
+        for heard in &recorders[1..] {
             until(heard, 2500).await;
         }
         assert!((400..=500).contains(&world.nodes[0].metrics().broadcasts_held_back));

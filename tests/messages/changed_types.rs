@@ -1,5 +1,5 @@
-//! Every path on which an application's type travels refuses a type whose fields were swapped, and accepts a
-//! compatible change. The shared maps have this test in `application/shared_maps.rs`.
+//! Every path that carries an application type must refuse a type with swapped fields and accept a compatible
+//! change. For shared maps, see `application/shared_maps.rs`.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ use tokio::time::sleep;
 
 const REFUSED: NotSent = NotSent::Never(Cause::Undecodable);
 
-/// More than a datagram carries.
+/// A payload size that exceeds one datagram, in bytes.
 const LARGE: usize = 2000;
 
 macro_rules! releases {
@@ -132,7 +132,7 @@ fn fanouts_and_encoded_messages_are_refused() {
 
 #[test]
 fn message_whose_type_was_first_encoded_as_a_result_is_refused() {
-    // A type of its own, because descriptions are cached for the whole process.
+    // Use a separate type, because schemas are cached for the whole process.
     releases! { Receipt { to: u64, from: u64 } }
 
     #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -210,7 +210,7 @@ fn topics_and_named_recipients_refuse_it() {
         // The publisher does not know the subscriber yet, so this message is sent when it catches up.
         drop(topic.publish(&Swapped::new(2, 0)).unwrap());
         sleep(secs(5)).await;
-        // The second of these is sent in pieces.
+        // The second message is sent in chunks.
         drop((
             topic.publish(&Swapped::new(3, 0)).unwrap(),
             topic.publish(&Swapped::new(4, 100_000)).unwrap(),

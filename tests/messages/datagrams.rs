@@ -1,5 +1,5 @@
-//! Typed messages in datagrams: many share a packet, slow handlers lose some, and the membership
-//! protocol is never delayed by them.
+//! Typed messages in datagrams: batching, loss with slow handlers, and isolation from the membership
+//! protocol.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::listener::{Heard, SOON, record};
+use super::listener::{Received, TIMEOUT, record};
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -30,19 +30,19 @@ fn note(number: u32) -> Note {
     Note { number, text: Bytes::from_static(&[7; 50]) }
 }
 
-/// What the handlers of a node have received.
+/// The messages that a node's handlers have received.
 struct Listening {
-    notes: Heard<FromPeer<Note>>,
-    ticks: Heard<Tick>,
-    bytes: Heard<UserBytes>,
+    notes: Received<FromPeer<Note>>,
+    ticks: Received<Tick>,
+    bytes: Received<UserBytes>,
 }
 
-/// Starts a handler for each type of message. That of notes rests for `pause` after each.
+/// Starts a handler for each message type. The `Note` handler sleeps for `pause` after each message.
 fn listen(node: &Cluster, pause: Duration) -> Listening {
     let (notes, note) = record(pause);
     let (ticks, tick) = record(Duration::ZERO);
-    node.serve_from::<Note>(note).expect("it runs").detach();
-    node.serve::<Tick>(tick).expect("it runs").detach();
+    node.serve_from::<Note>(note).expect("the node is running").detach();
+    node.serve::<Tick>(tick).expect("the node is running").detach();
     Listening { notes, ticks, bytes: super::listener::listen(node) }
 }
 
@@ -54,7 +54,7 @@ impl Listening {
             }
         };
         let heard = || (self.notes.borrow().len(), self.ticks.borrow().len());
-        timeout(SOON, wait).await.unwrap_or_else(|_| panic!("{what}: {:?} heard", heard()));
+        timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("{what}: {:?} received", heard()));
     }
 
     fn numbers(&self) -> Vec<u32> {
@@ -62,7 +62,7 @@ impl Listening {
     }
 }
 
-/// Nodes on a network that delivers datagrams in order.
+/// Starts a cluster on a network that delivers datagrams in order.
 async fn cluster(seed: u64, config: Config, n: usize) -> World {
     let world = World::cluster(seed, config, n).await;
     in_order(&world);
@@ -74,7 +74,7 @@ fn in_order(world: &World) {
     world.network.set_default(Link { latency, ..Link::default() });
 }
 
-/// Settings of nodes that send hardly any packets of their own.
+/// Returns a configuration with little background traffic.
 fn quiet() -> Config {
     Config { gossip_interval: Duration::ZERO, ..Config::lan() }
 }
@@ -83,20 +83,20 @@ fn quiet() -> Config {
 fn messages_of_one_turn_share_few_datagrams_and_arrive_in_order() {
     paused(async {
         let world = cluster(1, quiet(), 3).await;
-        let ears = [1, 2].map(|i| listen(&world.nodes[i], Duration::ZERO));
+        let recorders = [1, 2].map(|i| listen(&world.nodes[i], Duration::ZERO));
         let peers = [world.peer(0, 1), world.peer(0, 2)];
         sleep(ms(10)).await;
         let before = world.nodes[0].metrics().packets_sent;
         for n in 0..1000 {
             for peer in &peers {
-                peer.cast(&note(n)).expect("there is room");
+                peer.cast(&note(n)).expect("the queue has capacity");
                 if n % 100 == 0 {
-                    peer.cast(&Tick).expect("there is room");
-                    peer.cast_bytes(Bytes::from(format!("{n}"))).expect("there is room");
+                    peer.cast(&Tick).expect("the queue has capacity");
+                    peer.cast_bytes(Bytes::from(format!("{n}"))).expect("the queue has capacity");
                 }
             }
         }
-        for ear in &ears {
+        for ear in &recorders {
             ear.until("all", |heard| {
                 heard.notes.borrow().len() == 1000
                     && heard.ticks.borrow().len() == 10
@@ -108,7 +108,7 @@ fn messages_of_one_turn_share_few_datagrams_and_arrive_in_order() {
             let bytes = (0..10).map(|n| Bytes::from(format!("{}", n * 100)));
             assert!(ear.bytes.borrow().iter().map(|m| m.bytes.clone()).eq(bytes));
         }
-        // Notes have 53 bytes each and a header; a packet has room for 1,100 and more.
+        // Each note takes 53 bytes plus a header, and a packet holds at least 1,100 bytes.
         let packets = world.nodes[0].metrics().packets_sent - before;
         assert!((80..110).contains(&packets), "{packets} packets");
     });
@@ -134,7 +134,7 @@ fn cast_reports_a_full_queue_and_delivers_what_it_accepted() {
             assert!(world.nodes[0].metrics().user_messages_waiting > 0);
             sleep(ms(50)).await;
         }
-        assert!(taken > 5 * 4000, "{taken} taken, {full} times full");
+        assert!(taken > 5 * 4000, "{taken} accepted, queue full {full} times");
         ear.until("all", |heard| heard.notes.borrow().len() as u32 == taken).await;
         assert!(ear.numbers().into_iter().eq(0..taken));
         assert_eq!(world.nodes[0].metrics().user_messages_waiting, 0);
@@ -150,41 +150,40 @@ fn message_too_large_for_a_datagram_goes_over_the_link() {
         let to = world.peer(0, 1);
         let of = |len: usize| Note { number: len as u32, text: vec![1; len].into() };
         let Err(SendError::TooLarge { max, .. }) = to.cast_bytes(vec![1; 5000].into()) else {
-            panic!("no datagram has room")
+            panic!("the message must be too large for a datagram")
         };
-        // The kind with its fingerprint, the number and the lengths of both and of the text take some
-        // of the room that untyped bytes have.
+        // A typed message has overhead for the kind, the fingerprint, the number and the length prefixes.
         let around = Note::KIND.len() + 6 + 6;
-        to.cast(&of(max - around)).expect("it fits");
-        ear.until("the largest in a datagram", |heard| heard.notes.borrow().len() == 1).await;
-        assert_eq!(to.status().active_since, None, "without a link");
-        to.cast(&of(max - around + 1)).expect("it is taken");
-        to.cast(&of(100_000)).expect("it is taken");
-        ear.until("those over the link", |heard| heard.notes.borrow().len() == 3).await;
+        to.cast(&of(max - around)).expect("within the size limit");
+        ear.until("the largest message that fits a datagram", |heard| heard.notes.borrow().len() == 1).await;
+        assert_eq!(to.status().active_since, None, "no link is opened");
+        to.cast(&of(max - around + 1)).expect("the call is accepted");
+        to.cast(&of(100_000)).expect("the call is accepted");
+        ear.until("the messages sent over the link", |heard| heard.notes.borrow().len() == 3).await;
         assert!(to.status().active_since.is_some());
         assert_eq!(world.nodes[1].metrics().dropped["undecodable"], 0);
     });
 }
 
 #[test]
-fn datagrams_for_a_former_instance_reach_no_other() {
+fn datagrams_for_an_old_instance_do_not_reach_the_new_instance() {
     paused(async {
         let mut world = cluster(4, quiet(), 2).await;
         let old = world.peer(0, 1);
         world.kill(1).await;
-        // Another instance takes the address, which the first node does not know yet.
-        world.nodes[1] = world.builder(1).seed(77).start().await.expect("it starts");
+        // A new instance takes over the address before node 0 notices.
+        world.nodes[1] = world.builder(1).seed(77).start().await.expect("the node starts");
         let ear = listen(&world.nodes[1], Duration::ZERO);
         for n in 0..100 {
-            old.cast(&note(n)).expect("it is held for alive");
+            old.cast(&note(n)).expect("the peer is still considered alive");
         }
         let counted = |world: &World| world.nodes[1].metrics().dropped["not_for_us"] > 0;
-        world.wait_until(SOON, counted).await.expect("it is counted");
+        world.wait_until(TIMEOUT, counted).await.expect("the dropped datagram is counted");
         world.join([1]).await;
         let joined = |world: &World| world.nodes[0].peer(&world.id(1)).is_some();
-        world.wait_until(SOON, joined).await.expect("it is seen");
+        world.wait_until(TIMEOUT, joined).await.expect("the new instance is known");
         assert!(matches!(old.cast(&Tick), Err(SendError::Gone)));
-        world.peer(0, 1).cast(&Tick).expect("this one is there");
+        world.peer(0, 1).cast(&Tick).expect("the new instance is alive");
         ear.until("one", |heard| heard.ticks.borrow().len() == 1).await;
         assert!(ear.notes.borrow().is_empty());
     });
@@ -196,16 +195,16 @@ fn messages_in_datagrams_are_encrypted_in_an_encrypted_cluster() {
         let mut world = World::new(5, quiet());
         for i in 0..2 {
             let node = world.builder(i).key(Key::from_bytes(&[3; 32]).expect("a key"));
-            world.nodes.push(node.start().await.expect("it starts"));
+            world.nodes.push(node.start().await.expect("the node starts"));
         }
         world.join([1]).await;
-        world.all_see(2, SOON).await;
+        world.all_see(2, TIMEOUT).await;
         let (tap, ear) = (Tap::default(), listen(&world.nodes[1], Duration::ZERO));
         world.network.tap(tap.clone());
         in_order(&world);
         let to = world.peer(0, 1);
         for n in 0..500 {
-            to.cast(&note(n)).expect("there is room");
+            to.cast(&note(n)).expect("the queue has capacity");
         }
         ear.until("all", |heard| heard.notes.borrow().len() == 500).await;
         assert!(ear.numbers().into_iter().eq(0..500));
@@ -219,11 +218,11 @@ fn messages_in_datagrams_are_encrypted_in_an_encrypted_cluster() {
 fn slow_datagram_handler_loses_only_its_own_messages() {
     paused(async {
         let world = cluster(6, quiet(), 2).await;
-        let ear = listen(&world.nodes[1], SOON);
+        let ear = listen(&world.nodes[1], TIMEOUT);
         let to = world.peer(0, 1);
         for n in 0..3000 {
-            to.cast(&note(n)).expect("there is room");
-            to.cast(&Tick).expect("there is room");
+            to.cast(&note(n)).expect("the queue has capacity");
+            to.cast(&Tick).expect("the queue has capacity");
         }
         ear.until("all ticks", |heard| heard.ticks.borrow().len() == 3000).await;
         assert!(ear.numbers().len() < 3);
@@ -233,14 +232,14 @@ fn slow_datagram_handler_loses_only_its_own_messages() {
 }
 
 #[test]
-fn datagrams_wait_while_the_network_takes_none() {
+fn datagrams_are_queued_while_the_network_is_blocked() {
     paused(async {
         let world = cluster(7, quiet(), 2).await;
         let ear = listen(&world.nodes[1], Duration::ZERO);
         let to = world.peer(0, 1);
         world.network.pause(addr(0));
         for n in 0..1000 {
-            to.cast(&note(n)).expect("there is room");
+            to.cast(&note(n)).expect("the queue has capacity");
         }
         sleep(ms(300)).await;
         assert!(ear.numbers().is_empty());
@@ -259,7 +258,7 @@ fn overloaded_node_asks_its_senders_to_wait_and_loses_no_datagram() {
         let ear = listen(&world.nodes[0], Duration::ZERO);
         let mut taken = 0;
         for _ in 0..5 {
-            // Together they have more messages than wait at a node before it asks its senders to pause.
+            // Together, the senders exceed the backlog at which the receiver applies backpressure.
             for from in 1..7 {
                 let to = world.peer(from, 0);
                 while to.cast(&note(taken)).is_ok() {
@@ -279,7 +278,7 @@ fn overloaded_node_asks_its_senders_to_wait_and_loses_no_datagram() {
 fn flood_of_user_datagrams_leaves_pings_answered() {
     paused(async {
         let world = cluster(8, Config::lan(), 3).await;
-        // The handler takes no more messages, so that all queues are full.
+        // The handler stalls, so all queues fill up.
         let _ear = listen(&world.nodes[1], secs(1000));
         let to = world.peer(0, 1);
         let mut longest = Duration::ZERO;
@@ -288,7 +287,7 @@ fn flood_of_user_datagrams_leaves_pings_answered() {
             while to.cast(&note(n)).is_ok() {
                 n += 1;
             }
-            let rtt = timeout(SOON, to.ping()).await.expect("in time").expect("it answers");
+            let rtt = timeout(TIMEOUT, to.ping()).await.expect("no timeout").expect("the peer answers");
             longest = longest.max(rtt);
             sleep(ms(200)).await;
         }

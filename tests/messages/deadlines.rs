@@ -1,5 +1,5 @@
-//! Deadlines of requests: no handler begins a request after its asker has stopped waiting, whatever
-//! has delayed it, and the asker gets the true outcome.
+//! Request deadlines. A handler never starts a request after the caller's deadline, regardless of the cause
+//! of the delay, and the caller gets an accurate outcome.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,14 +19,14 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-/// The most requests that a handler works on at once.
+/// Maximum number of concurrent requests per handler.
 const WINDOW: usize = 64;
 
-/// Every so many milliseconds one more request may begin beyond that, while some go on for which
-/// nobody waits any more.
-const ONE_MORE: u64 = 100;
+/// While expired requests are still running, one request beyond `WINDOW` may start per this interval, in
+/// milliseconds.
+const EXTRA_REQUEST_INTERVAL_MS: u64 = 100;
 
-/// Work that takes `takes` milliseconds. `HOW` is the way in which the actor handles it.
+/// A request that takes `takes` milliseconds. `HOW` selects the handler's response type.
 #[derive(Message, Serialize, Deserialize, Clone)]
 #[rtype(result = "usize")]
 struct Job<const HOW: usize> {
@@ -35,21 +35,21 @@ struct Job<const HOW: usize> {
     body: Bytes,
 }
 
-const AT_ONCE: usize = 0;
+const IMMEDIATE: usize = 0;
 const ATOMIC: usize = 1;
 const CONCURRENT: usize = 2;
-const APART: usize = 3;
+const DETACHED: usize = 3;
 
 impl<const HOW: usize> PeerMessage for Job<HOW> {
     const KIND: &'static str = ["at once/1", "atomic/1", "concurrent/1", "apart/1"][HOW];
 }
 
-/// What the handlers have done.
+/// The activity of the handlers.
 #[derive(Default)]
 struct Record {
-    /// The numbers of the requests, and when each began.
+    /// The number and start time of each request.
     begun: Vec<(usize, Instant)>,
-    /// How many requests of each kind run now, and the most that ever did.
+    /// Current and peak number of running requests, per kind.
     running: [usize; 4],
     most: [usize; 4],
 }
@@ -62,7 +62,7 @@ impl Actor for Worker {
 }
 
 impl Worker {
-    /// Records that a request begins, and returns the work that it takes.
+    /// Records the start of a request, and returns the future that simulates its work.
     fn begin<const HOW: usize>(&self, job: &Job<HOW>) -> impl Future<Output = usize> + 'static {
         let (record, number, takes) = (self.0.clone(), job.number, ms(job.takes));
         let mut now = record.borrow_mut();
@@ -77,18 +77,20 @@ impl Worker {
         }
     }
 
-    /// Starts an actor for each way of handling a request.
+    /// Starts an actor for each response type.
     fn serve(&self, node: &Cluster) {
-        node.serve::<Job<AT_ONCE>>(self.clone().start().recipient()).expect("it runs").detach();
-        node.serve::<Job<ATOMIC>>(self.clone().start().recipient()).expect("it runs").detach();
-        node.serve::<Job<CONCURRENT>>(self.clone().start().recipient()).expect("it runs").detach();
-        node.serve::<Job<APART>>(self.clone().start().recipient()).expect("it runs").detach();
+        node.serve::<Job<IMMEDIATE>>(self.clone().start().recipient()).expect("the node is running").detach();
+        node.serve::<Job<ATOMIC>>(self.clone().start().recipient()).expect("the node is running").detach();
+        node.serve::<Job<CONCURRENT>>(self.clone().start().recipient())
+            .expect("the node is running")
+            .detach();
+        node.serve::<Job<DETACHED>>(self.clone().start().recipient()).expect("the node is running").detach();
     }
 }
 
-impl Handler<Job<AT_ONCE>> for Worker {
+impl Handler<Job<IMMEDIATE>> for Worker {
     type Result = usize;
-    fn handle(&mut self, job: Job<AT_ONCE>, ctx: &mut Context<Self>) -> usize {
+    fn handle(&mut self, job: Job<IMMEDIATE>, ctx: &mut Context<Self>) -> usize {
         let work = self.begin(&job).into_actor(self);
         ctx.wait(work.map(|_, _, _| ()));
         job.number
@@ -109,14 +111,14 @@ impl Handler<Job<CONCURRENT>> for Worker {
     }
 }
 
-impl Handler<Job<APART>> for Worker {
+impl Handler<Job<DETACHED>> for Worker {
     type Result = ResponseFuture<usize>;
-    fn handle(&mut self, job: Job<APART>, _: &mut Context<Self>) -> Self::Result {
+    fn handle(&mut self, job: Job<DETACHED>, _: &mut Context<Self>) -> Self::Result {
         Box::pin(self.begin(&job))
     }
 }
 
-/// A request with its deadline and the result that its asker got.
+/// A request with its deadline and the caller's result.
 struct Asked {
     number: usize,
     until: Instant,
@@ -128,8 +130,8 @@ async fn ask<const HOW: usize>(peer: &Peer, job: Job<HOW>, within: Duration) -> 
     Asked { number: job.number, until, told: peer.ask(&job, within).await }
 }
 
-/// The requests that began after their deadline, or whose result does not fit what the handler has
-/// done.
+/// Describes up to five requests that started after their deadline, or whose result contradicts the handler's
+/// record.
 fn faults(all: &[Asked], record: &Record) -> Vec<String> {
     let fault = |asked: &Asked| {
         let begun: Vec<_> = record.begun.iter().filter(|(number, _)| *number == asked.number).collect();
@@ -158,15 +160,15 @@ fn payments_never_begin_after_their_payer_has_stopped_waiting() {
         sleep(secs(3)).await;
         let record = worker.0.borrow();
         assert_eq!(faults(&asked, &record), [""; 0]);
-        assert_eq!(record.begun.len(), 2, "the second may end late");
+        assert_eq!(record.begun.len(), 2, "the second request starts before its deadline");
         assert_eq!(asked.iter().filter(|asked| asked.told.is_ok()).count(), 1);
         let dropped = world.nodes[0].metrics().dropped["expired"];
-        assert_eq!(dropped, 5, "one has begun, and ended late");
+        assert_eq!(dropped, 5, "four requests expire before they start, and one finishes late");
     });
 }
 
 /// Cuts the network, breaks its streams or pauses a node for up to 6 s.
-async fn trouble(world: &World, rng: &mut Xoshiro256PlusPlus) {
+async fn inject_fault(world: &World, rng: &mut Xoshiro256PlusPlus) {
     let both = [(addr(0), addr(1)), (addr(1), addr(0))];
     let span = ms(rng.random_range(1..6000));
     match rng.random_range(0..5) {
@@ -181,7 +183,7 @@ async fn trouble(world: &World, rng: &mut Xoshiro256PlusPlus) {
     (0..2).for_each(|i| world.network.resume(addr(i)));
 }
 
-/// Sends requests of all kinds while the network fails now and then. Returns how many were answered.
+/// Sends requests of all kinds during random network faults. Returns the number of answered requests.
 async fn campaign(seed: u64) -> Result<usize, String> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
     let world = World::cluster(seed, Config::lan(), 2).await;
@@ -190,7 +192,7 @@ async fn campaign(seed: u64) -> Result<usize, String> {
     let slowest = [2, 50, 400][rng.random_range(0..3)];
     let latency = ms(1)..ms(slowest);
     world.network.set_default(Link { latency, ..Link::default() });
-    // In one of four runs the asker is the node of the handlers itself.
+    // In one of four runs, the node sends the requests to itself.
     let peer = match rng.random_range(0..4) {
         0 => world.nodes[1].loopback(),
         _ => world.nodes[0].peers()[0].clone(),
@@ -206,39 +208,39 @@ async fn campaign(seed: u64) -> Result<usize, String> {
             let large = rng.random_range(0..40) == 0;
             let body = Bytes::from(vec![0; if large { 100_000 } else { rng.random_range(0..100) }]);
             let peer = peer.clone();
-            // Each is queued at once.
+            // Spawn each request so that it is queued immediately.
             macro_rules! ask_for {
                 ($how:ident) => {
                     spawn(async move { ask(&peer, Job::<$how> { number, takes, body }, within).await })
                 };
             }
             asks.push(match how {
-                AT_ONCE => ask_for!(AT_ONCE),
+                IMMEDIATE => ask_for!(IMMEDIATE),
                 ATOMIC => ask_for!(ATOMIC),
                 CONCURRENT => ask_for!(CONCURRENT),
-                _ => ask_for!(APART),
+                _ => ask_for!(DETACHED),
             });
         }
         match rng.random_range(0..3) {
-            0 => trouble(&world, &mut rng).await,
+            0 => inject_fault(&world, &mut rng).await,
             _ => sleep(ms(rng.random_range(0..1000))).await,
         }
     }
     let asked: Vec<_> = join_all(asks).await.into_iter().map(|asked| asked.expect("no panic")).collect();
-    // Requests that have begun go on, and those that wait in a queue would begin in this time.
+    // Allow time for running requests to finish, and for queued requests to start incorrectly.
     sleep(secs(60)).await;
     let record = worker.0.borrow();
     let faults = faults(&asked, &record);
     if !faults.is_empty() {
         return Err(format!("{faults:?}"));
     }
-    if record.most.iter().any(|most| *most > WINDOW + (longest / ONE_MORE) as usize) {
-        return Err(format!("too many at once: {:?}", record.most));
+    if record.most.iter().any(|most| *most > WINDOW + (longest / EXTRA_REQUEST_INTERVAL_MS) as usize) {
+        return Err(format!("too many concurrent requests: {:?}", record.most));
     }
     Ok(asked.iter().filter(|asked| asked.told.is_ok()).count())
 }
 
-/// `DEADLINE_SEED=7` runs one seed, `DEADLINE_SEEDS=1000` a thousand.
+/// Set `DEADLINE_SEED=7` to run one seed, or `DEADLINE_SEEDS=1000` to run 1,000 seeds.
 #[test]
 fn requests_never_begin_after_their_deadline_whatever_delays_them() {
     let (mut answered, mut failed) = (0, Vec::new());
@@ -249,23 +251,23 @@ fn requests_never_begin_after_their_deadline_whatever_delays_them() {
         }
     }
     assert!(failed.is_empty(), "{} seeds fail:{}", failed.len(), failed.concat());
-    assert!(answered > 0, "nobody was answered");
+    assert!(answered > 0, "no request was answered");
 }
 
-/// The asker and the deadline that a handler sees.
+/// The caller and the deadline that a handler sees.
 type Seen = (NodeId, Option<std::time::Instant>);
 
-/// Keeps the senders and the deadlines of the requests that it handles.
+/// Records the sender and deadline of each request.
 #[derive(Clone, Default)]
-struct Clerk(Rc<RefCell<Vec<Seen>>>);
+struct DeadlineRecorder(Rc<RefCell<Vec<Seen>>>);
 
-impl Actor for Clerk {
+impl Actor for DeadlineRecorder {
     type Context = Context<Self>;
 }
 
-impl Handler<Request<Job<AT_ONCE>>> for Clerk {
+impl Handler<Request<Job<IMMEDIATE>>> for DeadlineRecorder {
     type Result = usize;
-    fn handle(&mut self, m: Request<Job<AT_ONCE>>, _: &mut Context<Self>) -> usize {
+    fn handle(&mut self, m: Request<Job<IMMEDIATE>>, _: &mut Context<Self>) -> usize {
         self.0.borrow_mut().push((m.from, m.deadline));
         m.msg.number
     }
@@ -277,24 +279,27 @@ fn request_handler_sees_the_deadline_and_none_for_a_sent_message() {
     paused(async {
         let mut world = World::new(2, Config::lan());
         world.network.set_default(Link { latency: LATENCY..LATENCY + ms(1), ..Link::default() });
-        let clerks = [Clerk::default(), Clerk::default()];
+        let clerks = [DeadlineRecorder::default(), DeadlineRecorder::default()];
         let served = world.builder(0).serve_requests(clerks[0].clone().start().recipient());
-        world.nodes.push(served.start().await.expect("it starts"));
+        world.nodes.push(served.start().await.expect("the node starts"));
         world.start(1).await;
         world.join([1]).await;
-        world.nodes[1].serve_requests(clerks[1].clone().start().recipient()).expect("it runs").detach();
+        world.nodes[1]
+            .serve_requests(clerks[1].clone().start().recipient())
+            .expect("the node is running")
+            .detach();
         let asker = world.id(1);
-        let job = Job::<AT_ONCE> { number: 7, takes: 0, body: Bytes::new() };
+        let job = Job::<IMMEDIATE> { number: 7, takes: 0, body: Bytes::new() };
         for (peer, clerk) in [world.peer(1, 0), world.nodes[1].loopback()].iter().zip(&clerks) {
             let until = (Instant::now() + secs(3)).into_std();
             assert_eq!(peer.ask(&job, secs(3)).await, Ok(7));
-            peer.send(&job).expect("there is room").await.expect("it arrives");
+            peer.send(&job).expect("the queue has capacity").await.expect("the message arrives");
             sleep(secs(1)).await;
             let heard = clerk.0.borrow();
             let [(by, Some(deadline)), (also_by, None)] = &heard[..] else { panic!("{heard:?}") };
             assert_eq!((by, also_by), (&asker, &asker));
-            // It is early by the latency between the nodes, whose clocks count in milliseconds, and
-            // never late.
+            // The deadline is never late. It may be early by the network latency, plus rounding to
+            // milliseconds.
             assert!(*deadline <= until, "{:?} late", *deadline - until);
             assert!(until - *deadline <= LATENCY + ms(5), "{:?} early", until - *deadline);
         }

@@ -1,4 +1,5 @@
-//! After a pause of its process, a handler may run before any timer. It still starts no request after the deadline.
+//! After a process pause, a handler may run before any timer fires. It must still not start an expired
+//! request.
 
 use std::sync::{Arc, Mutex};
 
@@ -15,7 +16,7 @@ use tokio::time::{advance, sleep};
 #[rtype(result = "u32")]
 struct Pay(u32);
 
-/// Moves the clock without giving any other task a turn, as SIGSTOP does.
+/// Advances the clock without yielding to other tasks, which simulates SIGSTOP.
 fn pause_process() {
     let _ = advance(secs(2)).now_or_never();
 }

@@ -1,5 +1,4 @@
-//! Delivery results where a sender cannot be sure: no answer, no room for a link, a slow path, a
-//! leave that is dropped.
+//! Delivery results in edge cases: missing replies, the link limit, slow paths and a cancelled leave.
 
 use std::cell::RefCell;
 use std::io;
@@ -25,26 +24,26 @@ struct Note(u64, Bytes);
 #[rtype(result = "u64")]
 struct Store(u64);
 
-/// Writes down what it handles.
+/// Records the messages that it handles.
 #[derive(Default, Clone)]
-struct Desk(Rc<RefCell<Vec<String>>>);
-impl Actor for Desk {
+struct Receiver(Rc<RefCell<Vec<String>>>);
+impl Actor for Receiver {
     type Context = Context<Self>;
 }
-impl Handler<Note> for Desk {
+impl Handler<Note> for Receiver {
     type Result = ();
     fn handle(&mut self, m: Note, _: &mut Context<Self>) {
         self.0.borrow_mut().push(format!("note {} of {}", m.0, m.1.len()));
     }
 }
-impl Handler<Store> for Desk {
+impl Handler<Store> for Receiver {
     type Result = u64;
     fn handle(&mut self, m: Store, _: &mut Context<Self>) -> u64 {
         self.0.borrow_mut().push(format!("store {}", m.0));
         m.0
     }
 }
-impl Handler<Upload<Store>> for Desk {
+impl Handler<Upload<Store>> for Receiver {
     type Result = ResponseFuture<u64>;
     fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
         let heard = self.0.clone();
@@ -60,15 +59,15 @@ impl Handler<Upload<Store>> for Desk {
     }
 }
 
-fn serve(world: &World, i: usize) -> Desk {
-    let desk = Desk::default();
+fn serve(world: &World, i: usize) -> Receiver {
+    let desk = Receiver::default();
     let addr = desk.clone().start();
     world.nodes[i].serve::<Note>(addr.clone().recipient()).unwrap().detach();
     world.nodes[i].serve_upload::<Store>(addr.recipient()).unwrap().detach();
     desk
 }
 
-const SOON: Duration = secs(100);
+const TIMEOUT: Duration = secs(100);
 
 #[test]
 fn upload_without_an_answer_may_have_been_handled() {
@@ -101,7 +100,7 @@ fn leave_counts_delivered_messages_whichever_peer_did_not_answer() {
 }
 
 #[test]
-fn message_without_room_for_a_link_has_an_outcome() {
+fn message_beyond_the_link_limit_has_an_outcome() {
     with_cluster(3, Config { max_links: 4, ..Config::lan() }, 7, async |world| {
         let _desks: Vec<_> = (1..7).map(|i| serve(&world, i)).collect();
         let busy: Vec<_> = (1..5).map(|i| world.peer(0, i)).collect();
@@ -117,8 +116,8 @@ fn message_without_room_for_a_link_has_an_outcome() {
         let ask = async {
             sleep(secs(3)).await;
             for n in 0..3 {
-                let outcome = timeout(SOON, last.send(&Note(n, Bytes::new())).unwrap()).await;
-                assert_eq!(outcome.expect("in time"), Err(NotSent::Never(Cause::LinkLost)), "{n}");
+                let outcome = timeout(TIMEOUT, last.send(&Note(n, Bytes::new())).unwrap()).await;
+                assert_eq!(outcome.expect("no timeout"), Err(NotSent::Never(Cause::LinkLost)), "{n}");
             }
         };
         tokio::select! {
@@ -135,11 +134,11 @@ fn large_message_may_take_its_time_on_a_slow_path() {
         let to = world.peer(0, 1);
         let speed = std::num::NonZeroU64::new(1 << 20).unwrap();
         world.nodes[0].faults().to(&to).unwrap().throttle(speed);
-        // It cannot be compressed, and takes longer than `tcp_timeout` at that speed.
+        // The body is incompressible, and takes longer than `tcp_timeout` at this speed.
         let mut body = vec![0; 15 << 20];
         Xoshiro256PlusPlus::seed_from_u64(4).fill(&mut body[..]);
         let sent = to.send(&Note(1, body.into())).unwrap();
-        assert_eq!(timeout(SOON, sent).await.expect("in time"), Ok(()));
+        assert_eq!(timeout(TIMEOUT, sent).await.expect("no timeout"), Ok(()));
         sleep(ms(10)).await;
         assert_eq!(*desk.0.borrow(), [format!("note 1 of {}", 15 << 20)]);
     });
@@ -154,8 +153,8 @@ fn request_may_wait_for_ever() {
         for within in [secs(1 << 40), Duration::MAX] {
             assert_eq!(to.ask(&Store(3), within).await.expect("an answer"), 3);
         }
-        let report = timeout(SOON, world.nodes[0].leave(Duration::MAX)).await.expect("in time");
-        assert!(report.expect("it runs").announced);
+        let report = timeout(TIMEOUT, world.nodes[0].leave(Duration::MAX)).await.expect("no timeout");
+        assert!(report.expect("the node is running").announced);
     });
 }
 
@@ -164,11 +163,13 @@ fn broadcast_too_large_for_links_is_refused_and_the_largest_arrives() {
     with_cluster(7, Config { max_message_size: 1 << 20, ..Config::lan() }, 2, async |world| {
         let desk = serve(&world, 1);
         let of = |len| world.nodes[0].broadcast(&Note(1, vec![1; len].into()));
-        let Err(SendError::TooLarge { len, max }) = of((1 << 20) - 10) else { panic!("it does not fit") };
+        let Err(SendError::TooLarge { len, max }) = of((1 << 20) - 10) else {
+            panic!("the broadcast must be too large")
+        };
         assert!(len < 1 << 20 && max < len, "{len}, {max}");
         let around = len - ((1 << 20) - 10);
-        let spread = of(max - around).expect("it fits");
-        assert_eq!(timeout(SOON, spread).await.expect("in time"), Ok(()));
+        let spread = of(max - around).expect("within the size limit");
+        assert_eq!(timeout(TIMEOUT, spread).await.expect("no timeout"), Ok(()));
         sleep(ms(10)).await;
         assert_eq!(*desk.0.borrow(), [format!("note 1 of {}", max - around)]);
     });
@@ -182,11 +183,11 @@ fn leave_that_is_dropped_before_it_is_sent_does_not_happen() {
         world.nodes[0].faults().pause(&stuck).unwrap();
         let _waits = stuck.send(&Note(1, Bytes::new())).unwrap();
         let left = timeout(secs(2), world.nodes[0].leave(secs(60))).await;
-        assert!(left.is_err(), "it still waits for what was sent");
+        assert!(left.is_err(), "the leave waits for the pending message");
         world.nodes[0].faults().resume(&stuck).unwrap();
         sleep(secs(1)).await;
         assert_eq!(world.state(2, 0), Some(MemberState::Alive));
-        let sent = good.send(&Note(2, Bytes::new())).expect("it is a member, and may speak");
-        assert_eq!(timeout(SOON, sent).await.expect("in time"), Ok(()));
+        let sent = good.send(&Note(2, Bytes::new())).expect("the node is still a member and can send");
+        assert_eq!(timeout(TIMEOUT, sent).await.expect("no timeout"), Ok(()));
     });
 }

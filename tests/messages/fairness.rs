@@ -1,5 +1,4 @@
-//! Fairness: many nodes compete for the same streams, memory or time of the program, and each gets
-//! its turn.
+//! Fairness: when nodes compete for streams, memory or handler time, none is starved.
 
 use std::collections::VecDeque;
 
@@ -16,37 +15,37 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::listener::{SOON, broadcast, listen};
+use super::listener::{TIMEOUT, broadcast, listen};
 
-/// Settings with few streams: one for outgoing messages, and two for peers that dial.
+/// Returns a configuration with few streams: one for outgoing messages, and two for incoming connections.
 fn few() -> Config {
     Config { max_streams: 4, ..Config::lan() }
 }
 
 #[test]
-fn large_broadcasts_of_all_nodes_at_once_do_not_wait_for_each_other() {
+fn concurrent_large_broadcasts_do_not_block_each_other() {
     with_cluster(1, few(), 6, async |world| {
-        sleep(SOON).await;
-        let ears: Vec<_> = world.nodes.iter().map(listen).collect();
+        sleep(TIMEOUT).await;
+        let recorders: Vec<_> = world.nodes.iter().map(listen).collect();
         sleep(ms(10)).await;
         let start = Instant::now();
         let spreads: Vec<_> = world.nodes.iter().map(|node| broadcast(node, vec![1; 10_000])).collect();
         for spread in spreads {
-            assert_eq!(timeout(SOON, spread).await.expect("in time"), Ok(()));
+            assert_eq!(timeout(TIMEOUT, spread).await.expect("no timeout"), Ok(()));
         }
         assert!(start.elapsed() < secs(5), "{:?}", start.elapsed());
-        for (node, heard) in world.nodes.iter().zip(&ears) {
+        for (node, heard) in world.nodes.iter().zip(&recorders) {
             assert_eq!((heard.borrow().len(), node.metrics().dropped["undelivered"]), (5, 0));
         }
     });
 }
 
 #[test]
-fn busy_peers_keep_neither_another_peer_nor_a_joiner_out() {
+fn busy_peers_do_not_starve_other_peers_or_joins() {
     with_cluster(2, few(), 5, async |mut world| {
         world.start(1).await;
         world.nodes.iter().for_each(|node| drop(listen(node)));
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         for i in 1..4 {
             let busy = world.peer(0, i);
             Arbiter::current().spawn(async move {
@@ -65,11 +64,12 @@ fn busy_peers_keep_neither_another_peer_nor_a_joiner_out() {
             });
         }
         sleep(ms(100)).await;
-        let another = world.peer(0, 4).send_bytes(Bytes::from_static(b"another")).expect("taken");
-        assert_eq!(timeout(SOON, another).await.expect("it has its turn"), Ok(()));
+        let another =
+            world.peer(0, 4).send_bytes(Bytes::from_static(b"another")).expect("the message is accepted");
+        assert_eq!(timeout(TIMEOUT, another).await.expect("the peer is not starved"), Ok(()));
         world.join([5]).await;
-        let back = world.peer(4, 0).send_bytes(Bytes::from_static(b"back")).expect("taken");
-        assert_eq!(timeout(SOON, back).await.expect("in time"), Ok(()));
+        let back = world.peer(4, 0).send_bytes(Bytes::from_static(b"back")).expect("the message is accepted");
+        assert_eq!(timeout(TIMEOUT, back).await.expect("no timeout"), Ok(()));
         for node in &world.nodes {
             node.shutdown().await;
         }
@@ -80,16 +80,19 @@ fn busy_peers_keep_neither_another_peer_nor_a_joiner_out() {
 fn slow_streams_are_closed_for_peers_that_wait() {
     with_cluster(3, few(), 2, async |mut world| {
         world.start(1).await;
-        let stranger = world.network.bind("10.9.9.9:1".parse().expect("an address")).await.expect("free");
+        let stranger =
+            world.network.bind("10.9.9.9:1".parse().expect("an address")).await.expect("a free address");
         for _ in 0..3 {
-            let mut stream = stranger.dial(addr(0)).await.expect("it listens");
+            let mut stream = stranger.dial(addr(0)).await.expect("the node is listening");
             let address = PayloadAddress::Direct { from: NodeId::new("x", 1), to: world.id(0) };
             let address = codec::encode_address(&address);
             let open = Envelope::new("").expect("no label").open_stream(StreamKind::Link);
-            let frame = [&u32::try_from(address.len()).expect("short").to_le_bytes()[..], &address].concat();
+            let frame =
+                [&u32::try_from(address.len()).expect("the length fits in u32").to_le_bytes()[..], &address]
+                    .concat();
             Arbiter::current().spawn(async move {
                 let _ = stream.write_all(&open).await;
-                // One message just before each timeout.
+                // Send one message just before each timeout.
                 while stream.write_all(&frame).await.is_ok() && stream.read_exact(&mut [0; 5]).await.is_ok() {
                     sleep(secs(9)).await;
                 }
@@ -97,7 +100,7 @@ fn slow_streams_are_closed_for_peers_that_wait() {
         }
         sleep(ms(100)).await;
         world.join([2]).await;
-        world.all_see(3, SOON).await;
+        world.all_see(3, TIMEOUT).await;
     });
 }
 
@@ -111,15 +114,15 @@ fn stuck_peer_does_not_keep_newer_values_from_the_others() {
         let mut spreads = Vec::new();
         for n in 0..50 {
             let value = Broadcast { name: Some("table".into()), ..Broadcast::new(vec![n; 1 << 20]) };
-            spreads.push(world.nodes[0].broadcast_bytes(value).expect("taken"));
+            spreads.push(world.nodes[0].broadcast_bytes(value).expect("the message is accepted"));
             sleep(ms(100)).await;
         }
-        let last = spreads.pop().expect("fifty");
+        let last = spreads.pop().expect("there are 50 broadcasts");
         for spread in spreads {
-            let outcome = timeout(SOON * 6, spread).await.expect("in time");
+            let outcome = timeout(TIMEOUT * 6, spread).await.expect("no timeout");
             assert!(matches!(outcome, Ok(()) | Err(NotSent::Never(Cause::Invalidated))), "{outcome:?}");
         }
-        assert_eq!(timeout(SOON * 6, last).await.expect("in time"), Ok(()));
+        assert_eq!(timeout(TIMEOUT * 6, last).await.expect("no timeout"), Ok(()));
         assert_eq!(heard.borrow().last().map(|m| m.bytes[0]), Some(49));
     });
 }
@@ -128,11 +131,14 @@ fn stuck_peer_does_not_keep_newer_values_from_the_others() {
 fn large_broadcast_without_any_handler_reports_so() {
     with_cluster(5, Config::lan(), 3, async |world| {
         let spread = broadcast(&world.nodes[0], vec![1; 10_000]);
-        assert_eq!(timeout(SOON, spread).await.expect("in time"), Err(NotSent::Never(Cause::NoHandler)));
+        assert_eq!(
+            timeout(TIMEOUT, spread).await.expect("no timeout"),
+            Err(NotSent::Never(Cause::NoHandler))
+        );
     });
 }
 
-/// An actor that never answers when it is asked for its state.
+/// An actor that never answers a request for its state.
 struct Mute;
 
 impl Actor for Mute {
@@ -163,13 +169,13 @@ fn push_pull_has_time_left_when_shared_state_actors_never_answer() {
             let mut world = World::new(6, config);
             world.start(3).await;
             for node in &world.nodes {
-                node.share(Mute.start()).expect("it runs").detach();
+                node.share(Mute.start()).expect("the node is running").detach();
             }
             world.join([1, 2]).await;
-            world.all_see(3, SOON).await;
+            world.all_see(3, TIMEOUT).await;
             sleep(secs(120)).await;
             for node in &world.nodes {
-                assert_eq!(node.metrics().dropped["stream_timeout"], 0, "push/pull goes on");
+                assert_eq!(node.metrics().dropped["stream_timeout"], 0, "push/pull must not time out");
             }
         });
     }

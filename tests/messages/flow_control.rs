@@ -1,4 +1,4 @@
-//! Flow control: senders that are faster than a handler have to wait, and nobody else does.
+//! Flow control: senders that outpace a handler must wait, and other senders are unaffected.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use memberlist_tests::{World, ms, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::listener::{Heard, record};
+use super::listener::{Received, record};
 
-const SOON: Duration = secs(5);
+const TIMEOUT: Duration = secs(5);
 
-/// A number, and bytes that make the message longer.
+/// A numbered message with padding.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 struct Slow(usize, Bytes);
@@ -23,11 +23,11 @@ struct Slow(usize, Bytes);
 #[rtype(result = "()")]
 struct Quick;
 
-/// Serves each kind of message by an actor of its own.
-fn serve(node: &Cluster, pause: Duration) -> Heard<Slow> {
+/// Serves each message kind with a separate actor.
+fn serve(node: &Cluster, pause: Duration) -> Received<Slow> {
     let (heard, slow) = record(pause);
-    node.serve::<Slow>(slow).expect("it runs").detach();
-    node.serve::<Quick>(record(Duration::ZERO).1).expect("it runs").detach();
+    node.serve::<Slow>(slow).expect("the node is running").detach();
+    node.serve::<Quick>(record(Duration::ZERO).1).expect("the node is running").detach();
     heard
 }
 
@@ -35,8 +35,8 @@ fn refused(world: &World) -> u64 {
     world.nodes.iter().map(|node| node.metrics().dropped["handler_busy"]).sum()
 }
 
-/// Sends `count` messages of `len` bytes as fast as the queue accepts them, over a connection that is
-/// reset after each `reset_after` of them. All must arrive, in order.
+/// Sends `count` messages of `len` bytes as fast as the queue accepts them, and asserts that all arrive in
+/// order. Resets the connection after every `reset_after` messages.
 async fn all_arrive(seed: u64, count: usize, len: usize, pause: Duration, reset_after: Option<usize>) {
     let world = World::cluster(seed, Config::lan(), 2).await;
     let heard = serve(&world.nodes[1], pause);
@@ -45,7 +45,7 @@ async fn all_arrive(seed: u64, count: usize, len: usize, pause: Duration, reset_
     let mut all = Vec::new();
     for number in 0..count {
         if reset_after.is_some_and(|every| number % every == every - 1) {
-            world.nodes[0].faults().to(&peer).expect("it is there").reset();
+            world.nodes[0].faults().to(&peer).expect("the peer is known").reset();
         }
         all.push(peer.send_wait(&Slow(number, bytes.clone())).await.expect("the peer is there"));
     }
@@ -90,11 +90,11 @@ fn stuck_handler_delays_no_other_kind_and_no_other_peer() {
                     Err(error) => panic!("{error}"),
                 }
             }
-            // The link has to learn first that the handler is stuck, and not the connection.
+            // Give the link time to learn that the handler is stuck, rather than the connection.
             sleep(ms(100)).await;
             for peer in [&stuck, &other] {
-                let sent = peer.send(&Quick).expect("there is room for other kinds");
-                assert_eq!(timeout(SOON, sent).await, Ok(Ok(())));
+                let sent = peer.send(&Quick).expect("the queue has capacity for other kinds");
+                assert_eq!(timeout(TIMEOUT, sent).await, Ok(Ok(())));
             }
         }
         let start = Instant::now();
@@ -106,7 +106,7 @@ fn stuck_handler_delays_no_other_kind_and_no_other_peer() {
                 other => panic!("{other:?}"),
             }
         }
-        // Messages that have waited for as long as a link may be down are given up.
+        // Messages fail after waiting for the length of the link window.
         let seconds = start.elapsed().as_secs();
         assert!((25..45).contains(&seconds) && taken >= 1024 && busy >= 1024, "{taken}, {busy}, {seconds} s");
     });

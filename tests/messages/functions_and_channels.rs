@@ -1,4 +1,4 @@
-//! Async functions and channels in the place of actors.
+//! Async functions and channels as handlers, instead of actors.
 
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
@@ -30,7 +30,7 @@ fn function_gets_one_message_after_the_other_in_order() {
         let seen = Arc::new(Mutex::new(Vec::new()));
         let notes = seen.clone();
         let handler = handler_fn(async move |note: FromPeer<Note>| {
-            // Later ones would overtake.
+            // Later messages sleep less, so they would overtake if calls ran concurrently.
             sleep(ms(u64::from(200 - note.msg.0))).await;
             notes.lock().unwrap().push(note.msg.0);
         });
@@ -43,7 +43,7 @@ fn function_gets_one_message_after_the_other_in_order() {
 }
 
 #[test]
-fn concurrent_function_has_as_many_calls_at_once_as_its_limit() {
+fn concurrent_function_runs_up_to_its_limit() {
     with_cluster(2, Config::lan(), 2, async |world| {
         let handler = concurrent_handler_fn(10, async |Double(n)| {
             sleep(secs(1)).await;

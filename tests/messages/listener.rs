@@ -1,4 +1,4 @@
-//! An actor that keeps the messages which a node receives, and may take its time for each.
+//! An actor that records received messages, with an optional delay per message.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -11,23 +11,23 @@ use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
 
 /// Long enough for a crash to be detected.
-pub(super) const LONG: Duration = secs(90);
+pub(super) const CRASH_TIMEOUT: Duration = secs(90);
 
-pub(super) const SOON: Duration = secs(10);
+pub(super) const TIMEOUT: Duration = secs(10);
 
-pub(super) type Heard<M> = Rc<RefCell<Vec<M>>>;
+pub(super) type Received<M> = Rc<RefCell<Vec<M>>>;
 
-/// Keeps the messages that it handles, and rests for `pause` after each.
-struct Ear<M> {
-    heard: Heard<M>,
+/// Records each message, then sleeps for `pause`.
+struct Recorder<M> {
+    heard: Received<M>,
     pause: Duration,
 }
 
-impl<M: Unpin + 'static> Actor for Ear<M> {
+impl<M: Unpin + 'static> Actor for Recorder<M> {
     type Context = Context<Self>;
 }
 
-impl<M: Message<Result = ()> + Unpin + 'static> Handler<M> for Ear<M> {
+impl<M: Message<Result = ()> + Unpin + 'static> Handler<M> for Recorder<M> {
     type Result = ();
     fn handle(&mut self, m: M, ctx: &mut Context<Self>) {
         self.heard.borrow_mut().push(m);
@@ -37,39 +37,38 @@ impl<M: Message<Result = ()> + Unpin + 'static> Handler<M> for Ear<M> {
     }
 }
 
-/// Starts an actor that rests for `pause` after each message, and returns it with what it will have
-/// handled.
+/// Starts an actor that sleeps for `pause` after each message. Returns its message record and its recipient.
 pub(super) fn record<M: Message<Result = ()> + Unpin + Send + 'static>(
     pause: Duration,
-) -> (Heard<M>, Recipient<M>) {
-    let heard = Heard::default();
-    let ear = Ear { heard: heard.clone(), pause }.start();
+) -> (Received<M>, Recipient<M>) {
+    let heard = Received::default();
+    let ear = Recorder { heard: heard.clone(), pause }.start();
     (heard, ear.recipient())
 }
 
-/// The bytes that a node receives from now on.
-pub(super) fn listen(node: &Cluster) -> Heard<UserBytes> {
+/// Records the byte messages that a node receives.
+pub(super) fn listen(node: &Cluster) -> Received<UserBytes> {
     listen_slowly(node, Duration::ZERO)
 }
 
-/// The same with a handler that rests after each message.
-pub(super) fn listen_slowly(node: &Cluster, pause: Duration) -> Heard<UserBytes> {
+/// Records the byte messages that a node receives, sleeping for `pause` after each.
+pub(super) fn listen_slowly(node: &Cluster, pause: Duration) -> Received<UserBytes> {
     let (heard, ear) = record(pause);
-    node.serve_bytes(ear).expect("it runs").detach();
+    node.serve_bytes(ear).expect("the node is running").detach();
     heard
 }
 
-/// Broadcasts bytes from a node that has room for them.
+/// Broadcasts bytes. Panics if the node rejects the broadcast.
 pub(super) fn broadcast(node: &Cluster, bytes: impl Into<Bytes>) -> Spread {
-    node.broadcast_bytes(Broadcast::new(bytes)).expect("there is room")
+    node.broadcast_bytes(Broadcast::new(bytes)).expect("the queue has capacity")
 }
 
 /// Waits until `n` messages have been received.
-pub(super) async fn until(heard: &Heard<UserBytes>, n: usize) {
+pub(super) async fn until(heard: &Received<UserBytes>, n: usize) {
     let enough = async {
         while heard.borrow().len() < n {
             sleep(ms(1)).await;
         }
     };
-    timeout(SOON, enough).await.unwrap_or_else(|_| panic!("{} of {n}", heard.borrow().len()));
+    timeout(TIMEOUT, enough).await.unwrap_or_else(|_| panic!("{} of {n}", heard.borrow().len()));
 }

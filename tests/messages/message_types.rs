@@ -1,4 +1,4 @@
-//! Types of messages that share a KIND by mistake: no value of one is handled as the other.
+//! Message types that share a KIND by mistake. A value of one type must never be handled as the other type.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -13,9 +13,9 @@ use memberlist_tests::{World, ms, paused, secs, seed};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
-/// Counts the messages that it handles, of whatever type.
+/// Counts handled messages of all types.
 #[derive(Clone, Default)]
 struct Bank(Arc<AtomicUsize>);
 
@@ -30,7 +30,7 @@ impl Bank {
     }
 }
 
-/// Defines types of messages that the bank handles.
+/// Defines message types that `Bank` handles.
 macro_rules! messages {
     ($($name:ident $kind:literal $fields:tt -> $result:ty;)*) => {
         $(
@@ -58,7 +58,7 @@ macro_rules! messages {
 
 messages! {
     Pay "bank/1" { from: u64, to: u64, amount: u32 } -> String;
-    // A copy of another type, whose KIND was forgotten.
+    // A type copied from `Pay` without changing the KIND.
     Bonus "bank/1" { to: u64, amount: u64, year: u32 } -> String;
     // The same fields under another name.
     Payment "bank/1" { from: u64, to: u64, amount: u32 } -> String;
@@ -69,7 +69,7 @@ messages! {
 }
 
 async fn answer<M: PeerMessage>(node: &Cluster, msg: &M) -> Result<M::Result, AskError> {
-    node.peers()[0].ask(msg, SOON).await
+    node.peers()[0].ask(msg, TIMEOUT).await
 }
 
 #[test]
@@ -78,7 +78,9 @@ fn builder_refuses_two_types_with_one_kind_and_names_both() {
         let world = World::new(1, Config::lan());
         let (_, bank) = Bank::open();
         let builder = world.builder(0).serve::<Pay>(bank.clone().recipient());
-        let Err(error) = builder.serve::<Bonus>(bank.recipient()).start().await else { panic!("it starts") };
+        let Err(error) = builder.serve::<Bonus>(bank.recipient()).start().await else {
+            panic!("the start must fail")
+        };
         assert!(matches!(error, StartError::SameKind { kind: "bank/1", .. }), "{error:?}");
         let text = error.to_string();
         assert!(
@@ -102,12 +104,12 @@ fn first_of_two_types_with_one_kind_stays_until_its_actor_is_gone() {
         assert_eq!(said.len(), 1, "{said:?}");
         let fields = &said[0].fields;
         assert!(["::Pay\"", "::Bonus\"", "bank/1"].iter().all(|name| fields.contains(name)), "{fields}");
-        // A renamed copy counts as the same type: its actor takes over.
+        // A renamed copy counts as the same type, so its actor replaces the previous handler.
         node.serve::<Payment>(bonus.clone().recipient()).unwrap().detach();
         answer(peer, &Pay::default()).await.unwrap();
         assert_eq!((paid.load(Relaxed), others.load(Relaxed)), (1, 1));
         drop(serving);
-        // Once no actor serves the first type, another one may be served.
+        // Once no actor serves the first type, a different type can use the KIND.
         let (_, last) = Bank::open();
         drop(node.serve::<Pay>(last.recipient()).unwrap());
         sleep(secs(1)).await;
@@ -143,7 +145,7 @@ fn unreadable_message_is_logged_on_both_sides_with_type_kind_and_node() {
     });
 }
 
-/// What happens to messages of one type where another one is served.
+/// The result of sending one type to a handler of another type.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Verdict {
     Taken,
@@ -151,8 +153,8 @@ enum Verdict {
 }
 use Verdict::{Refused, Taken};
 
-/// A row for each pair of types: the one that is sent, the one that is served, and the verdict. All
-/// values are zeros, which many types could read.
+/// Defines test cases. Each row gives the sent type, the served type and the expected result. All values are
+/// zero, so that many types could decode them.
 macro_rules! pairs {
     ($($pair:ident $kind:literal: $sent:tt -> $result:ty => $served:tt -> $other:ty: $verdict:expr;)*) => {
         $(
@@ -165,7 +167,7 @@ macro_rules! pairs {
             }
         )*
 
-        /// Sends each type to a node that serves the other one.
+        /// Sends each row's `Sent` type to a node that serves its `Served` type.
         async fn each_pair(sender: &Cluster, server: &Cluster, expected: impl Fn(Verdict) -> Verdict) {
             $({
                 let (handled, bank) = Bank::open();
@@ -231,7 +233,7 @@ pairs! {
     wrapped "wrapped/1": { from: u64, to: u64 } -> () => { from: Account, to: Account } -> (): Taken;
     more "more/1": { way: Way } -> () => { way: MoreWays } -> (): Taken;
     blob "blob/1": { data: Vec<u8> } -> () => { data: bytes::Bytes } -> (): Taken;
-    // Result types may differ, since the sender waits for no result.
+    // Result types may differ, because `send` does not wait for a result.
     result "result/1": { n: u8 } -> u64 => { n: u8 } -> String: Taken;
 }
 
@@ -239,7 +241,7 @@ pairs! {
 fn schemas_refuse_types_that_would_be_misread_and_accept_the_others() {
     with_cluster(4, Config::lan(), 2, async |world| {
         each_pair(&world.nodes[0], &world.nodes[1], |verdict| verdict).await;
-        assert_eq!(world.nodes[1].metrics().links_open, 1, "none of it breaks the link");
+        assert_eq!(world.nodes[1].metrics().links_open, 1, "type mismatches must not break the link");
     });
 }
 

@@ -1,4 +1,4 @@
-//! Messages of a program: bytes and types, to one peer and to all, and their outcomes.
+//! Application messages: raw and typed, unicast and broadcast, and their outcomes.
 
 mod backpressure;
 #[cfg(feature = "full")]

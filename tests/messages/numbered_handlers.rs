@@ -1,4 +1,4 @@
-//! Several handlers of one type of messages, by number, and messages of a node to itself.
+//! Numbered handlers for one message type, and loopback messages.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,7 +12,7 @@ use memberlist_tests::{ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-const WITHIN: Duration = secs(5);
+const TIMEOUT: Duration = secs(5);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u64")]
@@ -22,18 +22,18 @@ struct Number(u64);
 #[rtype(result = "()")]
 struct Word(String);
 
-/// Answers with the sum of its own number and the one that it gets, and rests for `pause`.
-struct Desk {
+/// Replies with the sum of `own` and the received number, then sleeps for `pause`.
+struct Receiver {
     own: u64,
     pause: Duration,
     heard: Rc<RefCell<Vec<u64>>>,
 }
 
-impl Actor for Desk {
+impl Actor for Receiver {
     type Context = Context<Self>;
 }
 
-impl Handler<Number> for Desk {
+impl Handler<Number> for Receiver {
     type Result = MessageResult<Number>;
     fn handle(&mut self, m: Number, ctx: &mut Context<Self>) -> Self::Result {
         self.heard.borrow_mut().push(m.0);
@@ -42,7 +42,7 @@ impl Handler<Number> for Desk {
     }
 }
 
-impl Handler<Word> for Desk {
+impl Handler<Word> for Receiver {
     type Result = ();
     fn handle(&mut self, m: Word, ctx: &mut Context<Self>) {
         self.heard.borrow_mut().push(m.0.len() as u64);
@@ -52,12 +52,12 @@ impl Handler<Word> for Desk {
 
 fn serve(node: &Cluster, own: u64, pause: Duration) -> Rc<RefCell<Vec<u64>>> {
     let heard = Rc::<RefCell<Vec<u64>>>::default();
-    let desk = Desk { own, pause, heard: heard.clone() }.start();
+    let desk = Receiver { own, pause, heard: heard.clone() }.start();
     node.serve_at::<Number>(own, desk.recipient()).unwrap().detach();
     heard
 }
 
-impl Handler<Upload<Number>> for Desk {
+impl Handler<Upload<Number>> for Receiver {
     type Result = u64;
     fn handle(&mut self, upload: Upload<Number>, _: &mut Context<Self>) -> u64 {
         self.own + upload.head.0
@@ -69,7 +69,7 @@ fn upload_goes_to_the_handler_with_its_number() {
     with_cluster(1, Config::lan(), 2, async |world| {
         let (peer, body) = (world.peer(0, 1), futures_util::stream::empty);
         let serve = |own| {
-            let desk = Desk { own, pause: Duration::ZERO, heard: Rc::default() }.start();
+            let desk = Receiver { own, pause: Duration::ZERO, heard: Rc::default() }.start();
             world.nodes[1].serve_upload_at::<Number>(own, desk.recipient()).unwrap()
         };
         let (_plain, _other, large) = (serve(0), serve(100), serve(u64::MAX / 2));
@@ -92,12 +92,12 @@ fn numbered_handlers_have_queues_of_their_own() {
             serve(&world.nodes[1], own, Duration::ZERO);
         }
         for own in [0, 1, 0x1f, u64::MAX / 2] {
-            assert_eq!(peer.at(own).ask(&Number(7), WITHIN).await.unwrap(), own + 7);
+            assert_eq!(peer.at(own).ask(&Number(7), TIMEOUT).await.unwrap(), own + 7);
         }
-        assert_eq!(peer.ask(&Number(7), WITHIN).await.unwrap(), 7);
-        let nobody = peer.at(2).ask(&Number(7), WITHIN).await;
+        assert_eq!(peer.ask(&Number(7), TIMEOUT).await.unwrap(), 7);
+        let nobody = peer.at(2).ask(&Number(7), TIMEOUT).await;
         assert!(matches!(nobody, Err(AskError::NotSent(NotSent::Never(Cause::NoHandler)))), "{nobody:?}");
-        // A slow handler delays its own messages alone, and none is refused.
+        // A slow handler delays only its own messages, and no message is refused.
         let slow = serve(&world.nodes[1], 3, secs(1));
         let sent: Vec<_> = (0..3000).map(|n| peer.at(3).send(&Number(n)).unwrap()).collect();
         sleep(secs(1)).await;
@@ -117,11 +117,11 @@ fn numbered_handlers_have_queues_of_their_own() {
 fn loopback_peer_has_order_results_and_backpressure() {
     with_cluster(2, Config { peer_queue_depth: 5000, ..Config::lan() }, 1, async |world| {
         let (node, own) = (&world.nodes[0], world.nodes[0].loopback());
-        assert!(node.peer(&world.id(0)).is_none(), "among its peers it is not");
+        assert!(node.peer(&world.id(0)).is_none(), "a node is not its own peer");
         let nobody = own.send(&Number(1)).unwrap().await;
         assert_eq!(nobody, Err(NotSent::Never(Cause::NoHandler)));
         serve(node, 0, Duration::ZERO);
-        assert_eq!(own.ask(&Number(1), WITHIN).await.unwrap(), 1);
+        assert_eq!(own.ask(&Number(1), TIMEOUT).await.unwrap(), 1);
         own.cast(&Number(5)).unwrap();
         sleep(secs(1)).await;
         let slow = serve(node, 7, ms(2));
@@ -130,12 +130,12 @@ fn loopback_peer_has_order_results_and_backpressure() {
         assert_eq!(join_all(sent).await.iter().filter(|sent| sent.is_ok()).count(), 5000);
         sleep(secs(60)).await;
         assert_eq!(*slow.borrow(), (0..5000).collect::<Vec<_>>());
-        // After a long idle time it accepts messages as before.
+        // Loopback still works after a long idle period.
         sleep(secs(1000)).await;
-        assert_eq!(own.ask(&Number(1), WITHIN).await.unwrap(), 1);
+        assert_eq!(own.ask(&Number(1), TIMEOUT).await.unwrap(), 1);
         assert_eq!(node.metrics().dropped["handler_busy"], 0);
         node.leave(secs(1)).await.unwrap();
-        assert_eq!(own.ask(&Number(1), WITHIN).await.unwrap(), 1, "with itself it talks on");
+        assert_eq!(own.ask(&Number(1), TIMEOUT).await.unwrap(), 1, "loopback works after a leave");
     });
 }
 
@@ -144,11 +144,11 @@ fn loopback_messages_that_are_long_delay_only_their_own_kind() {
     with_cluster(5, Config::lan(), 1, async |world| {
         let (node, own) = (&world.nodes[0], world.nodes[0].loopback());
         let heard = Rc::<RefCell<Vec<u64>>>::default();
-        let desk = Desk { own: 0, pause: secs(10), heard: heard.clone() }.start();
+        let desk = Receiver { own: 0, pause: secs(10), heard: heard.clone() }.start();
         node.serve::<Word>(desk.recipient()).unwrap().detach();
         serve(node, 0, Duration::ZERO);
         let sent: Vec<_> = (0..12).map(|_| own.send(&Word("a".repeat(1 << 20))).unwrap()).collect();
-        assert_eq!(own.ask(&Number(1), WITHIN).await.unwrap(), 1);
+        assert_eq!(own.ask(&Number(1), TIMEOUT).await.unwrap(), 1);
         let done = join_all(sent).await.iter().filter(|sent| sent.is_ok()).count();
         sleep(secs(400)).await;
         assert_eq!(heard.borrow().len(), done);
@@ -173,7 +173,7 @@ fn function_handler_gets_messages_of_its_number_and_survives_a_panic() {
             let outcome = peer.send(&Word(word.into())).unwrap().await;
             assert_eq!(outcome.is_ok(), word != "panic", "{outcome:?}");
         }
-        peer.ask(&Word("c".into()), WITHIN).await.unwrap();
+        peer.ask(&Word("c".into()), TIMEOUT).await.unwrap();
         drop(called);
         sleep(secs(1)).await;
         assert_eq!(peer.send(&Word("d".into())).unwrap().await, Err(NotSent::Never(Cause::NoHandler)));
@@ -183,7 +183,7 @@ fn function_handler_gets_messages_of_its_number_and_survives_a_panic() {
 }
 
 #[test]
-fn requests_that_wait_for_room_are_each_answered_however_many() {
+fn requests_that_wait_for_capacity_are_all_answered() {
     with_cluster(4, Config::lan(), 2, async |world| {
         let peer = world.peer(0, 1).at(1);
         serve(&world.nodes[1], 1, Duration::ZERO);

@@ -1,4 +1,4 @@
-//! Typed messages, requests and uploads over links, to one peer or to many, and while a node leaves.
+//! Typed messages, requests and uploads over links, including fan-out and delivery during a leave.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,7 +17,7 @@ use memberlist_tests::{World, addr, ms, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -28,40 +28,40 @@ struct Note(u64, Bytes);
 #[peer_message(lane = Urgent)]
 struct Alarm(u64);
 
-/// Asks for so many bytes. The handler panics if they are 13.
+/// Requests `len` bytes. The handler panics if `len` is 13.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Option<Bytes>")]
 struct Fetch {
     len: usize,
 }
 
-type Heard = Rc<RefCell<Vec<String>>>;
+type Received = Rc<RefCell<Vec<String>>>;
 
-/// Writes down what it handles.
+/// Records the messages that it handles.
 #[derive(Default)]
-struct Desk {
-    heard: Heard,
+struct Receiver {
+    heard: Received,
 }
 
-impl Actor for Desk {
+impl Actor for Receiver {
     type Context = Context<Self>;
 }
 
-impl Handler<Note> for Desk {
+impl Handler<Note> for Receiver {
     type Result = ();
     fn handle(&mut self, m: Note, _: &mut Context<Self>) {
         self.heard.borrow_mut().push(format!("note {}", m.0));
     }
 }
 
-impl Handler<Alarm> for Desk {
+impl Handler<Alarm> for Receiver {
     type Result = ();
     fn handle(&mut self, m: Alarm, _: &mut Context<Self>) {
         self.heard.borrow_mut().push(format!("alarm {}", m.0));
     }
 }
 
-impl Handler<FromPeer<Fetch>> for Desk {
+impl Handler<FromPeer<Fetch>> for Receiver {
     type Result = MessageResult<FromPeer<Fetch>>;
     fn handle(&mut self, m: FromPeer<Fetch>, _: &mut Context<Self>) -> Self::Result {
         self.heard.borrow_mut().push(format!("fetch of {}", m.from.name()));
@@ -70,7 +70,7 @@ impl Handler<FromPeer<Fetch>> for Desk {
     }
 }
 
-impl Handler<LinkEvent> for Desk {
+impl Handler<LinkEvent> for Receiver {
     type Result = ();
     fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
         let text = match event {
@@ -86,13 +86,13 @@ impl Handler<LinkEvent> for Desk {
 }
 
 /// Starts an actor for all types of messages.
-fn serve(node: &Cluster) -> Heard {
-    let desk = Desk::default();
+fn serve(node: &Cluster) -> Received {
+    let desk = Receiver::default();
     let heard = desk.heard.clone();
     let desk = desk.start();
-    node.serve::<Note>(desk.clone().recipient()).expect("it runs").detach();
-    node.serve::<Alarm>(desk.clone().recipient()).expect("it runs").detach();
-    node.serve_from::<Fetch>(desk.recipient()).expect("it runs").detach();
+    node.serve::<Note>(desk.clone().recipient()).expect("the node is running").detach();
+    node.serve::<Alarm>(desk.clone().recipient()).expect("the node is running").detach();
+    node.serve_from::<Fetch>(desk.recipient()).expect("the node is running").detach();
     heard
 }
 
@@ -102,18 +102,18 @@ fn messages_arrive_in_order_and_requests_are_answered_at_any_length() {
         let heard = serve(&world.nodes[1]);
         let to = world.peer(0, 1);
         let sent: Vec<_> =
-            (0..1000).map(|n| to.send(&Note(n, Bytes::new())).expect("there is room")).collect();
+            (0..1000).map(|n| to.send(&Note(n, Bytes::new())).expect("the queue has capacity")).collect();
         assert!(join_all(sent).await.iter().all(Result::is_ok));
         sleep(ms(10)).await;
         let notes: Vec<_> = (0..1000).map(|n| format!("note {n}")).collect();
         assert_eq!(heard.borrow_mut().split_off(0), notes);
         for len in [0, 1, 60_000, 300_000, 5_000_000] {
-            let answer = to.ask(&Fetch { len }, SOON).await.expect("it answers");
+            let answer = to.ask(&Fetch { len }, TIMEOUT).await.expect("the peer answers");
             assert_eq!(answer.map_or(0, |bytes| bytes.len()), len);
         }
-        // A large message goes by the bulk lane.
+        // A large message uses the bulk lane.
         let large = Note(7, Bytes::from(vec![1; 2_000_000]));
-        assert_eq!(to.send(&large).expect("there is room").await, Ok(()));
+        assert_eq!(to.send(&large).expect("the queue has capacity").await, Ok(()));
         let status = to.status();
         assert_eq!((status.queued, status.queued_bytes, status.dropped), (0, 0, 0));
         assert!(status.sent >= 1006 && status.rtt.is_some() && status.active_since.is_some(), "{status:?}");
@@ -127,10 +127,10 @@ fn urgent_message_overtakes_ordered_ones() {
         let heard = serve(&world.nodes[1]);
         let to = world.peer(0, 1);
         let note = |n| Note(n, Bytes::from(vec![0; 50_000]));
-        let sent: Vec<_> = (0..170).map(|n| to.send(&note(n)).expect("there is room")).collect();
-        to.send(&Alarm(1)).expect("there is room").await.expect("it arrives");
+        let sent: Vec<_> = (0..170).map(|n| to.send(&note(n)).expect("the queue has capacity")).collect();
+        to.send(&Alarm(1)).expect("the queue has capacity").await.expect("the message arrives");
         let before = heard.borrow().len();
-        assert!(before < 60, "{before} notes were before it");
+        assert!(before < 60, "{before} notes arrived before the urgent message");
         assert!(join_all(sent).await.iter().all(Result::is_ok));
     });
 }
@@ -140,9 +140,9 @@ fn request_without_an_answer_fails_with_the_reason() {
     with_cluster(3, Config::lan(), 2, async |world| {
         let to = world.peer(0, 1);
         let never = |cause| Err(AskError::NotSent(NotSent::Never(cause)));
-        assert_eq!(to.ask(&Fetch { len: 1 }, SOON).await, never(Cause::NoHandler));
+        assert_eq!(to.ask(&Fetch { len: 1 }, TIMEOUT).await, never(Cause::NoHandler));
         let _heard = serve(&world.nodes[1]);
-        assert_eq!(to.ask(&Fetch { len: 13 }, SOON).await, Err(AskError::HandlerGone));
+        assert_eq!(to.ask(&Fetch { len: 13 }, TIMEOUT).await, Err(AskError::HandlerGone));
         let start = Instant::now();
         world.network.partition(&[addr(0)], &[addr(1)]);
         assert_eq!(to.ask(&Fetch { len: 1 }, secs(1)).await, Err(AskError::Timeout));
@@ -157,7 +157,7 @@ fn link_that_is_cut_loses_nothing_and_repeats_nothing() {
         let to = world.peer(0, 1);
         let mut sent = Vec::new();
         for n in 0..2000 {
-            sent.push(to.send_wait(&Note(n, Bytes::from(vec![0; 100]))).await.expect("it runs"));
+            sent.push(to.send_wait(&Note(n, Bytes::from(vec![0; 100]))).await.expect("the node is running"));
             if n % 250 == 99 {
                 world.network.partition(&[addr(0)], &[addr(1)]);
                 sleep(ms(700)).await;
@@ -168,7 +168,7 @@ fn link_that_is_cut_loses_nothing_and_repeats_nothing() {
                 sleep(ms(1)).await;
             }
         }
-        assert!(timeout(SOON, join_all(sent)).await.expect("in time").iter().all(Result::is_ok));
+        assert!(timeout(TIMEOUT, join_all(sent)).await.expect("no timeout").iter().all(Result::is_ok));
         let notes: Vec<_> = (0..2000).map(|n| format!("note {n}")).collect();
         sleep(ms(10)).await;
         assert_eq!(*heard.borrow(), notes);
@@ -179,22 +179,25 @@ fn link_that_is_cut_loses_nothing_and_repeats_nothing() {
 fn messages_and_requests_to_many_peers_are_not_delayed_by_a_dead_one() {
     with_cluster(5, Config::lan(), 5, async |world| {
         let heard: Vec<_> = world.nodes.iter().map(serve).collect();
-        // Its host is silent: the end of a process alone could be noticed before the request times out.
+        // Make the host unresponsive, because a mere process crash could be detected before the request times
+        // out.
         world.network.partition(&[addr(4)], &[addr(0), addr(1), addr(2), addr(3)]);
         let asked = Instant::now();
         let ask = |to| world.nodes[0].ask_all(to, &Fetch { len: 3 }, secs(10)).collect::<Vec<_>>();
         let answers = ask(Select::Others).await;
-        assert!(asked.elapsed() < secs(3), "nobody waits for it once it is unreachable");
+        assert!(asked.elapsed() < secs(3), "the request fails as soon as the peer is unreachable");
         let ok = answers.iter().filter(|(_, answer)| answer.is_ok()).count();
         assert_eq!((answers.len(), ok), (4, 3));
         let unreachable = Cause::Unreachable;
         assert_eq!(answers[3].1, Err(AskError::NotSent(NotSent::Unknown(unreachable))));
-        let again = ask(Select::Only(vec![world.id(4)])).now_or_never().expect("it is not asked");
+        let again = ask(Select::Only(vec![world.id(4)]))
+            .now_or_never()
+            .expect("a request to an unreachable peer fails immediately");
         assert_eq!(again, [(world.id(4), Err(AskError::NotSent(NotSent::Never(unreachable))))]);
         let only = Select::Only(vec![world.id(2)]);
         let fanout = world.nodes[0].send_all(only, &Alarm(9));
         assert_eq!((fanout.queued, fanout.refused.len()), (1, 0));
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         assert_eq!(*heard[2].borrow(), ["fetch of n000", "alarm 9"]);
         assert_eq!(world.nodes[0].send_all(Select::Tagged("zone".into(), "a".into()), &Alarm(1)).queued, 0);
     });
@@ -204,35 +207,35 @@ fn messages_and_requests_to_many_peers_are_not_delayed_by_a_dead_one() {
 fn peer_can_be_used_as_an_actix_recipient() {
     with_cluster(6, Config::lan(), 2, async |world| {
         let heard = serve(&world.nodes[1]);
-        let remote = world.peer(0, 1).recipient::<Alarm>().expect("it runs");
+        let remote = world.peer(0, 1).recipient::<Alarm>().expect("the node is running");
         for n in 0..20 {
-            remote.send(Alarm(n)).await.expect("it passes it on");
+            remote.send(Alarm(n)).await.expect("the recipient forwards the message");
         }
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         assert_eq!(heard.borrow().len(), 20);
         world.nodes[1].shutdown().await;
         let dead = |w: &World| w.nodes[0].peers().is_empty();
-        world.wait_until(secs(60), dead).await.expect("it is dead");
+        world.wait_until(secs(60), dead).await.expect("the peer is declared dead");
         let before = world.nodes[0].metrics().dropped["undelivered"];
-        remote.send(Alarm(1)).await.expect("it hears");
+        remote.send(Alarm(1)).await.expect("the recipient accepts the message");
         assert_eq!(world.nodes[0].metrics().dropped["undelivered"], before + 1);
     });
 }
 
 #[test]
-fn link_events_tell_what_becomes_of_each_link() {
+fn link_events_report_up_down_and_dropped() {
     with_cluster(7, Config::lan(), 2, async |world| {
         let _heard = serve(&world.nodes[1]);
-        let listener = Desk::default();
+        let listener = Receiver::default();
         let events = listener.heard.clone();
-        world.nodes[0].subscribe_links(listener.start().recipient()).expect("it runs").detach();
+        world.nodes[0].subscribe_links(listener.start().recipient()).expect("the node is running").detach();
         let to = world.peer(0, 1);
-        to.send(&Alarm(1)).expect("there is room").await.expect("it arrives");
+        to.send(&Alarm(1)).expect("the queue has capacity").await.expect("the message arrives");
         world.kill(1).await;
-        let waiting = to.send(&Note(1, Bytes::from_static(b"abc"))).expect("there is room");
-        let outcome = timeout(secs(60), waiting).await.expect("in time");
+        let waiting = to.send(&Note(1, Bytes::from_static(b"abc"))).expect("the queue has capacity");
+        let outcome = timeout(secs(60), waiting).await.expect("no timeout");
         assert!(matches!(outcome, Err(NotSent::Never(_) | NotSent::Unknown(_))), "{outcome:?}");
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         let events = events.borrow();
         assert_eq!(events[0], "up n001", "{events:?}");
         assert!(events.iter().any(|e| e.starts_with("down n001")), "{events:?}");
@@ -246,54 +249,53 @@ fn leave_delivers_queued_messages_and_counts_undeliverable_ones() {
         let heard = serve(&world.nodes[1]);
         let (to, dead) = (world.peer(0, 1), world.peer(0, 2));
         world.kill(2).await;
-        let sent: Vec<_> = (0..100).map(|n| to.send(&Alarm(n)).expect("there is room")).collect();
-        let lost: Vec<_> = (0..7).map(|n| dead.send(&Alarm(n)).expect("there is room")).collect();
-        let report = world.nodes[0].leave(secs(4)).await.expect("it runs");
+        let sent: Vec<_> = (0..100).map(|n| to.send(&Alarm(n)).expect("the queue has capacity")).collect();
+        let lost: Vec<_> = (0..7).map(|n| dead.send(&Alarm(n)).expect("the queue has capacity")).collect();
+        let report = world.nodes[0].leave(secs(4)).await.expect("the node is running");
         assert_eq!((report.announced, report.drained, report.discarded), (true, 100, 7));
         assert_eq!(to.send(&Alarm(0)).err(), Some(SendError::Leaving));
         assert!(join_all(sent).await.iter().all(Result::is_ok));
-        let lost = timeout(SOON, join_all(lost)).await.expect("in time");
-        assert!(lost.iter().all(|fate| *fate == Err(NotSent::Never(Cause::Stopped))), "{lost:?}");
+        let lost = timeout(TIMEOUT, join_all(lost)).await.expect("no timeout");
+        assert!(lost.iter().all(|delivery| *delivery == Err(NotSent::Never(Cause::Stopped))), "{lost:?}");
         sleep(ms(10)).await;
         assert_eq!(heard.borrow().len(), 100);
-        // After another join it can send again.
-        world.nodes[0].join(&[&addr(1).to_string()]).await.expect("it joins");
+        // The node can send again after it rejoins.
+        world.nodes[0].join(&[&addr(1).to_string()]).await.expect("the join succeeds");
         let to = world.peer(0, 1);
-        assert_eq!(to.send(&Alarm(1)).expect("there is room").await, Ok(()));
+        assert_eq!(to.send(&Alarm(1)).expect("the queue has capacity").await, Ok(()));
     });
 }
 
 #[test]
-fn peers_beyond_the_limit_of_links_have_them_in_turn() {
+fn peers_beyond_the_link_limit_take_turns() {
     with_cluster(10, Config { max_links: 4, ..Config::lan() }, 9, async |world| {
         let heard: Vec<_> = world.nodes.iter().map(serve).collect();
         for round in 1..=2 {
             let fanout = world.nodes[0].send_all(Select::Others, &Alarm(round));
             assert_eq!((fanout.queued, fanout.refused.len()), (8, 0));
             let all = |_: &World| heard[1..].iter().all(|heard| heard.borrow().len() == round as usize);
-            world.wait_until(secs(29), all).await.expect("within the window");
+            world.wait_until(secs(29), all).await.expect("delivery within the link window");
         }
         let up = world.nodes[0].peers().iter().filter(|peer| peer.status().active_since.is_some()).count();
         assert!(up <= 4, "{up}");
-        // The same holds for links that others open.
+        // Incoming links take turns too.
         for from in 1..9 {
-            drop(world.peer(from, 0).send(&Alarm(1)).expect("there is room"));
+            drop(world.peer(from, 0).send(&Alarm(1)).expect("the queue has capacity"));
         }
         let all = |_: &World| heard[0].borrow().len() == 8;
-        world.wait_until(secs(29), all).await.expect("within the window");
+        world.wait_until(secs(29), all).await.expect("delivery within the link window");
     });
 }
 
-/// The head of an upload. The result says how many bytes were read, and whether the body was whole so
-/// far.
+/// The head of an upload. The result is the number of bytes read, and whether reading ended without an error.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "(u64, bool)")]
 struct Store {
-    /// The handler stops reading after so many bytes.
+    /// Number of bytes after which the handler stops reading.
     at_most: u64,
 }
 
-impl Handler<Upload<Store>> for Desk {
+impl Handler<Upload<Store>> for Receiver {
     type Result = ResponseFuture<(u64, bool)>;
     fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
         Box::pin(async move {
@@ -310,7 +312,7 @@ impl Handler<Upload<Store>> for Desk {
     }
 }
 
-/// A body of `n` pieces.
+/// Returns a body of `n` chunks of `len` bytes.
 fn pieces(n: u64, len: usize) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::iter((0..n).map(move |_| Ok(Bytes::from(vec![3; len]))))
 }
@@ -322,8 +324,8 @@ fn upload_of_any_length_arrives_and_is_answered() {
         let all = Store { at_most: u64::MAX };
         let unserved = to.upload(&all, pieces(1, 1)).await;
         assert_eq!(unserved, Err(AskError::NotSent(NotSent::Never(Cause::NoHandler))));
-        let desk = Desk::default().start();
-        world.nodes[1].serve_upload::<Store>(desk.recipient()).expect("it runs").detach();
+        let desk = Receiver::default().start();
+        world.nodes[1].serve_upload::<Store>(desk.recipient()).expect("the node is running").detach();
         for (n, len) in [(0, 0), (1, 1), (3, 200_000), (500, 64 << 10)] {
             let answer = to.upload(&all, pieces(n, len)).await;
             assert_eq!(answer, Ok((n * len as u64, true)), "{n} pieces of {len} bytes");
@@ -332,7 +334,7 @@ fn upload_of_any_length_arrives_and_is_answered() {
         let endless = futures_util::stream::repeat_with(|| Ok(Bytes::from(vec![3; 1000])));
         let some = to.upload(&Store { at_most: 10_000 }, endless).await;
         assert_eq!(some, Ok((10_000, true)));
-        // A body that fails is cut off, and the handler learns it.
+        // If the body stream fails, the upload is aborted and the handler gets an error.
         let broken = pieces(3, 10).chain(futures_util::stream::iter([Err(io::Error::other("disk"))]));
         assert_eq!(to.upload(&all, broken).await, Err(AskError::Body("disk".into())));
         // The peer crashes during an upload.
@@ -346,7 +348,7 @@ fn upload_of_any_length_arrives_and_is_answered() {
             world.kill(1).await;
         };
         let (outcome, ()) = tokio::join!(timeout(secs(90), uploading), dying);
-        let outcome = outcome.expect("in time");
+        let outcome = outcome.expect("no timeout");
         assert!(matches!(outcome, Err(AskError::NotSent(NotSent::Unknown(_)))), "{outcome:?}");
     });
 }
@@ -355,26 +357,28 @@ fn upload_of_any_length_arrives_and_is_answered() {
 fn upload_with_a_stalled_body_is_answered_or_given_up_after_a_minute() {
     with_cluster(10, Config::lan(), 2, async |world| {
         let to = world.peer(0, 1);
-        world.nodes[1].serve_upload::<Store>(Desk::default().start().recipient()).expect("it runs").detach();
+        world.nodes[1]
+            .serve_upload::<Store>(Receiver::default().start().recipient())
+            .expect("the node is running")
+            .detach();
         let still = || pieces(1, 10).chain(futures_util::stream::pending());
         // The handler answers without waiting for the rest of the body.
         for at_most in [0, 10] {
-            let answer = timeout(SOON, to.upload(&Store { at_most }, still())).await;
-            assert_eq!(answer.expect("at once"), Ok((at_most, true)));
+            let answer = timeout(TIMEOUT, to.upload(&Store { at_most }, still())).await;
+            assert_eq!(answer.expect("the reply does not wait for the body"), Ok((at_most, true)));
         }
-        // The handler waits for more, and both sides give up; also where the peer does not answer any
-        // more.
+        // The handler waits for more data, and both sides time out, even if the peer has become unresponsive.
         for pauses in [false, true] {
             let begun = Instant::now();
             let stalled = async {
-                sleep(SOON).await;
+                sleep(TIMEOUT).await;
                 if pauses {
-                    world.nodes[0].faults().pause(&to).expect("it is there");
+                    world.nodes[0].faults().pause(&to).expect("the peer is known");
                 }
             };
             let uploading = timeout(secs(90), to.upload(&Store { at_most: 11 }, still()));
             let (outcome, ()) = tokio::join!(uploading, stalled);
-            let outcome = outcome.expect("in time");
+            let outcome = outcome.expect("no timeout");
             assert!(matches!(outcome, Err(AskError::NotSent(NotSent::Unknown(_)))), "{outcome:?}");
             assert!(begun.elapsed() >= secs(59), "{:?}", begun.elapsed());
         }

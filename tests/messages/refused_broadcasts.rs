@@ -1,5 +1,5 @@
-//! Large broadcasts that some members refuse: the sender gets the reason, its log names the members,
-//! and all others receive them.
+//! Large broadcasts that some members refuse. The sender gets the reason and logs those members. All other
+//! members receive the broadcast.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::listener::{SOON, record};
+use super::listener::{TIMEOUT, record};
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -30,10 +30,10 @@ enum Member {
 
 const MEMBERS: [Member; 4] = [Member::Takes, Member::IsTooSmall, Member::IsBusy, Member::HasNoHandler];
 
-/// More messages than wait for a handler before others are refused.
+/// A message count that exceeds a handler's queue capacity.
 const MANY: usize = 3000;
 
-/// The result that the sender gets.
+/// Returns the result that the sender should get.
 fn outcome(members: &[Member]) -> Result<(), NotSent> {
     let never = |cause| Err(NotSent::Never(cause));
     let any = |member| members.contains(&member);
@@ -50,7 +50,7 @@ async fn broadcast(log: Log, number: u64) {
     let len = rng.random_range(4_000..200_000);
     let members: Vec<_> = (0..rng.random_range(1..5)).map(|_| MEMBERS[rng.random_range(0..4)]).collect();
     let small = rng.random_range(1024..len - 1000);
-    println!("seed {number}: {len} bytes, of which one takes {small}, for {members:?}");
+    println!("seed {number}: {len} bytes, small limit {small}, members {members:?}");
 
     let mut world = World::new(number, Config::lan());
     world.start(1).await;
@@ -68,7 +68,7 @@ async fn broadcast(log: Log, number: u64) {
         world.nodes.push(node);
     }
     let sender: &Cluster = &world.nodes[0];
-    assert_eq!(sender.ready(Until::Members(members.len() + 1), SOON).await, Ok(true));
+    assert_eq!(sender.ready(Until::Members(members.len() + 1), TIMEOUT).await, Ok(true));
     for (i, _) in members.iter().enumerate().filter(|(_, member)| **member == Member::IsBusy) {
         let peer = world.peer(0, i + 1);
         for _ in 0..MANY {
@@ -77,10 +77,10 @@ async fn broadcast(log: Log, number: u64) {
     }
     sleep(secs(1)).await;
 
-    // The first time, the sender does not know yet how long the messages are that the others accept.
+    // In the first round, the sender does not know the peers' size limits yet.
     for times in 1..=2 {
         let spread = sender.broadcast(&Blob(vec![1; len].into())).unwrap();
-        assert_eq!(timeout(SOON, spread).await.expect("in time"), outcome(&members), "{times}");
+        assert_eq!(timeout(TIMEOUT, spread).await.expect("no timeout"), outcome(&members), "{times}");
         sleep(ms(100)).await;
         for (member, got) in members.iter().zip(&received) {
             let got = got.borrow().iter().filter(|blob| blob.0.len() == len).count();
@@ -99,13 +99,13 @@ async fn broadcast(log: Log, number: u64) {
             Member::IsTooSmall => format!("(max {small})"),
             Member::IsBusy => "queue is full".to_owned(),
         };
-        assert_eq!(said.len(), 1, "once a minute: {said:?}");
+        assert_eq!(said.len(), 1, "expected one line per minute: {said:?}");
         assert!(said[0].text.contains(&why), "{said:?}");
     }
 }
 
 #[test]
-fn broadcast_that_a_member_refuses_says_why_and_reaches_all_others() {
+fn refused_broadcast_reports_the_reason_and_reaches_other_members() {
     for number in 0..24 {
         Log::of(|log| broadcast(log, number));
     }

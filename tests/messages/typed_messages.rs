@@ -1,4 +1,4 @@
-//! Handlers of a program's own message types, typed broadcasts, and messages that cannot be read.
+//! Handlers for application message types, typed broadcasts, and undecodable messages.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use memberlist_tests::{World, paused, secs};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-const SOON: Duration = secs(10);
+const TIMEOUT: Duration = secs(10);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -31,7 +31,7 @@ struct Set {
     value: Bytes,
 }
 
-/// The type of the same KIND in another version of the program.
+/// A type with the same KIND as `Set`, from another version of the application.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
 #[peer_message(kind = "table.set/1")]
@@ -47,38 +47,38 @@ struct Clear;
 /// A message that cannot be serialized.
 #[derive(Message, PeerMessage, Deserialize)]
 #[rtype(result = "()")]
-struct Unspeakable;
+struct Unserializable;
 
-impl Serialize for Unspeakable {
+impl Serialize for Unserializable {
     fn serialize<S: serde::Serializer>(&self, _: S) -> Result<S::Ok, S::Error> {
         Err(serde::ser::Error::custom("no words"))
     }
 }
 
 #[derive(Default)]
-struct Heard {
+struct Received {
     sets: Vec<(Option<NodeId>, String)>,
     clears: usize,
     bytes: usize,
 }
 
-/// Keeps what it receives, and rests for `pause` after each `Set`. The key "stop" stops the actor,
-/// and "panic" makes it panic.
+/// Records messages, and sleeps for `pause` after each `Set`. The key "stop" stops the actor, and "panic"
+/// makes it panic.
 #[derive(Default)]
-struct Ear {
-    heard: Rc<RefCell<Heard>>,
+struct Recorder {
+    heard: Rc<RefCell<Received>>,
     pause: Duration,
 }
 
-impl Actor for Ear {
+impl Actor for Recorder {
     type Context = Context<Self>;
 }
 
-impl Ear {
+impl Recorder {
     fn set(&mut self, from: Option<NodeId>, set: Set, ctx: &mut Context<Self>) {
         match &*set.key {
             "stop" => ctx.stop(),
-            "panic" => panic!("asked to"),
+            "panic" => panic!("injected panic"),
             _ if !self.pause.is_zero() => ctx.wait(sleep(self.pause).into_actor(self)),
             _ => {}
         }
@@ -86,47 +86,47 @@ impl Ear {
     }
 }
 
-impl Handler<Set> for Ear {
+impl Handler<Set> for Recorder {
     type Result = ();
     fn handle(&mut self, set: Set, ctx: &mut Context<Self>) {
         self.set(None, set, ctx);
     }
 }
 
-impl Handler<FromPeer<Set>> for Ear {
+impl Handler<FromPeer<Set>> for Recorder {
     type Result = ();
     fn handle(&mut self, m: FromPeer<Set>, ctx: &mut Context<Self>) {
         self.set(Some(m.from), m.msg, ctx);
     }
 }
 
-impl Handler<Clear> for Ear {
+impl Handler<Clear> for Recorder {
     type Result = ();
     fn handle(&mut self, _: Clear, _: &mut Context<Self>) {
         self.heard.borrow_mut().clears += 1;
     }
 }
 
-impl Handler<UserBytes> for Ear {
+impl Handler<UserBytes> for Recorder {
     type Result = ();
     fn handle(&mut self, _: UserBytes, _: &mut Context<Self>) {
         self.heard.borrow_mut().bytes += 1;
     }
 }
 
-fn ear(pause: Duration) -> (Rc<RefCell<Heard>>, Addr<Ear>) {
-    let ear = Ear { pause, ..Ear::default() };
+fn ear(pause: Duration) -> (Rc<RefCell<Received>>, Addr<Recorder>) {
+    let ear = Recorder { pause, ..Recorder::default() };
     (ear.heard.clone(), ear.start())
 }
 
-/// Serves `Set` for as long as the subscription is kept, by an actor that does not see the senders.
-fn subscribe(node: &Cluster) -> (Rc<RefCell<Heard>>, Subscription) {
+/// Serves `Set`, without sender information, until the subscription is dropped.
+fn subscribe(node: &Cluster) -> (Rc<RefCell<Received>>, Subscription) {
     let (heard, ear) = ear(Duration::ZERO);
-    (heard, node.serve::<Set>(ear.recipient()).expect("it runs"))
+    (heard, node.serve::<Set>(ear.recipient()).expect("the node is running"))
 }
 
-/// The same until the node stops.
-fn serve(node: &Cluster) -> Rc<RefCell<Heard>> {
+/// Serves `Set` until the node stops.
+fn serve(node: &Cluster) -> Rc<RefCell<Received>> {
     let (heard, serving) = subscribe(node);
     serving.detach();
     heard
@@ -136,7 +136,7 @@ fn set(key: &str, len: usize) -> Set {
     Set { key: key.into(), value: vec![7; len].into() }
 }
 
-fn keys(heard: &Rc<RefCell<Heard>>) -> Vec<String> {
+fn keys(heard: &Rc<RefCell<Received>>) -> Vec<String> {
     heard.borrow().sets.iter().map(|(_, key)| key.clone()).collect()
 }
 
@@ -146,31 +146,31 @@ fn dropped(node: &Cluster, reason: &str) -> u64 {
 
 /// Broadcasts from the first node, and waits until the message has arrived everywhere.
 async fn spread<M: PeerMessage<Result = ()>>(world: &World, msg: &M) {
-    let spread = world.nodes[0].broadcast(msg).expect("it is taken");
-    assert_eq!(timeout(SOON, spread).await.expect("in time"), Ok(()));
+    let spread = world.nodes[0].broadcast(msg).expect("the call is accepted");
+    assert_eq!(timeout(TIMEOUT, spread).await.expect("no timeout"), Ok(()));
     sleep(secs(3)).await;
 }
 
 #[test]
 fn typed_broadcast_reaches_each_handler_of_its_type_once_at_any_size() {
     with_cluster(1, Config::lan(), 40, async |world| {
-        let ears: Vec<_> = world.nodes.iter().map(|_| ear(Duration::ZERO)).collect();
-        for (i, (node, (_, ear))) in world.nodes.iter().zip(&ears).enumerate() {
+        let recorders: Vec<_> = world.nodes.iter().map(|_| ear(Duration::ZERO)).collect();
+        for (i, (node, (_, ear))) in world.nodes.iter().zip(&recorders).enumerate() {
             match i % 2 {
-                0 => node.serve_from::<Set>(ear.clone().recipient()).expect("it runs").detach(),
-                _ => node.serve::<Set>(ear.clone().recipient()).expect("it runs").detach(),
+                0 => node.serve_from::<Set>(ear.clone().recipient()).expect("the node is running").detach(),
+                _ => node.serve::<Set>(ear.clone().recipient()).expect("the node is running").detach(),
             }
-            node.serve::<Clear>(ear.clone().recipient()).expect("it runs").detach();
-            node.serve_bytes(ear.clone().recipient()).expect("it runs").detach();
+            node.serve::<Clear>(ear.clone().recipient()).expect("the node is running").detach();
+            node.serve_bytes(ear.clone().recipient()).expect("the node is running").detach();
         }
         let dialled = |world: &World| world.nodes[0].metrics().streams_dialled;
         let before = dialled(&world);
         spread(&world, &set("small", 600)).await;
-        assert!(dialled(&world) < before + 20, "it goes by gossip");
+        assert!(dialled(&world) < before + 20, "a small broadcast uses gossip");
         spread(&world, &set("large", 700)).await;
-        assert!(dialled(&world) >= before + 39, "it goes over streams");
-        sleep(SOON).await;
-        for (i, (heard, _)) in ears.iter().enumerate() {
+        assert!(dialled(&world) >= before + 39, "a large broadcast uses streams");
+        sleep(TIMEOUT).await;
+        for (i, (heard, _)) in recorders.iter().enumerate() {
             let from = (i % 2 == 0).then(|| world.id(0));
             let all = ["small", "large"].map(|key| (from.clone(), key.to_owned()));
             let heard = heard.borrow();
@@ -192,24 +192,25 @@ fn messages_without_a_handler_or_unreadable_ones_are_counted() {
         };
         assert_eq!((counts(1), counts(2)), ([1, 1, 0], [3, 0, 0]));
         assert_eq!(keys(&heard), ["next"]);
-        assert_eq!(dropped(&world.nodes[0], "undelivered"), 1, "a stream tells that nobody serves it");
+        assert_eq!(dropped(&world.nodes[0], "undelivered"), 1, "only a stream reports the missing handler");
     });
 }
 
 #[test]
-fn sleeping_handler_misses_what_exceeds_its_queue_and_no_other_does() {
+fn slow_handler_loses_only_its_own_excess_messages() {
     with_cluster(3, Config::lan(), 3, async |world| {
-        let (slow, sleeper) = ear(SOON);
-        world.nodes[1].serve::<Set>(sleeper.recipient()).expect("it runs").detach();
+        let (slow, sleeper) = ear(TIMEOUT);
+        world.nodes[1].serve::<Set>(sleeper.recipient()).expect("the node is running").detach();
         let quick = serve(&world.nodes[2]);
         let (other, clearer) = ear(Duration::ZERO);
-        world.nodes[1].serve::<Clear>(clearer.recipient()).expect("it runs").detach();
+        world.nodes[1].serve::<Clear>(clearer.recipient()).expect("the node is running").detach();
         let mut refused = 0;
         for _ in 0..10 {
             let message = set("large", 1000);
-            let spreads = (0..200).map(|_| world.nodes[0].broadcast(&message).expect("there is room"));
+            let spreads =
+                (0..200).map(|_| world.nodes[0].broadcast(&message).expect("the queue has capacity"));
             let spreads = join_all(spreads);
-            for outcome in timeout(SOON, spreads).await.expect("in time") {
+            for outcome in timeout(TIMEOUT, spreads).await.expect("no timeout") {
                 assert!(matches!(outcome, Ok(()) | Err(NotSent::Never(Cause::Busy))), "{outcome:?}");
                 refused += u64::from(outcome.is_err());
             }
@@ -217,9 +218,10 @@ fn sleeping_handler_misses_what_exceeds_its_queue_and_no_other_does() {
         }
         assert_eq!((quick.borrow().sets.len(), other.borrow().clears), (2000, 10));
         let (busy, done) = (dropped(&world.nodes[1], "handler_busy"), slow.borrow().sets.len() as u64);
-        assert!(done < 10, "it sleeps");
-        assert_eq!(refused, busy, "the sender is told of each");
-        // 1,024 wait, and 64 are in the mailbox. The last one that it has handled made room too late.
+        assert!(done < 10, "the handler is slow");
+        assert_eq!(refused, busy, "every refusal is reported to the sender");
+        // The queue holds 1,024 messages and the mailbox 64. The last handled message may free its place too
+        // late.
         assert!((0..=1).contains(&(busy + 1024 + 64 + done - 2000)), "{busy} refused, {done} done");
         for node in &world.nodes {
             assert_eq!((node.view().alive_count(), node.health()), (3, 0));
@@ -235,7 +237,7 @@ fn last_handler_of_a_kind_gets_its_messages_until_it_unsubscribes() {
         let (first, serving_first) = subscribe(node);
         spread(&world, &set("one", 1)).await;
         let (second, ear) = ear(Duration::ZERO);
-        let serving_second = node.serve_from::<Set>(ear.recipient()).expect("it runs");
+        let serving_second = node.serve_from::<Set>(ear.recipient()).expect("the node is running");
         spread(&world, &set("two", 1)).await;
         let (third, serving_third) = subscribe(node);
         drop((serving_first, serving_second));
@@ -249,7 +251,7 @@ fn last_handler_of_a_kind_gets_its_messages_until_it_unsubscribes() {
 }
 
 #[test]
-fn handler_that_stops_or_panics_makes_room_for_another() {
+fn stopped_or_panicked_handler_can_be_replaced() {
     with_cluster(5, Config::lan(), 2, async |world| {
         let node = &world.nodes[1];
         for (round, end) in ["stop", "panic"].into_iter().enumerate() {
@@ -264,17 +266,17 @@ fn handler_that_stops_or_panics_makes_room_for_another() {
         let heard = serve(node);
         spread(&world, &set("again", 1)).await;
         assert_eq!(keys(&heard), ["again"]);
-        assert_eq!(dropped(node, "handler_gone"), 1, "the one that panicked");
+        assert_eq!(dropped(node, "handler_gone"), 1, "only the message that caused the panic is counted");
     });
 }
 
 #[test]
-fn handlers_outlive_a_panic_of_the_actor_that_knows_them() {
+fn handlers_survive_a_panic_of_the_delegates_actor() {
     paused(async {
         let mut world = World::new(6, Config::lan());
         let strikes = Strikes::default();
         world.start(1).await;
-        world.nodes.push(world.builder(1).strikes(strikes.clone()).start().await.expect("it starts"));
+        world.nodes.push(world.builder(1).strikes(strikes.clone()).start().await.expect("the node starts"));
         world.join([1]).await;
         let heard = serve(&world.nodes[1]);
         spread(&world, &set("one", 1)).await;
@@ -288,13 +290,14 @@ fn handlers_outlive_a_panic_of_the_actor_that_knows_them() {
 }
 
 #[test]
-fn broadcast_that_cannot_be_sent_is_refused_at_once() {
+fn unsendable_broadcast_is_refused_immediately() {
     with_cluster(7, Config { max_message_size: 2000, ..Config::lan() }, 2, async |world| {
         let node = &world.nodes[0];
-        let refused = |result: Result<_, SendError>| result.map(drop).expect_err("it cannot be");
-        assert_eq!(refused(node.broadcast(&Unspeakable)), SendError::Encode("no words".into()));
+        let refused =
+            |result: Result<_, SendError>| result.map(drop).expect_err("the broadcast must be refused");
+        assert_eq!(refused(node.broadcast(&Unserializable)), SendError::Encode("no words".into()));
         let too_large = refused(node.broadcast(&set("", 2000)));
-        // The sender's address and the kind go in front of the message.
+        // The sender's address and the kind precede the message and count towards the limit.
         assert!(matches!(too_large, SendError::TooLarge { len: 2004, max: 1900..2000 }), "{too_large:?}");
         node.shutdown().await;
         assert_eq!(refused(node.broadcast(&set("", 1))), SendError::Stopped);
@@ -304,7 +307,7 @@ fn broadcast_that_cannot_be_sent_is_refused_at_once() {
     });
 }
 
-/// Messages with a field that bincode can write and cannot read.
+/// Defines messages with a field that bincode can encode but not decode.
 macro_rules! unreadable {
     ($($name:ident: $type:ty;)*) => {
         $(
@@ -377,19 +380,19 @@ enum Choice {
     Data(serde_json::Value),
 }
 
-/// A request whose answer bincode cannot read.
+/// A request whose reply bincode cannot decode.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "Untagged")]
 struct Echo(u32);
 
-impl Handler<Echo> for Ear {
+impl Handler<Echo> for Recorder {
     type Result = MessageResult<Echo>;
     fn handle(&mut self, Echo(n): Echo, _: &mut Context<Self>) -> Self::Result {
         MessageResult(Untagged::N(n))
     }
 }
 
-/// The reason for which a message is refused, which has to be the same for each way of sending it.
+/// Asserts that every send method refuses `msg` for the same reason, and returns the reason.
 async fn refused<M: PeerMessage<Result = ()>>(node: &Cluster, msg: &M) -> String {
     let peer = &node.peers()[0];
     let encode = |error| match error {
@@ -404,11 +407,16 @@ async fn refused<M: PeerMessage<Result = ()>>(node: &Cluster, msg: &M) -> String
         peer.send(msg).map(drop).map_err(encode),
         peer.send_wait(msg).await.map(drop).map_err(encode),
         peer.cast(msg).map_err(encode),
-        peer.ask(msg, SOON).await.map_err(asked),
+        peer.ask(msg, TIMEOUT).await.map_err(asked),
         peer.upload(msg, futures_util::stream::empty()).await.map_err(asked),
         node.broadcast(msg).map(drop).map_err(encode),
         node.send_all(Select::Others, msg).refused.pop().map_or(Ok(()), |(_, error)| Err(encode(error))),
-        node.ask_all(Select::Others, msg, SOON).next().await.expect("one is asked").1.map_err(asked),
+        node.ask_all(Select::Others, msg, TIMEOUT)
+            .next()
+            .await
+            .expect("one peer is selected")
+            .1
+            .map_err(asked),
     ];
     let whys = all.map(|sent| sent.expect_err(M::KIND));
     assert!(whys.iter().all(|why| *why == whys[0]), "{whys:?}");
@@ -430,15 +438,15 @@ fn message_that_no_node_could_read_is_refused_by_its_sender() {
         assert!(refused(node, &OfFlat(Flat { inner: Inner { n: 1 } })).await.contains("`flatten`"));
         let one_way = OfOneWay(OneWay { n: 1, _secret: "s".into() });
         assert!(refused(node, &one_way).await.contains("`skip_serializing`"));
-        // These can be sent or not, depending on whether a field has a value.
+        // Whether these messages can be sent depends on their field values.
         let short = |note: Option<&str>| OfShort(Short { n: 0, note: note.map(Into::into), rest: vec![0] });
-        peer.send(&short(Some("note"))).expect("nothing is left out");
+        peer.send(&short(Some("note"))).expect("no field is skipped");
         assert!(refused(node, &short(None)).await.contains("`note`"));
-        peer.send(&Perhaps((1, None))).expect("there is nothing to ask for");
+        peer.send(&Perhaps((1, None))).expect("the message contains no `Value`");
         assert!(refused(node, &Perhaps((1, Some(1.into())))).await.contains(asks));
-        peer.send(&Either(Choice::Ping)).expect("there is nothing to ask for");
+        peer.send(&Either(Choice::Ping)).expect("the message contains no `Value`");
         assert!(refused(node, &Either(Choice::Data("text".into()))).await.contains(asks));
-        peer.send(&Either(Choice::Ping)).expect("it can be sent as before");
+        peer.send(&Either(Choice::Ping)).expect("an earlier refusal does not affect this variant");
     });
 }
 
@@ -446,9 +454,9 @@ fn message_that_no_node_could_read_is_refused_by_its_sender() {
 fn answer_that_cannot_be_read_fails_the_request_with_its_cause() {
     with_cluster(9, Config::lan(), 2, async |world| {
         let (_, ear) = ear(Duration::ZERO);
-        world.nodes[1].serve::<Echo>(ear.recipient()).expect("it runs").detach();
-        let Err(AskError::Reply(why)) = world.nodes[0].peers()[0].ask(&Echo(1), SOON).await else {
-            panic!("it was read")
+        world.nodes[1].serve::<Echo>(ear.recipient()).expect("the node is running").detach();
+        let Err(AskError::Reply(why)) = world.nodes[0].peers()[0].ask(&Echo(1), TIMEOUT).await else {
+            panic!("decoding must fail")
         };
         assert!(why.contains("bincode cannot decode this type") && why.contains("`untagged`"), "{why}");
     });
@@ -474,13 +482,14 @@ fn shared_value_that_no_node_could_read_is_refused_by_its_owner() {
             matches!(&started, Err(StartError::Share("documents/1", why)) if why.to_string().contains("`serde_json::Value`"))
         );
         let documents = Shared::<Documents>::default();
-        let node = world.builder(1).share_value(&documents).start().await.expect("there is nothing in it");
+        let node =
+            world.builder(1).share_value(&documents).start().await.expect("an empty map can be decoded");
         let merged = documents.merge(full());
         assert!(
             matches!(&merged, Err(ShareError::Send(SendError::Encode(why))) if why.contains("`serde_json::Value`")),
             "{merged:?}"
         );
-        assert!(documents.read(|documents| documents.0.is_empty()), "nothing has changed");
+        assert!(documents.read(|documents| documents.0.is_empty()), "the value is unchanged");
         node.shutdown().await;
     });
 }
@@ -502,12 +511,12 @@ impl<'de> Deserialize<'de> for Counted {
 #[test]
 fn message_types_are_read_back_with_their_first_message_only() {
     with_cluster(11, Config::lan(), 2, async |world| {
-        let send = || world.nodes[0].peers()[0].send(&Counted(1)).expect("there is room");
+        let send = || world.nodes[0].peers()[0].send(&Counted(1)).expect("the queue has capacity");
         drop(send());
-        // Once to learn its fields, and once to check that it can be read.
+        // The type is deserialized once to derive its schema, and once to check that it round-trips.
         assert_eq!(READ.load(Relaxed), 2);
         (1..1000).for_each(|_| drop(send()));
-        sleep(SOON).await;
+        sleep(TIMEOUT).await;
         assert_eq!(READ.load(Relaxed), 2);
     });
 }

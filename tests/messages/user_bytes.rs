@@ -8,7 +8,7 @@ use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::time::{sleep, timeout};
 
-use super::listener::{LONG, SOON, listen, listen_slowly, until};
+use super::listener::{CRASH_TIMEOUT, TIMEOUT, listen, listen_slowly, until};
 
 fn text(n: usize) -> Bytes {
     Bytes::from(format!("message {n}"))
@@ -20,11 +20,11 @@ fn user_datagram_arrives_and_its_sender_is_known() {
         world.start(1).await;
         let heard = listen(&world.nodes[2]);
         let to = world.peer(0, 2);
-        to.cast_bytes(text(0)).expect("it is taken");
-        world.nodes[1].send_to_address(addr(2), text(1)).expect("it is taken");
+        to.cast_bytes(text(0)).expect("the call is accepted");
+        world.nodes[1].send_to_address(addr(2), text(1)).expect("the call is accepted");
         until(&heard, 2).await;
-        // This sender is no member.
-        world.nodes[3].send_to_address(addr(2), text(2)).expect("it is taken");
+        // This sender is not a member.
+        world.nodes[3].send_to_address(addr(2), text(2)).expect("the call is accepted");
         until(&heard, 3).await;
         let heard = heard.borrow();
         let id = |i: usize| Sender::Member(world.id(i));
@@ -37,7 +37,7 @@ fn user_datagram_arrives_and_its_sender_is_known() {
 }
 
 #[test]
-fn datagram_that_is_too_large_says_what_would_fit_and_that_fits() {
+fn oversized_datagram_reports_the_exact_limit() {
     with_cluster(2, Config::lan(), 2, async |world| {
         let heard = listen(&world.nodes[1]);
         let to = world.peer(0, 1);
@@ -47,7 +47,7 @@ fn datagram_that_is_too_large_says_what_would_fit_and_that_fits() {
         assert!(
             matches!(to.cast_bytes(vec![7; max + 1].into()), Err(SendError::TooLarge { max: m, .. }) if m == max)
         );
-        to.cast_bytes(vec![7; max].into()).expect("it fits");
+        to.cast_bytes(vec![7; max].into()).expect("within the size limit");
         until(&heard, 1).await;
         assert_eq!(heard.borrow()[0].bytes.len(), max);
     });
@@ -60,7 +60,7 @@ fn small_datagrams_of_one_turn_share_packets() {
         let before = world.nodes[0].metrics().packets_sent;
         let to = world.peer(0, 1);
         for n in 0..100 {
-            to.cast_bytes(text(n)).expect("it is taken");
+            to.cast_bytes(text(n)).expect("the call is accepted");
         }
         until(&heard, 100).await;
         let packets = world.nodes[0].metrics().packets_sent - before;
@@ -73,11 +73,12 @@ fn messages_over_streams_arrive_in_order_and_each_has_its_answer() {
     with_cluster(4, Config::lan(), 2, async |world| {
         let heard = listen(&world.nodes[1]);
         let to = world.peer(0, 1);
-        let mut fates: Vec<_> = (0..500).map(|n| to.send_bytes(text(n)).expect("there is room")).collect();
+        let mut deliveries: Vec<_> =
+            (0..500).map(|n| to.send_bytes(text(n)).expect("the queue has capacity")).collect();
         let large = Bytes::from(vec![9; 3 << 20]);
-        fates.push(to.send_bytes(large.clone()).expect("there is room"));
-        for fate in fates {
-            assert_eq!(timeout(SOON, fate).await.expect("in time"), Ok(()));
+        deliveries.push(to.send_bytes(large.clone()).expect("the queue has capacity"));
+        for delivery in deliveries {
+            assert_eq!(timeout(TIMEOUT, delivery).await.expect("no timeout"), Ok(()));
         }
         until(&heard, 501).await;
         let heard = heard.borrow();
@@ -86,7 +87,7 @@ fn messages_over_streams_arrive_in_order_and_each_has_its_answer() {
         }
         assert_eq!(heard[500].bytes, large);
         assert_eq!(heard[500].from, Sender::Member(world.id(0)));
-        assert!(world.nodes[0].metrics().streams_dialled < 100, "one connection carries many");
+        assert!(world.nodes[0].metrics().streams_dialled < 100, "messages share connections");
     });
 }
 
@@ -97,80 +98,85 @@ fn undelivered_messages_report_the_reason() {
         let world = World::cluster(5, config, 3).await;
         let to = world.peer(0, 1);
         let sent = |bytes: Bytes| async {
-            timeout(SOON, to.send_bytes(bytes).expect("taken")).await.expect("in time")
+            timeout(TIMEOUT, to.send_bytes(bytes).expect("the message is accepted"))
+                .await
+                .expect("no timeout")
         };
         assert_eq!(sent(text(0)).await, Err(NotSent::Never(Cause::NoHandler)));
         assert!(matches!(
             to.send_bytes(vec![0; 2001].into()),
             Err(SendError::TooLarge { len: 2001, max: 2000 })
         ));
-        // In this turn no message has left the queue yet.
-        let fates: Vec<_> = (0..4).map(|n| to.send_bytes(text(n))).collect();
-        assert!(matches!(fates[3], Err(SendError::Full)));
-        drop(fates);
+        // The task has not yielded, so no message has left the queue yet.
+        let deliveries: Vec<_> = (0..4).map(|n| to.send_bytes(text(n))).collect();
+        assert!(matches!(deliveries[3], Err(SendError::Full)));
+        drop(deliveries);
 
         // A message to a crashed peer waits until the crash is detected.
         let refusing = world.peer(0, 2);
         world.kill(2).await;
-        let waiting = refusing.send_bytes(text(1)).expect("it is held for alive");
+        let waiting = refusing.send_bytes(text(1)).expect("the peer is still considered alive");
         let dead = world.wait_until(secs(60), |w| w.state(0, 2) == Some(MemberState::Dead));
-        dead.await.expect("the others notice");
-        assert_eq!(timeout(SOON, waiting).await.expect("in time"), Err(NotSent::Never(Cause::PeerDead)));
+        dead.await.expect("the crash is detected");
+        assert_eq!(
+            timeout(TIMEOUT, waiting).await.expect("no timeout"),
+            Err(NotSent::Never(Cause::PeerDead))
+        );
         assert!(matches!(refusing.send_bytes(text(2)), Err(SendError::Gone)));
         assert!(matches!(refusing.cast_bytes(text(2)), Err(SendError::Gone)));
         assert!(refusing.member().is_none());
         assert!(world.nodes[0].metrics().dropped["undelivered"] >= 2);
 
-        let waiting = to.send_bytes(text(3)).expect("taken");
+        let waiting = to.send_bytes(text(3)).expect("the message is accepted");
         world.nodes[0].shutdown().await;
-        let outcome = timeout(SOON, waiting).await.expect("in time");
+        let outcome = timeout(TIMEOUT, waiting).await.expect("no timeout");
         assert!(matches!(outcome, Err(NotSent::Unknown(Cause::Stopped) | NotSent::Never(_))), "{outcome:?}");
         assert!(matches!(to.send_bytes(text(4)), Err(SendError::Stopped)));
     });
 }
 
 #[test]
-fn message_for_a_former_instance_reaches_no_other() {
+fn message_for_an_old_instance_does_not_reach_the_new_instance() {
     with_cluster(6, Config::lan(), 2, async |mut world| {
         let old = world.peer(0, 1);
         world.kill(1).await;
-        // Another instance takes the address, which the first node does not know yet.
-        let again = world.builder(1).seed(77).start().await.expect("it starts");
+        // A new instance takes over the address before node 0 notices.
+        let again = world.builder(1).seed(77).start().await.expect("the node starts");
         let heard = listen(&again);
-        old.cast_bytes(text(1)).expect("taken");
-        let fate = old.send_bytes(text(0)).expect("it is held for alive");
+        old.cast_bytes(text(1)).expect("the message is accepted");
+        let delivery = old.send_bytes(text(0)).expect("the peer is still considered alive");
         world.nodes[1] = again;
         let counted = |w: &World| {
             ["not_for_us", "refused_other"].iter().all(|why| w.nodes[1].metrics().dropped[why] > 0)
         };
-        world.wait_until(SOON, counted).await.expect("both are counted");
-        // The reason depends on what the first node learns first: that the old instance is dead, or
-        // that there is a new one.
-        let outcome = timeout(LONG, fate).await.expect("in time");
+        world.wait_until(TIMEOUT, counted).await.expect("both are counted");
+        // The cause depends on whether node 0 first learns of the old instance's death or of the new
+        // instance.
+        let outcome = timeout(CRASH_TIMEOUT, delivery).await.expect("no timeout");
         assert!(matches!(outcome, Err(NotSent::Never(Cause::PeerDead | Cause::Replaced))), "{outcome:?}");
         assert!(heard.borrow().is_empty());
     });
 }
 
 #[test]
-fn slow_bytes_handler_makes_senders_wait_or_fail_and_nobody_suspect() {
+fn slow_bytes_handler_causes_backpressure_but_no_suspicion() {
     with_cluster(7, Config::lan(), 3, async |world| {
         let heard = listen_slowly(&world.nodes[1], secs(10));
         let to = world.peer(0, 1);
         let (mut taken, mut busy, mut full) = (0, 0, 0);
         for _ in 0..3 {
-            let mut fates = Vec::new();
+            let mut deliveries = Vec::new();
             for n in 0..2000 {
                 match to.send_bytes(text(n)) {
-                    Ok(fate) => fates.push(fate),
+                    Ok(delivery) => deliveries.push(delivery),
                     Err(SendError::Full) => full += 1,
                     Err(error) => panic!("{error}"),
                 }
                 let _ = to.cast_bytes(text(n));
             }
-            for fate in fates {
-                // A message waits for the handler, but not for ever.
-                match timeout(LONG, fate).await.expect("in time") {
+            for delivery in deliveries {
+                // A message waits for the handler only for a limited time.
+                match timeout(CRASH_TIMEOUT, delivery).await.expect("no timeout") {
                     Ok(()) => taken += 1,
                     Err(NotSent::Never(Cause::Busy)) => busy += 1,
                     other => panic!("{other:?}"),
@@ -178,8 +184,8 @@ fn slow_bytes_handler_makes_senders_wait_or_fail_and_nobody_suspect() {
             }
             sleep(secs(2)).await;
         }
-        assert!(taken > 0 && busy > 1000, "{taken} taken, {busy} busy, {full} full");
-        assert!(heard.borrow().len() < 30, "the handler sleeps");
+        assert!(taken > 0 && busy > 1000, "{taken} accepted, {busy} busy, {full} full");
+        assert!(heard.borrow().len() < 30, "the handler is slow");
         for node in &world.nodes {
             assert_eq!((node.view().alive_count(), node.health()), (3, 0));
             let metrics = node.metrics();

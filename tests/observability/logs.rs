@@ -1,4 +1,4 @@
-//! The log of a node: what it says, and how often.
+//! Log contents and rate limiting.
 
 use actix::{Actor, ActorContext, Context, Handler};
 use actix_memberlist::network::Network;
@@ -16,12 +16,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::sleep;
 use tracing::Level;
 
-/// Sends a datagram to node 0 so many times, and waits until all have been read.
+/// Sends `times` copies of a datagram to node 0, and waits until all have been read.
 async fn flood(world: &World, datagram: &[u8], times: u64) {
     let stranger = world.network.bind(addr(400)).await.expect("a free address");
     let before = world.nodes[0].metrics().packets_received;
     for i in 0..times {
-        stranger.try_send(datagram, addr(0)).expect("there is room");
+        stranger.try_send(datagram, addr(0)).expect("the queue has capacity");
         if i % 16 == 15 {
             sleep(ms(1)).await;
         }
@@ -31,7 +31,7 @@ async fn flood(world: &World, datagram: &[u8], times: u64) {
 }
 
 #[test]
-fn bad_packets_are_one_log_line_now_and_one_after_a_minute() {
+fn bad_packets_are_logged_once_and_summarized_after_a_minute() {
     Log::of(|log| async move {
         let mut world = World::new(42, Config::lan());
         world.start(1).await;
@@ -59,16 +59,16 @@ fn bad_packets_are_one_log_line_now_and_one_after_a_minute() {
 fn dropped_packets_are_summed_up_by_kind_when_the_node_stops() {
     Log::of(|log| async move {
         let mut world = World::new(43, Config::lan());
-        world.nodes.push(world.builder(0).label("ours").start().await.expect("it starts"));
+        world.nodes.push(world.builder(0).label("ours").start().await.expect("the node starts"));
         flood(&world, b"GET / HTTP/1.1\r\n\r\n", 50).await;
         flood(&world, &packet("theirs", &Message::Nack(Nack { seq: 1 })), 50).await;
         assert_eq!(log.with("packet dropped").len(), 2);
         let label = log.with("check that all nodes have the same label");
         assert_eq!(label.len(), 1, "{:?}", log.lines());
-        // Dropped streams are logged apart from packets.
+        // Dropped streams and dropped packets are logged separately.
         let stranger = world.network.bind(addr(401)).await.expect("a free address");
         for _ in 0..20 {
-            let mut stream = stranger.dial(addr(0)).await.expect("it accepts");
+            let mut stream = stranger.dial(addr(0)).await.expect("the node is listening");
             let _ = stream.write_all(&[0xff; 64]).await;
             sleep(ms(10)).await;
         }
@@ -86,7 +86,7 @@ fn refused_joins_and_taken_names_are_logged_once() {
         world.start(1).await;
         let rival = Cluster::builder("n000").bind(addr(9)).plaintext().network(world.network.clone());
         let rival = rival.arbiter(actix::Arbiter::current()).seed(1).without_watchdog().start().await;
-        let rival = rival.expect("it starts");
+        let rival = rival.expect("the node starts");
         for _ in 0..10 {
             assert!(matches!(rival.join(&["10.0.0.1:7946"]).await, Err(JoinError::Refused(_))));
         }
@@ -98,7 +98,7 @@ fn refused_joins_and_taken_names_are_logged_once() {
     });
 }
 
-/// The log line of an event: its text and the member.
+/// Returns the log message and member ID expected for an event.
 fn expected(event: &MemberEvent) -> Option<(String, String)> {
     let (text, id) = match event {
         MemberEvent::Joined { member, .. } => ("joined", &member.id),
@@ -121,9 +121,12 @@ fn changes_of_members_are_each_one_log_line_with_the_cause() {
         let mut watch = events(&world.nodes[0], Replay::None);
         world.join(1..5).await;
         world.all_see(5, secs(30)).await;
-        world.nodes[1].set_meta("new".into()).await.expect("there is room");
-        world.nodes[1].set_tags([("zone".into(), "b\u{202e}".into())].into()).await.expect("there is room");
-        // One is accused by a stranger, and refutes.
+        world.nodes[1].set_meta("new".into()).await.expect("the queue has capacity");
+        world.nodes[1]
+            .set_tags([("zone".into(), "b\u{202e}".into())].into())
+            .await
+            .expect("the queue has capacity");
+        // A non-member suspects node 2, which refutes the suspicion.
         world.accuse(0, 2, "a\u{202e} stranger");
         sleep(secs(10)).await;
         let _ = world.nodes[3].leave(secs(5)).await;
@@ -168,13 +171,13 @@ fn packets_are_logged_at_no_higher_level_than_trace() {
         log.clear();
         let before = world.nodes[0].metrics().packets_received;
         for _ in 0..20 {
-            world.nodes[0].broadcast_bytes(Broadcast::new("x")).expect("it is taken");
+            world.nodes[0].broadcast_bytes(Broadcast::new("x")).expect("the call is accepted");
             sleep(secs(3)).await;
         }
         assert!(world.nodes[0].metrics().packets_received > before + 60);
         let loud: Vec<_> = log.lines().into_iter().filter(|l| l.level < Level::TRACE).collect();
         assert!(loud.is_empty(), "{loud:?}");
-        assert!(!log.lines().is_empty(), "traces are heard");
+        assert!(!log.lines().is_empty(), "trace lines are captured");
     });
 }
 
@@ -199,7 +202,7 @@ impl Handler<Order> for Worker {
         match order {
             Order::Work => {}
             Order::Stop => ctx.stop(),
-            Order::Panic => panic!("the test wants it"),
+            Order::Panic => panic!("injected panic"),
         }
     }
 }
@@ -210,7 +213,7 @@ fn handler_that_panics_is_one_warning_and_one_that_stops_is_none() {
         Log::of(|log| async move {
             let world = World::cluster(1, Config::lan(), 2).await;
             let peer = world.nodes[1].peers()[0].clone();
-            // In the second round another actor serves, whose panic is logged again.
+            // The second round uses a new actor, whose panic is logged too.
             for round in 1..=2 {
                 world.nodes[0].serve::<Order>(Worker.start().recipient()).unwrap().detach();
                 let orders = [Order::Work, last, Order::Work, Order::Work];

@@ -1,4 +1,4 @@
-//! What a node tells its operator: logs and metrics.
+//! Logs and metrics for operators.
 
 mod logs;
 mod member_states;

@@ -1,4 +1,4 @@
-//! Warnings for an operator: which node, at which address, and what is different there.
+//! Operator warnings must identify the node, its address, and the mismatch.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,13 +26,13 @@ fn key(n: u8) -> Key {
     Key::from_bytes(&[n; 32]).expect("a key")
 }
 
-/// Warnings and errors of node `i` with these words.
+/// Returns the warnings and errors of node `i` that contain `words`.
 fn warnings(log: &Log, i: usize, words: &str) -> Vec<Line> {
     let node = format!("node=n{i:03} ");
     log.with(words).into_iter().filter(|l| l.level <= Level::WARN && l.fields.contains(&node)).collect()
 }
 
-/// Checks that there is one line for each of ten nodes from `first` on, by the field with its address.
+/// Asserts that each of ten nodes, starting at `first`, has exactly one line with its address in `field`.
 fn one_for_each(lines: &[Line], first: usize, field: &str, port: &str) {
     for i in first..first + 10 {
         let who = format!("{field}{}{port}", addr(i).ip());
@@ -104,22 +104,22 @@ fn nodes_of_another_version_are_each_named_with_their_versions() {
 }
 
 #[test]
-fn flood_from_many_addresses_fills_no_log_and_hides_no_steady_sender() {
+fn flood_from_many_addresses_is_rate_limited_and_steady_sender_is_logged() {
     Log::of(|log| async move {
         let mut world = World::new(52, Config::lan());
         world.start(1).await;
-        let steady = world.network.bind(addr(1)).await.expect("free");
+        let steady = world.network.bind(addr(1)).await.expect("a free address");
         log.clear();
         let dropped = |log: &Log| warnings(log, 0, "unknown protocol");
         for minute in 0..3_u16 {
-            steady.try_send(b"GET /", addr(0)).expect("there is room");
+            steady.try_send(b"GET /", addr(0)).expect("the queue has capacity");
             for i in 0..1000_u16 {
                 let from = SocketAddr::from(([10, 9, (i / 250) as u8, (i % 250) as u8], 1000 + minute));
-                let stranger = world.network.bind(from).await.expect("free");
-                stranger.try_send(b"GET /", addr(0)).expect("there is room");
+                let stranger = world.network.bind(from).await.expect("a free address");
+                stranger.try_send(b"GET /", addr(0)).expect("the queue has capacity");
                 sleep(ms(1)).await;
             }
-            steady.try_send(b"GET /", addr(0)).expect("there is room");
+            steady.try_send(b"GET /", addr(0)).expect("the queue has capacity");
             sleep(secs(60)).await;
             let lines = dropped(&log);
             log.clear();
@@ -158,7 +158,7 @@ fn seed_sources_are_named_as_they_were_configured() {
 }
 
 #[test]
-fn node_that_stops_logs_so_and_whether_the_others_know() {
+fn stopping_node_logs_whether_it_has_left() {
     Log::of(|log| async move {
         let world = World::cluster(54, Config::lan(), 3).await;
         world.nodes[1].shutdown().await;
@@ -213,7 +213,7 @@ fn node_that_was_declared_dead_logs_by_whom_and_why() {
             evidence: Evidence::Refused,
         };
         let packet = packet("", &Message::Dead(dead));
-        world.network.forge(&packet, addr(9), addr(0)).expect("there is room");
+        world.network.forge(&packet, addr(9), addr(0)).expect("the queue has capacity");
         sleep(secs(5)).await;
         let told = warnings(&log, 0, "peers declared this node dead");
         assert_eq!(told.len(), 1, "{:#?}", log.lines());
@@ -222,13 +222,13 @@ fn node_that_was_declared_dead_logs_by_whom_and_why() {
 }
 
 #[test]
-fn restarted_node_accuses_a_forger_of_forgery_and_nobody_else() {
+fn restarted_node_warns_only_about_forged_packets() {
     for remembers in [true, false] {
         restarted(remembers);
     }
 }
 
-/// Restarts a node that has the rejoin file of its last instance, or has not.
+/// Restarts a node, with the rejoin file of its previous instance if `remembers` is set.
 fn restarted(remembers: bool) {
     Log::of(|log| async move {
         let mut world = World::new(58, Config::lan());
@@ -246,8 +246,8 @@ fn restarted(remembers: bool) {
         log.clear();
         let again = world.builder(1).seed(99).key(key(1));
         world.nodes[1] = started(if remembers { again.memory_store(&store) } else { again }).await;
-        // Until it joins, the others go on pinging the instance that has ended. With its file it
-        // joins at once.
+        // Peers keep pinging the old instance until the node joins. With a rejoin file, the node joins
+        // immediately.
         sleep(secs(3)).await;
         let _ = world.nodes[1].join(&seed).await;
         sleep(secs(15)).await;
@@ -255,25 +255,24 @@ fn restarted(remembers: bool) {
         assert_eq!(world.nodes[1].metrics().dropped["seal"] > 0, !remembers);
         assert_eq!(log.with("decryption failed shortly after startup").is_empty(), remembers);
 
-        // A packet for the last instance that was long on its way, and one that was changed after it
-        // was sealed.
+        // Build a delayed packet for the old instance, and a packet that was modified after encryption.
         let keys = [key(1)];
         let guard = PacketCodec::new(&Config::lan(), Labels::new(""), Some(&keys), EncryptionMode::Required);
-        let (mut guard, mut body) = (guard.expect("it fits"), [0; 100]);
+        let (mut guard, mut body) = (guard.expect("a valid codec configuration"), [0; 100]);
         let mut packer = Packer::body(&mut body);
         assert!(packer.push(&Message::Nack(Nack { seq: 1 })));
         let (body, mut late, mut forged) = (packer.finish().expect("a message"), Vec::new(), Vec::new());
         guard.wrap(7, Some(last), &body, &mut late).expect("a key");
         guard.wrap(7, Some(world.id(1).run()), &body, &mut forged).expect("a key");
         *forged.last_mut().expect("a byte") ^= 1;
-        let sender = world.network.bind(addr(9)).await.expect("free");
+        let sender = world.network.bind(addr(9)).await.expect("a free address");
         let late_packets = || log.with("addressed to a previous instance of this node").len();
         let before = late_packets();
-        sender.try_send(&late, addr(1)).expect("there is room");
+        sender.try_send(&late, addr(1)).expect("the queue has capacity");
         sleep(secs(1)).await;
         assert_eq!(late_packets(), before + 1, "{:#?}", log.lines());
         assert_eq!(warnings(&log, 1, "packet dropped").len(), 0, "{:#?}", log.lines());
-        sender.try_send(&forged, addr(1)).expect("there is room");
+        sender.try_send(&forged, addr(1)).expect("the queue has capacity");
         sleep(secs(1)).await;
         assert_eq!(warnings(&log, 1, "decryption failed").len(), 1, "{:#?}", log.lines());
     });

@@ -1,5 +1,4 @@
-//! Messages that the actix `Recipient`s of other nodes have lost: a `Recipient` cannot return an
-//! error, so the log reports it.
+//! Messages lost by remote actix `Recipient`s are logged, because a `Recipient` cannot return the error.
 
 use actix::{Actor, Context, Handler, Message, Recipient, ResponseFuture};
 use actix_memberlist::{Config, PeerMessage};
@@ -34,7 +33,7 @@ fn job(len: usize) -> Job {
     Job(vec![0; len].into())
 }
 
-/// A job that is too large for any node.
+/// Returns a job that exceeds the message size limit.
 fn large() -> Job {
     job(2 << 20)
 }
@@ -43,8 +42,8 @@ async fn world(seed: u64) -> World {
     World::cluster(seed, Config { max_message_size: 1 << 20, ..Config::lan() }, 2).await
 }
 
-/// Checks that there is one line, with these fields and this reason.
-fn is_told(lines: &[Line], fields: &[&str], why: &str) {
+/// Asserts that there is exactly one line, and that it contains `fields` and the reason `why`.
+fn assert_logged(lines: &[Line], fields: &[&str], why: &str) {
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert!(fields.iter().all(|field| lines[0].fields.contains(field)), "{fields:?}: {lines:?}");
     assert!(lines[0].text.contains(why), "{why}: {lines:?}");
@@ -52,7 +51,7 @@ fn is_told(lines: &[Line], fields: &[&str], why: &str) {
 
 #[test]
 fn recipient_of_a_peer_logs_lost_messages_with_kind_peer_and_reason() {
-    /// What is done to the peer, the message, and what the log says.
+    /// The fault to inject, the message, and the expected log text.
     type Case = (fn(&World), fn() -> Job, &'static str);
     let cases: [Case; 3] = [
         (|_| {}, || job(1), "not sent: the peer has no handler for the message"),
@@ -69,7 +68,7 @@ fn recipient_of_a_peer_logs_lost_messages_with_kind_peer_and_reason() {
             }
             sleep(secs(50)).await;
             let lost = log.with("message to a remote Recipient was lost");
-            is_told(&lost, &["kind=\"job/1\"", "peer=n001#"], why);
+            assert_logged(&lost, &["kind=\"job/1\"", "peer=n001#"], why);
             assert_eq!(world.nodes[0].metrics().dropped["undelivered"], 20);
             sleep(secs(61)).await;
             assert_eq!(log.with("suppressed 19 similar log lines").len(), 1, "{:?}", log.lines());
@@ -77,7 +76,7 @@ fn recipient_of_a_peer_logs_lost_messages_with_kind_peer_and_reason() {
     }
 }
 
-/// Sends twenty messages that are lost, and waits until that is known.
+/// Sends 20 undeliverable messages, and waits until they have failed.
 async fn lose(recipient: &Recipient<Job>, message: fn() -> Job, waits: bool) {
     if waits {
         let results = join_all((0..20).map(|_| recipient.send(message()))).await;
@@ -90,7 +89,7 @@ async fn lose(recipient: &Recipient<Job>, message: fn() -> Job, waits: bool) {
 
 #[test]
 fn recipient_of_a_name_logs_lost_messages_with_kind_name_and_reason() {
-    /// The name, whether results are waited for, the message, and what the log says.
+    /// The name, whether to wait for results, the message, and the expected log text.
     type Case = (&'static str, bool, fn() -> Job, &'static str);
     let cases: [Case; 6] = [
         ("nobody", false, || job(1), r#"had no receiver: nothing is registered as "nobody""#),
@@ -114,12 +113,12 @@ fn recipient_of_a_name_logs_lost_messages_with_kind_name_and_reason() {
             }
             lose(&recipient, message, waits).await;
             let lost = log.with("message to a named `Recipient`");
-            is_told(&lost, &["kind=\"job/1\"", &format!("name={name} "), "node=\"n000\""], why);
+            assert_logged(&lost, &["kind=\"job/1\"", &format!("name={name} "), "node=\"n000\""], why);
             if name != "silent" {
                 sleep(secs(61)).await;
                 lose(&recipient, message, waits).await;
                 let lost = log.with("message to a named `Recipient`");
-                is_told(&lost[1..], &["left_out=19"], why);
+                assert_logged(&lost[1..], &["left_out=19"], why);
             }
         });
     }
