@@ -1,5 +1,5 @@
-//! A new user's second program, which `run` builds outside of the checkout: messages with a derived
-//! KIND, an async handler, a shared map, and one actor for each key, on two nodes.
+//! A sample application that `tests/packages/run` builds outside the checkout. It uses messages with a
+//! derived KIND, an async handler, a shared map and keyed actors on two nodes.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -12,10 +12,10 @@ use serde::{Deserialize, Serialize};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// The longest wait for anything. A machine that is not busy takes milliseconds.
+/// Timeout for each operation. An idle machine needs only milliseconds.
 const LIMIT: Duration = Duration::from_secs(15);
 
-/// Puts an item into a cart. The answer is the cart's node, and all its items.
+/// Adds an item to a cart. The reply contains the name of the cart's node and all items in the cart.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "(String, Vec<String>)")]
 struct Add(String);
@@ -43,11 +43,11 @@ fn carts(services: &Services, node: &'static str) -> Outcome<Keyed> {
     Ok(services.keyed("cart", start).handles::<Add>().start()?)
 }
 
-/// Both nodes have carts, and reach the same one by its key.
+/// Checks that both nodes host carts, and that a key resolves to the same cart from either node.
 async fn keyed_actors(a: &Services, b: &Services) -> Outcome {
     let (at_a, at_b) = (carts(a, "a")?, carts(b, "b")?);
     let keys: Vec<_> = (0..32).map(|user| format!("user-{user}")).collect();
-    // Until each node knows that the other one has carts, they move, and lose their items.
+    // Until each node knows that its peer hosts carts, carts can move and lose their items.
     let begun = Instant::now();
     while !keys.iter().all(|key| at_a.at(key).node().is_some_and(|node| Some(node) == at_b.at(key).node())) {
         assert!(begun.elapsed() < LIMIT, "the nodes do not agree where the carts are");
@@ -73,7 +73,7 @@ async fn keyed_actors(a: &Services, b: &Services) -> Outcome {
 #[rtype(result = "Option<u32>")]
 struct Price(String);
 
-/// One node writes a price, and a function on the other one answers with it.
+/// Writes a price on node `a`, and reads it back through an async handler on node `b`.
 async fn shared_map_and_function(a: &Cluster, b: &Cluster) -> Outcome {
     a.shared_map::<String, u32>("prices").await?.insert("tea".into(), 3)?;
     let prices = b.shared_map::<String, u32>("prices").await?;

@@ -1,4 +1,4 @@
-//! The register in PostgreSQL against a real server, and the program `accounts` with its chaos.
+//! Tests of the PostgreSQL register against a real server, and runs of the `accounts` chaos test.
 //!
 //! ```text
 //! tests/postgres cargo test --workspace --test slow accounts:: -- --include-ignored
@@ -20,10 +20,10 @@ use nix::sys::signal::Signal;
 use serde_json::Value;
 use tokio::time::timeout;
 
-/// How long a test waits for what must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for an expected event.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A schema of a test's own on the server of `tests/postgres`, and a user of the same name who owns it.
+/// A per-test schema on the server that `tests/postgres` starts, owned by a user of the same name.
 struct Schema {
     name: &'static str,
     server: String,
@@ -35,7 +35,7 @@ impl Schema {
     fn new(name: &'static str) -> Self {
         let password = Self::PASSWORD;
         sql(&format!("CREATE USER {name} PASSWORD '{password}'; CREATE SCHEMA AUTHORIZATION {name}"));
-        // Otherwise it would find the table that `accounts` creates in the schema `public`.
+        // Otherwise the user would find the table that `accounts` creates in the `public` schema.
         sql(&format!("ALTER USER {name} SET search_path = {name}"));
         let url = database_url();
         let server = url.split(['@', '/']).nth(3).expect("the URL of tests/postgres").to_owned();
@@ -55,7 +55,7 @@ fn database_url() -> String {
     std::env::var("DATABASE_URL").expect("DATABASE_URL is missing: put tests/postgres before the command")
 }
 
-/// Runs statements as the server's owner, and returns what they print.
+/// Runs SQL statements as the server's owner and returns their output.
 fn sql(statements: &str) -> String {
     let output = Command::new("psql").args([&database_url(), "-XAtc", statements]).output().expect("psql");
     assert!(output.status.success(), "{statements}: {}", String::from_utf8_lossy(&output.stderr));
@@ -138,18 +138,18 @@ async fn register_keeps_its_connection_and_replaces_one_that_was_killed() {
     assert_eq!(backends("pid"), first);
 
     assert_eq!(backends("pg_terminate_backend(pid, 60000)"), "t");
-    // The runtime notices meanwhile that the socket was closed.
+    // Give the runtime time to notice that the socket was closed.
     tokio::time::sleep(Duration::from_millis(10)).await;
     assert_eq!(register.read("a").await.unwrap(), (1, vec![1]));
 }
 
-/// A proxy on whose present connections the server's answers can be made to vanish.
+/// A TCP proxy that can discard the server's responses on existing connections.
 struct Proxy {
     addr: String,
     accepted: Arc<AtomicUsize>,
-    /// The connections with a lower number are silent.
+    /// Responses are discarded on connections with a number below this value.
     silent: Arc<AtomicUsize>,
-    /// The numbers of connections that their client has closed.
+    /// The numbers of the connections that the client has closed.
     closed: mpsc::Receiver<usize>,
 }
 
@@ -197,16 +197,16 @@ async fn register_closes_its_connections_when_a_call_is_given_up() {
     proxy.silent.store(2, SeqCst);
     timeout(Duration::from_millis(100), register.read("a")).await.unwrap_err();
     for _ in 0..2 {
-        proxy.closed.recv_timeout(PATIENCE).unwrap();
+        proxy.closed.recv_timeout(TIMEOUT).unwrap();
     }
-    timeout(PATIENCE, register.read("a")).await.unwrap().unwrap();
+    timeout(TIMEOUT, register.read("a")).await.unwrap().unwrap();
 
-    // A call that still hangs does not hold up the next one.
+    // A hanging call does not block the next call.
     proxy.silent.store(3, SeqCst);
     tokio::select! {
         biased;
-        _ = register.read("a") => panic!("a silent connection has answered"),
-        read = timeout(PATIENCE, register.read("a")) => assert_eq!(read.unwrap().unwrap().0, 0),
+        _ = register.read("a") => panic!("received a response on a blocked connection"),
+        read = timeout(TIMEOUT, register.read("a")) => assert_eq!(read.unwrap().unwrap().0, 0),
     }
 }
 
@@ -262,7 +262,7 @@ fn accounts(arguments: &str) -> Command {
     command
 }
 
-/// Runs the program, and checks its summary.
+/// Runs `accounts` and checks its summary.
 fn assert_balanced(arguments: &str) {
     let Output { status, stdout, stderr } = accounts(arguments).arg("--json").output().unwrap();
     let said = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
@@ -277,10 +277,10 @@ fn assert_balanced(arguments: &str) {
     }
     assert!(summary["counted"].as_u64() >= details["acknowledged"].as_u64());
     assert!(summary["moves"].as_u64() > Some(0));
-    assert!(details["stale_writes_refused"].as_u64() > Some(0), "the fence was not put to the test");
+    assert!(details["stale_writes_refused"].as_u64() > Some(0), "no stale write exercised the fence");
 }
 
-// The seeds are those whose chaos begins with the fault that the test names.
+// Each seed is chosen so that the run begins with the fault in the test's name.
 
 #[test]
 #[ignore = "takes 20 s"]
@@ -300,22 +300,22 @@ fn accounts_with_raft_lose_nothing_when_a_voter_is_killed_and_loses_its_file() {
     assert_balanced("--register raft --chaos --seed 32 --seconds 20");
 }
 
-/// Sends a signal to a run while one of its nodes is frozen. Returns all that it prints, once no process is left that
-/// could print more.
+/// Sends a signal to a run while one of its nodes is paused. Returns the run's output after all its processes
+/// have exited.
 fn end_while_frozen(signal: Signal) -> Vec<String> {
     let (sender, lines) = mpsc::channel();
-    // All processes have the first one's standard error, so this pipe ends with the last of them.
+    // All processes inherit the harness's standard error, so this pipe closes when the last process exits.
     let (mut errors, to_errors) = std::io::pipe().unwrap();
     let run = Process::reading(
         accounts("--chaos --seed 21 --seconds 120 --rate 20").stderr(to_errors),
         move |line| sender.send(line).is_ok(),
     );
-    while !lines.recv_timeout(PATIENCE).unwrap().starts_with("freeze") {}
+    while !lines.recv_timeout(TIMEOUT).unwrap().starts_with("freeze") {}
     thread::sleep(Duration::from_millis(100));
     run.signal(signal);
     let (sender, ended) = mpsc::channel();
     thread::spawn(move || sender.send(errors.read_to_end(&mut Vec::new())));
-    ended.recv_timeout(PATIENCE).expect("a process is left").unwrap();
+    ended.recv_timeout(TIMEOUT).expect("a child process is still running").unwrap();
     lines.iter().collect()
 }
 

@@ -1,5 +1,5 @@
-//! The slow test tier: tests that need other programs, or root. Stages of `.ci/run` select them by module.
-//! See `../README.md`.
+//! The slow test tier: tests that require other programs or root. The stages of `.ci/run` select these tests
+//! by module. See `../README.md`.
 
 #![cfg(unix)]
 

@@ -1,8 +1,8 @@
-//! Hosts that lose each other: one agent each, in a network namespace of its own, with the settings for a LAN.
-//! The networks are built, cut and mended by the script `netns` of this directory.
+//! Network fault tests. Each host is a network namespace that runs one agent with the `lan` preset. The
+//! script `tests/netns` builds, partitions and heals the networks.
 //!
-//! It happens when it is asked for, by `NETNS=1`, as root; what stands in the way is printed, and is
-//! a failure with `NETNS=require`.
+//! These tests run only with `NETNS=1`, as root. If the machine cannot build the networks, the tests print
+//! the reason and are skipped. With `NETNS=require` they fail instead.
 
 use std::time::{Duration, Instant};
 
@@ -12,28 +12,29 @@ use memberlist_slow_tests::host_cluster::{Cluster, Held, name};
 use memberlist_slow_tests::netns::allowed;
 use memberlist_tests::secs;
 
-/// The time that is promised, from the network's return until all agree.
-const HEAL: Duration = secs(30);
+/// The guaranteed maximum time from healing the network until all views agree.
+const HEAL_TIMEOUT: Duration = secs(30);
 
-/// How long they must go on to agree.
-const WATCH: Duration = secs(10);
+/// How long the views must continue to agree.
+const STABLE_PERIOD: Duration = secs(10);
 
-/// A cut lasts this long after all hold each other for dead: until no node sends gossip to the dead any more.
+/// Returns how long a partition lasts after both sides declare each other dead: until gossip to dead members
+/// has stopped.
 fn silence() -> Duration {
     Config::lan().gossip_to_the_dead_time + secs(5)
 }
 
-/// From a crash until all know of it, at most: the limit of `timing.rs`.
+/// Returns the maximum time from a crash until all nodes detect it, using the bound from `timing.rs`.
 fn crash(hosts: usize) -> Duration {
     let config = Config::lan();
     let probes = config.probe_interval * (2 * u32::try_from(hosts).unwrap());
     probes + Bounds::new(&config, hosts).max + 4 * config.gossip_interval
 }
 
-/// Waits until all agree after the network is whole again, and checks that they go on to.
+/// Waits until all views agree after the network heals, then checks that no member is declared dead.
 fn heal(cluster: &mut Cluster) {
-    cluster.wait("all agree", HEAL, Cluster::agree);
-    let from = cluster.watch(WATCH);
+    cluster.wait("all agree", HEAL_TIMEOUT, Cluster::agree);
+    let from = cluster.watch(STABLE_PERIOD);
     assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.told());
 }
 
@@ -42,9 +43,9 @@ fn halves_that_held_each_other_for_dead_agree_within_30_s_of_healing() {
     let Some(mut cluster) = allowed().then(|| Cluster::meet("halves", 16)) else { return };
     let halves = [1..=8, 9..=16];
     cluster.netns("cut 1-8 9-16");
-    // Half of all are gone at once: fewer are left to confirm a death, and a node that reaches
-    // nobody lowers its own health score first.
-    cluster.wait("each half holds the other for dead", 2 * crash(16), |cluster| {
+    // Detection is slower when half of the cluster disappears at once. Fewer peers can confirm a suspicion,
+    // and a node whose probes fail first degrades its own health score.
+    cluster.wait("each half declares the other half dead", 2 * crash(16), |cluster| {
         let [one, two] = &halves;
         one.clone().all(|host| cluster.hold(two.clone(), host, Held::Dead))
             && two.clone().all(|host| cluster.hold(one.clone(), host, Held::Dead))
@@ -67,7 +68,7 @@ enum Lost {
     All,
 }
 
-/// Cuts one host of six off with the command `cut`, and connects it again with the command `mend`.
+/// Isolates one of six hosts with the `cut` command, then reconnects the host with the `mend` command.
 fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
     let Some(mut cluster) = allowed().then(|| Cluster::meet(network, 6)) else { return };
     let others = cluster.others(3);
@@ -76,19 +77,28 @@ fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
     cluster.say(&[1, 3]);
     let left = limit.saturating_duration_since(Instant::now());
     cluster
-        .wait("the others hold host 3 for dead", left, |cluster| cluster.hold(others.clone(), 3, Held::Dead));
+        .wait("the peers declare host 3 dead", left, |cluster| cluster.hold(others.clone(), 3, Held::Dead));
     cluster.watch(silence());
-    // Only the packets were lost that should be.
+    // Packets were lost only in the intended direction.
     assert_eq!(cluster.heard(from, [3], 1), *lost == Lost::ToTheOthers, "{}", cluster.told());
     assert_eq!(cluster.heard(from, others, 3), *lost == Lost::FromTheOthers, "{}", cluster.told());
-    // The others hold nobody else for dead, even if they get the accusations of host 3.
+    // The peers do not declare each other dead, even if they receive host 3's suspicions.
     let wrong = |(who, whom, _): &(usize, &str, &str)| *who != 3 && *whom != name(3);
-    assert!(!cluster.said(from, "dead").iter().any(wrong), "of each other:\n{}", cluster.told());
+    assert!(
+        !cluster.said(from, "dead").iter().any(wrong),
+        "a healthy host was declared dead:\n{}",
+        cluster.told()
+    );
     cluster.netns(mend);
     heal(&mut cluster);
-    // The accusations of host 3 may be repeated for a moment. The others reached each other all the time.
+    // Host 3's suspicions may still circulate briefly. The peers could always reach each other, so they must
+    // not suspect each other.
     let own = |said: &(usize, &str, &str)| wrong(said) && !said.2.starts_with("by host-3,");
-    assert!(!cluster.said(from, "dead").iter().any(own), "by each other:\n{}", cluster.told());
+    assert!(
+        !cluster.said(from, "dead").iter().any(own),
+        "healthy hosts declared each other dead:\n{}",
+        cluster.told()
+    );
 }
 
 #[test]
@@ -111,13 +121,13 @@ fn a_host_that_gets_another_address_is_soon_known_by_that_one() {
     let Some(mut cluster) = allowed().then(|| Cluster::meet_anywhere("move", 5)) else { return };
     let from = cluster.now();
     cluster.netns("move 3");
-    // Three looks of the node at its host, and the way of the news.
+    // Allow for three address checks by the node, plus the time for the update to spread.
     cluster.wait("all know host 3 by its new address", secs(20), |cluster| {
         let told = [cluster.said(from, "updated"), cluster.said(from, "joined")].concat();
         let knows = |host| told.contains(&(host, &*name(3), "10.77.0.103:7946"));
         cluster.others(3).all(knows) && cluster.agree()
     });
-    let from = cluster.watch(WATCH);
+    let from = cluster.watch(STABLE_PERIOD);
     assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.told());
 }
 
@@ -130,19 +140,19 @@ fn hosts_without_udp_to_some_or_all_others_are_not_suspected() {
     for kind in ["suspected", "dead"] {
         assert_eq!(cluster.said(from, kind), [], "{kind}:\n{}", cluster.told());
     }
-    // Datagrams were really lost.
+    // Verify that datagrams were actually dropped.
     assert!(cluster.lost_udp(&[3], &[1, 2, 4, 5, 6]), "{}", cluster.told());
     assert!(cluster.lost_udp(&[1, 2, 4, 5, 6], &[3]), "{}", cluster.told());
 }
 
-/// The time in which a host has to log why it is not reached.
-const PATIENCE: Duration = secs(60);
+/// Timeout for a host to log why it is unreachable.
+const TIMEOUT: Duration = secs(60);
 
-/// All three send many lines at once, and each line reaches both others.
+/// Makes all three hosts broadcast a burst of lines, and checks that each line reaches both peers.
 fn talk(cluster: &mut Cluster) {
     let (from, lines) = (cluster.now(), 100);
     cluster.say_at_once(&[1, 2, 3], lines);
-    cluster.wait("all have heard each line", secs(30), |cluster| {
+    cluster.wait("all hosts have received each line", secs(30), |cluster| {
         (1..=3).all(|who| cluster.others(who).all(|whom| cluster.lines_heard(from, who, whom) == lines))
     });
 }
@@ -151,7 +161,7 @@ fn talk(cluster: &mut Cluster) {
 fn a_host_with_a_mistyped_address_says_so_itself() {
     let mistyped = |host| if host == 3 { "--advertise 10.77.0.13:7946" } else { "" };
     let Some(mut cluster) = allowed().then(|| Cluster::start("mistyped", 3, mistyped)) else { return };
-    cluster.wait("host 3 has logged why nobody reaches it", PATIENCE, |cluster| {
+    cluster.wait("host 3 has logged why it is unreachable", TIMEOUT, |cluster| {
         cluster.logged(3, &["peers try to reach it at 10.77.0.13:7946, which is not an address of this host"])
     });
 }
@@ -160,8 +170,7 @@ fn a_host_with_a_mistyped_address_says_so_itself() {
 fn a_host_without_udp_says_so_itself_and_nobody_misses_a_line() {
     let Some(mut cluster) = allowed().then(|| Cluster::meet("blocked", 3)) else { return };
     cluster.netns("cut 3 1-2 --udp");
-    cluster
-        .wait("host 3 has logged that UDP is blocked", PATIENCE, |cluster| cluster.lost_udp(&[3], &[1, 2]));
+    cluster.wait("host 3 has logged that UDP is blocked", TIMEOUT, |cluster| cluster.lost_udp(&[3], &[1, 2]));
     talk(&mut cluster);
 }
 

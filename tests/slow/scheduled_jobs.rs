@@ -1,4 +1,4 @@
-//! A job that is due every second, on three processes with PostgreSQL, during continuous rolling deploys.
+//! Runs a job every second on three processes with PostgreSQL, during continuous rolling deploys.
 //!
 //! The deploys last for 30 s, or for `SCHEDULE_SECONDS`:
 //!
@@ -19,7 +19,7 @@ use serde::Deserialize;
 
 const REPLICAS: usize = 3;
 
-/// A complete run. Times are in milliseconds since 1970.
+/// A completed run. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Deserialize)]
 struct Completion {
     due: u64,
@@ -32,7 +32,7 @@ struct Completion {
 #[derive(Default)]
 struct Service {
     agents: Agents,
-    /// Oldest first.
+    /// The numbers of the running replicas, oldest first.
     running: VecDeque<usize>,
     started: usize,
 }
@@ -42,7 +42,8 @@ impl Service {
         let (number, from) = (self.started, self.agents.now());
         let program = Path::new(env!("CARGO_BIN_EXE_scheduled_job"));
         self.agents.start(number, program, self.running.back().copied(), &[]);
-        self.agents.wait_quietly("it is ready", from, [number], NEWS, |line| line["event"] == "ready");
+        self.agents
+            .wait_quietly("the replica is ready", from, [number], NEWS, |line| line["event"] == "ready");
         self.running.push_back(number);
         self.started += 1;
     }
@@ -50,7 +51,8 @@ impl Service {
     fn stop_oldest_replica(&mut self) {
         let (number, from) = (self.running.pop_front().unwrap(), self.agents.now());
         self.agents.signal(number, Signal::SIGTERM);
-        self.agents.wait_quietly("it has stopped", from, [number], NEWS, |line| line["event"] == "stopped");
+        self.agents
+            .wait_quietly("the replica has stopped", from, [number], NEWS, |line| line["event"] == "stopped");
         assert!(self.agents.end(number).success());
     }
 
@@ -59,7 +61,7 @@ impl Service {
         lines.into_iter().map(|(_, line)| serde_json::from_value(line).unwrap()).collect()
     }
 
-    /// Waits until an occurrence that is still in the future has a complete run.
+    /// Waits until the job has completed a run that is not yet due at the time of the call.
     fn wait_for_next_occurrence(&mut self) {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         let deadline = Instant::now() + NEWS;

@@ -1,6 +1,6 @@
-//! What `doctor`, `status` and the alerts report in known situations: one agent on each host of a
-//! network that is cut, slowed and mended. These tests run only with `NETNS=1`, as root; see
-//! `tests/netns`.
+//! Checks what `doctor`, `status` and the Prometheus alerts report during known faults. Each host runs one
+//! agent, on a network that the tests partition, degrade and heal. These tests run only with `NETNS=1`, as
+//! root; see `tests/netns`.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -13,25 +13,25 @@ use memberlist_full_tests::programs;
 use memberlist_slow_tests::netns::{Network, allowed};
 use serde_json::Value;
 
-/// The time limit until a situation is reported, or no longer reported.
-const PATIENCE: Duration = Duration::from_secs(150);
+/// Timeout for a finding to appear or disappear.
+const TIMEOUT: Duration = Duration::from_secs(150);
 
-/// The time between two requests, since `doctor` asks all members.
-const PAUSE: Duration = Duration::from_secs(2);
+/// The interval between polls. The interval is long because `doctor` queries all members.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The token of all agents.
+/// The admin token of all agents.
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 
-/// Hosts `n1` to `n7`, each with an agent. Its socket is a file, which can be used from outside its
-/// network.
+/// Hosts `n1` to `n7`, each running an agent. The agents' Unix sockets are reachable from outside the network
+/// namespaces.
 struct Site {
     agents: Vec<Child>,
-    /// Prometheus, on a host of its own.
+    /// The Prometheus process, which runs on a separate host.
     prometheus: Option<Child>,
-    /// Commands that follow the events.
+    /// Running `memberlist events` commands.
     followers: Vec<Child>,
     network: Network,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Site {
@@ -40,22 +40,22 @@ impl Site {
     }
 
     fn build_with(name: &str, hosts: usize, places: usize) -> Self {
-        let (network, folder) = (
+        let (network, dir) = (
             Network::build(name, places),
             std::env::temp_dir().join(format!("situation-{name}-{}", std::process::id())),
         );
-        std::fs::create_dir_all(&folder).unwrap();
-        std::fs::write(folder.join("token"), TOKEN).unwrap();
+        std::fs::create_dir_all(&dir).unwrap();
+        std::fs::write(dir.join("token"), TOKEN).unwrap();
         let (agents, followers) = (Vec::new(), Vec::new());
-        let mut site = Self { agents, prometheus: None, followers, network, folder };
+        let mut site = Self { agents, prometheus: None, followers, network, dir };
         site.agents = (1..=hosts).map(|host| site.start(host)).collect();
         let all = format!("--members {hosts} --agree --timeout 60s");
-        assert!(site.ask(1, &format!("wait {all}")).1, "they do not meet");
+        assert!(site.ask(1, &format!("wait {all}")).1, "the agents did not form a cluster");
         site
     }
 
     fn start(&self, host: usize) -> Child {
-        let log = File::create(self.folder.join(format!("n{host}.log"))).unwrap();
+        let log = File::create(self.dir.join(format!("n{host}.log"))).unwrap();
         let (name, addr, seed, http) =
             (format!("n{host}"), self.network.addr(host), self.network.addr(1), self.http(host));
         let mut agent = self.network.script();
@@ -75,13 +75,13 @@ impl Site {
             &http,
             "--token-file",
         ]);
-        agent.arg(self.folder.join("token")).env("XDG_RUNTIME_DIR", &self.folder);
+        agent.arg(self.dir.join("token")).env("XDG_RUNTIME_DIR", &self.dir);
         agent.stdout(Stdio::null()).stderr(log).spawn().unwrap()
     }
 
-    /// The same with Prometheus on one more host. If it is not installed, the alerts are not
-    /// tested.
-    fn build_watched(name: &str, hosts: usize) -> Self {
+    /// Builds a site with Prometheus on an additional host. If Prometheus is not installed, the alerts are
+    /// not tested.
+    fn build_with_prometheus(name: &str, hosts: usize) -> Self {
         let mut site = Self::build_with(name, hosts, hosts + 1);
         let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/../../admin/deploy/rules.yaml");
         let targets: Vec<_> = (1..=hosts).map(|host| site.http(host)).collect();
@@ -89,19 +89,21 @@ impl Site {
             "global: {{ scrape_interval: 5s, evaluation_interval: 5s }}\nrule_files: [{rules:?}]\nscrape_configs:\n  - job_name: shop\n    \
              authorization: {{ credentials: {TOKEN} }}\n    static_configs: [{{ targets: {targets:?} }}]\n"
         );
-        std::fs::write(site.folder.join("prometheus.yaml"), config).unwrap();
+        std::fs::write(site.dir.join("prometheus.yaml"), config).unwrap();
         let mut prometheus = site.network.script();
         prometheus.args(["exec", &(hosts + 1).to_string(), "prometheus", "--log.level=error"]);
-        let option = |name: &str, file: &str| format!("--{name}={}", site.folder.join(file).display());
+        let option = |name: &str, file: &str| format!("--{name}={}", site.dir.join(file).display());
         prometheus
             .args([option("config.file", "prometheus.yaml"), option("storage.tsdb.path", "prometheus")]);
         match prometheus.stdout(Stdio::null()).spawn() {
-            Ok(process) if is_there("prometheus") && is_there("promtool") => site.prometheus = Some(process),
+            Ok(process) if is_installed("prometheus") && is_installed("promtool") => {
+                site.prometheus = Some(process)
+            }
             Ok(mut process) => drop((process.kill(), process.wait())),
             Err(_) => {}
         }
         if site.prometheus.is_none() {
-            println!("the alerts are left out: there is no Prometheus here");
+            println!("skipping the alert checks: Prometheus is not installed");
         }
         site
     }
@@ -110,11 +112,11 @@ impl Site {
         self.network.addr(host).replace(":7946", ":8946")
     }
 
-    /// Waits until these alerts fire, and no others.
+    /// Waits until exactly the expected alerts are firing.
     fn until_alerts(&mut self, expected: &[&str]) {
         let (begin, mut last) = (Instant::now(), Vec::new());
         while let Some(prometheus) = &mut self.prometheus {
-            assert!(prometheus.try_wait().unwrap().is_none(), "Prometheus has ended");
+            assert!(prometheus.try_wait().unwrap().is_none(), "Prometheus exited unexpectedly");
             let mut query = self.network.script();
             query.args([
                 "exec",
@@ -146,29 +148,29 @@ impl Site {
                 return;
             }
             last = firing;
-            assert!(begin.elapsed() < 2 * PATIENCE, "{last:?} fire, and not {expected:?}");
-            sleep(PAUSE);
+            assert!(begin.elapsed() < 2 * TIMEOUT, "expected the alerts {expected:?}, got {last:?}");
+            sleep(POLL_INTERVAL);
         }
     }
 
-    /// A command to the agent of a host.
+    /// Returns a CLI command that targets a host's agent.
     fn program(&self, host: usize, words: &str) -> Command {
         let mut program = Command::new(programs::binary("memberlist"));
         program
-            .env("XDG_RUNTIME_DIR", &self.folder)
+            .env("XDG_RUNTIME_DIR", &self.dir)
             .args(["--node", &format!("n{host}")])
             .args(words.split(' '));
         program
     }
 
-    /// The output of a command, and whether it succeeded.
+    /// Runs a CLI command, and returns its output and whether it succeeded.
     fn ask(&self, host: usize, words: &str) -> (String, bool) {
         let output = self.program(host, words).output().unwrap();
         let said = [output.stdout, output.stderr].concat();
         (String::from_utf8(said).unwrap().trim().to_owned(), output.status.success())
     }
 
-    /// The findings of `doctor` on a host.
+    /// Returns the findings of `doctor` on a host.
     fn found(&self, host: usize) -> Vec<String> {
         let (answer, _) = self.ask(host, "--json doctor");
         let answer: Value = serde_json::from_str(answer.lines().next().unwrap()).unwrap();
@@ -177,34 +179,34 @@ impl Site {
         found.map(|found| ["about", "at", "text"].map(|key| text(found, key)).join(" ")).collect()
     }
 
-    /// Waits until `doctor` on each of these hosts has exactly one finding, which begins like this.
-    /// `#` stands for a number.
-    fn until_told(&self, hosts: &[usize], expected: &str) {
+    /// Waits until `doctor` on each host reports exactly one finding, which starts with `expected`. `#`
+    /// matches a number.
+    fn wait_for_finding(&self, hosts: &[usize], expected: &str) {
         for host in hosts {
             let found = self.until(
                 *host,
                 |found| matches!(found, [found] if without_numbers(found).starts_with(expected)),
             );
-            let (status, is_well) = self.ask(*host, "status");
-            // The text after the kind and the place.
+            let (status, is_healthy) = self.ask(*host, "status");
+            // Skip the finding's kind and location.
             let text = found[0].splitn(3, ' ').last().unwrap();
             assert!(
-                !is_well && without_numbers(&status).contains(&without_numbers(text)),
+                !is_healthy && without_numbers(&status).contains(&without_numbers(text)),
                 "{status}\n{text}"
             );
         }
     }
 
     /// Waits until `doctor` finds nothing on any host.
-    fn until_well(&self) {
+    fn wait_until_healthy(&self) {
         for host in 1..=self.agents.len() {
             self.until(host, <[_]>::is_empty);
         }
         assert!(self.ask(1, "status").1);
     }
 
-    /// Waits until the findings of `doctor` on a host are as wanted, and prints each change of
-    /// them.
+    /// Waits until the findings of `doctor` on a host satisfy `holds`. Prints the findings whenever they
+    /// change.
     fn until(&self, host: usize, holds: impl Fn(&[String]) -> bool) -> Vec<String> {
         let (begin, mut last) = (Instant::now(), String::new());
         loop {
@@ -217,8 +219,8 @@ impl Site {
             if holds(&found) {
                 return found;
             }
-            assert!(begin.elapsed() < PATIENCE, "n{host} still finds {found:#?}");
-            sleep(PAUSE);
+            assert!(begin.elapsed() < TIMEOUT, "n{host} still finds {found:#?}");
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -233,15 +235,15 @@ impl Drop for Site {
         for process in self.agents.iter_mut().chain(&mut self.prometheus).chain(&mut self.followers) {
             let _ = (process.kill(), process.wait());
         }
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }
 
-fn is_there(program: &str) -> bool {
+fn is_installed(program: &str) -> bool {
     Command::new(program).arg("--version").output().is_ok()
 }
 
-/// A text with `#` for each number that is a word.
+/// Replaces each word that is a number with `#`.
 fn without_numbers(text: &str) -> String {
     let word = |word: &str| if word.parse::<f64>().is_ok() { "#".to_owned() } else { word.to_owned() };
     text.split(' ').map(word).collect::<Vec<_>>().join(" ")
@@ -255,14 +257,14 @@ fn doctor_names_both_ends_of_a_blocked_path() {
     let site = Site::build("path", 7);
     for (protocol, over) in [("--tcp", "TCP"), ("--udp", "UDP")] {
         site.network.run(&format!("cut 1 2 {protocol}"));
-        site.until_told(
+        site.wait_for_finding(
             &[5],
             &format!("reach n1 and n2 cannot reach each other over {over} for # s; the other # report"),
         );
-        // Over TCP n1 does not get the report of n2.
-        site.until_told(&[1], "reach n1");
+        // While TCP is blocked, n1 cannot fetch n2's report.
+        site.wait_for_finding(&[1], "reach n1");
         site.network.run("mend");
-        site.until_well();
+        site.wait_until_healthy();
     }
 }
 
@@ -273,9 +275,9 @@ fn doctor_names_a_lossy_host_and_not_those_that_notice_it() {
     }
     let site = Site::build("lossy", 7);
     site.network.run("lossy 5 25");
-    site.until_told(&[1, 5], "loss n5 loses # % of pings, as reported by # of # peers");
+    site.wait_for_finding(&[1, 5], "loss n5 loses # % of pings, as reported by # of # peers");
     site.network.run("lossy 5 0");
-    site.until_well();
+    site.wait_until_healthy();
 }
 
 #[test]
@@ -287,8 +289,8 @@ fn doctor_reports_a_frozen_host_once_and_soon_no_more() {
     site.signal(3, "-STOP");
     sleep(Duration::from_secs(10));
     site.signal(3, "-CONT");
-    site.until_told(&[1, 3], "paused n3 process was paused for # s, # s ago");
-    site.until_well();
+    site.wait_for_finding(&[1, 3], "paused n3 process was paused for # s, # s ago");
+    site.wait_until_healthy();
 }
 
 #[test]
@@ -296,19 +298,19 @@ fn doctor_reports_a_cut_site_once_on_each_side() {
     if !allowed() {
         return;
     }
-    let mut site = Site::build_watched("cut", 7);
+    let mut site = Site::build_with_prometheus("cut", 7);
     site.network.run("cut 1-3 4-7");
-    site.until_told(
+    site.wait_for_finding(
         &[2],
         "cut n2 possible partition: # members remain, # were lost together # s ago: n4, n5, n6, n7",
     );
-    site.until_told(
+    site.wait_for_finding(
         &[6],
         "cut n6 possible partition: # members remain, # were lost together # s ago: n1, n2, n3",
     );
     site.until_alerts(&["MemberlistViewsDiffer"]);
     site.network.run("mend");
-    site.until_well();
+    site.wait_until_healthy();
     site.until_alerts(&[]);
 }
 
@@ -317,13 +319,13 @@ fn doctor_of_an_isolated_host_says_so_and_the_others_report_it_dead() {
     if !allowed() {
         return;
     }
-    let mut site = Site::build_watched("alone", 7);
+    let mut site = Site::build_with_prometheus("alone", 7);
     site.network.run("unplug 7");
-    site.until_told(&[7], "alone n7 no peer has responded to this node for # s");
-    site.until_told(&[1], "dead n1 n7 at 10.77.0.7:7946, dead for");
+    site.wait_for_finding(&[7], "alone n7 no peer has responded to this node for # s");
+    site.wait_for_finding(&[1], "dead n1 n7 at 10.77.0.7:7946, dead for");
     site.until_alerts(&["MemberlistMemberDead n7"]);
     site.network.run("plug 7");
-    site.until_well();
+    site.wait_until_healthy();
     site.until_alerts(&[]);
 }
 
@@ -343,13 +345,13 @@ fn doctor_reports_that_a_flapping_host_is_back_on_probation() {
         site.network.run("plug 4");
         site.until(1, |found| found.iter().all(|found| !found.starts_with("dead n1 n4")));
         if site.found(1).iter().any(|found| without_numbers(found).starts_with(back)) {
-            site.until_told(&[1], back);
+            site.wait_for_finding(&[1], back);
             let (members, _) = site.ask(1, "members");
             assert!(members.contains("back but flapping, and will count as alive in"), "{members}");
             assert!(
                 events.any(|event| event.contains("n4 is back but flapping, and will count as alive in"))
             );
-            return site.until_well();
+            return site.wait_until_healthy();
         }
     }
     panic!("n4 was never on probation: {:?}", site.found(1));
@@ -357,7 +359,7 @@ fn doctor_reports_that_a_flapping_host_is_back_on_probation() {
 
 /// `MINUTES=60 NETNS=1 cargo test --workspace --test slow situations:: -- --ignored`
 #[test]
-#[ignore = "it takes as long as one likes"]
+#[ignore = "long-running; set MINUTES to choose the duration"]
 fn doctor_finds_nothing_a_minute_after_an_hour_of_faults() {
     if !allowed() {
         return;
@@ -394,7 +396,7 @@ fn doctor_finds_nothing_a_minute_after_an_hour_of_faults() {
         sleep(Duration::from_secs(seconds));
     }
     let (_, agree) = site.ask(1, "wait --members 7 --agree --timeout 150s");
-    assert!(agree, "they do not agree");
+    assert!(agree, "the views did not converge");
     sleep(Duration::from_secs(60));
     for host in 1..=7 {
         assert_eq!(site.found(host), [""; 0], "n{host}");

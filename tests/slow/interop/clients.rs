@@ -1,4 +1,4 @@
-//! Clusters with Serf and Alertmanager, which are Debian's packages without changes.
+//! Interoperability with Serf and Alertmanager, using the unmodified Debian packages.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -11,9 +11,9 @@ use memberlist_tests::loopback::wait_until;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::with_others;
+use super::run_interop;
 
-/// A port that was free a moment ago. These programs take no port 0.
+/// Returns an address whose port was free a moment ago. Serf and Alertmanager do not accept port 0.
 fn free(host: Ipv4Addr) -> SocketAddr {
     TcpListener::bind((host, 0)).and_then(|listener| listener.local_addr()).unwrap()
 }
@@ -35,7 +35,7 @@ fn serf_agent(name: &str, bind: SocketAddr, rpc: SocketAddr, more: String) -> Pr
     Process::start(Command::new("serf").args(["agent", "-profile=local"]).args(addresses).arg(more))
 }
 
-/// What `serf members` says of a member: its status and its tags.
+/// Returns a member's status and tags as reported by `serf members`.
 fn serf(rpc: SocketAddr, name: &str) -> Option<(String, Value)> {
     let listed =
         Command::new("serf").args(["members", "-format=json", &format!("-rpc-addr={rpc}")]).output().unwrap();
@@ -46,38 +46,40 @@ fn serf(rpc: SocketAddr, name: &str) -> Option<(String, Value)> {
 
 #[test]
 fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
-    with_others(async {
+    run_interop(async {
         let host = host();
         let (bind, rpc) = (free(host), free(host));
         let agent = serf_agent("serf", bind, rpc, "-tag=role=web".into());
-        // The versions of the protocol that Serf speaks on top of memberlist's.
+        // The versions of Serf's own protocol, which runs on top of memberlist.
         let delegate_version = VersionRange { min: 2, max: 5, current: 5 };
         let config = || Config { wire: Wire::HashiCorp, delegate_version, ..Config::local() };
         let status = |name: &str, wanted: &str| serf(rpc, name).is_some_and(|(status, _)| status == wanted);
 
         let node = start("tagged", config(), bind).await;
-        wait_until("Serf lists it", || status("tagged", "alive")).await;
+        wait_until("Serf lists the node", || status("tagged", "alive")).await;
         assert_eq!(serf(rpc, "tagged").unwrap().1, serde_json::json!({ "role": "cache" }));
         assert_eq!(node.view().get("serf").unwrap().tags["role"], "web");
         node.shutdown().await;
-        wait_until("Serf sees it fail", || status("tagged", "failed")).await;
+        wait_until("Serf reports the node as failed", || status("tagged", "failed")).await;
 
-        // Serf takes a leave for one when it is announced as its own agents do it, with a time of their clock that is
-        // later than what it knows: 0, {"LTime": 100, "Node": "polite", "Prune": false}.
+        // Serf recognizes a graceful leave only if the node broadcasts Serf's own leave message, with a
+        // Lamport time later than any that Serf has seen: 0, {"LTime": 100, "Node": "polite", "Prune":
+        // false}.
         let node = start("polite", config(), bind).await;
-        wait_until("Serf lists it", || status("polite", "alive")).await;
+        wait_until("Serf lists the node", || status("polite", "alive")).await;
         let word = b"\0\x83\xa5LTime\x64\xa4Node\xa6polite\xa5Prune\xc2";
         node.broadcast_bytes(Broadcast::new(&word[..])).unwrap().await.unwrap();
-        wait_until("Serf has heard it", || status("polite", "leaving")).await;
+        wait_until("Serf has received the leave message", || status("polite", "leaving")).await;
         node.leave(SOON).await.unwrap();
-        wait_until("Serf sees it leave", || status("polite", "left")).await;
+        wait_until("Serf reports the node as left", || status("polite", "left")).await;
 
-        // And the other way round.
+        // Check that the node also detects when Serf leaves or crashes.
         let watcher = start("watcher", config(), bind).await;
         let state = || watcher.view().get("serf").map(|member| member.state);
         assert_eq!(state(), Some(MemberState::Alive));
-        // It tells nobody that it leaves before it knows somebody, and it answers a join first.
-        wait_until("Serf lists it", || status("watcher", "alive")).await;
+        // Serf announces a leave only if it knows a peer, and it replies to a join before adding the joining
+        // node.
+        wait_until("Serf lists the node", || status("watcher", "alive")).await;
         let left = Command::new("serf").args(["leave", &format!("-rpc-addr={rpc}")]).output().unwrap();
         assert!(left.status.success());
         wait_until("Serf has left", || state() == Some(MemberState::Left)).await;
@@ -91,7 +93,7 @@ fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
     });
 }
 
-/// The number of members that an Alertmanager sees.
+/// Returns the number of members that an Alertmanager reports.
 fn alertmanager(web: SocketAddr) -> Option<u32> {
     let mut stream = TcpStream::connect(web).ok()?;
     write!(stream, "GET /metrics HTTP/1.0\r\n\r\n").ok()?;
@@ -102,7 +104,7 @@ fn alertmanager(web: SocketAddr) -> Option<u32> {
 
 #[test]
 fn alertmanager_counts_a_node_until_it_leaves_or_crashes() {
-    with_others(async {
+    run_interop(async {
         let host = host();
         let (bind, web) = (free(host), free(host));
         let dir = Directory::new();
@@ -122,23 +124,24 @@ fn alertmanager_counts_a_node_until_it_leaves_or_crashes() {
         let config = || Config { wire: Wire::HashiCorp, ..Config::local() };
 
         let leaving = start("leaving", config(), bind).await;
-        wait_until("it counts a node", || alertmanager(web) == Some(2)).await;
+        wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;
         leaving.leave(SOON).await.unwrap();
-        wait_until("it has seen the leave", || alertmanager(web) == Some(1)).await;
+        wait_until("Alertmanager has detected the leave", || alertmanager(web) == Some(1)).await;
         let crashing = start("crashing", config(), bind).await;
-        wait_until("it counts a node", || alertmanager(web) == Some(2)).await;
+        wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;
         crashing.shutdown().await;
-        wait_until("it has seen the crash", || alertmanager(web) == Some(1)).await;
+        wait_until("Alertmanager has detected the crash", || alertmanager(web) == Some(1)).await;
 
         let watcher = start("watcher", config(), bind).await;
-        // It has another name each time it starts.
+        // Alertmanager picks a new name each time it starts.
         let is_there = |state| {
             let view = watcher.view();
             view.all().any(|member| member.name() != "watcher" && member.state == state)
         };
-        wait_until("there is another one", || is_there(MemberState::Alive)).await;
-        // It tells nobody that it leaves before it knows somebody, and it answers a join first.
-        wait_until("it counts a node", || alertmanager(web) == Some(2)).await;
+        wait_until("the node lists Alertmanager as alive", || is_there(MemberState::Alive)).await;
+        // Alertmanager announces a leave only if it knows a peer, and it replies to a join before adding the
+        // joining node.
+        wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;
         process.signal(Signal::SIGTERM);
         wait_until("Alertmanager has left", || is_there(MemberState::Left)).await;
         process.wait().unwrap();

@@ -1,5 +1,5 @@
-//! Clusters in which nodes of this library and those of HashiCorp's memberlist, Serf and Alertmanager are members of the
-//! same kind, over real sockets. They take part with `INTEROP=1`.
+//! Mixed clusters of this library's nodes with HashiCorp memberlist, Serf and Alertmanager, over real
+//! sockets. These tests run only with `INTEROP=1`.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ use tokio::time::sleep;
 
 mod clients;
 
-/// The settings of both kinds of nodes: memberlist's for one host, and quicker.
+/// Returns the settings for both implementations: memberlist's local profile with shorter intervals.
 fn config() -> Config {
     Config {
         wire: Wire::HashiCorp,
@@ -34,17 +34,18 @@ fn config() -> Config {
     }
 }
 
-/// The same settings as flags of the Go program.
-const QUICK: &str = "-probe-interval 200ms -probe-timeout 100ms -gossip-interval 50ms -push-pull-interval 2s";
+/// The settings of [`config`] as flags for the Go program.
+const GO_FLAGS: &str =
+    "-probe-interval 200ms -probe-timeout 100ms -gossip-interval 50ms -push-pull-interval 2s";
 
-/// From a crash until all know of it, at most: the limit of `timing.rs`.
+/// Returns the maximum time from a crash until all nodes detect it, using the bound from `timing.rs`.
 fn crash(nodes: usize) -> Duration {
     let config = config();
     let probes = config.probe_interval * (2 * u32::try_from(nodes).unwrap());
     probes + Bounds::new(&config, nodes).max + 4 * config.gossip_interval
 }
 
-/// A program that passes on what others broadcast: memberlist leaves that to its users.
+/// An application that forwards received broadcasts, because memberlist leaves forwarding to the application.
 struct App {
     node: Cluster,
     heard: Rc<RefCell<Vec<Bytes>>>,
@@ -90,11 +91,11 @@ struct Node {
 }
 
 impl Node {
-    async fn start(name: &str, dialect: &Dialect) -> Self {
+    async fn start(name: &str, options: &ClusterOptions) -> Self {
         let mut builder =
-            Cluster::builder(name).config(dialect.config.clone()).bind((dialect.host, 0).into());
-        builder = builder.label(dialect.label);
-        if let Some(ring) = &dialect.ring {
+            Cluster::builder(name).config(options.config.clone()).bind((options.host, 0).into());
+        builder = builder.label(options.label);
+        if let Some(ring) = &options.ring {
             builder = builder.keyring(ring.clone());
         }
         let cluster = builder.start().await.unwrap();
@@ -114,22 +115,22 @@ impl Node {
     }
 
     async fn hears(&self, text: &[u8]) {
-        wait_until(&format!("a node hears {:?}", text.len()), || {
+        wait_until(&format!("a node receives {:?} bytes", text.len()), || {
             self.heard.borrow().iter().any(|bytes| *bytes == *text)
         })
         .await;
     }
 }
 
-/// Runs a test in real time, if programs that others have written may be started here.
-fn with_others(test: impl Future<Output = ()>) {
+/// Runs a test in real time, if `INTEROP` allows starting third-party programs.
+fn run_interop(test: impl Future<Output = ()>) {
     if allowed() {
         System::new().block_on(test);
     }
 }
 
-/// The address and options of a cluster: for nodes of this library, and as flags of the Go program.
-struct Dialect {
+/// The address and options of a cluster, both for this library's nodes and as flags for the Go program.
+struct ClusterOptions {
     host: Ipv4Addr,
     config: Config,
     label: &'static str,
@@ -137,9 +138,9 @@ struct Dialect {
     flags: Vec<String>,
 }
 
-impl Dialect {
+impl ClusterOptions {
     fn new(label: &'static str, key: usize, flags: &str, config: Config) -> Self {
-        let mut flags: Vec<String> = [QUICK, flags].join(" ").split_whitespace().map(Into::into).collect();
+        let mut flags: Vec<String> = [GO_FLAGS, flags].join(" ").split_whitespace().map(Into::into).collect();
         let host = host();
         flags.extend(["-label".into(), label.into(), "-bind".into(), format!("{host}:0")]);
         let bytes: Vec<u8> = (0..key as u8).collect();
@@ -151,11 +152,11 @@ impl Dialect {
     }
 }
 
-/// Three nodes of each kind, each of which has joined one of the other.
-async fn meet(dialect: &Dialect) -> ([Node; 3], [Partner; 3]) {
-    let ours = async |i| Node::start(&format!("rust-{i}"), dialect).await;
+/// Starts three Rust nodes and three Go nodes, and joins each through a node of the other implementation.
+async fn meet(options: &ClusterOptions) -> ([Node; 3], [Partner; 3]) {
+    let ours = async |i| Node::start(&format!("rust-{i}"), options).await;
     let ours = [ours(0).await, ours(1).await, ours(2).await];
-    let theirs = async |i| Partner::start(&format!("go-{i}"), &dialect.flags).await;
+    let theirs = async |i| Partner::start(&format!("go-{i}"), &options.flags).await;
     let mut theirs = [theirs(0).await, theirs(1).await, theirs(2).await];
     for i in 0..3 {
         if i > 0 {
@@ -166,7 +167,7 @@ async fn meet(dialect: &Dialect) -> ([Node; 3], [Partner; 3]) {
         assert_eq!(answer["contacted"], 1);
     }
     for node in &ours {
-        wait_until("a node sees all", || node.cluster.view().alive_count() == 6).await;
+        wait_until("a node sees all members", || node.cluster.view().alive_count() == 6).await;
     }
     for partner in &mut theirs {
         sees(partner, |seen| seen.len() == 6).await;
@@ -174,7 +175,7 @@ async fn meet(dialect: &Dialect) -> ([Node; 3], [Partner; 3]) {
     (ours, theirs)
 }
 
-/// Waits until the names of the members that a partner sees are such.
+/// Waits until the names of the members that a Go node considers alive satisfy `holds`.
 async fn sees(partner: &mut Partner, holds: impl Fn(&BTreeSet<String>) -> bool) {
     let start = Instant::now();
     loop {
@@ -187,11 +188,12 @@ async fn sees(partner: &mut Partner, holds: impl Fn(&BTreeSet<String>) -> bool) 
     }
 }
 
-/// Has a mixed cluster with these options exchange messages, and see losses, crashes and leaves.
-fn live_together(dialect: impl FnOnce() -> Dialect) {
-    with_others(async {
-        let dialect = dialect();
-        let (ours, mut theirs) = meet(&dialect).await;
+/// Checks that a mixed cluster with these options exchanges messages, tolerates packet loss, and detects
+/// crashes and leaves.
+fn check_mixed_cluster(options: impl FnOnce() -> ClusterOptions) {
+    run_interop(async {
+        let options = options();
+        let (ours, mut theirs) = meet(&options).await;
 
         ours[1].cluster.set_meta("of rust".into()).await.unwrap();
         theirs[1].tell("meta of go").await;
@@ -211,7 +213,7 @@ fn live_together(dialect: impl FnOnce() -> Dialect) {
         peer.send_bytes(vec![b'x'; 180_000].into()).unwrap().await.unwrap();
         theirs[0].hears("over a stream").await;
         theirs[0].hears("in a packet").await;
-        theirs[0].wait("hears much", |event| event["len"] == 180_000).await;
+        theirs[0].wait("receives the large message", |event| event["len"] == 180_000).await;
         theirs[0].tell("send rust-0 over a stream").await;
         theirs[0].tell("cast rust-0 in a packet").await;
         theirs[0].tell("send-size rust-0 180000").await;
@@ -228,19 +230,20 @@ fn live_together(dialect: impl FnOnce() -> Dialect) {
             node.hears(b"b:of go").await;
         }
 
-        // Push/pull carries the states of applications, too.
+        // Push/pull also carries application state.
         theirs[0].tell("state state of go-0").await;
         let merged = |event: &serde_json::Value| {
             event["event"] == "merge"
                 && event["text"].as_str().is_some_and(|text| text.starts_with("state of rust-"))
         };
         theirs[0].wait("merges a state", merged).await;
-        wait_until("somebody merges a state", || {
+        wait_until("a node merges the state", || {
             ours.iter().any(|node| node.heard.borrow().iter().any(|state| state == "state of go-0"))
         })
         .await;
 
-        // No datagram gets through between two of them, for twenty probes: others are asked, and streams are tried.
+        // Drop all datagrams between two nodes for twenty probe intervals. Indirect probes and the TCP
+        // fallback must prevent any suspicion.
         let incarnations = || {
             let of = |name: &str| ours[1].cluster.view().get(name).unwrap().incarnation;
             [of("rust-0"), of("go-0")]
@@ -248,9 +251,9 @@ fn live_together(dialect: impl FnOnce() -> Dialect) {
         let before = incarnations();
         ours[0].cluster.faults().with(&theirs[0].addr).unwrap().loss(1.0);
         sleep(20 * config().probe_interval).await;
-        assert_eq!(incarnations(), before, "somebody had to say that it is alive");
+        assert_eq!(incarnations(), before, "a node had to refute a suspicion");
 
-        // The loss goes on while others crash.
+        // The packet loss continues while other nodes crash.
         let start = Instant::now();
         ours[2].cluster.shutdown().await;
         for partner in &mut theirs {
@@ -265,7 +268,11 @@ fn live_together(dialect: impl FnOnce() -> Dialect) {
         for node in &ours[..2] {
             wait_until("a node sees a crash", || node.state("go-2") == Some(MemberState::Dead)).await;
         }
-        println!("crashes are seen after {seen:?} there, {:?} here, of {:?}", start.elapsed(), crash(6));
+        println!(
+            "crash detection: Go nodes {seen:?}, Rust nodes {:?}, limit {:?}",
+            start.elapsed(),
+            crash(6)
+        );
         assert!(start.elapsed() < crash(6), "{:?}", start.elapsed());
 
         ours[0].cluster.faults().mend("go-0").unwrap();
@@ -287,89 +294,92 @@ fn live_together(dialect: impl FnOnce() -> Dialect) {
 
 #[test]
 fn mixed_cluster_works_without_options() {
-    live_together(|| Dialect::new("", 0, "", config()));
+    check_mixed_cluster(|| ClusterOptions::new("", 0, "", config()));
 }
 
 #[test]
 fn mixed_cluster_works_with_compression() {
     let config = Config { compress_packets: true, compress_streams: true, ..config() };
-    live_together(|| Dialect::new("", 0, "-compress", config));
+    check_mixed_cluster(|| ClusterOptions::new("", 0, "-compress", config));
 }
 
 #[test]
 fn mixed_cluster_works_with_a_label() {
-    live_together(|| Dialect::new("town", 0, "", config()));
+    check_mixed_cluster(|| ClusterOptions::new("town", 0, "", config()));
 }
 
 #[test]
 fn mixed_cluster_works_with_a_key_of_16_bytes() {
-    live_together(|| Dialect::new("", 16, "", config()));
+    check_mixed_cluster(|| ClusterOptions::new("", 16, "", config()));
 }
 
 #[test]
 fn mixed_cluster_works_with_a_key_of_24_bytes() {
-    live_together(|| Dialect::new("", 24, "", config()));
+    check_mixed_cluster(|| ClusterOptions::new("", 24, "", config()));
 }
 
 #[test]
 fn mixed_cluster_works_with_a_key_of_32_bytes() {
-    live_together(|| Dialect::new("", 32, "", config()));
+    check_mixed_cluster(|| ClusterOptions::new("", 32, "", config()));
 }
 
 #[test]
 fn mixed_cluster_works_with_a_key_a_label_and_compression() {
-    live_together(|| Dialect::new("town", 32, "-compress", config()));
+    check_mixed_cluster(|| ClusterOptions::new("town", 32, "-compress", config()));
 }
 
 #[test]
 fn mixed_cluster_works_with_protocol_version_5() {
-    live_together(|| Dialect::new("", 0, "-protocol 5", Config { hashicorp_protocol: 5, ..config() }));
+    check_mixed_cluster(|| {
+        ClusterOptions::new("", 0, "-protocol 5", Config { hashicorp_protocol: 5, ..config() })
+    });
 }
 
 #[test]
 fn the_longest_message_arrives_and_a_longer_one_is_refused() {
-    with_others(async {
+    run_interop(async {
         for (key, longest) in [(0, 20 << 20), (32, (20 << 20) - 47)] {
-            // With the profile `lan` the Go program gives a stream ten seconds, not one.
+            // With the `lan` profile, the Go program's stream timeout is ten seconds instead of one.
             let config = Config { compress_streams: false, ..config() };
-            let dialect = Dialect::new("", key, "-profile lan", config);
-            let node = Node::start("rust", &dialect).await;
-            let mut partner = Partner::start("go", &dialect.flags).await;
+            let options = ClusterOptions::new("", key, "-profile lan", config);
+            let node = Node::start("rust", &options).await;
+            let mut partner = Partner::start("go", &options.flags).await;
             node.cluster.join(&[&partner.addr.to_string()]).await.unwrap();
             let peer = node.cluster.peer(&node.cluster.view().get("go").unwrap().id).unwrap();
             let refused = peer.send_bytes(vec![b'x'; longest + 1].into()).err();
             assert_eq!(refused, Some(SendError::TooLarge { len: longest + 1, max: longest }));
             peer.send_bytes(vec![b'x'; longest].into()).unwrap().await.unwrap();
-            partner.wait("hears the longest message", |event| event["len"] == longest).await;
+            partner.wait("receives the longest message", |event| event["len"] == longest).await;
         }
     });
 }
 
 #[test]
 fn a_joiner_is_let_in_where_members_of_another_version_are_gone() {
-    with_others(async {
-        // They speak 1, which this node understands, and the joiner does not.
+    run_interop(async {
+        // The old Go nodes use delegate protocol 1, which the Rust node supports but the joining node does
+        // not.
         let delegate_version = VersionRange { min: 0, max: 1, current: 0 };
         let config = Config { delegate_version, gossip_to_the_dead_time: ms(500), ..config() };
-        let dialect = Dialect::new("", 0, "", config);
-        let node = Node::start("rust", &dialect).await;
-        let old = [&dialect.flags[..], &["-delegate-protocol".into(), "1".into()]].concat();
+        let options = ClusterOptions::new("", 0, "", config);
+        let node = Node::start("rust", &options).await;
+        let old = [&options.flags[..], &["-delegate-protocol".into(), "1".into()]].concat();
         let [mut leaves, mut crashes] =
             [Partner::start("leaves", &old).await, Partner::start("crashes", &old).await];
         for partner in [&mut leaves, &mut crashes] {
             partner.tell(&format!("join {}", node.addr())).await;
         }
-        wait_until("all are there", || node.cluster.view().alive_count() == 3).await;
+        wait_until("all nodes have joined", || node.cluster.view().alive_count() == 3).await;
         leaves.tell("leave").await;
-        wait_until("one has left", || node.state("leaves") == Some(MemberState::Left)).await;
+        wait_until("the first old node has left", || node.state("leaves") == Some(MemberState::Left)).await;
         drop(crashes);
-        for (name, missed) in [("first", "is missed"), ("second", "is dead")] {
-            wait_until(&format!("the other one {missed}"), || match node.state("crashes") {
+        for (name, missed) in [("first", "is suspected"), ("second", "is dead")] {
+            wait_until(&format!("the crashed node {missed}"), || match node.state("crashes") {
                 Some(MemberState::Suspect) => name == "first",
                 state => state == Some(MemberState::Dead),
             })
             .await;
-            let mut joiner = Partner::start(name, &dialect.flags).await;
+            let mut joiner = Partner::start(name, &options.flags).await;
             joiner.tell(&format!("join {}", node.addr())).await;
             sees(&mut joiner, |seen| seen.len() == 2).await;
             joiner.tell("leave").await;
@@ -379,11 +389,11 @@ fn a_joiner_is_let_in_where_members_of_another_version_are_gone() {
 
 #[test]
 fn a_change_of_keys_under_traffic_loses_nobody() {
-    with_others(async {
-        let dialect = Dialect::new("", 16, "", config());
-        let (ours, mut theirs) = meet(&dialect).await;
-        // All of ours share this ring.
-        let (ring, old) = (dialect.ring.clone().unwrap(), dialect.ring.clone().unwrap().list().remove(0));
+    run_interop(async {
+        let options = ClusterOptions::new("", 16, "", config());
+        let (ours, mut theirs) = meet(&options).await;
+        // All Rust nodes share this keyring.
+        let (ring, old) = (options.ring.clone().unwrap(), options.ring.clone().unwrap().list().remove(0));
         let new = Key::from_bytes(&[9; 32]).unwrap();
         let words = [("key-add", &new), ("key-use", &new), ("key-remove", &old)];
         for (step, (word, key)) in words.into_iter().enumerate() {
@@ -417,9 +427,9 @@ fn a_change_of_keys_under_traffic_loses_nobody() {
 
 #[test]
 fn a_minute_of_joins_and_leaves_ends_in_agreement() {
-    with_others(async {
-        let dialect = Dialect::new("", 0, "", config());
-        let (ours, theirs) = meet(&dialect).await;
+    run_interop(async {
+        let options = ClusterOptions::new("", 0, "", config());
+        let (ours, theirs) = meet(&options).await;
         let (mut ours, mut theirs) = (Vec::from(ours), Vec::from(theirs));
         let start = Instant::now();
         for round in 3.. {
@@ -427,13 +437,14 @@ fn a_minute_of_joins_and_leaves_ends_in_agreement() {
                 break;
             }
             let (rust, go) = (format!("rust-{round}"), format!("go-{round}"));
-            let node = Node::start(&rust, &dialect).await;
+            let node = Node::start(&rust, &options).await;
             node.cluster.join(&[&theirs[0].addr.to_string()]).await.unwrap();
             ours.push(node);
-            let mut partner = Partner::start(&go, &dialect.flags).await;
+            let mut partner = Partner::start(&go, &options.flags).await;
             partner.tell(&format!("join {}", ours[0].addr())).await;
             theirs.push(partner);
-            // The first of each kind stay. Each second time the others go without a leave message.
+            // The first node of each implementation stays. In every second round, the departing nodes crash
+            // instead of leaving.
             let (node, mut partner) = (ours.remove(1), theirs.remove(1));
             if round % 2 == 0 {
                 node.cluster.leave(SOON).await.unwrap();
@@ -451,7 +462,7 @@ fn a_minute_of_joins_and_leaves_ends_in_agreement() {
         for node in &ours {
             let name = |member: &Arc<Member>| member.name().to_owned();
             let seen = || node.cluster.view().alive().map(name).collect::<BTreeSet<_>>();
-            wait_until("a node sees just those that are there", || seen() == expected).await;
+            wait_until("a node sees exactly the running members", || seen() == expected).await;
         }
         for partner in &mut theirs {
             sees(partner, |seen| *seen == expected).await;

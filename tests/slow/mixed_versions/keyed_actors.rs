@@ -8,26 +8,27 @@ use serde_json::{Value, json};
 
 use super::replicas::{REPLICAS, Replicas, Version};
 
-/// Each host gets more concurrent requests than it answers directly, so both paths of a result are used.
+/// Large enough that each host receives more concurrent requests than it answers directly, which exercises
+/// both reply paths.
 const ACCOUNTS: usize = 200;
 
 const SLOTS: u64 = 1024;
 
-/// Longer than a new replica waits before it claims a job that it believes to be free. After this delay, a replica
-/// that does not recognise the claim of the other version runs the job too.
+/// Longer than a new replica waits before claiming a job that appears to be free. After this delay, a replica
+/// that does not recognize the other version's claim would also be running the job.
 const JOB_CLAIM_DELAY: Duration = Duration::from_millis(1500);
 
 struct Bank {
     replicas: Replicas,
     /// The balance that each account must have.
     balance: u64,
-    /// The latest fencing token of each account, and that of the job. They are `None` without a register.
+    /// The latest fencing tokens of the accounts and of the job. The tokens are `None` without a register.
     account_terms: Vec<Option<u64>>,
     job_term: Option<u64>,
 }
 
 impl Bank {
-    /// Starts three replicas of the release.
+    /// Starts three replicas of release 0.1.2.
     fn start(mut replicas: Replicas) -> Self {
         for number in REPLICAS {
             replicas.start(number, Version::Released);
@@ -61,7 +62,8 @@ impl Bank {
         self.replicas.running().into_iter().map(name).collect()
     }
 
-    /// The balances are right only if all replicas agree on the placement, and each move has kept the state.
+    /// Deposits into every account through one replica. The balances are correct only if all replicas agree
+    /// on the placement and every handoff preserved the state.
     fn deposit_through(&mut self, number: usize) {
         self.balance += 1;
         let receipts = self.replicas.call(number, json!({ "command": "deposit", "accounts": ACCOUNTS }));
@@ -123,7 +125,7 @@ fn numbered_actors_and_a_job_survive_a_rolling_upgrade_of_their_raft_voters() {
 #[ignore = "requires the released programs, which tests/released/run builds"]
 fn fencing_tokens_keep_growing_after_the_register_files_of_the_release_are_reopened() {
     let mut bank = Bank::start(Replicas::with_voters());
-    // A move raises the register's number above the one that a new, empty register would reach.
+    // Moving actors raises the register's version above the value that a new, empty register would reach.
     bank.replace(0, Version::Released);
     let (last_terms, last_job_term) = (bank.account_terms.clone(), bank.job_term);
     for number in REPLICAS {

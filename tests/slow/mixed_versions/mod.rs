@@ -1,4 +1,5 @@
-//! Nodes of released versions and of today's in one cluster. `tests/released/run` builds the released programs, and runs this.
+//! Clusters that mix released versions with the current code. `tests/released/run` builds the released
+//! programs and runs these tests.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -21,13 +22,13 @@ fn released(program: &str, version: &str) -> PathBuf {
     Path::new(&dir).join(version).join(program)
 }
 
-/// A file of one node in the directory of a test.
+/// Returns the path of a node's file in the test's directory.
 fn file(dir: &Directory, number: usize, what: &str) -> PathBuf {
     dir.file(&format!("{}.{what}", name(number)))
 }
 
-/// Waits until a rejoin file names these nodes, so that they are found again if its own is killed now.
-fn remembers(file: &Path, nodes: impl IntoIterator<Item = usize>) {
+/// Waits until a rejoin file lists these nodes, so that the file's owner can rejoin after being killed.
+fn wait_for_rejoin_file(file: &Path, nodes: impl IntoIterator<Item = usize>) {
     let lines: Vec<_> = nodes.into_iter().map(|number| format!(" {}\n", name(number))).collect();
     let deadline = Instant::now() + NEWS;
     loop {

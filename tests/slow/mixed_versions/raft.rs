@@ -1,4 +1,5 @@
-//! Raft voters of release 0.1.2 and of the current code: replication between them, and the files of the release.
+//! Raft replication between voters of release 0.1.2 and of the current code, and compatibility with that
+//! release's files.
 
 use memberlist_full_tests::agents::name;
 use serde_json::{Value, json};
@@ -27,7 +28,7 @@ impl Journal {
         assert_eq!(self.replicas.call(number, command), self.length);
     }
 
-    /// Appends until each running voter has replaced the entries that it has now by a snapshot.
+    /// Appends entries until each running voter has compacted its current entries into a snapshot.
     fn append_until_compacted(&mut self, number: usize) {
         let names: Vec<_> = self.replicas.running().into_iter().map(name).collect();
         let logs = |status: &Value, end: &str| -> Vec<Option<u64>> {
@@ -68,7 +69,7 @@ fn replicate(leader: Version, follower: Version) {
     journal.append_through(1, 3);
     journal.check();
 
-    // Now voter 2 has missed entries, so all reads come from what voter 1 has received.
+    // Voter 2 has missed entries, so all reads depend on the data that voter 1 received.
     journal.replicas.leave(0);
     journal.replicas.start(2, leader);
     assert_eq!(journal.replicas.wait_for_voters()["leader"], name(1));

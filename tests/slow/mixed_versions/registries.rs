@@ -1,6 +1,8 @@
-//! Registries of a release and of today's version: nodes see the same entries, ask each other's actors, have one holder
-//! of a name, and hear each message of a topic or that it is missing; while nodes leave, are killed, and are upgraded with the
-//! files that they have kept.
+//! Registries of a release and of the current code in one cluster.
+//!
+//! Nodes must see the same entries, reach each other's actors, and agree on one holder of a claimed name.
+//! Each topic message must be delivered or reported as missed. Meanwhile nodes leave, are killed, and are
+//! upgraded with their existing files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,28 +14,29 @@ use memberlist_tests::directory::Directory;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use super::{file, released, remembers};
+use super::{file, released, wait_for_rejoin_file};
 
 const KEY: &str = "000102030405060708090a0b0c0d0e0f";
 const SPARE_KEY: &str = "101112131415161718191a1b1c1d1e1f";
 
-/// The messages that each node publishes at a time.
-const MANY: usize = 50;
+/// The number of messages that each node publishes per round.
+const MESSAGES_PER_ROUND: usize = 50;
 
-/// How long nodes have to agree before they count as agreed.
-const CALM: Duration = Duration::from_secs(1);
+/// How long the nodes must keep agreeing to count as converged.
+const STABLE_PERIOD: Duration = Duration::from_secs(1);
 
 struct Mixed {
     agents: Agents,
     released: PathBuf,
-    /// The nodes that run, and whether each is of the release.
+    /// The running nodes, and whether each runs the released version.
     running: BTreeMap<usize, bool>,
     dir: Directory,
     rounds: usize,
 }
 
 impl Mixed {
-    /// Starts a node, which knows the key and a seed or, without one, what its files say.
+    /// Starts a node. A node without a seed reads the key and its peers from its files, unless it is the
+    /// first node.
     fn start(&mut self, number: usize, old: bool, seed: Option<usize>) {
         let program = if old { &self.released } else { Path::new(env!("CARGO_BIN_EXE_registry")) };
         let [keys, members] = ["keys", "members"].map(|what| file(&self.dir, number, what));
@@ -46,7 +49,7 @@ impl Mixed {
         self.running.insert(number, old);
     }
 
-    /// The entries that each running node has printed last.
+    /// Returns the entries that each running node printed most recently.
     fn entries(&mut self) -> BTreeMap<usize, BTreeSet<String>> {
         let all = self.agents.said(0, "entries").into_iter();
         let names = |line: Value| serde_json::from_value(line["entries"].clone()).unwrap();
@@ -54,7 +57,8 @@ impl Mixed {
         last.into_iter().filter(|(number, _)| self.running.contains_key(number)).collect()
     }
 
-    /// Has all claim a name, and waits until they agree: on the actors and subscriptions of those that run, and on one holder.
+    /// Makes all nodes claim a name, then waits until they agree on one holder and on the running nodes'
+    /// actors and subscriptions.
     fn agree(&mut self, when: &str, within: Duration) {
         let expected: BTreeSet<_> = self
             .running
@@ -74,27 +78,28 @@ impl Mixed {
             match since {
                 _ if !agreed => {
                     since = None;
-                    // Those who have lost the name, and those who could not have it, try again.
+                    // Nodes that lost the name or failed to claim it retry.
                     self.running.keys().for_each(|number| self.agents.tell(*number, "claim"));
                 }
                 None => since = Some(Instant::now()),
-                Some(since) if since.elapsed() >= CALM => break,
+                Some(since) if since.elapsed() >= STABLE_PERIOD => break,
                 Some(_) => {}
             }
-            assert!(begin.elapsed() < within, "{when} they do not agree: {entries:#?}");
+            assert!(begin.elapsed() < within, "{when}: the nodes do not agree: {entries:#?}");
             sleep(Duration::from_millis(100));
         }
         println!("{when}: agreed after {:?}", begin.elapsed());
     }
 
-    /// Has each node ask the actors of all, and publish messages, of which each node hears each or is told that it is missing.
+    /// Makes each node ask the actors of all nodes and publish messages. Checks that every node receives each
+    /// message or is notified that it missed the message.
     fn talk(&mut self) {
         self.rounds += 1;
         let (from, round) = (self.agents.now(), self.rounds);
         let running: Vec<_> = self.running.keys().copied().collect();
         for number in &running {
             self.agents.tell(*number, "ask");
-            (0..MANY).for_each(|i| self.agents.tell(*number, &format!("news {round} {i:03}")));
+            (0..MESSAGES_PER_ROUND).for_each(|i| self.agents.tell(*number, &format!("news {round} {i:03}")));
         }
         let names: Value = running.iter().map(|number| name(*number)).collect();
         let answered = |line: &Value| line["event"] == "answers" && line["answers"] == names;
@@ -116,20 +121,23 @@ impl Mixed {
                 *count.entry(number).or_default() +=
                     usize::try_from(line["count"].as_u64().unwrap()).unwrap();
             }
-            let all = running.len() * MANY;
+            let all = running.len() * MESSAGES_PER_ROUND;
             if heard.len() == running.len().pow(2) && running.iter().all(|number| count[number] == all) {
                 break;
             }
-            assert!(begin.elapsed() < NEWS, "of {all} messages each heard or missed {count:?}");
+            assert!(
+                begin.elapsed() < NEWS,
+                "expected {all} received or missed messages per node, got {count:?}"
+            );
             sleep(Duration::from_millis(20));
         }
     }
 
-    /// The keys that a node has told last.
+    /// Returns the keys in the node's latest event of this kind.
     fn keys(&mut self, number: usize, event: &str) -> Value {
         let mut told = self.agents.said(0, event);
         told.retain(|(teller, _)| *teller == number);
-        told.pop().expect("it has told its keys").1["keys"].clone()
+        told.pop().expect("the node should have reported its keys").1["keys"].clone()
     }
 
     fn leave(&mut self, number: usize) {
@@ -140,13 +148,13 @@ impl Mixed {
 }
 
 #[test]
-#[ignore = "it needs the released program: tests/released/run builds it"]
+#[ignore = "requires the released programs, which tests/released/run builds"]
 fn released_registries_and_todays_agree_through_upgrades() {
     agree_through_upgrades("0.1.1");
 }
 
 #[test]
-#[ignore = "it needs the released program: tests/released/run builds it"]
+#[ignore = "requires the released programs, which tests/released/run builds"]
 fn registries_of_0_1_2_and_todays_agree_through_upgrades() {
     agree_through_upgrades("0.1.2");
 }
@@ -156,7 +164,7 @@ fn agree_through_upgrades(version: &str) {
     let (agents, dir) = (Agents::default(), Directory::new());
     let mut mixed = Mixed { agents, released, running: BTreeMap::new(), dir, rounds: 0 };
 
-    // Each version joins through the other.
+    // Current nodes join through released nodes, and vice versa.
     for (number, old, seed) in [(0, true, None), (1, false, Some(0)), (2, true, Some(1)), (3, false, Some(2))]
     {
         mixed.start(number, old, seed);
@@ -169,16 +177,16 @@ fn agree_through_upgrades(version: &str) {
         mixed.agree("after a leave", NEWS);
         mixed.talk();
         mixed.start(number, number == 0, Some(1));
-        mixed.agree("after it has come back", NEWS);
+        mixed.agree("after a rejoin", NEWS);
     }
 
-    // One of the release is killed and upgraded: all that it is told is where its files are.
+    // Kill a released node and upgrade it. The upgraded node gets only the paths of its files.
     let from = mixed.agents.now();
     mixed.agents.tell(2, &format!("key {SPARE_KEY}"));
-    mixed.agents.wait("its keys are kept", from, [2], NEWS, |line| line["event"] == "keys");
+    mixed.agents.wait("the keys are saved", from, [2], NEWS, |line| line["event"] == "keys");
     let keys = mixed.keys(2, "keys");
     assert_eq!(keys.as_array().map(Vec::len), Some(2));
-    remembers(&file(&mixed.dir, 2, "members"), [0, 1, 3]);
+    wait_for_rejoin_file(&file(&mixed.dir, 2, "members"), [0, 1, 3]);
     mixed.agents.signal(2, Signal::SIGKILL);
     mixed.agents.end(2);
     mixed.running.remove(&2);

@@ -26,12 +26,13 @@ pub enum Version {
 pub struct Replicas {
     agents: Agents,
     running: BTreeMap<usize, Version>,
-    /// Holds the Raft files, if the replicas are voters.
+    /// The directory for the Raft files, if the replicas are voters.
     raft_dir: Option<Directory>,
 }
 
 impl Replicas {
-    /// Returns a cluster whose replicas run Raft voters, numbered keyed actors and a numbered job.
+    /// Returns a cluster whose replicas run Raft voters, with fenced placement for the keyed actors and the
+    /// job.
     pub fn with_voters() -> Self {
         Self { raft_dir: Some(Directory::new()), ..Self::default() }
     }
@@ -113,7 +114,8 @@ impl Replicas {
         replies[0][0].take()
     }
 
-    /// Retries and anti-entropy can hide that one type of message no longer works, but this counter cannot.
+    /// Asserts that no replica dropped an undecodable message. Retries and anti-entropy can hide a broken
+    /// message type, but the drop counter reveals it.
     pub fn assert_all_messages_were_decoded(&mut self) {
         for (number, dropped) in self.running().into_iter().zip(self.call_all("dropped")) {
             assert_eq!(dropped["undecodable"], 0, "{} could not decode messages of a peer", name(number));

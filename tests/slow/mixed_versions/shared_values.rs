@@ -11,7 +11,8 @@ use super::replicas::{REPLICAS, Replicas, Version, poll};
 /// What the replicas have written so far.
 #[derive(Default)]
 struct Expected {
-    /// The label of each replica's latest write, which removes the label of its previous write.
+    /// The label of each replica's latest write. Each write removes the label of that replica's previous
+    /// write.
     labels: BTreeMap<usize, String>,
     latest: Option<String>,
     writes: usize,
@@ -104,13 +105,14 @@ impl Keys {
     }
 }
 
-/// `first` writes alone, `second` fills its copy, both write, and `first` hands the map over.
+/// Checks replication between two holders: `first` writes alone, `second` fetches a copy, both write, and
+/// `first` hands the map off.
 fn replicate(first: Holder, second: Holder) {
     let (mut replicas, mut keys) = (Replicas::default(), Keys::default());
     start_holder(&mut replicas, 0, first);
     keys.write(&mut replicas, 0, 4_000);
     start_holder(&mut replicas, 1, second);
-    assert!(keys.is_on(&mut replicas, 1), "{second:?} was not filled when it had opened the map");
+    assert!(keys.is_on(&mut replicas, 1), "{second:?} had an incomplete copy after opening the map");
 
     for (writer, reader, holder) in [(1, 0, second), (0, 1, first)] {
         // A few writes travel by gossip, and many over a link.

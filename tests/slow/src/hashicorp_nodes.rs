@@ -1,5 +1,5 @@
-//! Nodes of the real memberlist, as processes: the Go program in `tests/slow/interop/go`, built here, and the clients that
-//! Debian has.
+//! Runs HashiCorp memberlist nodes as child processes: the Go program in `tests/slow/interop/go`, which is
+//! built on demand, and Debian's Serf and Alertmanager.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,39 +15,41 @@ use tokio::time::timeout;
 
 pub use memberlist_full_tests::process::Process;
 
-/// Time for anything that does happen, on a slow machine.
+/// Timeout for an expected event, long enough for a slow machine.
 pub const SOON: Duration = Duration::from_secs(30);
 
-/// Whether tests may start programs of others. If not, the reason is printed, once.
+/// Returns whether tests may start third-party programs. If not, prints the reason once.
 pub fn allowed() -> bool {
     static ALLOWED: OnceLock<bool> = OnceLock::new();
     *ALLOWED.get_or_init(|| {
         let asked = std::env::var("INTEROP").is_ok_and(|asked| !asked.is_empty() && asked != "0");
         if !asked {
-            // Not `eprintln!`, which nobody sees of a test that passes.
+            // The test harness would capture `eprintln!` and hide it for a passing test.
             let _ = writeln!(
                 std::io::stderr(),
-                "interop: left out; with INTEROP=1 nodes of HashiCorp's memberlist take part, which needs Go, and Serf \
-                 and Alertmanager, which needs Debian's packages serf and prometheus-alertmanager"
+                "interop: skipped; set INTEROP=1 to test against HashiCorp's memberlist (requires \
+                    Go), Serf and Alertmanager (require the Debian packages serf and \
+                    prometheus-alertmanager)"
             );
         }
         asked
     })
 }
 
-/// An address of loopback that no other test of this process has. Clusters without labels must not
-/// get each other's ports: a node that tries to reconnect to a dead member would find the other
-/// cluster.
+/// Returns a loopback address that no other test in this process uses.
+///
+/// Unlabelled clusters must not reuse each other's ports, because a node that reconnects to a dead member
+/// would join the other cluster.
 pub fn host() -> Ipv4Addr {
     static NEXT: AtomicU8 = AtomicU8::new(1);
     Ipv4Addr::new(127, 0, 7, NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// The Go program, freshly built.
+/// Builds the Go program once and returns its path.
 fn program() -> &'static PathBuf {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| {
-        let exe = std::env::current_exe().expect("this test has a path");
+        let exe = std::env::current_exe().expect("the test binary should have a path");
         let program = exe.with_file_name("memberlist-partner");
         let built = Command::new("go")
             .args(["build", "-o"])
@@ -57,7 +59,7 @@ fn program() -> &'static PathBuf {
             .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/interop/go"))
             .status()
             .expect("INTEROP=1 needs Go");
-        assert!(built.success(), "the Go program does not build");
+        assert!(built.success(), "failed to build the Go program");
         program
     })
 }
@@ -66,20 +68,20 @@ fn program() -> &'static PathBuf {
 pub struct Partner {
     process: Process,
     lines: mpsc::UnboundedReceiver<String>,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its address.
+    /// The node's address.
     pub addr: SocketAddr,
-    /// The events so far.
+    /// The events received so far.
     pub events: Vec<Value>,
 }
 
 impl Partner {
-    /// Starts it on loopback, with further flags.
+    /// Starts a node on loopback with additional flags.
     ///
     /// # Panics
     ///
-    /// If it does not start.
+    /// Panics if the node does not start.
     pub async fn start(name: &str, flags: &[String]) -> Self {
         let (sender, lines) = mpsc::unbounded_channel();
         let mut command = Command::new(program());
@@ -94,21 +96,21 @@ impl Partner {
 
     async fn next(&mut self) -> Option<Value> {
         let line = timeout(SOON, self.lines.recv()).await.ok()??;
-        Some(serde_json::from_str(&line).unwrap_or_else(|_| panic!("no JSON: {line}")))
+        Some(serde_json::from_str(&line).unwrap_or_else(|_| panic!("invalid JSON: {line}")))
     }
 
-    /// Waits for an event. Earlier events count, too.
+    /// Returns the first event that satisfies `wanted`, waiting for one if necessary.
     ///
     /// # Panics
     ///
-    /// If it does not come.
+    /// Panics if no such event arrives.
     pub async fn wait(&mut self, what: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         if let Some(event) = self.events.iter().find(|event| wanted(event)) {
             return event.clone();
         }
         loop {
             let Some(event) = self.next().await else {
-                panic!("{} never says that it {what}; so far {:#?}", self.name, self.events);
+                panic!("timed out waiting until {} {what}; events so far: {:#?}", self.name, self.events);
             };
             self.events.push(event.clone());
             if wanted(&event) {
@@ -117,18 +119,18 @@ impl Partner {
         }
     }
 
-    /// Waits until it has received these bytes of a user.
+    /// Waits until the node has received a user message with this text.
     pub async fn hears(&mut self, text: &str) {
-        self.wait(&format!("hears {text:?}"), |event| event["text"] == text).await;
+        self.wait(&format!("receives {text:?}"), |event| event["text"] == text).await;
     }
 
-    /// Sends it a command, and waits for the answer.
+    /// Sends a command to the node and waits for the reply.
     ///
     /// # Panics
     ///
-    /// If there is none, or it is an error.
+    /// Panics if the node does not reply or replies with an error.
     pub async fn tell(&mut self, command: &str) -> Value {
-        writeln!(self.process.input(), "{command}").expect("it listens");
+        writeln!(self.process.input(), "{command}").expect("the node should accept commands");
         loop {
             let event = self.next().await.unwrap_or_else(|| panic!("{}: no answer to {command}", self.name));
             if event["event"] == "done" {
@@ -139,7 +141,7 @@ impl Partner {
         }
     }
 
-    /// The members that it holds for alive, by name, each with its metadata.
+    /// Returns the name and metadata of each member that the node considers alive, sorted by name.
     pub async fn members(&mut self) -> Vec<(String, String)> {
         let answer = self.tell("members").await;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

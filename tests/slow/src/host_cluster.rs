@@ -1,4 +1,5 @@
-//! A cluster of agents, one on each host of a network that can be cut, and their events.
+//! A cluster with one agent on each host of a network that can be partitioned, and a record of the agents'
+//! events.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -16,11 +17,11 @@ use crate::netns::Network;
 use memberlist_full_tests::process::{Process, read_lines};
 use memberlist_full_tests::programs;
 
-/// Time for all agents to start and find each other on a slow machine, without faults of the network.
-const MEET: Duration = Duration::from_secs(60);
+/// Timeout for all agents to start and form a cluster on a slow machine, without network faults.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The command that starts the example `agent` on a host: freshly built, or an older one. It broadcasts
-/// each line of its input. The arguments of `more` replace the same ones before.
+/// Returns the command that starts `program`, a build of the `agent` example, on a host. The agent broadcasts
+/// each line of its input. Arguments in `more` override the defaults.
 pub fn agent(network: &Network, host: usize, program: &Path, more: &str) -> Command {
     let mut command = network.exec(host, program);
     command.args(["--name", &name(host), "--bind", &network.addr(host)]);
@@ -32,7 +33,7 @@ pub fn agent(network: &Network, host: usize, program: &Path, more: &str) -> Comm
     command
 }
 
-/// The command that starts Serf's agent on a host, with its own settings for a LAN.
+/// Returns the command that starts a Serf agent on a host, with Serf's default LAN settings.
 pub fn serf(network: &Network, host: usize) -> Command {
     let mut command = network.exec(host, "serf");
     command.args(["agent", "-node", &name(host), "-bind", &network.addr(host)]);
@@ -65,12 +66,12 @@ struct Line {
 enum What {
     /// An event.
     Said(Value),
-    /// A line of the log.
+    /// A log line.
     Logged(String),
 }
 
 impl What {
-    /// Reads a line. The events in Serf's log become those that our agent prints.
+    /// Parses an output line. Events in Serf's log are converted to the format of the `agent` example.
     fn read(line: String) -> Self {
         if let Ok(said) = serde_json::from_str(&line) {
             return Self::Said(said);
@@ -86,15 +87,15 @@ impl What {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Held {
-    /// Alive.
+    /// The member is alive.
     Alive,
-    /// Suspected.
+    /// The member is suspected or unreachable.
     Suspect,
-    /// Dead.
+    /// The member has been declared dead.
     Dead,
 }
 
-/// All hosts with their agents, and the lines that these have printed.
+/// The hosts, their agents, and the history of all lines that the agents have printed.
 pub struct Cluster {
     // The agents are dropped before their hosts.
     agents: Vec<Process>,
@@ -102,39 +103,39 @@ pub struct Cluster {
     pub network: Network,
     lines: Receiver<Line>,
     start: Instant,
-    story: Vec<Line>,
+    history: Vec<Line>,
     /// The state of each member, by name, in the view of each host.
     held: BTreeMap<(usize, String), Held>,
 }
 
 impl Cluster {
-    /// Starts `size` agents, and waits until they have found each other.
+    /// Starts `size` agents and waits until they have formed a cluster.
     pub fn meet(network: &str, size: usize) -> Self {
         Self::start(network, size, |_| "").met()
     }
 
-    /// Starts agents that are bound to all addresses of their hosts, and waits until they have
-    /// found each other.
+    /// Starts agents that bind to the wildcard address, and waits until they have formed a cluster.
     pub fn meet_anywhere(network: &str, size: usize) -> Self {
         Self::start(network, size, |_| "--bind 0.0.0.0:7946").met()
     }
 
-    /// Starts `size` agents that look for each other, each with the further arguments of `more`.
+    /// Starts `size` agents without waiting for them to join. `more` returns each host's additional
+    /// arguments.
     pub fn start(network: &str, size: usize, more: impl Fn(usize) -> &'static str) -> Self {
         let command = |network: &Network, host| agent(network, host, &programs::agent(), more(host));
         Self::run(Network::build(network, size), command)
     }
 
-    /// Runs the command of each host, which starts its agent.
+    /// Starts an agent on each host, using the command that `command` returns.
     pub fn run(network: Network, command: impl Fn(&Network, usize) -> Command) -> Self {
         let (sender, lines) = mpsc::channel();
         let agents = (1..=network.hosts).map(|host| start(command(&network, host), host, &sender)).collect();
-        let (start, story, held) = (Instant::now(), Vec::new(), BTreeMap::new());
-        Self { agents, network, lines, start, story, held }
+        let (start, history, held) = (Instant::now(), Vec::new(), BTreeMap::new());
+        Self { agents, network, lines, start, history, held }
     }
 
     fn met(mut self) -> Self {
-        self.wait("all have met", MEET, Cluster::agree);
+        self.wait("the cluster has formed", STARTUP_TIMEOUT, Cluster::agree);
         self
     }
 
@@ -142,7 +143,7 @@ impl Cluster {
         1..=self.network.hosts
     }
 
-    /// All hosts but one.
+    /// Returns all hosts except `host`.
     pub fn others(&self, host: usize) -> impl Iterator<Item = usize> + Clone + use<> {
         self.all().filter(move |other| *other != host)
     }
@@ -154,25 +155,25 @@ impl Cluster {
             .all(|who| self.held.get(&(who, name.clone())) == Some(&held))
     }
 
-    /// Whether all agents hold all others for alive.
+    /// Returns whether every agent considers all its peers alive.
     pub fn agree(&self) -> bool {
         self.all().all(|host| self.hold(self.all(), host, Held::Alive))
     }
 
-    /// Runs a command of the script.
+    /// Runs a `tests/netns` command.
     pub fn netns(&self, words: &str) {
         self.network.run(words);
         eprintln!("{:7.2} s  netns {words}", self.start.elapsed().as_secs_f64());
     }
 
-    /// Pulls the cable of a host for good. Its agent is killed, which nobody else can see: alone, it would
-    /// only take the machine's time from the others.
+    /// Disconnects a host permanently. Also kills the host's agent to save CPU time, which the peers cannot
+    /// observe.
     pub fn unplug(&mut self, host: usize) {
         self.netns(&format!("unplug {host}"));
         self.agents[host - 1].kill().unwrap();
     }
 
-    /// Lets each of these hosts broadcast a line five times, once a second.
+    /// Makes each host broadcast a line once per second, five times.
     pub fn say(&mut self, hosts: &[usize]) {
         for _ in 0..5 {
             for host in hosts {
@@ -182,7 +183,7 @@ impl Cluster {
         }
     }
 
-    /// Lets each of these hosts broadcast many lines at once, so that packets are full.
+    /// Makes each host broadcast a burst of lines, so that packets are full.
     pub fn say_at_once(&mut self, hosts: &[usize], lines: usize) {
         for host in hosts {
             let all = format!("this is host {host}, which has much to say\n").repeat(lines);
@@ -190,37 +191,37 @@ impl Cluster {
         }
     }
 
-    /// Whether one of the hosts `who` has received a broadcast of host `whom`, beginning at a line
-    /// of the story.
+    /// Returns whether any host in `who` has received a broadcast from host `whom` since history position
+    /// `from`.
     pub fn heard(&self, from: usize, who: impl IntoIterator<Item = usize>, whom: usize) -> bool {
         who.into_iter().any(|who| self.lines_heard(from, who, whom) > 0)
     }
 
-    /// The number of broadcasts that one host has received from another one, beginning at a line of
-    /// the story.
+    /// Returns the number of broadcasts that host `who` has received from host `whom` since history position
+    /// `from`.
     pub fn lines_heard(&self, from: usize, who: usize, whom: usize) -> usize {
         let whom = name(whom);
         let heard = |line: &&Line| match &line.what {
             What::Said(said) => line.host == who && said["event"] == "broadcast" && said["from"] == *whom,
             What::Logged(_) => false,
         };
-        self.story[from..].iter().filter(heard).count()
+        self.history[from..].iter().filter(heard).count()
     }
 
-    /// Whether a line in the log of a host has all these words.
+    /// Returns whether a line in the host's log contains all of `words`.
     pub fn logged(&self, host: usize, words: &[&str]) -> bool {
-        self.story.iter().any(|line| match &line.what {
+        self.history.iter().any(|line| match &line.what {
             What::Logged(text) => line.host == host && words.iter().all(|word| text.contains(word)),
             What::Said(_) => false,
         })
     }
 
-    /// Waits until something holds.
+    /// Waits until `holds` returns true. Panics after `within`.
     pub fn wait(&mut self, what: &str, within: Duration, holds: impl Fn(&Self) -> bool) {
         let start = Instant::now();
         let deadline = start + within;
         while !holds(self) {
-            assert!(self.hear(deadline), "within {within:?} it is not so that {what}:\n{}", self.told());
+            assert!(self.hear(deadline), "timed out after {within:?} waiting until {what}:\n{}", self.told());
         }
         eprintln!(
             "{:7.2} s  {what}: after {:.2?} of at most {within:.2?}",
@@ -229,19 +230,19 @@ impl Cluster {
         );
     }
 
-    /// The number of lines of the story so far, which is the position of the next one.
+    /// Returns the history position of the next line.
     pub fn now(&self) -> usize {
-        self.story.len()
+        self.history.len()
     }
 
-    /// Lets time pass. Returns the position of its first line in the story.
+    /// Records output for the given time. Returns the history position at which the recording started.
     pub fn watch(&mut self, time: Duration) -> usize {
-        let (from, deadline) = (self.story.len(), Instant::now() + time);
+        let (from, deadline) = (self.history.len(), Instant::now() + time);
         while self.hear(deadline) {}
         from
     }
 
-    /// Adds the next line to the story. Returns false if none comes before the deadline.
+    /// Appends the next line to the history. Returns false if no line arrives before the deadline.
     fn hear(&mut self, deadline: Instant) -> bool {
         let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
             return false;
@@ -249,13 +250,13 @@ impl Cluster {
         if let What::Said(said) = &line.what {
             let held = match said["event"].as_str().unwrap_or_default() {
                 "joined" | "refuted" => Some(Held::Alive),
-                // Without a member it is the node's event that nobody reaches it.
+                // Without a member, the event means that the agent itself is unreachable.
                 "unreachable" if said["member"].is_null() => None,
                 "suspected" | "unreachable" => Some(Held::Suspect),
                 "dead" => Some(Held::Dead),
-                // Long, and of no use here.
+                // Member lists are long and not needed here.
                 "members" => return true,
-                // Events were lost, and the states here may be wrong.
+                // A snapshot means that events were lost, so the tracked states may be wrong.
                 "snapshot" => panic!("host {} could not keep up", line.host),
                 _ => None,
             };
@@ -263,11 +264,11 @@ impl Cluster {
                 self.held.insert((line.host, said["member"].as_str().unwrap().to_owned()), held);
             }
         }
-        self.story.push(line);
+        self.history.push(line);
         true
     }
 
-    /// The events of a kind, beginning at a line of the story: the host, the member, and the detail.
+    /// Returns the host, member and detail of each event of this kind since history position `from`.
     pub fn said(&self, from: usize, kind: &str) -> Vec<(usize, &str, &str)> {
         let of_kind = self.events(from, kind);
         of_kind
@@ -275,28 +276,28 @@ impl Cluster {
             .collect()
     }
 
-    /// When events of a kind came, beginning at a line of the story, and of which member.
+    /// Returns the time and member of each event of this kind since history position `from`.
     pub fn times(&self, from: usize, kind: &str) -> Vec<(Instant, &str)> {
         self.events(from, kind).filter_map(|(line, said)| Some((line.at, said["member"].as_str()?))).collect()
     }
 
     fn events(&self, from: usize, kind: &str) -> impl Iterator<Item = (&Line, &Value)> {
-        self.story[from..].iter().filter_map(move |line| match &line.what {
+        self.history[from..].iter().filter_map(move |line| match &line.what {
             What::Said(said) if said["event"] == kind => Some((line, said)),
             _ => None,
         })
     }
 
-    /// Whether one of the hosts `who` has logged that one of `whom` answers over streams only.
+    /// Returns whether any host in `who` has logged that a host in `whom` answers pings only over TCP.
     pub fn lost_udp(&self, who: &[usize], whom: &[usize]) -> bool {
         let of = |who: &usize, whom| self.logged(*who, &["check that UDP is not blocked", &name(whom)]);
         who.iter().any(|who| whom.iter().any(|whom| of(who, *whom)))
     }
 
-    /// The whole story as text, for the message of a failed test.
+    /// Formats the whole history for an assertion message.
     pub fn told(&self) -> String {
         let mut text = String::new();
-        for line in &self.story {
+        for line in &self.history {
             let at = line.at.saturating_duration_since(self.start).as_secs_f64();
             let _ = match &line.what {
                 What::Said(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),

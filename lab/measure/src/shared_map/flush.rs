@@ -22,7 +22,7 @@ async fn open(node: &Cluster) -> Result<SharedMap<u64, String>, Error> {
     Ok(node.shared_map_with(NAME, MapOptions::new().ttl(Duration::from_secs(1800))).await?)
 }
 
-/// Another process that holds the map. It ends when its input is closed.
+/// A child process that holds the map. The process exits when its standard input is closed.
 struct Holder {
     process: Child,
     input: ChildStdin,
@@ -43,7 +43,7 @@ impl Holder {
         self.input.write_all(format!("{key}\n").as_bytes())?;
         let mut line = String::new();
         self.output.read_line(&mut line)?;
-        Ok(line.trim().parse().map_err(|_| "a holder process has ended")?)
+        Ok(line.trim().parse().map_err(|_| "a holder process exited unexpectedly")?)
     }
 
     fn stop(mut self) -> Result<(), Error> {
@@ -53,7 +53,7 @@ impl Holder {
     }
 }
 
-/// Reads the seed from the first line of the input, and then looks up one key per line.
+/// Reads the seed from the first line of standard input, then looks up one key per line.
 pub(crate) async fn hold(options: &Options) -> Result<(), Error> {
     let mut lines = std::io::stdin().lines();
     let seed = lines.next().ok_or("the seed is missing")??;

@@ -26,14 +26,14 @@ async fn open(nodes: &[Cluster], options: MapOptions) -> Result<Vec<Map>, Error>
     Ok(maps)
 }
 
-/// A key of `len` bytes. Consecutive numbers give scattered keys.
+/// Returns a key of `len` bytes. Consecutive numbers produce scattered keys.
 fn key(number: usize, len: usize) -> Bytes {
     let mut key = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes().to_vec();
     key.resize(len, 0);
     key.into()
 }
 
-/// Returns whether a write has fitted into the budget.
+/// Returns whether a write fitted into the budget.
 fn fits(written: Result<(), ShareError>) -> Result<bool, ShareError> {
     match written {
         Err(ShareError::Full { .. }) => Ok(false),
@@ -41,7 +41,7 @@ fn fits(written: Result<(), ShareError>) -> Result<bool, ShareError> {
     }
 }
 
-/// All nodes write in turn until the budget is full. Reports the peak memory of the process per node.
+/// Writes from all nodes in turn until the budget is full. Reports the process's peak memory per node.
 pub(super) async fn at_full_budget(options: &Options) -> Result<(bool, Value), Error> {
     const TTL: Duration = Duration::from_secs(4);
     let case = &*options.case;
@@ -49,7 +49,7 @@ pub(super) async fn at_full_budget(options: &Options) -> Result<(bool, Value), E
         "tiny" => (8, 0),
         "large" => (36, 20_000),
         _ if CASES.contains(&case) => (36, 200),
-        _ => return Err(format!("no case {case:?}: there are {CASES:?}").into()),
+        _ => return Err(format!("unknown case {case:?}; expected one of {CASES:?}").into()),
     };
     let nodes = start_cluster(options).await?;
     let budget = MapOptions::new().max_bytes(BUDGET);
@@ -94,8 +94,8 @@ pub(super) async fn at_full_budget(options: &Options) -> Result<(bool, Value), E
     Ok((peak <= 1.5, figures))
 }
 
-/// One node inserts `--count` keys with a short TTL, and waits whenever 1,000 are alive. Reports the
-/// memory of the process after each tenth of the keys.
+/// Inserts `--count` keys with a short TTL from one node, waiting whenever 1,000 keys are live. Reports the
+/// process's memory after each tenth of the keys.
 pub(super) async fn with_short_lived_keys(options: &Options) -> Result<(bool, Value), Error> {
     const ALIVE: usize = 1_000;
     let nodes = start_cluster(options).await?;

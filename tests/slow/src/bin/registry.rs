@@ -1,14 +1,16 @@
-//! `registry --name NAME --bind ADDR`: a node with a registry, which prints what it sees as JSON lines, and does what it reads:
+//! `registry --name NAME --bind ADDR`: a node with a registry. The node prints events as JSON lines and reads
+//! commands from standard input:
 //!
 //! ```text
 //! claim          claims the name `leader`
-//! ask            asks all desks who they are
-//! news TEXT      publishes a text
+//! ask            asks each `desk` actor for its node's name
+//! news TEXT      publishes TEXT to the topic
 //! key HEX        adds a key to the keyring
-//! leave          leaves, and ends
+//! leave          leaves the cluster and exits
 //! ```
 //!
-//! It is compiled against released versions too, and so calls nothing that these do not have, nor any other crate.
+//! This program is also compiled against released versions, so it must use only their APIs and no additional
+//! crates.
 
 use std::fmt::Debug;
 use std::io::{BufRead, Write};
@@ -21,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// The interval at which the node looks for entries that are new or gone.
-const LOOK: Duration = Duration::from_millis(20);
+/// The interval at which the node polls for added or removed entries.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "String")]
@@ -40,14 +42,14 @@ impl PeerMessage for News {
     const KIND: &'static str = "news/1";
 }
 
-/// Prints a JSON object. Plain strings and lists of them look the same in Rust's `Debug` and in JSON.
+/// Prints a JSON object. For plain strings and lists of strings, Rust's `Debug` output is valid JSON.
 fn say(event: &str, fields: &[(&str, &dyn Debug)]) {
     let fields: String = fields.iter().map(|(name, value)| format!(", {name:?}: {value:?}")).collect();
-    // An error means that the parent is gone.
+    // An error means that the parent process has exited.
     let _ = writeln!(std::io::stdout().lock(), "{{\"event\": {event:?}{fields}}}");
 }
 
-/// An actor that all nodes have.
+/// An actor that every node registers.
 struct Desk(String);
 
 impl Actor for Desk {
@@ -71,7 +73,7 @@ impl Handler<TopicEvent<News>> for Desk {
     }
 }
 
-/// The entries that the node knows, each as `name@node`.
+/// Returns the registry's entries, each formatted as `name@node`.
 fn entries(services: &Services) -> Vec<String> {
     let entries = services.list("*").unwrap_or_default();
     let mut texts: Vec<_> =
@@ -137,7 +139,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             say("entries", &[("entries", &now)]);
             known = now;
         }
-        let line = match timeout(LOOK, lines.recv()).await {
+        let line = match timeout(POLL_INTERVAL, lines.recv()).await {
             Ok(Some(line)) => line,
             Ok(None) => break,
             Err(_) => continue,
@@ -158,7 +160,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 say("keys", &[("keys", &keys())]);
             }
             ("leave", _) => break,
-            _ => return Err(format!("what is {line:?}?").into()),
+            _ => return Err(format!("unknown command {line:?}").into()),
         }
     }
     node.leave(Duration::from_secs(5)).await?;

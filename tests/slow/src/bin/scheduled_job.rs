@@ -14,7 +14,8 @@ use actix_memberlist::Cluster;
 use actix_memberlist_services::{PostgresRegister, Run, Schedule, Services, Term};
 use serde_json::json;
 
-/// Long enough that many signals arrive during a run, and short enough that a successor catches up.
+/// The duration of each run. Long enough that many signals arrive during a run, and short enough that a
+/// successor catches up.
 const RUN_DURATION: Duration = Duration::from_millis(400);
 
 const GRACE_PERIOD: Duration = Duration::from_secs(30);

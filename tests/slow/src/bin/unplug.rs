@@ -1,19 +1,23 @@
-//! `unplug`: measures how soon the other hosts know that one is gone. Linux and root are needed:
+//! `unplug`: measures how quickly a cluster detects a disconnected host. Requires Linux and root:
 //!
 //! ```text
 //! cargo run --release -p memberlist-slow-tests --bin unplug -- --hosts 60 --unplug 10
 //! ```
 //!
-//! Each host is a network namespace with an agent (see `tests/netns`). When all have met, the hosts are
-//! unplugged one after the other: their cables are pulled, so that they are silent, and nothing refuses a
-//! packet in their place. Each time the program waits until all others know, and up to a second more. It
-//! prints a line of JSON for each host, in seconds from its unplugging (which itself takes some 0.05 s):
+//! Each host is a network namespace that runs an agent (see `tests/netns`). After the cluster has formed,
+//! hosts are unplugged one at a time. An unplugged host is unresponsive, and packets to it are dropped
+//! without an error. After each host, the program waits until all peers have detected the failure, plus up to
+//! one second.
 //!
-//! - `unreachable`: until the first other agent says so. Older agents and Serf never do
-//! - `first_dead`, `last_dead`: until the first and the last of the others hold it for dead
+//! The program prints one JSON line per host. Times are in seconds from the start of unplugging, which takes
+//! about 0.05 s:
 //!
-//! and one for all: the medians, the slowest, and how many members were called unreachable or dead while
-//! they were plugged in. What happens meanwhile is told on standard error.
+//! - `unreachable`: until the first peer reports the host as unreachable. Older agents and Serf never report
+//!   this.
+//! - `first_dead`, `last_dead`: until the first and the last peer declare the host dead.
+//!
+//! A final line contains the medians, the maximums, and the number of members that were wrongly reported as
+//! unreachable or dead while plugged in. Progress is printed to standard error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -31,23 +35,23 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 const USAGE: &str = "unplug [OPTION]...
-  --hosts N     how many there are, at most 250 [60]
-  --unplug N    how many of them are unplugged [10]
+  --hosts N     number of hosts, at most 250 [60]
+  --unplug N    number of hosts to unplug [10]
   --loss N      each host loses N % of what it sends [0]
   --busy        other processes keep all cores busy
-  --agent PATH  another build of the example `agent` than today's
-  --serf        Serf's agent, with its own settings for a LAN";
+  --agent PATH  use this build of the `agent` example
+  --serf        use Serf's agent with its default LAN settings";
 
-/// Time for all agents to start and find each other.
-const MEET: Duration = secs(300);
+/// Timeout for all agents to start and form a cluster.
+const STARTUP_TIMEOUT: Duration = secs(300);
 
-/// Time in which the agents recover from the start, when all of them wanted the same cores.
-const REST: Duration = secs(10);
+/// The delay that lets the agents recover from CPU contention during startup.
+const SETTLE_TIME: Duration = secs(10);
 
-/// Time in which all others have to know of a host that is gone.
-const KNOWN: Duration = secs(300);
+/// Timeout for all peers to detect an unplugged host.
+const DETECTION_TIMEOUT: Duration = secs(300);
 
-/// The times that are measured for each host, by their names in JSON.
+/// The JSON keys of the times measured for each host.
 const TIMES: [&str; 3] = ["unreachable", "first_dead", "last_dead"];
 
 struct Options {
@@ -72,11 +76,11 @@ fn options(mut words: impl Iterator<Item = String>) -> Option<Options> {
             _ => return None,
         }
     }
-    // One has to be left that can know of the last.
+    // At least one host must remain to detect the last failure.
     (options.unplug < options.hosts).then_some(options)
 }
 
-/// The hosts with their agents, which have met.
+/// Builds the hosts, starts their agents, and waits until the cluster has formed.
 fn meet(options: &Options) -> Cluster {
     let ours = || options.agent.clone().unwrap_or_else(programs::agent);
     let program = (!options.serf).then(ours);
@@ -89,22 +93,25 @@ fn meet(options: &Options) -> Cluster {
         Some(program) => agent(network, host, program, ""),
         None => serf(network, host),
     });
-    cluster.wait("all have met", MEET, Cluster::agree);
+    cluster.wait("the cluster has formed", STARTUP_TIMEOUT, Cluster::agree);
     cluster
 }
 
-/// One busy loop more than there are cores. They run on a host, so that they end with it in any case.
+/// Starts one more busy loop than there are cores. The loops run on a host, so removing the network always
+/// kills them.
 fn busy(network: &Network) -> Vec<Process> {
     let cores = available_parallelism().map_or(1, usize::from);
     let spin = |_| Process::start(network.exec(1, "sh").args(["-c", "while :; do :; done"]));
     (0..=cores).map(spin).collect()
 }
 
-/// Unplugs the last host that is left, and waits until all others know.
+/// Unplugs the highest-numbered remaining host and waits until all peers declare it dead.
 fn unplug(cluster: &mut Cluster, host: usize) -> [Option<f64>; TIMES.len()] {
     let (from, start) = (cluster.now(), Instant::now());
     cluster.unplug(host);
-    cluster.wait("all others know", KNOWN, |cluster| cluster.hold(1..host, host, Held::Dead));
+    cluster.wait("all peers declare the host dead", DETECTION_TIMEOUT, |cluster| {
+        cluster.hold(1..host, host, Held::Dead)
+    });
     let name = name(host);
     let after = |kind| {
         let mut times = cluster.times(from, kind);
@@ -128,10 +135,10 @@ fn main() -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    let mut rng = Xoshiro256PlusPlus::try_from_rng(&mut SysRng).expect("the system has random numbers");
+    let mut rng = Xoshiro256PlusPlus::try_from_rng(&mut SysRng).expect("the system RNG should be available");
     let mut cluster = meet(&options);
     let _busy = options.busy.then(|| busy(&cluster.network));
-    let from = cluster.watch(REST);
+    let from = cluster.watch(SETTLE_TIME);
 
     let (mut gone, mut measured) = (BTreeMap::new(), Vec::new());
     for host in (1..=options.hosts).rev().take(options.unplug) {

@@ -1,4 +1,4 @@
-//! Keyed actors whose balances exist only in memory, so a balance survives a move only by a hand-over.
+//! Keyed actors whose balances exist only in memory, so a balance survives a move only through a handoff.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use tokio::time::sleep;
 
 use crate::{Result, TIMEOUT};
 
-/// Makes requests pile up at a host, which then returns some results in separate messages.
+/// A handler delay that makes requests pile up at a host, which then returns some results in separate
+/// messages.
 const HANDLER_DURATION: Duration = Duration::from_millis(200);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -25,8 +26,8 @@ struct Deposit {
 #[rtype(result = "()")]
 struct Balance(u64);
 
-// cargo-semver-checks cannot inspect a procedural macro, so these check what the derive generates. The
-// mixed clusters check the KIND, because a node refuses a message whose KIND it does not know.
+// cargo-semver-checks cannot inspect a procedural macro, so these assertions check the derived code. The
+// mixed-version tests check the KIND, because a node rejects a message with an unknown KIND.
 const _: () = assert!(matches!(Deposit::LANE, Lane::Bulk) && matches!(Balance::LANE, Lane::Ordered));
 
 #[derive(Serialize, Deserialize)]
@@ -96,7 +97,7 @@ impl Accounts {
         self.ask_all("account", accounts).await.into_iter().map(|receipt| Ok(receipt?)).collect()
     }
 
-    /// Returns the error of each failed start, which is the name of its host.
+    /// Asks accounts that fail to start. Returns each error message, which is the name of the account's host.
     pub async fn ask_broken(&self, accounts: usize) -> Result<Vec<String>> {
         let host = |result| match result {
             Err(KeyedError::Never(NotHandled::Start(host))) => Ok(host),

@@ -11,7 +11,7 @@ pub struct Jobs {
     term: Cell<Option<u64>>,
 }
 
-/// Records that the job has stopped, which happens by dropping its future.
+/// A guard that records that the job has stopped. A job is stopped by dropping its future.
 struct Running<'a>(&'a Jobs);
 
 impl Drop for Running<'_> {

@@ -10,10 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Result, TIMEOUT};
 
-/// Holds about 15 entries, so that the files soon contain a snapshot as well as a log.
+/// The log size in bytes. The log holds about 15 entries, so the files soon contain both a snapshot and a
+/// log.
 const LOG_SIZE: usize = 4096;
 
-/// Longer than the default, because the test machine may be busy with builds.
+/// The Raft heartbeat interval. Longer than the default, because the test machine may be busy with builds.
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
 #[derive(Default, Serialize, Deserialize)]
@@ -44,7 +45,7 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Starts a voter of each group. `voters` is a list of names, separated by commas.
+    /// Starts a voter in each group. `voters` is a comma-separated list of node names.
     pub async fn start(node: &Cluster, voters: &str, dir: &Path) -> Result<Self> {
         let register = RaftRegister::new(node, voters.split(','));
         let journal = Raft::<Journal>::new(node, voters.split(','));

@@ -29,7 +29,7 @@ pub enum Action {
 #[derive(Default)]
 pub struct Sessions(OnceCell<SharedMap<u32, String>>);
 
-/// Long enough that a few thousand entries need several pages.
+/// Returns a value long enough that a few thousand entries span several pages.
 fn value(key: u32) -> String {
     format!("{key:0200}")
 }

@@ -1,4 +1,4 @@
-//! Collects the warnings in the log, because release 0.1.2 reports a failed hand-over only there.
+//! Collects logged warnings, because release 0.1.2 reports a failed handoff only in the log.
 
 use std::io::{self, Write};
 use std::sync::Mutex;
