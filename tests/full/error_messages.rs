@@ -1,4 +1,4 @@
-//! What a `main` function prints when it returns a common error with `?`.
+//! The text that `main` prints when it returns a common error with `?`.
 
 use std::error::Error;
 use std::net::TcpListener;

@@ -31,7 +31,7 @@ impl PeerMessage for Typed {
 }
 
 #[test]
-fn nodes_on_hashicorps_wire_are_a_cluster_like_any_other() {
+fn membership_works_over_the_hashicorp_protocol() {
     paused(async {
         let world = World::cluster(1, config(), 8).await;
         let nodes = &world.nodes;
@@ -78,7 +78,7 @@ fn nodes_on_hashicorps_wire_are_a_cluster_like_any_other() {
 }
 
 #[test]
-fn users_bytes_go_each_way_and_types_are_refused_with_their_name() {
+fn user_bytes_are_delivered_and_typed_messages_are_refused() {
     paused(async {
         let world = World::cluster(2, config(), 3).await;
         let (heard, ear) = heard::<UserBytes>();
@@ -114,7 +114,7 @@ fn users_bytes_go_each_way_and_types_are_refused_with_their_name() {
 }
 
 #[test]
-fn keys_change_under_traffic_without_losing_anybody() {
+fn manual_key_rotation_loses_no_member() {
     paused(async {
         let key = |n| Key::from_bytes(&[n; 32]).unwrap();
         let mut world = World::new(3, config());
@@ -168,7 +168,7 @@ fn node_with_a_taken_name_is_refused_until_the_old_one_is_forgotten() {
 }
 
 #[test]
-fn captures_of_the_real_memberlist_are_read_and_written_to_the_same_bytes() {
+fn go_memberlist_captures_round_trip() {
     let rows = include_str!("../vectors/hashicorp-memberlist-0.6.jsonl");
     // A recording can also contain an empty stream, and a packet that is not encrypted yet.
     let others = r#"{"kind":"stream","hex":"","reply":null}

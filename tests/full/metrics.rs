@@ -20,7 +20,7 @@ fn metrics(world: &World, i: usize) -> Metrics {
 }
 
 #[test]
-fn state_size_is_what_a_peer_gets() {
+fn state_size_matches_the_size_that_a_peer_receives() {
     with_cluster(19, without_push_pull(), 2, async |world| {
         let alone = world.builder(2).start().await.expect("the node should start").metrics().state_size;
         assert!((20..100).contains(&alone), "a state with only the local member has {alone} bytes");
@@ -44,7 +44,7 @@ fn prometheus() -> (metrics_exporter_prometheus::PrometheusRecorder, PrometheusH
 }
 
 #[test]
-fn labels_of_two_nodes_that_are_recorded_at_once_never_mix() {
+fn concurrent_recording_does_not_mix_node_labels() {
     with_cluster(20, Config::lan(), 2, async |world| {
         let (recorder, handle) = prometheus();
         let (one, two) = (metrics(&world, 0), metrics(&world, 1));
@@ -201,7 +201,7 @@ fn types(text: &str) -> BTreeMap<&str, &str> {
 }
 
 #[test]
-fn histograms_are_such_to_prometheus_in_either_naming() {
+fn histograms_have_the_prometheus_type_with_either_naming() {
     for recommended in [false, true] {
         let (text, value) = scraped(recommended);
         let (series, types) = (series(&text), types(&text));
@@ -245,7 +245,7 @@ fn histograms_are_such_to_prometheus_in_either_naming() {
 }
 
 #[test]
-fn dashboards_find_the_series_of_the_release_under_their_names() {
+fn reporter_keeps_the_released_series_names() {
     let (text, value) = scraped(false);
     let (recorder, handle) = prometheus();
     metrics::with_local_recorder(&recorder, || value.record(&[("node", "a")]));
@@ -324,7 +324,7 @@ fn metrics_have_values_of_their_kind_with_their_labels() {
 }
 
 #[test]
-fn crash_is_timed_from_the_failed_probe_to_the_verdict() {
+fn detection_time_spans_from_failed_probe_to_declared_death() {
     paused(async {
         // Refused connections do not count as evidence of the crash.
         let config = Config { count_refusals: false, ..Config::lan() };

@@ -100,7 +100,7 @@ fn repeats(message: &str, key: &str) -> bool {
 }
 
 #[test]
-fn user_input_is_read_right_or_refused_with_its_reason() {
+fn user_input_is_parsed_correctly_or_rejected_with_a_reason() {
     Log::of(|log| async move {
         let rows =
             include_str!("user_input.jsonl").lines().map(|row| serde_json::from_str::<Row>(row).expect(row));
@@ -137,7 +137,7 @@ fn user_input_is_read_right_or_refused_with_its_reason() {
 }
 
 #[test]
-fn bad_line_of_a_seeds_file_is_logged_once_while_it_stays() {
+fn invalid_line_in_a_seed_file_is_logged_once() {
     Log::of(|log| async move {
         let dir = Directory::new();
         let file = dir.file("lines");

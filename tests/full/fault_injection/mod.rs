@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 mod without_nodes;
 
 /// Timeout for each wait, in real time. It allows for a slow machine.
-const SOON: Duration = secs(60);
+const WAIT_TIMEOUT: Duration = secs(60);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -27,13 +27,13 @@ struct Note(u64);
 
 /// Records the numbers of the messages that it handles.
 #[derive(Default)]
-struct Ear(Rc<RefCell<Vec<u64>>>);
+struct Recorder(Rc<RefCell<Vec<u64>>>);
 
-impl Actor for Ear {
+impl Actor for Recorder {
     type Context = Context<Self>;
 }
 
-impl Handler<Note> for Ear {
+impl Handler<Note> for Recorder {
     type Result = ();
     fn handle(&mut self, note: Note, _: &mut Context<Self>) {
         self.0.borrow_mut().push(note.0);
@@ -45,7 +45,7 @@ impl Handler<Note> for Ear {
 #[rtype(result = "()")]
 struct Parcel(u64);
 
-impl Handler<Upload<Parcel>> for Ear {
+impl Handler<Upload<Parcel>> for Recorder {
     type Result = ();
     fn handle(&mut self, parcel: Upload<Parcel>, _: &mut Context<Self>) {
         self.0.borrow_mut().push(parcel.head.0);
@@ -55,9 +55,9 @@ impl Handler<Upload<Parcel>> for Ear {
 /// Records the numbers of the notes and parcels that a node receives after this call.
 fn listen(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
     let heard = Rc::<RefCell<Vec<u64>>>::default();
-    let ear = Ear(heard.clone()).start();
-    node.serve::<Note>(ear.clone().recipient()).unwrap().detach();
-    node.serve_upload::<Parcel>(ear.recipient()).unwrap().detach();
+    let recorder = Recorder(heard.clone()).start();
+    node.serve::<Note>(recorder.clone().recipient()).unwrap().detach();
+    node.serve_upload::<Parcel>(recorder.recipient()).unwrap().detach();
     heard
 }
 
@@ -96,15 +96,15 @@ async fn holds(node: &Cluster, name: &str, state: MemberState) {
             sleep(ms(20)).await;
         }
     };
-    let seen = timeout(SOON, seen).await;
+    let seen = timeout(WAIT_TIMEOUT, seen).await;
     assert!(seen.is_ok(), "{name} is {:?}, not {state}", node.view().get(name).map(|m| m.state));
 }
 
 #[test]
-fn cut_between_two_sockets_is_a_death_until_it_is_mended() {
+fn partitioned_peer_is_dead_until_the_partition_heals() {
     on_sockets(async |a, b| {
         assert!(join(b, a).await);
-        assert!(a.ready(Until::Members(2), SOON).await.unwrap());
+        assert!(a.ready(Until::Members(2), WAIT_TIMEOUT).await.unwrap());
         let id = b.view().local().id.clone();
 
         a.faults().cut(&id).unwrap();
@@ -126,7 +126,7 @@ fn cut_between_two_sockets_is_a_death_until_it_is_mended() {
 }
 
 #[test]
-fn cut_by_address_keeps_a_node_from_joining_until_it_is_mended() {
+fn partition_by_address_blocks_joins_until_it_heals() {
     on_sockets(async |a, b| {
         let of = b.view().local().addr;
         a.faults().from(&of).unwrap().cut();
@@ -139,7 +139,7 @@ fn cut_by_address_keeps_a_node_from_joining_until_it_is_mended() {
 }
 
 #[test]
-fn node_that_can_only_send_is_known_and_knows_nobody() {
+fn send_only_node_becomes_known_but_learns_no_peers() {
     on_sockets(async |a, b| {
         let of = b.view().local().addr;
         a.faults().to(&of).unwrap().cut();
@@ -153,7 +153,7 @@ fn node_that_can_only_send_is_known_and_knows_nobody() {
 }
 
 #[test]
-fn cut_between_two_of_three_members_only_delays_their_messages() {
+fn partition_between_two_of_three_members_only_delays_messages() {
     with_cluster(1, Config::lan(), 3, async |world| {
         let (a, b) = (&world.nodes[0], &world.nodes[1]);
         let (at_a, at_b) = (listen(a), listen(b));
@@ -168,7 +168,7 @@ fn cut_between_two_of_three_members_only_delays_their_messages() {
         assert!(world.all_hold(0..3, 0, MemberState::Alive) && world.all_hold(0..3, 1, MemberState::Alive));
         assert_eq!((at_a.borrow().len(), at_b.borrow().len()), (1, 1));
         a.faults().mend(b).unwrap();
-        assert_eq!(timeout(SOON, sent).await.unwrap(), [Ok(()), Ok(())]);
+        assert_eq!(timeout(WAIT_TIMEOUT, sent).await.unwrap(), [Ok(()), Ok(())]);
         sleep(ms(10)).await;
         assert_eq!((&*at_a.borrow(), &*at_b.borrow()), (&vec![0, 1], &vec![0, 1]));
     });
@@ -189,7 +189,7 @@ fn paused_peer_stays_a_member_and_gets_its_messages_in_order_later() {
         assert!(world.all_hold(0..2, 0, MemberState::Alive) && world.all_hold(0..2, 1, MemberState::Alive));
         assert_eq!((at_a.borrow().len(), at_b.borrow().len(), to_b.status().queued), (1, 1, 99));
         a.faults().resume(&to_b).unwrap();
-        let sent = timeout(SOON, futures_util::future::join_all(sent)).await.unwrap();
+        let sent = timeout(WAIT_TIMEOUT, futures_util::future::join_all(sent)).await.unwrap();
         assert!(sent.iter().all(Result::is_ok), "{sent:?}");
         sleep(ms(10)).await;
         assert_eq!((at_a.borrow().len(), &*at_b.borrow()), (2, &(0..100).collect::<Vec<_>>()));
@@ -197,7 +197,7 @@ fn paused_peer_stays_a_member_and_gets_its_messages_in_order_later() {
 }
 
 #[test]
-fn stream_belongs_to_a_peer_once_that_has_said_who_it_is() {
+fn peer_faults_apply_to_a_stream_once_the_peer_identifies_itself() {
     with_cluster(7, Config::lan(), 2, async |world| {
         let (a, b) = (&world.nodes[0], &world.nodes[1]);
         let heard = listen(a);
@@ -211,7 +211,7 @@ fn stream_belongs_to_a_peer_once_that_has_said_who_it_is() {
         assert!(timeout(secs(5), &mut both).await.is_err());
         assert!(heard.borrow().is_empty());
         a.faults().mend(b).unwrap();
-        assert_eq!(timeout(SOON, both).await.unwrap(), (Ok(()), Ok(())));
+        assert_eq!(timeout(WAIT_TIMEOUT, both).await.unwrap(), (Ok(()), Ok(())));
         sleep(ms(10)).await;
         heard.borrow_mut().sort_unstable();
         assert_eq!(*heard.borrow(), [1, 2]);
@@ -231,10 +231,10 @@ fn pause_beyond_the_link_window_gives_each_message_its_outcome() {
         let under_way = to_b.send(&Note(1)).unwrap();
         sleep(secs(25)).await;
         let waiting = to_b.send(&Note(2)).unwrap();
-        let outcomes = timeout(SOON, async { (under_way.await, waiting.await) }).await.unwrap();
+        let outcomes = timeout(WAIT_TIMEOUT, async { (under_way.await, waiting.await) }).await.unwrap();
         assert_eq!(outcomes, (Err(NotSent::Unknown(Cause::LinkLost)), Err(NotSent::Never(Cause::LinkLost))));
         a.faults().resume(b).unwrap();
-        timeout(SOON, to_b.send(&Note(3)).unwrap()).await.unwrap().unwrap();
+        timeout(WAIT_TIMEOUT, to_b.send(&Note(3)).unwrap()).await.unwrap().unwrap();
         sleep(ms(10)).await;
         let heard = heard.borrow();
         assert!(*heard == [0, 3] || *heard == [0, 1, 3], "{heard:?}");
@@ -243,7 +243,7 @@ fn pause_beyond_the_link_window_gives_each_message_its_outcome() {
 }
 
 #[test]
-fn fault_belongs_to_an_address_and_is_mended_by_a_former_instance() {
+fn fault_applies_to_an_address_and_is_healed_with_an_old_instance_id() {
     with_cluster(4, Config::lan(), 3, async |world| {
         let (a, b) = (&world.nodes[0], &world.nodes[1]);
         assert_eq!(a.faults().cut("nobody"), Err(NoSuchPeer("\"nobody\"".into())));
@@ -255,11 +255,11 @@ fn fault_belongs_to_an_address_and_is_mended_by_a_former_instance() {
         b.join(&["10.0.0.3:7946"]).await.unwrap();
         let new = b.view().local().id.clone();
         let met = |w: &World| w.nodes[0].peer(&new).is_some();
-        world.wait_until(SOON, met).await.expect("the third node should gossip the new instance");
+        world.wait_until(WAIT_TIMEOUT, met).await.expect("the third node should gossip the new instance");
         let mut sent = a.peer(&new).unwrap().send(&Note(1)).unwrap();
         assert!(timeout(secs(5), &mut sent).await.is_err());
         a.faults().mend(&old).unwrap();
-        timeout(SOON, sent).await.unwrap().unwrap();
+        timeout(WAIT_TIMEOUT, sent).await.unwrap().unwrap();
         sleep(ms(10)).await;
         assert_eq!(*heard.borrow(), [1]);
         b.shutdown().await;
@@ -267,7 +267,7 @@ fn fault_belongs_to_an_address_and_is_mended_by_a_former_instance() {
 }
 
 #[test]
-fn faulty_network_of_the_program_is_the_one_that_its_node_has() {
+fn node_shares_the_faults_of_a_supplied_faulty_network() {
     paused(async {
         let network = MemoryNetwork::new(5);
         let world = World::new(5, Config::lan());
@@ -285,7 +285,7 @@ fn faulty_network_of_the_program_is_the_one_that_its_node_has() {
 }
 
 #[test]
-fn cluster_bears_loss_delay_and_duplicates_and_the_seed_repeats_them() {
+fn cluster_tolerates_loss_delay_and_duplicates_deterministically() {
     let run = || {
         with_cluster(6, Config::lan(), 5, async |world| {
             for node in &world.nodes {
@@ -295,9 +295,9 @@ fn cluster_bears_loss_delay_and_duplicates_and_the_seed_repeats_them() {
             let to = world.peer(0, 4);
             let sent: Vec<_> = (0..200).map(|n| to.send(&Note(n)).unwrap()).collect();
             let start = Instant::now();
-            let sent = timeout(SOON, futures_util::future::join_all(sent)).await.unwrap();
+            let sent = timeout(WAIT_TIMEOUT, futures_util::future::join_all(sent)).await.unwrap();
             assert!(sent.iter().all(Result::is_ok));
-            sleep(SOON - start.elapsed()).await;
+            sleep(WAIT_TIMEOUT - start.elapsed()).await;
             assert_eq!(*heard.borrow(), (0..200).collect::<Vec<_>>());
             let dead: u64 = world.nodes.iter().map(|node| node.metrics().dead_messages).sum();
             assert_eq!(dead, 0, "{}", world.disagreements(5));

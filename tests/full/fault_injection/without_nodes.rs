@@ -18,23 +18,23 @@ use tokio::time::{Instant, sleep, timeout};
 type Stream = Box<dyn Connection>;
 
 /// Timeout for each wait.
-const SOON: Duration = secs(30);
+const WAIT_TIMEOUT: Duration = secs(30);
 
 /// Runs a test in memory, then over sockets.
-fn on_both(test: impl AsyncFn(Two)) {
-    paused(async { test(Two::on(Arc::new(MemoryNetwork::new(1))).await).await });
-    actix::System::new().block_on(async { test(Two::on(Arc::new(SystemNetwork)).await).await });
+fn on_both(test: impl AsyncFn(EndpointPair)) {
+    paused(async { test(EndpointPair::on(Arc::new(MemoryNetwork::new(1))).await).await });
+    actix::System::new().block_on(async { test(EndpointPair::on(Arc::new(SystemNetwork)).await).await });
 }
 
 /// An endpoint with faults, and a peer without.
-struct Two {
+struct EndpointPair {
     network: Arc<dyn Network>,
     here: Arc<dyn Endpoint>,
     there: Arc<dyn Endpoint>,
     faults: Faults,
 }
 
-impl Two {
+impl EndpointPair {
     async fn on(network: Arc<dyn Network>) -> Self {
         let faulty = Faulty::new(network.clone(), 7);
         let any = "127.0.0.1:0".parse().unwrap();
@@ -69,8 +69,8 @@ impl Two {
 
     /// Opens a stream and returns both ends.
     async fn dial(&self) -> (Stream, Stream) {
-        let dialled = timeout(SOON, self.here.dial(self.there.local_addr())).await.unwrap().unwrap();
-        (dialled, timeout(SOON, poll_fn(|cx| self.there.poll_accept(cx))).await.unwrap().unwrap().0)
+        let dialled = timeout(WAIT_TIMEOUT, self.here.dial(self.there.local_addr())).await.unwrap().unwrap();
+        (dialled, timeout(WAIT_TIMEOUT, poll_fn(|cx| self.there.poll_accept(cx))).await.unwrap().unwrap().0)
     }
 }
 
@@ -78,7 +78,10 @@ impl Two {
 async fn heard(at: &Arc<dyn Endpoint>) -> Vec<u8> {
     let mut buf = [0; 2048];
     loop {
-        timeout(SOON, poll_fn(|cx| at.poll_readable(cx))).await.expect("timed out waiting for data").unwrap();
+        timeout(WAIT_TIMEOUT, poll_fn(|cx| at.poll_readable(cx)))
+            .await
+            .expect("timed out waiting for data")
+            .unwrap();
         match at.try_recv(&mut buf) {
             Ok((len, _)) => return buf[..len].to_vec(),
             Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock),
@@ -88,25 +91,26 @@ async fn heard(at: &Arc<dyn Endpoint>) -> Vec<u8> {
 
 async fn read(stream: &mut Stream, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    timeout(SOON, stream.read_exact(&mut bytes)).await.expect("timed out waiting for data").unwrap();
+    timeout(WAIT_TIMEOUT, stream.read_exact(&mut bytes)).await.expect("timed out waiting for data").unwrap();
     bytes
 }
 
 /// Returns the remaining bytes and the error that ended the stream, if any.
 async fn rest(stream: &mut Stream) -> (Vec<u8>, Option<ErrorKind>) {
     let mut bytes = Vec::new();
-    let end = timeout(SOON, stream.read_to_end(&mut bytes)).await.expect("timed out waiting for the end");
+    let end =
+        timeout(WAIT_TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("timed out waiting for the end");
     (bytes, end.err().map(|error| error.kind()))
 }
 
 /// Asserts that the stream yields neither data nor EOF.
-async fn is_still(stream: &mut Stream) {
+async fn assert_no_data(stream: &mut Stream) {
     let read = timeout(ms(100), stream.read(&mut [0; 100])).await;
     assert!(read.is_err(), "{read:?}");
 }
 
 #[test]
-fn cut_drops_datagrams_of_its_direction_and_no_other() {
+fn partition_drops_datagrams_only_in_its_direction() {
     on_both(async |two| {
         two.outward().cut();
         two.say(b"lost");
@@ -133,7 +137,7 @@ fn cut_drops_datagrams_of_its_direction_and_no_other() {
 }
 
 #[test]
-fn fault_for_everyone_holds_for_each_peer_without_faults_of_its_own() {
+fn global_fault_applies_to_peers_without_an_override() {
     on_both(async |two| {
         let other = two.network.bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
         two.faults.cut(&Everyone).unwrap();
@@ -155,11 +159,11 @@ fn fault_for_everyone_holds_for_each_peer_without_faults_of_its_own() {
 }
 
 #[test]
-fn datagrams_are_lost_and_duplicated_at_the_set_rates_by_the_seed() {
+fn datagram_loss_and_duplication_follow_the_rates_and_the_seed() {
     on_both(async |two| {
         let mut runs = Vec::new();
         for _ in 0..2 {
-            let two = Two::on(two.network.clone()).await;
+            let two = EndpointPair::on(two.network.clone()).await;
             two.outward().loss(0.3).duplicate(0.2);
             let mut got = Vec::new();
             for n in 0..200_u8 {
@@ -187,7 +191,7 @@ fn datagrams_are_lost_and_duplicated_at_the_set_rates_by_the_seed() {
 }
 
 #[test]
-fn delay_holds_datagrams_both_ways_as_far_as_there_is_room() {
+fn delay_buffers_datagrams_in_both_directions_up_to_a_limit() {
     on_both(async |two| {
         two.both().delay(ms(200)..ms(200));
         let start = Clock::now();
@@ -212,7 +216,7 @@ fn delay_holds_datagrams_both_ways_as_far_as_there_is_room() {
 }
 
 #[test]
-fn cut_stream_hides_even_its_end_and_a_mended_one_goes_on() {
+fn partitioned_stream_hides_eof_and_resumes_after_healing() {
     on_both(async |two| {
         let (mut a, mut b) = two.dial().await;
         a.write_all(b"one").await.unwrap();
@@ -222,8 +226,8 @@ fn cut_stream_hides_even_its_end_and_a_mended_one_goes_on() {
         a.write_all(b"two").await.unwrap();
         a.flush().await.unwrap();
         b.write_all(b"back").await.unwrap();
-        is_still(&mut b).await;
-        is_still(&mut a).await;
+        assert_no_data(&mut b).await;
+        assert_no_data(&mut a).await;
         let late = two.here.dial(two.there.local_addr());
         assert!(timeout(ms(100), late).await.is_err(), "a dial succeeded despite the partition");
 
@@ -237,8 +241,8 @@ fn cut_stream_hides_even_its_end_and_a_mended_one_goes_on() {
         a.write_all(b"three").await.unwrap();
         drop(a);
         c.shutdown().await.unwrap();
-        is_still(&mut b).await;
-        is_still(&mut d).await;
+        assert_no_data(&mut b).await;
+        assert_no_data(&mut d).await;
         // The partition also hides the close of a stream that has no unsent bytes, regardless of other
         // faults.
         two.inward().loss(0.1);
@@ -251,7 +255,7 @@ fn cut_stream_hides_even_its_end_and_a_mended_one_goes_on() {
         };
         drop(e);
         two.inward().loss(0.2);
-        is_still(&mut f).await;
+        assert_no_data(&mut f).await;
         two.both().mend();
         assert_eq!(rest(&mut f).await, (Vec::new(), None));
         let ended = async { (rest(&mut b).await, read_after(&mut c, &mut d).await) };
@@ -279,14 +283,14 @@ fn pause_holds_streams_and_dials_and_lets_datagrams_pass() {
         let (mut a, mut b) = two.dial().await;
         two.faults.pause(&there).unwrap();
         a.write_all(b"waits").await.unwrap();
-        is_still(&mut b).await;
+        assert_no_data(&mut b).await;
         two.say(b"passes");
         assert_eq!(heard(&two.there).await, b"passes");
         let dial = two.here.dial(there);
         let mut dial = std::pin::pin!(dial);
         assert!(timeout(ms(100), &mut dial).await.is_err());
         two.faults.resume(&there).unwrap();
-        assert!(timeout(SOON, dial).await.unwrap().is_ok());
+        assert!(timeout(WAIT_TIMEOUT, dial).await.unwrap().is_ok());
         // The pause also blocks a dial in progress.
         let dial = two.here.dial(there);
         let mut dial = std::pin::pin!(dial);
@@ -294,7 +298,7 @@ fn pause_holds_streams_and_dials_and_lets_datagrams_pass() {
         two.faults.pause(&there).unwrap();
         assert!(timeout(ms(100), &mut dial).await.is_err());
         two.faults.resume(&there).unwrap();
-        assert!(timeout(SOON, dial).await.unwrap().is_ok());
+        assert!(timeout(WAIT_TIMEOUT, dial).await.unwrap().is_ok());
         b.write_all(b"!").await.unwrap();
         assert_eq!(read(&mut a, 1).await, b"!");
         assert_eq!(read(&mut b, 5).await, b"waits");
@@ -312,13 +316,13 @@ fn stalled_stream_fills_its_buffer_while_dials_pass() {
             assert!(taken <= 64 << 10, "{taken}");
         }
         assert_eq!(taken, 64 << 10);
-        is_still(&mut b).await;
+        assert_no_data(&mut b).await;
         b.write_all(b"back").await.unwrap();
         assert_eq!(read(&mut a, 4).await, b"back");
         // The stall also applies to streams that are opened later.
         let (mut c, mut d) = two.dial().await;
         c.write_all(b"stays").await.unwrap();
-        is_still(&mut d).await;
+        assert_no_data(&mut d).await;
         two.both().mend();
         let says = async {
             a.write_all(b"end").await.unwrap();
@@ -334,7 +338,7 @@ fn stalled_stream_fills_its_buffer_while_dials_pass() {
 }
 
 #[test]
-fn reset_breaks_the_streams_that_are_open_and_no_later_one() {
+fn reset_breaks_only_open_streams() {
     on_both(async |two| {
         let (mut a, mut b) = two.dial().await;
         let reader = async { a.read(&mut [0; 10]).await.unwrap_err().kind() };
@@ -343,7 +347,7 @@ fn reset_breaks_the_streams_that_are_open_and_no_later_one() {
             assert_eq!(two.both().reset(), 1);
         };
         assert_eq!(
-            timeout(SOON, async { tokio::join!(reader, breaker).0 }).await,
+            timeout(WAIT_TIMEOUT, async { tokio::join!(reader, breaker).0 }).await,
             Ok(ErrorKind::ConnectionReset)
         );
         assert_eq!(a.write(b"x").await.unwrap_err().kind(), ErrorKind::ConnectionReset);
@@ -355,7 +359,7 @@ fn reset_breaks_the_streams_that_are_open_and_no_later_one() {
 }
 
 #[test]
-fn truncated_stream_ends_after_so_many_bytes_for_both() {
+fn truncated_stream_ends_for_both_sides_after_the_limit() {
     on_both(async |two| {
         let (mut a, mut b) = two.dial().await;
         assert_eq!(two.outward().truncate(5), 1);
@@ -375,7 +379,7 @@ fn truncated_stream_ends_after_so_many_bytes_for_both() {
 }
 
 #[test]
-fn half_closed_stream_goes_on_in_the_other_direction() {
+fn half_closed_stream_works_in_the_other_direction() {
     on_both(async |two| {
         let (mut a, mut b) = two.dial().await;
         assert_eq!(two.outward().half_close(), 1);
@@ -398,7 +402,7 @@ fn half_closed_stream_goes_on_in_the_other_direction() {
 }
 
 #[test]
-fn throttled_stream_has_its_rate_and_a_delayed_one_keeps_its_order() {
+fn throttle_limits_the_rate_and_delay_preserves_order() {
     on_both(async |two| {
         let (mut a, mut b) = two.dial().await;
         two.both().throttle(NonZeroU64::new(20_000).unwrap());
@@ -431,7 +435,7 @@ fn throttled_stream_has_its_rate_and_a_delayed_one_keeps_its_order() {
 }
 
 #[test]
-fn writer_that_cannot_hear_its_peer_does_not_learn_that_it_has_gone() {
+fn inbound_partition_hides_the_peers_close_from_a_writer() {
     on_both(async |two| {
         let (mut a, b) = two.dial().await;
         two.inward().cut();
@@ -443,15 +447,15 @@ fn writer_that_cannot_hear_its_peer_does_not_learn_that_it_has_gone() {
                 Ok(written) => assert_eq!(written.unwrap(), 1),
             }
         }
-        is_still(&mut a).await;
+        assert_no_data(&mut a).await;
         two.both().mend();
         let learns = async { while a.write(b"x").await.is_ok() {} };
-        timeout(SOON, learns).await.unwrap();
+        timeout(WAIT_TIMEOUT, learns).await.unwrap();
     });
 }
 
 #[test]
-fn change_of_faults_wakes_streams_that_wait() {
+fn fault_change_wakes_pending_streams() {
     on_both(async |two| {
         let (mut a, mut b) = two.dial().await;
         // A separate task makes progress only if it is woken.
@@ -463,7 +467,7 @@ fn change_of_faults_wakes_streams_that_wait() {
         two.both().mend();
         sleep(ms(50)).await;
         assert_eq!(two.both().reset(), 1);
-        let (got, broken, _) = timeout(SOON, reads).await.expect("the task should be woken").unwrap();
+        let (got, broken, _) = timeout(WAIT_TIMEOUT, reads).await.expect("the task should be woken").unwrap();
         assert_eq!((got, broken.unwrap_err().kind()), (b"one".to_vec(), ErrorKind::ConnectionReset));
 
         // A pending read also flushes delayed datagrams that are queued later.
@@ -475,6 +479,6 @@ fn change_of_faults_wakes_streams_that_wait() {
         two.say(b"late");
         assert_eq!(heard(&two.there).await, b"late");
         two.answer(b"end");
-        assert_eq!(timeout(SOON, reads).await.unwrap().unwrap(), b"end");
+        assert_eq!(timeout(WAIT_TIMEOUT, reads).await.unwrap().unwrap(), b"end");
     });
 }

@@ -14,10 +14,10 @@ use memberlist_full_tests::programs;
 use nix::sys::signal::Signal;
 
 /// Timeout for a process to start, a message to arrive or a crash to be detected.
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delay before a possibly lost broadcast is retried.
-const AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An example, with its input and output.
 struct Program {
@@ -58,13 +58,13 @@ impl Program {
 
     /// Waits for a line with this text, after the lines that were waited for before.
     fn wait(&mut self, wanted: &str) -> String {
-        self.wait_for(wanted, SOON).unwrap_or_else(|why| {
+        self.wait_for(wanted, WAIT_TIMEOUT).unwrap_or_else(|why| {
             panic!("{} did not print {wanted:?} ({why}); output:\n{}", self.name, self.read.join("\n"))
         })
     }
 
     /// Like `wait`, but also accepts a line that was read earlier.
-    fn has_said(&mut self, wanted: &str) {
+    fn wait_anywhere(&mut self, wanted: &str) {
         if !self.read.iter().any(|line| line.contains(wanted)) {
             self.wait(wanted);
         }
@@ -87,7 +87,7 @@ impl Program {
 
     /// Waits for the process to exit.
     fn end(&mut self) -> ExitStatus {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(status) = self.process.try_wait().unwrap() {
                 return status;
@@ -99,11 +99,11 @@ impl Program {
 }
 
 /// Repeats a line until another process prints it, because a broadcast may be lost.
-fn say_until_heard(from: &mut Program, line: &str, to: &mut Program, wanted: &str) {
-    let deadline = Instant::now() + SOON;
+fn send_until_received(from: &mut Program, line: &str, to: &mut Program, wanted: &str) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         from.type_in(line);
-        match to.wait_for(wanted, AGAIN) {
+        match to.wait_for(wanted, RETRY_INTERVAL) {
             Ok(_) => return,
             Err(why) => assert!(Instant::now() < deadline, "{} did not receive {line:?}: {why}", to.name),
         }
@@ -111,7 +111,7 @@ fn say_until_heard(from: &mut Program, line: &str, to: &mut Program, wanted: &st
 }
 
 #[test]
-fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
+fn chat_example_delivers_messages_and_shows_joins_and_leaves() {
     let program = programs::example("chat");
     let key = ["--key", "000102030405060708090a0b0c0d0e0f"];
     let mut ann = Program::start(&program, "ann", None, &key);
@@ -120,8 +120,8 @@ fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
     ann.wait("* bob joined at ");
     bob.wait("* ann joined at ");
 
-    say_until_heard(&mut ann, "good morning", &mut bob, "ann: good morning");
-    say_until_heard(&mut bob, "\x1b[31mgood morning", &mut ann, "bob: \u{fffd}[31mgood morning");
+    send_until_received(&mut ann, "good morning", &mut bob, "ann: good morning");
+    send_until_received(&mut bob, "\x1b[31mgood morning", &mut ann, "bob: \u{fffd}[31mgood morning");
     bob.type_in("/tell ann between us");
     bob.wait("* ann has it");
     ann.wait("bob tells you: between us");
@@ -136,7 +136,7 @@ fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
     bob.type_in("/quit");
     assert!(bob.end().success());
     ann.wait("* bob left");
-    ann.has_said("bob: good night");
+    ann.wait_anywhere("bob: good night");
 
     let mut carol = Program::start(&program, "carol", Some(&seed), &key);
     ann.wait("* carol joined at ");
@@ -151,7 +151,7 @@ fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
     carol.process.wait().unwrap();
     ann.type_in("/tell carol hello?");
     ann.wait("* carol is dead");
-    ann.has_said("* to carol: ");
+    ann.wait_anywhere("* to carol: ");
     // Closing standard input makes the node leave.
     ann.input = None;
     assert!(ann.end().success());
@@ -159,7 +159,7 @@ fn chat_example_delivers_messages_and_shows_who_comes_and_goes() {
 }
 
 #[test]
-fn rooms_example_delivers_messages_to_those_in_the_same_room() {
+fn rooms_example_delivers_messages_within_a_room() {
     let program = programs::example("rooms");
     let mut ann = Program::start(&program, "ann", None, &[]);
     ann.wait("* ann is here");
@@ -206,7 +206,7 @@ fn work_example_does_the_work_of_a_killed_worker_elsewhere() {
 /// Requests an item until the response has the expected value and source. Retries are needed because the
 /// first request to a peer may time out.
 fn item(addr: &str, key: &str, value: &str, from: &str) {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let (head, body) = http(addr, "GET", &format!("/item/{key}"), "");
         if head.starts_with("http/1.1 200") && head.contains(&format!("x-cache: {from}")) && body == value {
@@ -218,7 +218,7 @@ fn item(addr: &str, key: &str, value: &str, from: &str) {
 }
 
 #[test]
-fn cache_example_asks_others_on_a_miss_and_forgets_what_they_write() {
+fn cache_example_queries_peers_on_a_miss_and_invalidates_on_write() {
     let program = PathBuf::from(env!("CARGO_BIN_EXE_cache"));
     let start = |name: &str, seed: Option<&str>| {
         let mut node = Program::start(&program, name, seed, &["--http", "127.0.0.1:0", "--keep", "3600"]);
@@ -237,7 +237,7 @@ fn cache_example_asks_others_on_a_miss_and_forgets_what_they_write() {
         names.map(|peer| peer["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>()
     };
     let wait_for_peers = |http_addr: &str, wanted: &[&str]| {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while peers(http_addr) != wanted {
             assert!(Instant::now() < deadline, "{:?}", peers(http_addr));
             thread::sleep(Duration::from_millis(50));
@@ -261,12 +261,12 @@ fn cache_example_asks_others_on_a_miss_and_forgets_what_they_write() {
     item(&c_http, "sky", "blue", "hit");
 
     // A broadcast may be lost, so repeat the write until both peers have dropped the old value.
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     let old = |http_addr: &str| http(http_addr, "GET", "/item/sky", "").1 == "blue";
     write(&b_http, "grey");
     while old(&a_http) || old(&c_http) {
         assert!(Instant::now() < deadline, "a write on b did not invalidate the copies");
-        thread::sleep(AGAIN);
+        thread::sleep(RETRY_INTERVAL);
         write(&b_http, "grey");
     }
     item(&b_http, "sky", "grey", "hit");
@@ -294,7 +294,7 @@ fn wait_for_the_next_second() {
 }
 
 #[test]
-fn leader_that_was_stopped_does_nothing_more_when_it_goes_on_beside_its_successor() {
+fn paused_leader_does_no_work_after_resuming_beside_its_successor() {
     let program = programs::example("leader");
     let mut old = Program::start(&program, "old", None, &["--quorum", "2"]);
     old.wait("no work: 1 of 2 members that are needed");
@@ -315,14 +315,14 @@ fn leader_that_was_stopped_does_nothing_more_when_it_goes_on_beside_its_successo
     old.process.signal(Signal::SIGCONT);
     let work = old.wait_for("working", Duration::from_secs(10));
     assert!(work.is_err(), "the old leader works concurrently with the new leader: {:?}", old.read);
-    old.has_said("old (this node) leads no more");
-    old.has_said("new leads");
+    old.wait_anywhere("old (this node) leads no more");
+    old.wait_anywhere("new leads");
     while new.lines.try_recv().is_ok() {}
     new.wait("working");
 }
 
 #[test]
-fn leader_is_one_member_until_it_is_killed_or_leaves_and_none_without_a_majority() {
+fn leader_fails_over_and_requires_a_majority() {
     let program = programs::example("leader");
     let mut zoe = Program::start(&program, "zoe", None, &["--majority"]);
     zoe.wait("zoe (this node) leads");
@@ -351,7 +351,7 @@ fn leader_is_one_member_until_it_is_killed_or_leaves_and_none_without_a_majority
 
 #[test]
 #[cfg(target_os = "linux")]
-fn node_among_played_members_joins_hears_a_broadcast_and_learns_of_restarts() {
+fn node_among_simulated_members_joins_and_sees_broadcasts_and_restarts() {
     let arguments = "--workload large --members 1500 --restarts 1000 --gone 100 --churn 60 --seconds 1 --profile local \
                      --key AAECAwQFBgcICQoLDA0ODw==";
     let output = Command::new(programs::binary("measure")).args(arguments.split(' ')).output().unwrap();

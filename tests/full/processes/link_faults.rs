@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 /// Timeout for each wait, allowing for a slow machine. The longest expected waits are link and membership
 /// timeouts of up to 20 s.
-const SOON: Duration = Duration::from_secs(120);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One of the two processes.
 struct Talker {
@@ -74,7 +74,7 @@ struct Entry {
 
 /// The message events of both processes, and the invariant violations found in them.
 #[derive(Default)]
-struct Book {
+struct Ledger {
     entries: BTreeMap<u64, Entry>,
     /// The last handled message by sender, receiver and kind.
     last: BTreeMap<(String, String, String), u64>,
@@ -84,7 +84,7 @@ struct Book {
     ended: usize,
 }
 
-impl Book {
+impl Ledger {
     fn note(&mut self, line: &Value) {
         let word = |key: &str| line[key].as_str().unwrap_or_default().to_owned();
         let number = line["number"].as_u64().unwrap_or(u64::MAX);
@@ -159,7 +159,7 @@ struct Pair {
     lines: Receiver<(usize, Value)>,
     /// All lines so far.
     read: Vec<(usize, Value)>,
-    book: Book,
+    book: Ledger,
     /// The number of messages requested so far.
     numbers: u64,
     start: Instant,
@@ -169,7 +169,7 @@ impl Pair {
     fn meet() -> Self {
         let (sender, lines) = mpsc::channel();
         let (proxy, nodes, ids) = (Proxy::open(), [None, None], Default::default());
-        let (read, book, start) = (Vec::new(), Book::default(), Instant::now());
+        let (read, book, start) = (Vec::new(), Ledger::default(), Instant::now());
         let mut pair = Self { proxy, nodes, ids, sender, lines, read, book, numbers: 0, start };
         pair.begin(0);
         pair.begin(1);
@@ -208,7 +208,7 @@ impl Pair {
 
     /// Reads lines until `done` returns true.
     fn read_until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !done(self) {
             match self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
                 Ok(line) => {
@@ -305,8 +305,8 @@ impl Pair {
     fn fits(&mut self) {
         for from in 0..2 {
             for lane in 0..3 {
-                self.last_word(from, "tell", lane);
-                self.last_word(from, "ask", lane);
+                self.send_final_message(from, "tell", lane);
+                self.send_final_message(from, "ask", lane);
             }
         }
         self.settle("all is said");
@@ -321,8 +321,8 @@ impl Pair {
 
     /// Retries a message until it is accepted, and waits until it is handled. All earlier messages of its
     /// kind have then been handled too.
-    fn last_word(&mut self, from: usize, what: &str, lane: u64) {
-        let (at, deadline) = (self.read.len(), Instant::now() + SOON);
+    fn send_final_message(&mut self, from: usize, what: &str, lane: u64) {
+        let (at, deadline) = (self.read.len(), Instant::now() + WAIT_TIMEOUT);
         loop {
             assert!(Instant::now() < deadline, "the final message was not accepted; {}", self.story());
             let number = self.say(from, what, lane, 1, 1);
@@ -355,7 +355,7 @@ impl Pair {
 }
 
 #[test]
-fn messages_arrive_once_and_in_order_whatever_breaks_the_streams() {
+fn messages_arrive_once_and_in_order_despite_stream_faults() {
     let mut pair = Pair::meet();
     pair.both_talk(2);
     pair.settle("calm");
@@ -372,7 +372,7 @@ fn messages_arrive_once_and_in_order_whatever_breaks_the_streams() {
         for _ in 0..2 {
             let before = pair.proxy.carried();
             pair.both_talk(3);
-            pair.proxy.wait_carried(before + 100_000, SOON);
+            pair.proxy.wait_carried(before + 100_000, WAIT_TIMEOUT);
             pair.proxy.strike(strike);
         }
         pair.settle(what);
@@ -393,10 +393,10 @@ fn messages_arrive_once_and_in_order_whatever_breaks_the_streams() {
 
     pair.proxy.conditions(|conditions| conditions.stalled = true);
     pair.both_talk(2);
-    pair.proxy.wait_held(SOON);
+    pair.proxy.wait_held(WAIT_TIMEOUT);
     pair.proxy.strike(Strike::Reset);
     pair.both_talk(2);
-    pair.proxy.wait_held(SOON);
+    pair.proxy.wait_held(WAIT_TIMEOUT);
     pair.proxy.conditions(|conditions| conditions.stalled = false);
     pair.settle("stalled");
     pair.fits();
@@ -404,7 +404,7 @@ fn messages_arrive_once_and_in_order_whatever_breaks_the_streams() {
 }
 
 #[test]
-fn process_that_was_stopped_goes_on_and_a_killed_one_starts_afresh() {
+fn links_recover_after_a_process_is_paused_or_killed() {
     let mut pair = Pair::meet();
     pair.both_talk(1);
     pair.settle("calm");
@@ -415,7 +415,7 @@ fn process_that_was_stopped_goes_on_and_a_killed_one_starts_afresh() {
         pair.talker(1).process.signal(Signal::SIGSTOP);
         let before = pair.proxy.carried();
         pair.talk(0, 2);
-        pair.proxy.wait_carried(before + 50_000, SOON);
+        pair.proxy.wait_carried(before + 50_000, WAIT_TIMEOUT);
         pair.talker(1).process.signal(Signal::SIGCONT);
         pair.settle("a moment's stop");
     }
@@ -427,7 +427,7 @@ fn process_that_was_stopped_goes_on_and_a_killed_one_starts_afresh() {
     pair.talker(1).process.signal(Signal::SIGSTOP);
     let before = pair.proxy.carried();
     pair.talk(0, 2);
-    pair.proxy.wait_carried(before + 50_000, SOON);
+    pair.proxy.wait_carried(before + 50_000, WAIT_TIMEOUT);
     pair.wait(from, "the peer is declared dead", |at, line| {
         at == 0 && line["event"] == "dead" && line["member"] == name(1)
     });
@@ -441,7 +441,7 @@ fn process_that_was_stopped_goes_on_and_a_killed_one_starts_afresh() {
     // Kill the process with many messages in flight, and restart it at the same address.
     let (before, old) = (pair.proxy.carried(), pair.ids[1].clone());
     pair.both_talk(20);
-    pair.proxy.wait_carried(before + 100_000, SOON);
+    pair.proxy.wait_carried(before + 100_000, WAIT_TIMEOUT);
     pair.kill(1);
     // Send more messages before the crash is detected.
     pair.talk(0, 2);

@@ -18,7 +18,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 /// Timeout for each wait.
-const SOON: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The number of times that a service is stopped.
 const STOPS: usize = 20;
@@ -27,7 +27,7 @@ const STOPS: usize = 20;
 const LOAD: Duration = Duration::from_millis(300);
 
 /// The delay between two writes of each of the four writers.
-const PAUSE: Duration = Duration::from_millis(2);
+const WRITE_INTERVAL: Duration = Duration::from_millis(2);
 
 struct Service {
     process: Process,
@@ -81,7 +81,7 @@ fn members(http_addr: &str) -> Vec<Value> {
 }
 
 fn wait(mut done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !done() {
         assert!(Instant::now() < deadline, "timed out waiting for the condition");
         thread::sleep(Duration::from_millis(20));
@@ -93,7 +93,7 @@ fn wait(mut done: impl FnMut() -> bool) {
 fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
     let connect = || {
         let stream = TcpStream::connect(http).ok()?;
-        stream.set_read_timeout(Some(SOON)).unwrap();
+        stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
         Some(BufReader::new(stream))
     };
     let (mut acknowledged, mut kept) = (Vec::new(), None);
@@ -112,7 +112,7 @@ fn write_until_it_stops(http: &str, writer: usize, path: &str) -> Vec<String> {
             None => break,
         }
         kept = Some(stream).filter(|_| writer.is_multiple_of(2));
-        thread::sleep(PAUSE);
+        thread::sleep(WRITE_INTERVAL);
     }
     acknowledged
 }
@@ -169,7 +169,7 @@ async fn terminate_until<T>(done: impl Future<Output = T>) -> T {
 }
 
 #[test]
-fn shutdown_waits_no_longer_after_a_second_signal_or_the_nodes_end() {
+fn shutdown_stops_waiting_after_a_second_signal_or_when_the_node_stops() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let start = || Cluster::builder("a").config(Config::local()).bind_addr("127.0.0.1:0").start();

@@ -52,7 +52,7 @@ fn imports(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 #[test]
-fn no_folder_of_the_node_imports_from_its_own_row_or_one_above() {
+fn directories_import_only_from_lower_layers() {
     let src = root().join("actors/src");
     let mut wrong = Vec::new();
     let mut all = rust_files(&src);
@@ -78,7 +78,7 @@ fn no_folder_of_the_node_imports_from_its_own_row_or_one_above() {
 }
 
 #[test]
-fn the_rows_stand_in_the_architecture() {
+fn architecture_document_lists_the_layers() {
     let rows: Vec<_> = ROWS.iter().map(|row| row.join("  ")).collect();
     let text = read_to_string(root().join("ARCHITECTURE.md")).expect("the architecture");
     assert!(text.contains(&rows.join("\n")), "ARCHITECTURE.md does not contain:\n{}", rows.join("\n"));

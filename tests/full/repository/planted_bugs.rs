@@ -32,7 +32,7 @@ fn hunks(patch: &str) -> Vec<Hunk> {
 }
 
 #[test]
-fn each_planted_bug_still_finds_its_place() {
+fn each_planted_bug_still_applies() {
     let here = root().join("tests");
     let mut bugs = 0;
     for entry in fs::read_dir(here.join("planted")).expect("a directory") {

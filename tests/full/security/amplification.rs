@@ -50,7 +50,7 @@ fn each_kind(from: &NodeId, here: &Member, peer: &Member) -> Vec<(&'static str, 
         ("ping", of(&here.id).ping(u32::MAX)),
         ("ping with a short number", of(&here.id).ping(1)),
         ("ping of any run", of(&any).ping(u32::MAX)),
-        ("ping of somebody else", of(&nobody).ping(7)),
+        ("ping of another node", of(&nobody).ping(7)),
         ("indirect ping", of(&peer.id).indirect_ping(u32::MAX)),
         ("indirect ping with a short number", of(&peer.id).indirect_ping(1)),
         ("indirect ping of the node itself", Cast { addr: here.addr, ..of(&here.id) }.indirect_ping(1)),
@@ -158,7 +158,7 @@ fn node_sends_an_unknown_peer_no_more_bytes_than_it_received() {
 }
 
 #[test]
-fn member_gets_one_full_answer_per_datagram_and_pays_for_the_others() {
+fn member_gets_one_full_response_per_datagram_and_the_rest_is_size_limited() {
     for label in labels() {
         paused(async {
             let world = World::new(34, silent());
@@ -245,7 +245,7 @@ fn answers_are_rate_limited_for_unknown_peers_and_not_for_members() {
 }
 
 #[test]
-fn stream_answer_to_an_unknown_peer_is_no_longer_than_its_question() {
+fn stream_response_to_an_unknown_peer_is_no_longer_than_the_request() {
     paused(async {
         let mut world = World::new(42, Config::lan());
         world.start(1).await;
@@ -273,9 +273,9 @@ fn stream_answer_to_an_unknown_peer_is_no_longer_than_its_question() {
             ("ping", ping(&own), true),
             ("ping of nobody", ping(&nobody), false),
             ("a link", link(&own), true),
-            ("a link to somebody else", link(&nobody), true),
+            ("a link to another node", link(&nobody), true),
             ("an upload", upload(&own), true),
-            ("an upload to somebody else", upload(&nobody), true),
+            ("an upload to another node", upload(&nobody), true),
             ("a later wire, one byte", later(1), false),
             ("a later wire, five bytes", later(5), false),
             ("a later wire, six bytes", later(6), true),

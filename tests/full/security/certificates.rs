@@ -74,7 +74,7 @@ fn certificates_and_keys_are_read_in_all_usual_text_forms() {
 }
 
 #[test]
-fn unusable_key_is_refused_by_its_form_and_no_error_shows_a_part_of_it() {
+fn unusable_key_error_names_the_format_and_leaks_no_key_material() {
     let authority = Authority::new();
     let own = authority.sign(&[NAME], |_| ());
     let ((certificate, key), trusted) = (own.pem(), authority.pem());
@@ -185,7 +185,7 @@ fn a_wildcard_certificate_is_refused_whichever_side_dials() {
 }
 
 #[test]
-fn expired_or_expiring_certificate_is_warned_of_at_start_and_replacement() {
+fn expired_or_expiring_certificate_logs_a_warning_at_start_and_replacement() {
     Log::of(|log| async move {
         let authority = Authority::new();
         let since_1970 = SystemTime::UNIX_EPOCH.elapsed().expect("the clock should be after 1970");
@@ -227,7 +227,7 @@ fn expired_or_expiring_certificate_is_warned_of_at_start_and_replacement() {
 }
 
 #[test]
-fn a_certificate_that_runs_out_while_its_node_runs_is_a_warning_then() {
+fn certificate_that_expires_at_run_time_logs_a_warning() {
     Log::of(|log| async move {
         let authority = Authority::new();
         let end = SystemTime::UNIX_EPOCH.elapsed().expect("the clock should be after 1970") + secs(1);

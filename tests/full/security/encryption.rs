@@ -105,7 +105,7 @@ fn bytes_for_an_address_arrive_at_each_step_towards_encryption() {
 }
 
 #[test]
-fn streams_are_compressed_where_it_pays() {
+fn streams_are_compressed_if_that_saves_space() {
     paused(async {
         let mut sizes = Vec::new();
         for compress_streams in [false, true] {
@@ -150,7 +150,7 @@ fn compressed_messages_of_every_length_arrive() {
 }
 
 #[test]
-fn keys_are_added_from_many_threads_at_once_and_none_is_lost() {
+fn concurrent_key_installs_lose_no_key() {
     let ring = Keyring::new(key(1));
     std::thread::scope(|scope| {
         for n in 2..=15 {
@@ -172,7 +172,7 @@ fn keys_are_added_from_many_threads_at_once_and_none_is_lost() {
 }
 
 #[test]
-fn plaintext_is_counted_until_none_comes_and_then_refused() {
+fn plaintext_is_counted_during_migration_and_then_refused() {
     paused(async {
         let world = unsealed(12, 3).await;
         let unencrypted = |i: usize| {

@@ -21,7 +21,7 @@ use memberlist_tests::{World, addr, ms, paused, secs};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::generator::{Cast, DATAGRAM_BUDGET, Dice};
+use super::generator::{Cast, DATAGRAM_BUDGET, Fuzzer};
 use super::sealed_cluster::{key, keys, with_key};
 
 /// Instance IDs of the reader, its peer and an outsider.
@@ -85,7 +85,7 @@ impl Reader {
 
 #[test]
 fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
-    let mut dice = Dice::new();
+    let mut fuzzer = Fuzzer::new();
     let mut reader = Reader { guard: guard("town", 1), read: 0, reasons: BTreeMap::new() };
     let compressing = Config { compress_packets: true, ..Config::lan() };
     let mut peer = guard_of("town", 1, &compressing);
@@ -104,10 +104,10 @@ fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
             assert!(!reader.read(&packet[..len]), "{len} bytes of {}", packet.len());
         }
         for _ in 0..4000 {
-            let spoilt = dice.spoilt(packet, 4);
+            let corrupted = fuzzer.corrupted(packet, 4);
             // A change may leave a byte as it was.
-            if spoilt != *packet {
-                assert!(!reader.read(&spoilt));
+            if corrupted != *packet {
+                assert!(!reader.read(&corrupted));
             }
         }
         assert!(reader.read(packet), "a valid packet should still decrypt");
@@ -115,10 +115,10 @@ fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
     }
     // Random bytes after valid prefixes of increasing length.
     for _ in 0..20_000 {
-        let len = dice.below(300);
-        let mut bytes = dice.bytes(len);
-        let known = dice.below(48).min(len);
-        let right = &honest[dice.below(honest.len())];
+        let len = fuzzer.below(300);
+        let mut bytes = fuzzer.bytes(len);
+        let known = fuzzer.below(48).min(len);
+        let right = &honest[fuzzer.below(honest.len())];
         bytes[..known].copy_from_slice(&right[..known]);
         assert!(!reader.read(&bytes));
     }
@@ -141,8 +141,8 @@ fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
     assert!(reader.reasons[&WireError::Unsealed] > 0);
     // Correctly encrypted packets with random bodies, half of them marked as compressed.
     for n in 0..20_000_u32 {
-        let len = dice.below(200);
-        let bytes = dice.bytes(len);
+        let len = fuzzer.below(200);
+        let bytes = fuzzer.bytes(len);
         reader.read(&match n % 2 {
             0 => forged_compressed(&mut peer, &bytes),
             _ => sealed(&mut peer, PEER, Some(READER), &bytes),
@@ -178,7 +178,7 @@ fn forged_compressed(peer: &mut PacketCodec, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn unknown_instances_take_a_bounded_memory() {
+fn unknown_instances_use_bounded_memory() {
     let mut reader = guard("town", 1);
     let good = body(&messages(&NodeId::new("reader", READER), 60));
     let mut out = Vec::new();
@@ -264,7 +264,7 @@ impl Intruder {
     }
 
     /// Asserts that the node's state is unchanged and that no stream remains open.
-    async fn unharmed(&self) {
+    async fn assert_unharmed(&self) {
         sleep(secs(10)).await;
         let view = self.node().view();
         assert_eq!((view.rev(), view.count(MemberState::Alive)), (self.rev, 2));
@@ -282,7 +282,7 @@ fn record(seals: &mut StreamEncryption, body: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn cut_or_damaged_stream_openings_end_their_stream_and_nothing_else() {
+fn truncated_or_corrupt_stream_header_closes_only_its_stream() {
     paused(async {
         let mut intruder = Intruder::of(1).await;
         let StreamPreamble::Sealed(head, _) = intruder.guard.open_stream(OUTSIDER) else { unreachable!() };
@@ -292,20 +292,20 @@ fn cut_or_damaged_stream_openings_end_their_stream_and_nothing_else() {
             assert!(answer.len() <= len, "{} bytes for {len}", answer.len());
         }
         for bit in 0..head.len() * 8 {
-            let mut spoilt = head.clone();
-            spoilt[bit / 8] ^= 1 << (bit % 8);
+            let mut corrupted = head.clone();
+            corrupted[bit / 8] ^= 1 << (bit % 8);
             // Long enough for a record of 64 bytes, wherever it begins.
-            intruder.send(&[spoilt, [64, 0].repeat(400)].concat()).await;
+            intruder.send(&[corrupted, [64, 0].repeat(400)].concat()).await;
         }
         for reason in ["label", "flags", "sealed", "seal", "unsealed", "truncated", "foreign"] {
             assert!(intruder.dropped(reason) > 0, "{reason}");
         }
-        intruder.unharmed().await;
+        intruder.assert_unharmed().await;
     });
 }
 
 #[test]
-fn records_that_do_not_open_end_their_stream_with_one_refusal() {
+fn undecryptable_record_closes_its_stream_with_one_refusal() {
     paused(async {
         let mut intruder = Intruder::of(1).await;
         let lengths = (0..=64).chain([1000, MAX_RECORD, MAX_RECORD + TAG, MAX_RECORD + TAG + 1, 65_533]);
@@ -323,7 +323,7 @@ fn records_that_do_not_open_end_their_stream_with_one_refusal() {
         for reason in ["seal", "truncated", "too_long"] {
             assert!(intruder.dropped(reason) > 0, "{reason}");
         }
-        intruder.unharmed().await;
+        intruder.assert_unharmed().await;
     });
 }
 
@@ -341,7 +341,7 @@ fn empty_encrypted_records_keep_no_stream_open() {
         let (_, took) = intruder.end(stream).await;
         assert!(took < secs(1), "{took:?}");
         assert_eq!(intruder.dropped("empty"), before + 1);
-        intruder.unharmed().await;
+        intruder.assert_unharmed().await;
     });
 }
 
@@ -367,7 +367,7 @@ fn compressed_blocks_with_false_lengths_end_their_encrypted_stream() {
                 assert_eq!(intruder.dropped("compressed"), before + 1, "{n} with kind {kind}");
             }
         }
-        intruder.unharmed().await;
+        intruder.assert_unharmed().await;
     });
 }
 
@@ -375,12 +375,12 @@ fn compressed_blocks_with_false_lengths_end_their_encrypted_stream() {
 fn malformed_key_commands_and_states_are_dropped_also_when_encrypted() {
     paused(async {
         let mut intruder = Intruder::of(1).await;
-        let mut dice = Dice::new();
+        let mut fuzzer = Fuzzer::new();
         let orders = intruder.node().metrics().orders;
         for kind in 0..=255_u8 {
             for _ in 0..4 {
-                let len = dice.below(300);
-                intruder.send_encrypted(kind, len as u32, &dice.bytes(len)).await;
+                let len = fuzzer.below(300);
+                intruder.send_encrypted(kind, len as u32, &fuzzer.bytes(len)).await;
             }
             if kind == 5 {
                 assert!(intruder.dropped("kind") > 0);
@@ -388,12 +388,12 @@ fn malformed_key_commands_and_states_are_dropped_also_when_encrypted() {
         }
         assert_eq!(intruder.node().metrics().orders, orders);
         assert_eq!(keys(intruder.node()), [key(1)]);
-        intruder.unharmed().await;
+        intruder.assert_unharmed().await;
     });
 }
 
 #[test]
-fn a_key_command_is_followed_by_the_member_that_it_names_alone() {
+fn only_the_addressed_member_applies_a_key_command() {
     paused(async {
         let mut intruder = Intruder::of(1).await;
         let own = intruder.node().view().local().id.clone();
@@ -428,12 +428,12 @@ fn peer_without_the_key_is_refused_and_its_packets_are_counted() {
         assert_eq!((intruder.dropped("sealed"), intruder.dropped("unsealed")), (100, 100));
         let StreamPreamble::Sealed(head, _) = intruder.guard.open_stream(OUTSIDER) else { unreachable!() };
         assert_eq!(intruder.send(&head).await, StreamRejection::Key.answer());
-        intruder.unharmed().await;
+        intruder.assert_unharmed().await;
     });
 }
 
 #[test]
-fn peer_with_the_key_is_believed_under_any_name() {
+fn peer_with_the_key_is_trusted_under_any_name() {
     paused(async {
         let mut intruder = Intruder::of(1).await;
         let (local, mut out) = (intruder.node().view().local().id.clone(), Vec::new());

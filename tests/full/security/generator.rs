@@ -32,13 +32,13 @@ pub(super) const LABEL: &str = "our town";
 pub(super) const OTHER_LABEL: &str = "elsewhere";
 
 /// A test's random number generator and its last input. A failing test prints the seed and the input.
-pub(super) struct Dice {
+pub(super) struct Fuzzer {
     pub(super) seed: u64,
     pub(super) rng: Xoshiro256PlusPlus,
     pub(super) case: Vec<u8>,
 }
 
-impl Dice {
+impl Fuzzer {
     pub(super) fn new() -> Self {
         let seed = std::env::var("HOSTILE_SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(20_260);
         Self { seed, rng: Xoshiro256PlusPlus::seed_from_u64(seed), case: Vec::new() }
@@ -61,7 +61,7 @@ impl Dice {
     }
 
     /// Changes one to `most` bytes: a bit flipped, a random byte, or a value that is common in lengths.
-    pub(super) fn spoilt(&mut self, bytes: &[u8], most: usize) -> Vec<u8> {
+    pub(super) fn corrupted(&mut self, bytes: &[u8], most: usize) -> Vec<u8> {
         let mut bytes = bytes.to_vec();
         for _ in 0..=self.below(most) {
             let at = self.below(bytes.len());
@@ -75,7 +75,7 @@ impl Dice {
     }
 }
 
-impl Drop for Dice {
+impl Drop for Fuzzer {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let shown = &self.case[..self.case.len().min(200)];

@@ -25,13 +25,13 @@ struct Disk {
 }
 
 /// An encrypted cluster of nodes that keep these files.
-struct Kept {
+struct PersistentCluster {
     world: World,
     disks: Vec<Disk>,
     starts: u64,
 }
 
-impl Kept {
+impl PersistentCluster {
     async fn cluster(seed: u64, n: usize) -> Self {
         let mut kept = Self { world: World::new(seed, Config::lan()), disks: Vec::new(), starts: 0 };
         for i in 0..n {
@@ -107,9 +107,9 @@ fn labels(own: &str, accepted: &[&str]) -> (String, Vec<String>) {
 }
 
 #[test]
-fn new_key_survives_restart_and_power_cut_and_the_old_one_opens_nothing() {
+fn new_key_survives_restart_and_power_failure_and_the_old_key_is_refused() {
     Log::of(async |log| {
-        let mut kept = Kept::cluster(1, 4).await;
+        let mut kept = PersistentCluster::cluster(1, 4).await;
         kept.rotate(2, 2, PATIENCE).await.expect("all members should apply the change");
         kept.start(3, |builder| builder).await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(2)]);
@@ -131,9 +131,9 @@ fn new_key_survives_restart_and_power_cut_and_the_old_one_opens_nothing() {
 }
 
 #[test]
-fn a_wrong_key_of_the_first_start_gives_way_to_the_corrected_one() {
+fn corrected_key_replaces_a_wrong_initial_key() {
     Log::of(async |log| {
-        let mut kept = Kept::cluster(11, 3).await;
+        let mut kept = PersistentCluster::cluster(11, 3).await;
         kept.disks.push(Disk { keyring: MemoryStore::new(), rejoin: MemoryStore::new() });
         kept.start(3, |builder| builder.key(key(9))).await;
         is_refused(&kept.world.nodes[3], "10.0.0.1").await;
@@ -164,7 +164,7 @@ fn a_wrong_key_of_the_first_start_gives_way_to_the_corrected_one() {
 #[test]
 fn node_that_missed_a_rotation_comes_back_with_the_new_key_configured() {
     paused(async {
-        let mut kept = Kept::cluster(12, 4).await;
+        let mut kept = PersistentCluster::cluster(12, 4).await;
         // The stored key comes from the configuration in the first round, and from a rotation in the second.
         for new in [2, 4] {
             kept.dies(3, 3).await;
@@ -182,9 +182,9 @@ fn node_that_missed_a_rotation_comes_back_with_the_new_key_configured() {
 }
 
 #[test]
-fn rotated_away_key_is_not_taken_from_the_configuration_again() {
+fn retired_key_is_not_reloaded_from_the_configuration() {
     paused(async {
-        let mut kept = Kept::cluster(13, 3).await;
+        let mut kept = PersistentCluster::cluster(13, 3).await;
         kept.rotate(0, 2, PATIENCE).await.expect("all members should apply the change");
         kept.power_cut().await;
         let thief =
@@ -202,7 +202,7 @@ fn rotated_away_key_is_not_taken_from_the_configuration_again() {
 #[test]
 fn key_rotation_fails_at_a_member_that_cannot_save_its_keys() {
     paused(async {
-        let kept = Kept::cluster(2, 3).await;
+        let kept = PersistentCluster::cluster(2, 3).await;
         let disk = &kept.disks[2].keyring;
         disk.fail(Some(io::ErrorKind::StorageFull));
         let report = kept.rotate(0, 2, secs(5)).await.expect_err("a disk is full");
@@ -222,9 +222,9 @@ fn key_rotation_fails_at_a_member_that_cannot_save_its_keys() {
 }
 
 #[test]
-fn key_rotation_of_a_crashed_leader_goes_on_from_its_file() {
+fn crashed_leader_resumes_key_rotation_from_its_file() {
     paused(async {
-        let mut kept = Kept::cluster(3, 4).await;
+        let mut kept = PersistentCluster::cluster(3, 4).await;
         kept.world.network.partition(&[addr(3)], &[0, 1, 2].map(addr));
         let report = kept.rotate(0, 2, secs(3)).await.expect_err("one member is unreachable");
         assert_eq!((report.step, report.failed.len()), ("install", 1), "{report}");
@@ -241,7 +241,7 @@ fn key_rotation_of_a_crashed_leader_goes_on_from_its_file() {
 #[test]
 fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
     paused(async {
-        let mut kept = Kept::cluster(4, 4).await;
+        let mut kept = PersistentCluster::cluster(4, 4).await;
         kept.dies(3, 3).await;
         let id = kept.world.nodes[3].view().local().id.clone();
         let late =
@@ -279,7 +279,7 @@ fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
 #[test]
 fn force_leave_works_for_a_reported_member_that_the_node_never_met() {
     paused(async {
-        let kept = Kept::cluster(5, 4).await;
+        let kept = PersistentCluster::cluster(5, 4).await;
         kept.dies(3, 3).await;
         let late =
             kept.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
@@ -300,7 +300,7 @@ fn force_leave_works_for_a_reported_member_that_the_node_never_met() {
 #[test]
 fn member_that_left_is_expected_back_for_minutes_unless_forced_to_leave() {
     paused(async {
-        let mut kept = Kept::cluster(9, 4).await;
+        let mut kept = PersistentCluster::cluster(9, 4).await;
         let leader = kept.world.nodes[0].clone();
         let expected =
             || leader.expected_back().iter().map(|member| member.name().to_owned()).collect::<Vec<_>>();
@@ -333,9 +333,9 @@ fn member_that_left_is_expected_back_for_minutes_unless_forced_to_leave() {
 }
 
 #[test]
-fn a_member_that_was_given_the_new_key_before_it_left_gets_in_with_it() {
+fn member_that_got_the_new_key_before_leaving_can_rejoin() {
     paused(async {
-        let mut kept = Kept::cluster(10, 3).await;
+        let mut kept = PersistentCluster::cluster(10, 3).await;
         let ring = kept.world.nodes[2].keyring().expect("the node should have a keyring");
         ring.install(key(2)).expect("the keyring should have capacity");
         kept.world.nodes[2].leave(PATIENCE).await.expect("the node should be running");
@@ -350,7 +350,7 @@ fn a_member_that_was_given_the_new_key_before_it_left_gets_in_with_it() {
 #[test]
 fn label_is_changed_by_restarts_in_three_steps_and_stays_changed() {
     paused(async {
-        let mut kept = Kept::cluster(6, 4).await;
+        let mut kept = PersistentCluster::cluster(6, 4).await;
         for (own, accepted) in [("old", vec!["new"]), ("new", vec!["old"]), ("new", vec![])] {
             for i in 0..4 {
                 let accepted = accepted.iter().map(|label| (*label).to_owned());
@@ -367,7 +367,7 @@ fn label_is_changed_by_restarts_in_three_steps_and_stays_changed() {
 #[test]
 fn changed_label_survives_a_power_cut_until_the_configuration_changes() {
     Log::of(async |log| {
-        let mut kept = Kept::cluster(7, 4).await;
+        let mut kept = PersistentCluster::cluster(7, 4).await;
         kept.world.nodes[1]
             .relabel_cluster("new", PATIENCE)
             .await
@@ -389,9 +389,9 @@ fn changed_label_survives_a_power_cut_until_the_configuration_changes() {
 }
 
 #[test]
-fn a_change_of_the_label_that_a_power_cut_ends_in_the_middle_goes_on() {
+fn label_change_resumes_after_a_power_failure() {
     paused(async {
-        let mut kept = Kept::cluster(8, 4).await;
+        let mut kept = PersistentCluster::cluster(8, 4).await;
         // The change was half done: two nodes send the new label.
         for (i, node) in kept.world.nodes.iter().enumerate() {
             let (own, other) = if i < 2 { ("new", "old") } else { ("old", "new") };
@@ -411,7 +411,7 @@ fn a_change_of_the_label_that_a_power_cut_ends_in_the_middle_goes_on() {
 }
 
 #[test]
-fn a_key_file_is_readable_by_its_owner_alone_and_follows_a_key_rotation() {
+fn keyring_file_is_owner_only_and_follows_a_rotation() {
     real(async {
         let dir = Directory::new();
         let file = dir.file("keyring");
@@ -469,7 +469,7 @@ fn a_node_does_not_start_with_its_old_key_when_its_file_cannot_be_read() {
 
 #[cfg(unix)]
 #[test]
-fn key_file_that_others_can_read_is_used_and_then_closed_to_them() {
+fn world_readable_keyring_file_is_used_and_then_restricted() {
     use std::os::unix::fs::PermissionsExt;
     let dir = Directory::new();
     let file =

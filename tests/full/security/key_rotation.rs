@@ -27,7 +27,7 @@ fn a_running_cluster_changes_its_key() {
 }
 
 #[test]
-fn two_changes_at_once_lock_nobody_out_and_can_be_repeated() {
+fn concurrent_rotations_lock_out_no_member_and_can_be_retried() {
     paused(async {
         let world = sealed(14, 5).await;
         let rotate = async |i: usize, to| rotate(&world.nodes[i], to, secs(20)).await;
@@ -80,7 +80,7 @@ fn a_running_cluster_goes_from_plaintext_to_encryption() {
 }
 
 #[test]
-fn a_newcomer_with_the_old_key_learns_the_new_one_while_both_are_accepted() {
+fn joining_node_with_the_old_key_receives_the_new_key_during_rotation() {
     paused(async {
         let mut world = sealed(7, 3).await;
         rotate(&world.nodes[0], 2, secs(20)).await.expect("all members should apply the change");
@@ -95,7 +95,7 @@ fn a_newcomer_with_the_old_key_learns_the_new_one_while_both_are_accepted() {
 }
 
 #[test]
-fn a_key_that_was_installed_by_hand_never_travels_under_another_one() {
+fn manually_installed_key_is_never_sent_under_another_key() {
     paused(async {
         let world = sealed(10, 3).await;
         install(&world, 2);
@@ -128,7 +128,7 @@ fn a_key_that_was_installed_by_hand_never_travels_under_another_one() {
 }
 
 #[test]
-fn rotation_gives_no_key_installed_by_hand_to_a_member_without_it() {
+fn rotation_does_not_distribute_a_manually_installed_key() {
     paused(async {
         let mut world = sealed(12, 3).await;
         install(&world, 2);
@@ -143,7 +143,7 @@ fn rotation_gives_no_key_installed_by_hand_to_a_member_without_it() {
 }
 
 #[test]
-fn a_change_that_is_repeated_finds_that_it_has_been_made() {
+fn repeating_a_completed_change_is_idempotent() {
     paused(async {
         let world = sealed(11, 3).await;
         let (node, within) = (&world.nodes[1], secs(20));
@@ -171,7 +171,7 @@ fn a_change_that_is_repeated_finds_that_it_has_been_made() {
 }
 
 #[test]
-fn a_step_that_one_member_cannot_follow_ends_the_change_with_its_name() {
+fn failed_step_stops_the_change_and_names_the_member() {
     paused(async {
         let world = sealed(8, 4).await;
         world.network.partition(&[addr(3)], &[addr(0), addr(1), addr(2)]);
@@ -184,7 +184,7 @@ fn a_step_that_one_member_cannot_follow_ends_the_change_with_its_name() {
 }
 
 #[test]
-fn member_restarted_during_a_rotation_step_is_taken_along() {
+fn member_restarted_during_a_rotation_step_gets_the_new_key() {
     paused(async {
         let mut world = sealed(14, 4).await;
         let [leader, late, other, anew] = [0, 1, 2, 3].map(addr);

@@ -31,16 +31,16 @@ const RESTARTED: usize = 11;
 const NODES: usize = 12;
 
 /// The first index of the nodes that join and leave.
-const GUESTS: usize = 20;
+const FIRST_TRANSIENT: usize = 20;
 
 /// The member that leads the rotation.
 const LEADER: usize = 4;
 
-const PATIENCE: Duration = secs(60);
+const ROTATION_TIMEOUT: Duration = secs(60);
 
 /// The number of packets that steady members may drop per joining node because of an outdated key or label.
 /// About one is expected in each direction.
-const PER_NEWCOMER: u64 = 2;
+const MAX_DROPS_PER_JOIN: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
@@ -63,18 +63,18 @@ enum Absence {
 }
 
 /// Records the suspicions and deaths that one steady member observes.
-struct Judge {
+struct SuspicionObserver {
     at: usize,
     verdicts: Rc<RefCell<Vec<String>>>,
     /// Whether a member is partitioned. Suspicions by and of that member are then expected.
     away: Rc<Cell<bool>>,
 }
 
-impl Actor for Judge {
+impl Actor for SuspicionObserver {
     type Context = Context<Self>;
 }
 
-impl Handler<MemberEvent> for Judge {
+impl Handler<MemberEvent> for SuspicionObserver {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
         let (member, why) = match &event {
@@ -95,7 +95,7 @@ impl Handler<MemberEvent> for Judge {
     }
 }
 
-struct Stage {
+struct LoadScenario {
     world: World,
     change: Change,
     /// The user bytes received so far.
@@ -112,7 +112,7 @@ struct Stage {
     starts: Cell<u64>,
 }
 
-impl Stage {
+impl LoadScenario {
     async fn set(seed: u64, change: Change) -> Self {
         let sealed = change != Change::Seals;
         let config =
@@ -145,8 +145,8 @@ impl Stage {
             joined.expect("the join should succeed");
         }
         for (at, node) in stage.world.nodes.iter().enumerate() {
-            assert_eq!(node.ready(Until::Members(NODES), PATIENCE).await, Ok(true));
-            let judge = Judge { at, verdicts: stage.verdicts.clone(), away: stage.away.clone() };
+            assert_eq!(node.ready(Until::Members(NODES), ROTATION_TIMEOUT).await, Ok(true));
+            let judge = SuspicionObserver { at, verdicts: stage.verdicts.clone(), away: stage.away.clone() };
             if at < STEADY {
                 node.subscribe(judge.start().recipient(), Replay::None)
                     .expect("the node should be running")
@@ -198,7 +198,7 @@ impl Stage {
             }
             self.newcomers.set(self.newcomers.get() + 2);
             let seed = addr(round % STEADY).to_string();
-            let guest = self.start(GUESTS + round % 5).await;
+            let guest = self.start(FIRST_TRANSIENT + round % 5).await;
             let joined = guest.join(&[&seed]).await;
             let last = self.restarted.borrow_mut().take();
             if let Some(last) = last {
@@ -262,7 +262,10 @@ impl Stage {
 
     async fn until_dead(&self) {
         let dead = |w: &World| w.all_hold(0..STEADY, AWAY, MemberState::Dead);
-        self.world.wait_until(PATIENCE, dead).await.expect("all nodes should declare the member dead");
+        self.world
+            .wait_until(ROTATION_TIMEOUT, dead)
+            .await
+            .expect("all nodes should declare the member dead");
     }
 
     fn cut(&self) {
@@ -343,14 +346,14 @@ impl Stage {
                 .await
                 .expect("the old key or label should still be accepted");
         }
-        let whole = self.world.wait_until(PATIENCE, |_| self.whole()).await;
+        let whole = self.world.wait_until(ROTATION_TIMEOUT, |_| self.whole()).await;
         assert!(whole.is_some(), "{}", self.world.disagreements(AWAY + 1));
         // Wait for the suspicions from the partition to spread.
         sleep(secs(10)).await;
         self.away.set(false);
         assert!(self.whole(), "{}", self.world.disagreements(AWAY + 1));
 
-        let report = self.roll(PATIENCE).await.unwrap_or_else(|report| panic!("{report}"));
+        let report = self.roll(ROTATION_TIMEOUT).await.unwrap_or_else(|report| panic!("{report}"));
         assert_eq!((report.step, report.failed.len()), (steps[steps.len() - 1], 0), "{report}");
         assert_eq!(report.acknowledged, report.members);
         for i in 0..=AWAY {
@@ -378,7 +381,7 @@ impl Stage {
 
 fn scenario(seed: u64, change: Change, when: When, absence: Absence) {
     paused(async {
-        let stage = Stage::set(seed, change).await;
+        let stage = LoadScenario::set(seed, change).await;
         let sent = RefCell::default();
         tokio::select! {
             biased;
@@ -389,15 +392,16 @@ fn scenario(seed: u64, change: Change, when: When, absence: Absence) {
         let sent = sent.into_inner();
         assert!(sent.len() > 200, "{} were sent", sent.len());
         for (from, to, outcome) in sent {
-            let outcome = timeout(PATIENCE, outcome).await.expect("each message should have an outcome");
+            let outcome =
+                timeout(ROTATION_TIMEOUT, outcome).await.expect("each message should have an outcome");
             assert!(outcome.is_ok() || to == AWAY, "n{from:03} to n{to:03}: {outcome:?}");
         }
         assert!(stage.heard.borrow().len() > 3000, "{}", stage.heard.borrow().len());
         let lost = stage.lost();
         let newcomers = stage.newcomers.get();
-        println!("{change:?} {when:?} {absence:?}: {newcomers} newcomers, dropped {lost:?}");
+        println!("{change:?} {when:?} {absence:?}: {newcomers} joins, dropped {lost:?}");
         assert!(newcomers >= 6, "{newcomers}");
-        assert!(lost.values().sum::<u64>() <= newcomers * PER_NEWCOMER, "{lost:?}, {newcomers} newcomers");
+        assert!(lost.values().sum::<u64>() <= newcomers * MAX_DROPS_PER_JOIN, "{lost:?}, {newcomers} joins");
     });
 }
 
@@ -414,31 +418,31 @@ fn with_one_away(change: Change, steps: usize) {
 }
 
 #[test]
-fn keys_change_in_a_busy_cluster_and_a_member_that_is_away_is_named() {
+fn key_rotation_under_load_reports_an_unreachable_member() {
     with_one_away(Change::Key, 3);
 }
 
 #[test]
-fn labels_change_in_a_busy_cluster_and_a_member_that_is_away_is_named() {
+fn label_change_under_load_reports_an_unreachable_member() {
     with_one_away(Change::Label, 3);
 }
 
 #[test]
-fn encryption_begins_in_a_busy_cluster_and_a_member_that_is_away_is_named() {
+fn enabling_encryption_under_load_reports_an_unreachable_member() {
     with_one_away(Change::Seals, 2);
 }
 
 #[test]
-fn repeated_rotation_reunites_a_cluster_after_two_at_once() {
+fn retry_reunites_a_cluster_after_concurrent_rotations() {
     for seed in 1..4 {
         paused(async {
-            let stage = Stage::set(seed, Change::Key).await;
+            let stage = LoadScenario::set(seed, Change::Key).await;
             let [leader, next] = [LEADER, LEADER + 1].map(|i| &stage.world.nodes[i]);
             let (one, other) = tokio::join!(rotate(leader, 8, secs(6)), rotate(next, 9, secs(6)));
             assert!(one.is_err() || other.is_err(), "{one:?} {other:?}");
             let report = rotate(leader, 8, secs(60)).await.unwrap_or_else(|report| panic!("{report}"));
             assert_eq!((report.members, report.acknowledged), (NODES, NODES));
-            let whole = stage.world.wait_until(PATIENCE, |_| stage.whole()).await;
+            let whole = stage.world.wait_until(ROTATION_TIMEOUT, |_| stage.whole()).await;
             assert!(whole.is_some(), "{}", stage.world.disagreements(AWAY + 1));
             assert!(stage.world.nodes.iter().all(|node| keys(node) == [key(8)]));
         });

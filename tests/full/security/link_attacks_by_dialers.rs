@@ -22,18 +22,18 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::generator::packet;
 use super::lying_peer::{
-    Desk, Fetch, MIB, Note, Plant, RUN, SOON, Town, Tree, hello, in_both, in_both_within, note, payload,
-    said, tell,
+    AttackScenario, Fetch, MIB, Note, Plant, RUN, TestHandler, Tree, WAIT_TIMEOUT, hello, in_both,
+    in_both_within, note, payload, said, tell,
 };
 use super::streams::framed;
 
 /// Returns frames that are invalid on the main connection, each with its drop reason.
 fn nonsense(id: &NodeId, there: &NodeId) -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let message = note(0, 1);
-    let spoilt = |at: usize, byte: u8| {
-        let mut spoilt = message.clone();
-        spoilt[at] = byte;
-        spoilt
+    let corrupted = |at: usize, byte: u8| {
+        let mut corrupted = message.clone();
+        corrupted[at] = byte;
+        corrupted
     };
     let hello = hello(id.clone(), there.clone(), Carrier::Main, 9);
     let ack = Frame::Ack { lane: Lane::Ordered, next: 1, refused: &[] };
@@ -61,41 +61,41 @@ fn nonsense(id: &NodeId, there: &NodeId) -> Vec<(&'static str, Vec<u8>, &'static
         ("a number that jumps far", note(1 << 40, 1), "replayed"),
         ("the last number there is", note(u64::MAX, 1), "replayed"),
         ("a bulk message on the main connection", tell(Lane::Bulk, 0, "note/1", b"\x01"), "replayed"),
-        ("an unknown lane", spoilt(5, 9), "kind"),
-        ("a KIND that is too long", spoilt(14, 255), "kind"),
-        ("a KIND that is no text", spoilt(15, 0xff), "name"),
+        ("an unknown lane", corrupted(5, 9), "kind"),
+        ("a KIND that is too long", corrupted(14, 255), "kind"),
+        ("a KIND that is no text", corrupted(15, 0xff), "name"),
         ("a number that is cut", framed(&message[4..10]), "truncated"),
         ("a question without its time", framed(&[&[2, 1][..], &[0; 9], &[1, 2]].concat()), "truncated"),
     ]
 }
 
 #[test]
-fn malformed_frames_end_their_connection_and_nothing_else() {
-    in_both(|mut town| async move {
-        town.serves().await;
-        for (lie, bytes, reason) in nonsense(&town.id, &town.there()) {
-            let line = town.link(Carrier::Main).await;
+fn malformed_frame_closes_only_its_connection() {
+    in_both(|mut scenario| async move {
+        scenario.serves().await;
+        for (lie, bytes, reason) in nonsense(&scenario.id, &scenario.there()) {
+            let line = scenario.link(Carrier::Main).await;
             // A valid message follows, which would be accepted without the malformed frame.
-            let took = town.is_cut_off(line, lie, &[bytes, note(0, 1)].concat(), reason).await;
+            let took = scenario.assert_closed(line, lie, &[bytes, note(0, 1)].concat(), reason).await;
             assert!(took <= secs(2), "{lie}: {took:?}");
-            assert_eq!(town.believed(), [""; 0], "{lie}");
-            town.quiet().await;
+            assert_eq!(scenario.believed(), [""; 0], "{lie}");
+            scenario.quiet().await;
         }
         // A frame that is truncated by the end of the connection.
-        let before = town.dropped("truncated");
-        let mut line = town.link(Carrier::Main).await;
+        let before = scenario.dropped("truncated");
+        let mut line = scenario.link(Carrier::Main).await;
         line.write(&note(0, 1)[..9]).await.unwrap();
         line.stream.shutdown().await.unwrap();
         line.end().await;
-        assert_eq!((town.dropped("truncated"), town.believed().len()), (before + 1, 0));
-        town.quiet().await;
+        assert_eq!((scenario.dropped("truncated"), scenario.believed().len()), (before + 1, 0));
+        scenario.quiet().await;
     });
 }
 
 #[test]
-fn unacceptable_message_is_refused_alone_and_a_repeated_one_dropped() {
-    in_both(|mut town| async move {
-        let mut line = town.link(Carrier::Main).await;
+fn invalid_messages_are_refused_individually_and_duplicates_are_dropped() {
+    in_both(|mut scenario| async move {
+        let mut line = scenario.link(Carrier::Main).await;
         let what = MessageKind::Broadcast;
         let broadcast = Frame::Message { lane: Lane::Ordered, number: 3, what, payload: &[] };
         let lies = [
@@ -110,12 +110,12 @@ fn unacceptable_message_is_refused_alone_and_a_repeated_one_dropped() {
             (note(4, 4), None),
         ];
         for (bytes, reason) in lies {
-            let before = reason.map(|reason| town.dropped(reason));
+            let before = reason.map(|reason| scenario.dropped(reason));
             line.write(&bytes).await.unwrap();
             sleep(ms(50)).await;
-            assert_eq!(reason.map(|reason| town.dropped(reason)), before.map(|n| n + 1), "{reason:?}");
+            assert_eq!(reason.map(|reason| scenario.dropped(reason)), before.map(|n| n + 1), "{reason:?}");
         }
-        assert_eq!(town.believed(), ["note 1", "note 4"]);
+        assert_eq!(scenario.believed(), ["note 1", "note 4"]);
         // Each refused message is reported once.
         let mut refused = Vec::new();
         while refused.len() < 3 {
@@ -126,32 +126,32 @@ fn unacceptable_message_is_refused_alone_and_a_repeated_one_dropped() {
         let undecodable = Receipt::Undecodable;
         assert_eq!(refused, [(1, Receipt::NoHandler), (2, undecodable), (3, undecodable)]);
         drop(line);
-        town.quiet().await;
+        scenario.quiet().await;
     });
 }
 
 #[test]
 fn malformed_hellos_are_refused_with_the_reason() {
-    in_both(|mut town| async move {
+    in_both(|mut scenario| async move {
         // A connection that is open already.
-        let mut first_line = town.link(Carrier::Main).await;
+        let mut first_line = scenario.link(Carrier::Main).await;
         first_line.write(&note(0, 1)).await.unwrap();
-        let first = town.connection;
-        let good = town.hello(Carrier::Main);
+        let first = scenario.connection;
+        let good = scenario.hello(Carrier::Main);
         let with = |change: &dyn Fn(&mut Hello)| {
             let mut hello = good.clone();
             change(&mut hello);
             hello
         };
-        let there = town.there();
+        let there = scenario.there();
         let last = SentRange { first: u64::MAX, next: u64::MAX };
         let ones = SentRange { first: 2, next: 1 };
         let lies = [
             ("for another node", with(&|h| h.to = NodeId::new("n001", h.to.run())), Refusal::NotMe),
             ("for another run", with(&|h| h.to = NodeId::new("n000", 1)), Refusal::NotMe),
-            ("of nobody", with(&|h| h.from = NodeId::new("nobody", RUN)), Refusal::Stranger),
-            ("of another run", with(&|h| h.from = NodeId::new("liar", RUN + 1)), Refusal::Stranger),
-            ("of the node itself", with(&|h| h.from = there.clone()), Refusal::Stranger),
+            ("of nobody", with(&|h| h.from = NodeId::new("nobody", RUN)), Refusal::UnknownSender),
+            ("of another run", with(&|h| h.from = NodeId::new("liar", RUN + 1)), Refusal::UnknownSender),
+            ("of the node itself", with(&|h| h.from = there.clone()), Refusal::UnknownSender),
             ("of an earlier link", with(&|h| h.link = first - 1), Refusal::Overtaken),
             (
                 "of the same connection",
@@ -167,15 +167,15 @@ fn malformed_hellos_are_refused_with_the_reason() {
         for (lie, hello, why) in lies {
             // A ping keeps the first connection open.
             first_line.write(&said(&Frame::Ping(1), b"")).await.unwrap();
-            let before = (town.dropped("refused_other"), town.refused.borrow().len());
-            let (mut line, answer) = town.greet(&hello).await;
+            let before = (scenario.dropped("refused_other"), scenario.refused.borrow().len());
+            let (mut line, answer) = scenario.greet(&hello).await;
             assert_eq!(answer, Err(why.clone()), "a hello {lie}");
             line.end().await;
             sleep(ms(50)).await;
-            assert_eq!(town.dropped("refused_other"), before.0 + 1, "a hello {lie}");
-            let told = town.refused.borrow()[before.1..].to_vec();
+            assert_eq!(scenario.dropped("refused_other"), before.0 + 1, "a hello {lie}");
+            let told = scenario.refused.borrow()[before.1..].to_vec();
             assert_eq!(told, [(hello.from.name().to_owned(), why)], "a hello {lie}");
-            town.unharmed().await;
+            scenario.assert_unharmed().await;
         }
         // Frames that are not a hello.
         let long = framed(&[1; 1025]);
@@ -193,58 +193,58 @@ fn malformed_hellos_are_refused_with_the_reason() {
             ("one with lanes without end", framed(&many), "claim"),
             ("an empty one", framed(&[]), "truncated"),
         ] {
-            let line = town.open(StreamKind::Link).await;
-            town.is_cut_off(line, lie, &bytes, reason).await;
+            let line = scenario.open(StreamKind::Link).await;
+            scenario.assert_closed(line, lie, &bytes, reason).await;
         }
         // The original connection is unaffected.
         first_line.write(&note(1, 2)).await.unwrap();
         sleep(ms(50)).await;
-        assert_eq!(town.believed(), ["note 1", "note 2"]);
+        assert_eq!(scenario.believed(), ["note 1", "note 2"]);
     });
 }
 
 #[test]
-fn a_link_does_not_begin_with_sequence_numbers_near_their_end() {
-    in_both(|mut town| async move {
+fn link_cannot_start_with_sequence_numbers_near_overflow() {
+    in_both(|mut scenario| async move {
         for carrier in Carrier::ALL {
             for number in [u64::MAX, u64::MAX - 1, 1 << 63] {
-                let mut hello = town.hello(carrier);
+                let mut hello = scenario.hello(carrier);
                 hello.lanes.fill(SentRange { first: number, next: number });
-                let (mut line, answer) = town.greet(&hello).await;
+                let (mut line, answer) = scenario.greet(&hello).await;
                 assert_eq!(answer, Err(Refusal::Overtaken), "{number}");
                 let lane = carrier.lanes()[carrier.lanes().len() - 1];
                 let _ = line.write(&tell(lane, number, Note::KIND, &payload(&Note(1)))).await;
                 line.end().await;
             }
         }
-        assert!(town.believed().is_empty());
-        town.quiet().await;
+        assert!(scenario.believed().is_empty());
+        scenario.quiet().await;
     });
 }
 
 #[test]
-fn a_million_messages_of_unknown_kinds_leave_no_trace_but_a_number() {
+fn a_million_messages_of_unknown_kinds_only_increment_a_counter() {
     const MESSAGES: u64 = 1_000_000;
     for sealed in [false, true] {
         let memory = measure(|| {
             Log::of(|log| async move {
-                let mut town = Town::new(sealed).await;
-                let mut line = town.link(Carrier::Main).await;
+                let mut scenario = AttackScenario::new(sealed).await;
+                let mut line = scenario.link(Carrier::Main).await;
                 let mut some = [0; 30_000];
                 for first in (0..MESSAGES).step_by(1000) {
                     line.write(&unknown(first..first + 1000)).await.unwrap();
                     let moment = Duration::from_micros(10);
                     while matches!(timeout(moment, line.stream.read(&mut some)).await, Ok(Ok(1..))) {}
                     if first % 250_000 == 0 {
-                        town.serves().await;
+                        scenario.serves().await;
                     }
                 }
-                let all = |_: &World| town.dropped("no_handler") == MESSAGES;
-                town.world.wait_until(SOON, all).await.expect("each drop should be counted");
-                assert!(town.believed().is_empty());
+                let all = |_: &World| scenario.dropped("no_handler") == MESSAGES;
+                scenario.world.wait_until(WAIT_TIMEOUT, all).await.expect("each drop should be counted");
+                assert!(scenario.believed().is_empty());
                 assert!(log.lines().len() <= 20, "{} lines: {:?}", log.lines().len(), log.lines());
                 drop(line);
-                town.quiet().await;
+                scenario.quiet().await;
             })
         });
         assert!(memory.bytes_max <= 4 * MIB, "sealed {sealed}: {memory:?}");
@@ -257,26 +257,26 @@ fn unknown(numbers: Range<u64>) -> Vec<u8> {
 }
 
 #[test]
-fn a_peer_that_does_not_read_its_answers_is_not_read_without_end() {
-    in_both_within(4 * MIB, |mut town| async move {
-        let mut line = town.link(Carrier::Main).await;
-        let before = town.dropped("stream_timeout");
+fn peer_that_does_not_read_responses_gets_backpressure() {
+    in_both_within(4 * MIB, |mut scenario| async move {
+        let mut line = scenario.link(Carrier::Main).await;
+        let before = scenario.dropped("stream_timeout");
         let start = Instant::now();
         let mut number = 0;
         while line.write(&unknown(number..number + 100)).await.is_ok() {
             number += 100;
             assert!(start.elapsed() < secs(60), "{number} messages");
         }
-        let refused = town.dropped("no_handler");
+        let refused = scenario.dropped("no_handler");
         // Unread refusals are queued on the connection, in flight, or stored for later.
         assert!((10_000..60_000).contains(&refused), "{refused} of {number} messages");
-        assert_eq!(town.dropped("stream_timeout"), before + 1);
-        town.quiet().await;
+        assert_eq!(scenario.dropped("stream_timeout"), before + 1);
+        scenario.quiet().await;
     });
 }
 
 #[test]
-fn payloads_that_nest_or_claim_lengths_without_end_are_refused() {
+fn payloads_with_excessive_nesting_or_lengths_are_refused() {
     let deep = |level: &[u8], n: usize| level.repeat(n);
     let huge = [253, 255, 255, 255, 255, 255, 255, 255, 255];
     let lies: Vec<(&str, Vec<u8>)> = vec![
@@ -291,45 +291,45 @@ fn payloads_that_nest_or_claim_lengths_without_end_are_refused() {
         ("an unknown variant", vec![9]),
         ("something behind the end", vec![0, 0, 0]),
     ];
-    in_both_within(16 * MIB, |mut town| {
+    in_both_within(16 * MIB, |mut scenario| {
         let lies = lies.clone();
         async move {
             for (n, (lie, bytes)) in lies.iter().enumerate() {
-                let before = town.dropped("undecodable");
+                let before = scenario.dropped("undecodable");
                 let (carrier, lane) = match bytes.len() {
                     ..=65_536 => (Carrier::Main, Lane::Ordered),
                     _ => (Carrier::Bulk, Lane::Bulk),
                 };
-                let mut line = town.link(carrier).await;
+                let mut line = scenario.link(carrier).await;
                 line.write(&tell(lane, 0, Plant::KIND, bytes)).await.unwrap();
                 let ack = line.frame().await.unwrap();
                 let Ok(Frame::Ack { refused, .. }) = frames::read(&ack) else {
                     panic!("{lie} is not acknowledged")
                 };
                 assert_eq!(frames::refused(refused).unwrap(), [(0, Receipt::Undecodable)], "{lie}");
-                assert_eq!(town.dropped("undecodable"), before + 1, "{lie}");
+                assert_eq!(scenario.dropped("undecodable"), before + 1, "{lie}");
                 // The next valid message is handled.
                 let good = payload(&Plant(Tree::Branch(vec![Tree::Next(None), Tree::Leaf(vec![(); 9])])));
                 line.write(&tell(lane, 1, Plant::KIND, &good)).await.unwrap();
                 sleep(ms(50)).await;
-                assert_eq!(town.believed().len(), n + 1, "{lie}");
+                assert_eq!(scenario.believed().len(), n + 1, "{lie}");
                 drop(line);
-                town.quiet().await;
+                scenario.quiet().await;
             }
         }
     });
 }
 
 #[test]
-fn a_slow_or_silent_dialer_is_given_up_and_counted() {
-    in_both(|mut town| async move {
+fn slow_or_idle_dialer_times_out_and_is_counted() {
+    in_both(|mut scenario| async move {
         // A hello that is missing or arrives byte by byte.
-        let before = town.dropped("stream_timeout");
-        let mut silent = town.open(StreamKind::Link).await;
+        let before = scenario.dropped("stream_timeout");
+        let mut silent = scenario.open(StreamKind::Link).await;
         let took = silent.end().await;
         assert!(took <= secs(11), "{took:?}");
-        let hello = town.hello(Carrier::Main);
-        let mut slow = town.open(StreamKind::Link).await;
+        let hello = scenario.hello(Carrier::Main);
+        let mut slow = scenario.open(StreamKind::Link).await;
         let start = Instant::now();
         for byte in framed(&codec::encode_hello(&hello)) {
             if slow.write(&[byte]).await.is_err() {
@@ -338,20 +338,20 @@ fn a_slow_or_silent_dialer_is_given_up_and_counted() {
             sleep(secs(1)).await;
         }
         assert!(start.elapsed() <= secs(25), "{:?}", start.elapsed());
-        assert_eq!(town.dropped("stream_timeout"), before + 2);
-        town.quiet().await;
+        assert_eq!(scenario.dropped("stream_timeout"), before + 2);
+        scenario.quiet().await;
 
         // A hello followed by silence.
-        let mut line = town.link(Carrier::Main).await;
+        let mut line = scenario.link(Carrier::Main).await;
         let took = line.end().await;
         assert!((14..=21).contains(&took.as_secs()), "{took:?}");
-        assert_eq!(town.dropped("stream_timeout"), before + 3);
-        let mut line = town.link(Carrier::Bulk).await;
+        assert_eq!(scenario.dropped("stream_timeout"), before + 3);
+        let mut line = scenario.link(Carrier::Bulk).await;
         let took = line.end().await;
         assert!(took <= secs(11), "{took:?}");
-        assert_eq!(town.dropped("stream_timeout"), before + 4);
+        assert_eq!(scenario.dropped("stream_timeout"), before + 4);
         // A large message that is never completed.
-        let mut line = town.link(Carrier::Bulk).await;
+        let mut line = scenario.link(Carrier::Bulk).await;
         line.write(&[&(10_u32 << 20).to_le_bytes()[..], &[1]].concat()).await.unwrap();
         let start = Instant::now();
         while start.elapsed() < secs(120) && line.write(&[1]).await.is_ok() {
@@ -359,24 +359,24 @@ fn a_slow_or_silent_dialer_is_given_up_and_counted() {
         }
         // The timeout corresponds to a transfer rate of 256 KiB/s.
         assert!((40..=42).contains(&start.elapsed().as_secs()), "{:?}", start.elapsed());
-        assert_eq!(town.dropped("stream_timeout"), before + 5);
-        town.quiet().await;
-        assert!(town.believed().is_empty());
+        assert_eq!(scenario.dropped("stream_timeout"), before + 5);
+        scenario.quiet().await;
+        assert!(scenario.believed().is_empty());
     });
 }
 
 #[test]
-fn replaced_connection_is_closed_at_once_however_fast_the_next_ones_come() {
-    in_both(|mut town| async move {
+fn replaced_connections_close_immediately_at_any_dial_rate() {
+    in_both(|mut scenario| async move {
         for carrier in Carrier::ALL {
             let mut lines = Vec::new();
             for _ in 0..200 {
-                lines.push(town.link(carrier).await);
+                lines.push(scenario.link(carrier).await);
             }
             sleep(ms(100)).await;
-            town.unharmed().await;
+            scenario.assert_unharmed().await;
             assert_eq!(
-                town.node().metrics().links_open,
+                scenario.node().metrics().links_open,
                 2,
                 "only the last link and the honest peer's link should be open"
             );
@@ -384,16 +384,16 @@ fn replaced_connection_is_closed_at_once_however_fast_the_next_ones_come() {
                 assert_eq!(line.end().await, Duration::ZERO);
             }
             drop(lines);
-            town.quiet().await;
+            scenario.quiet().await;
         }
     });
 }
 
 #[test]
-fn requests_whose_answers_are_never_read_hold_a_bounded_memory() {
-    in_both_within(8 * MIB, |mut town| async move {
-        let mut line = town.link(Carrier::Main).await;
-        let before = town.dropped("answer_lost");
+fn unread_responses_use_bounded_memory() {
+    in_both_within(8 * MIB, |mut scenario| async move {
+        let mut line = scenario.link(Carrier::Main).await;
+        let before = scenario.dropped("answer_lost");
         let ask = |number| {
             let what = MessageKind::Ask(Fetch::KIND, 10_000);
             let frame = Frame::Message { lane: Lane::Ordered, number, what, payload: &[] };
@@ -403,12 +403,12 @@ fn requests_whose_answers_are_never_read_hold_a_bounded_memory() {
             line.write(&ask(number)).await.unwrap();
             sleep(ms(1)).await;
         }
-        town.serves().await;
+        scenario.serves().await;
         sleep(ms(100)).await;
         // The node buffers 1 MiB of responses, and a few more are in flight.
-        let lost = town.dropped("answer_lost") - before;
+        let lost = scenario.dropped("answer_lost") - before;
         assert!((480..500).contains(&lost), "{lost} of 500 responses were dropped");
-        town.unharmed().await;
+        scenario.assert_unharmed().await;
         // When the peer finally reads, it gets an outcome for each request. Most outcomes report a dropped
         // response.
         let (mut whole, mut unfit) = (0, 0);
@@ -424,18 +424,19 @@ fn requests_whose_answers_are_never_read_hold_a_bounded_memory() {
 }
 
 #[test]
-fn an_encrypted_record_out_of_its_place_ends_the_connection() {
+fn misplaced_encrypted_record_closes_the_connection() {
     paused(async {
-        let mut town = Town::new(true).await;
+        let mut scenario = AttackScenario::new(true).await;
         for lie in ["spoilt", "repeated", "swapped", "of another connection", "plain"] {
-            let (mut other, mut line) = (town.link(Carrier::Bulk).await, town.link(Carrier::Main).await);
-            let before = town.dropped("seal");
+            let (mut other, mut line) =
+                (scenario.link(Carrier::Bulk).await, scenario.link(Carrier::Main).await);
+            let before = scenario.dropped("seal");
             let (first, second) = (line.sealed(&note(0, 1)), line.sealed(&note(1, 2)));
             let bytes = match lie {
                 "spoilt" => {
-                    let mut spoilt = first;
-                    spoilt[20] ^= 1;
-                    spoilt
+                    let mut corrupted = first;
+                    corrupted[20] ^= 1;
+                    corrupted
                 }
                 "repeated" => [&first[..], &first].concat(),
                 "swapped" => [second, first].concat(),
@@ -444,12 +445,12 @@ fn an_encrypted_record_out_of_its_place_ends_the_connection() {
             };
             line.stream.write_all(&bytes).await.unwrap();
             line.end().await;
-            assert_eq!(town.dropped("seal"), before + 1, "{lie}");
+            assert_eq!(scenario.dropped("seal"), before + 1, "{lie}");
             let honest = usize::from(lie == "repeated");
-            assert_eq!(town.believed().len(), honest, "{lie}");
-            town.book.borrow_mut().retain(|(from, _)| from != "liar");
+            assert_eq!(scenario.believed().len(), honest, "{lie}");
+            scenario.book.borrow_mut().retain(|(from, _)| from != "liar");
             drop((line, other));
-            town.quiet().await;
+            scenario.quiet().await;
         }
     });
 }
@@ -457,9 +458,9 @@ fn an_encrypted_record_out_of_its_place_ends_the_connection() {
 #[test]
 fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
     paused(async {
-        let town = Town::new(false).await;
+        let scenario = AttackScenario::new(false).await;
         let refused_at = |node: &Cluster| {
-            let desk = Desk::default();
+            let desk = TestHandler::default();
             let (refused, book) = (desk.refused.clone(), desk.book.clone());
             let desk = desk.start();
             node.serve_from::<Note>(desk.clone().recipient()).unwrap().detach();
@@ -467,54 +468,55 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
             (refused, book)
         };
         // Node 1 believes that node 0 has left, and node 0 is unaware of that.
-        let (there, book) = refused_at(&town.world.nodes[1]);
+        let (there, book) = refused_at(&scenario.world.nodes[1]);
         let lost = Link { loss: 1.0, ..Link::default() };
         for (from, to) in [(0, 1), (1, 0)] {
-            town.world.network.set_link(addr(from), addr(to), lost.clone());
+            scenario.world.network.set_link(addr(from), addr(to), lost.clone());
         }
-        let name = town.there().shared_name().clone();
+        let name = scenario.there().shared_name().clone();
         let left = Dead {
-            id: town.there(),
-            incarnation: town.node().view().local().incarnation,
+            id: scenario.there(),
+            incarnation: scenario.node().view().local().incarnation,
             from: name.clone(),
             by: name,
             confirmed_by: Vec::new(),
             evidence: Evidence::Announced,
         };
-        town.endpoint.try_send(&packet("", &[WireMessage::Dead(left)]), addr(1)).unwrap();
+        scenario.endpoint.try_send(&packet("", &[WireMessage::Dead(left)]), addr(1)).unwrap();
         let gone = |w: &World| w.nodes[1].view().get("n000").unwrap().state == MemberState::Left;
-        town.world.wait_until(SOON, gone).await.expect("the update should be applied");
-        let peer = town.node().peer(&town.world.nodes[1].view().local().id).unwrap();
+        scenario.world.wait_until(WAIT_TIMEOUT, gone).await.expect("the update should be applied");
+        let peer = scenario.node().peer(&scenario.world.nodes[1].view().local().id).unwrap();
         let told = peer.send(&Note(1)).unwrap();
         sleep(ms(500)).await;
-        assert_eq!(town.refused.borrow()[0], ("n001".to_owned(), Refusal::Removed));
-        assert!(town.book.borrow().contains(&("n001".to_owned(), "removed".to_owned())));
+        assert_eq!(scenario.refused.borrow()[0], ("n001".to_owned(), Refusal::Removed));
+        assert!(scenario.book.borrow().contains(&("n001".to_owned(), "removed".to_owned())));
         assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::Removed));
         assert!(book.borrow().is_empty(), "no message should be delivered");
 
         // A different node, which is not a member, takes over the address.
-        town.world.nodes[1].shutdown().await;
-        let other = town.world.renamed(1, "other").start().await.unwrap();
+        scenario.world.nodes[1].shutdown().await;
+        let other = scenario.world.renamed(1, "other").start().await.unwrap();
         let (there, book) = refused_at(&other);
-        town.refused.borrow_mut().clear();
+        scenario.refused.borrow_mut().clear();
         assert!(timeout(secs(60), told).await.expect("an outcome").is_err());
-        assert_eq!(town.refused.borrow()[0], ("n001".to_owned(), Refusal::NotMe));
+        assert_eq!(scenario.refused.borrow()[0], ("n001".to_owned(), Refusal::NotMe));
         assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::NotMe));
 
         // Node 0 learns of the new node, but not vice versa.
         there.borrow_mut().clear();
-        town.refused.borrow_mut().clear();
+        scenario.refused.borrow_mut().clear();
         let id = other.view().local().id.clone();
         let alive = Alive::of(&Member::new(id.clone(), addr(1), 1, StdInstant::now()));
-        town.endpoint.try_send(&packet("", &[WireMessage::Alive(alive)]), addr(0)).unwrap();
-        town.world
-            .wait_until(SOON, |w| w.nodes[0].peer(&id).is_some())
+        scenario.endpoint.try_send(&packet("", &[WireMessage::Alive(alive)]), addr(0)).unwrap();
+        scenario
+            .world
+            .wait_until(WAIT_TIMEOUT, |w| w.nodes[0].peer(&id).is_some())
             .await
             .expect("the update should be applied");
-        let told = town.node().peer(&id).unwrap().send(&Note(1)).unwrap();
+        let told = scenario.node().peer(&id).unwrap().send(&Note(1)).unwrap();
         assert!(timeout(secs(60), told).await.expect("an outcome").is_err());
-        assert_eq!(town.refused.borrow()[0], ("other".to_owned(), Refusal::Stranger));
-        assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::Stranger));
+        assert_eq!(scenario.refused.borrow()[0], ("other".to_owned(), Refusal::UnknownSender));
+        assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::UnknownSender));
         assert!(book.borrow().is_empty(), "no message should be delivered");
     });
 }

@@ -12,8 +12,8 @@ use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lying_peer::{
-    Fetch, MIB, Note, Plant, SOON, Tree, in_both, in_both_within, note, payload, received, said, welcome_to,
-    welcomed,
+    Fetch, MIB, Note, Plant, Tree, WAIT_TIMEOUT, in_both, in_both_within, note, payload, received, said,
+    welcome_to, welcomed,
 };
 use super::streams::framed;
 
@@ -65,15 +65,15 @@ fn denials() -> Vec<(&'static str, Vec<u8>, &'static str)> {
 }
 
 #[test]
-fn false_answers_of_a_dialled_peer_settle_no_message_and_end_its_connection() {
-    in_both_within(12 * MIB, |mut town| async move {
-        town.serves().await;
+fn invalid_responses_complete_no_message_and_close_the_connection() {
+    in_both_within(12 * MIB, |mut scenario| async move {
+        scenario.serves().await;
         for (lie, bytes, reason) in denials() {
-            let peer = town.peer();
+            let peer = scenario.peer();
             let told = peer.send(&Note(1)).expect("the queue should have capacity");
             let asked = peer.ask(&Fetch(1), secs(200));
             let lying = async {
-                let (mut line, hello) = town.welcome().await;
+                let (mut line, hello) = scenario.welcome().await;
                 assert_eq!(hello.lanes[1].first, hello.lanes[1].next);
                 // Read the ping, the note and the request.
                 let at = hello.lanes[1].next;
@@ -81,12 +81,12 @@ fn false_answers_of_a_dialled_peer_settle_no_message_and_end_its_connection() {
                 for _ in 0..3 {
                     line.frame().await.unwrap();
                 }
-                let took = town.is_cut_off(line, lie, &bytes, reason).await;
+                let took = scenario.assert_closed(line, lie, &bytes, reason).await;
                 assert!(took <= secs(1), "{lie}: {took:?}");
                 assert_eq!(peer.status().queued, 2, "{lie} should complete no message");
                 // The node redials, and the peer has forgotten the link, so the outcome of the messages is
                 // unknown.
-                let (mut line, _) = town.greeted().await;
+                let (mut line, _) = scenario.greeted().await;
                 line.write(&welcomed(vec![received(Some(0)), received(None)])).await.unwrap();
                 sleep(ms(100)).await;
             };
@@ -94,19 +94,19 @@ fn false_answers_of_a_dialled_peer_settle_no_message_and_end_its_connection() {
             let doubt = NotSent::Unknown(Cause::LinkLost);
             assert_eq!((told, asked), (Err(doubt), Err(AskError::NotSent(doubt))), "{lie}");
             // Use a new instance for the next case, so that it gets a new link.
-            town.move_on().await;
-            town.unharmed().await;
+            scenario.rejoin_as_new_instance().await;
+            scenario.assert_unharmed().await;
         }
     });
 }
 
 #[test]
-fn a_dialled_peer_that_repeats_itself_settles_each_message_once() {
-    in_both(|mut town| async move {
-        let peer = town.peer();
-        let (note, asked) = (peer.send(&Note(1)).unwrap(), peer.ask(&Fetch(1), SOON));
+fn duplicate_responses_complete_each_message_once() {
+    in_both(|mut scenario| async move {
+        let peer = scenario.peer();
+        let (note, asked) = (peer.send(&Note(1)).unwrap(), peer.ask(&Fetch(1), WAIT_TIMEOUT));
         let lying = async {
-            let (mut line, _) = town.welcome().await;
+            let (mut line, _) = scenario.welcome().await;
             let busy = [0, 0, 0, 0, 0, 0, 0, 0, codec::encode_receipt(Receipt::Busy)];
             sleep(ms(10)).await;
             // The peer acknowledges the message, then reports it as refused several times, and sends an
@@ -115,7 +115,7 @@ fn a_dialled_peer_that_repeats_itself_settles_each_message_once() {
                 line.write(&bytes).await.unwrap();
             }
             // The request is acknowledged, and answered twice with one number and once more with the next.
-            let before = town.dropped("answer_unheard");
+            let before = scenario.dropped("answer_unheard");
             line.write(&ack(2, &[])).await.unwrap();
             for (number, text) in [(0, "one"), (0, "two"), (1, "three")] {
                 let bytes = payload(&Some(Bytes::from(text)));
@@ -124,24 +124,24 @@ fn a_dialled_peer_that_repeats_itself_settles_each_message_once() {
             // The peer also responds to a message that was not a request.
             line.write(&answer(2, Lane::Ordered, 0, b"four")).await.unwrap();
             sleep(ms(100)).await;
-            assert_eq!(town.dropped("answer_unheard"), before + 3);
+            assert_eq!(scenario.dropped("answer_unheard"), before + 3);
             // An acknowledgement that goes backwards is an error.
-            let before = town.dropped("stream_refused");
+            let before = scenario.dropped("stream_refused");
             line.write(&ack(1, &[])).await.unwrap();
             line.end().await;
-            assert_eq!(town.dropped("stream_refused"), before + 1);
+            assert_eq!(scenario.dropped("stream_refused"), before + 1);
         };
         let (note, asked, ()) = tokio::join!(note, asked, lying);
         assert_eq!((note, asked), (Ok(()), Ok(Some(Bytes::from_static(b"one")))));
         let status = peer.status();
         assert_eq!((status.queued, status.sent, status.dropped), (0, 2, 0));
-        town.unharmed().await;
+        scenario.assert_unharmed().await;
     });
 }
 
 #[test]
-fn malformed_welcomes_are_refused_and_settle_no_message() {
-    in_both(|mut town| async move {
+fn malformed_welcomes_are_refused_and_complete_no_message() {
+    in_both(|mut scenario| async move {
         let welcome = |next: &[u64]| welcomed(next.iter().map(|next| received(Some(*next))).collect());
         let lies = [
             ("no lanes", welcome(&[]), "stream_refused"),
@@ -158,39 +158,39 @@ fn malformed_welcomes_are_refused_and_settle_no_message() {
             ),
             ("a length near 2^32", vec![0xf0, 0xff, 0xff, 0xff], "too_long"),
             ("a welcome of a MiB", (1_u32 << 20).to_le_bytes().to_vec(), "too_long"),
-            ("a refusal", framed(&codec::encode_welcome(&Err(Refusal::Stranger))), "stream_refused"),
+            ("a refusal", framed(&codec::encode_welcome(&Err(Refusal::UnknownSender))), "stream_refused"),
             ("silence", Vec::new(), "stream_timeout"),
         ];
         for (lie, bytes, reason) in lies {
-            let peer = town.peer();
+            let peer = scenario.peer();
             let told = peer.send(&Note(1)).unwrap();
             let lying = async {
-                let (line, _) = town.greeted().await;
-                let took = town.is_cut_off(line, lie, &bytes, reason).await;
-                assert!(took <= SOON, "{lie}: {took:?}");
+                let (line, _) = scenario.greeted().await;
+                let took = scenario.assert_closed(line, lie, &bytes, reason).await;
+                assert!(took <= WAIT_TIMEOUT, "{lie}: {took:?}");
                 assert_eq!(peer.status().queued, 1, "{lie}");
                 // The next connection is valid.
-                let (mut line, _) = town.welcome().await;
+                let (mut line, _) = scenario.welcome().await;
                 sleep(ms(10)).await;
                 line.write(&ack(1, &[])).await.unwrap();
                 sleep(ms(10)).await;
             };
             let (told, ()) = tokio::join!(told, lying);
             assert_eq!(told, Ok(()), "{lie}");
-            town.move_on().await;
+            scenario.rejoin_as_new_instance().await;
         }
-        town.unharmed().await;
+        scenario.assert_unharmed().await;
     });
 }
 
 #[test]
-fn long_answers_are_kept_while_they_are_awaited_and_no_longer() {
+fn large_responses_are_buffered_only_while_awaited() {
     const LONG: usize = 12 << 20;
-    in_both_within(5 * MIB, |mut town| async move {
-        let peer = town.peer();
+    in_both_within(5 * MIB, |mut scenario| async move {
+        let peer = scenario.peer();
         let asked = peer.ask(&Fetch(1), secs(1));
         let lying = async {
-            let (mut line, _) = town.welcome().await;
+            let (mut line, _) = scenario.welcome().await;
             sleep(secs(7)).await;
             // The request has timed out. The late response is still valid, and the connection stays open.
             for number in 0..3 {
@@ -208,10 +208,10 @@ fn long_answers_are_kept_while_they_are_awaited_and_no_longer() {
         };
         let (asked, line) = tokio::join!(asked, lying);
         assert_eq!(asked, Err(AskError::Timeout));
-        assert_eq!(town.dropped("answer_unheard"), 3);
+        assert_eq!(scenario.dropped("answer_unheard"), 3);
         assert!(peer.status().active_since.is_some(), "the connection should stay open");
         drop(line);
-        town.unharmed().await;
+        scenario.assert_unharmed().await;
     });
 }
 
@@ -219,12 +219,12 @@ fn long_answers_are_kept_while_they_are_awaited_and_no_longer() {
 fn dialled_peer_that_reads_nothing_fills_only_its_own_queue() {
     for manner in ["never reads", "reads a byte a second", "sends pongs for ever"] {
         println!("{manner}");
-        in_both_within(8 * MIB, |mut town| async move {
-            let peer = town.peer();
+        in_both_within(8 * MIB, |mut scenario| async move {
+            let peer = scenario.peer();
             let large = Plant(Tree::Text("x".repeat(10_000), Vec::new()));
             let lying = async {
                 loop {
-                    let (mut line, hello) = town.greeted().await;
+                    let (mut line, hello) = scenario.greeted().await;
                     let _ = line.write(&welcome_to(&hello)).await;
                     let start = Instant::now();
                     // The node closes the connection and redials for as long as messages are pending.
@@ -266,7 +266,7 @@ fn dialled_peer_that_reads_nothing_fills_only_its_own_queue() {
                 () = lying => {}
                 () = sending => {}
             }
-            town.unharmed().await;
+            scenario.assert_unharmed().await;
         });
     }
 }

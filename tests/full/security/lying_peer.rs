@@ -38,7 +38,7 @@ use super::streams::framed;
 /// The instance ID of the malicious member.
 pub(super) const RUN: u64 = 77;
 
-pub(super) const SOON: Duration = secs(10);
+pub(super) const WAIT_TIMEOUT: Duration = secs(10);
 
 pub(super) const MIB: u64 = 1 << 20;
 
@@ -88,49 +88,49 @@ impl PeerMessage for Store {
 }
 
 /// The messages that handlers have received, each with the name of its sender.
-pub(super) type Book = Rc<RefCell<Vec<(String, String)>>>;
+pub(super) type ReceivedLog = Rc<RefCell<Vec<(String, String)>>>;
 
 #[derive(Default)]
-pub(super) struct Desk {
-    pub(super) book: Book,
+pub(super) struct TestHandler {
+    pub(super) book: ReceivedLog,
     pub(super) refused: Rc<RefCell<Vec<(String, Refusal)>>>,
 }
 
-impl Actor for Desk {
+impl Actor for TestHandler {
     type Context = Context<Self>;
     fn started(&mut self, ctx: &mut Context<Self>) {
         ctx.set_mailbox_capacity(1024);
     }
 }
 
-impl Desk {
+impl TestHandler {
     pub(super) fn write(&self, from: &NodeId, what: String) {
         self.book.borrow_mut().push((from.name().to_owned(), what));
     }
 }
 
-impl Handler<FromPeer<Note>> for Desk {
+impl Handler<FromPeer<Note>> for TestHandler {
     type Result = ();
     fn handle(&mut self, m: FromPeer<Note>, _: &mut Context<Self>) {
         self.write(&m.from, format!("note {}", m.msg.0));
     }
 }
 
-impl Handler<FromPeer<Plant>> for Desk {
+impl Handler<FromPeer<Plant>> for TestHandler {
     type Result = ();
     fn handle(&mut self, m: FromPeer<Plant>, _: &mut Context<Self>) {
         self.write(&m.from, "plant".into());
     }
 }
 
-impl Handler<FromPeer<Fetch>> for Desk {
+impl Handler<FromPeer<Fetch>> for TestHandler {
     type Result = MessageResult<FromPeer<Fetch>>;
     fn handle(&mut self, m: FromPeer<Fetch>, _: &mut Context<Self>) -> Self::Result {
         MessageResult(Some(Bytes::from(vec![7; m.msg.0])))
     }
 }
 
-impl Handler<Upload<Store>> for Desk {
+impl Handler<Upload<Store>> for TestHandler {
     type Result = ResponseFuture<u64>;
     fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
         let (book, from) = (self.book.clone(), m.from.name().to_owned());
@@ -154,7 +154,7 @@ impl Handler<Upload<Store>> for Desk {
     }
 }
 
-impl Handler<LinkEvent> for Desk {
+impl Handler<LinkEvent> for TestHandler {
     type Result = ();
     fn handle(&mut self, event: LinkEvent, _: &mut Context<Self>) {
         match event {
@@ -275,12 +275,12 @@ pub(super) fn payload(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Two honest nodes and a malicious peer that both accept as a member.
-pub(super) struct Town {
+pub(super) struct AttackScenario {
     pub(super) world: World,
     pub(super) endpoint: Arc<dyn Endpoint>,
     pub(super) guard: PacketCodec,
     pub(super) id: NodeId,
-    pub(super) book: Book,
+    pub(super) book: ReceivedLog,
     pub(super) refused: Rc<RefCell<Vec<(String, Refusal)>>>,
     pub(super) notes: u64,
     pub(super) connection: u64,
@@ -297,7 +297,7 @@ pub(super) fn config() -> Config {
     }
 }
 
-impl Town {
+impl AttackScenario {
     pub(super) async fn new(sealed: bool) -> Self {
         let mut world = World::new(5, config()).unrecorded();
         for i in 0..2 {
@@ -310,7 +310,7 @@ impl Town {
         let ring = sealed.then_some(&ring[..]);
         let guard = PacketCodec::new(&config(), Labels::new(""), ring, EncryptionMode::Required).unwrap();
         let id = NodeId::new("liar", RUN);
-        let desk = Desk::default();
+        let desk = TestHandler::default();
         let (book, refused) = (desk.book.clone(), desk.refused.clone());
         let desk = desk.start();
         let node = &world.nodes[0];
@@ -319,12 +319,12 @@ impl Town {
         node.serve_from::<Fetch>(desk.clone().recipient()).unwrap().detach();
         node.serve_upload::<Store>(desk.clone().recipient()).unwrap().detach();
         node.subscribe_links(desk.recipient()).unwrap().detach();
-        let mut town =
+        let mut scenario =
             Self { world, endpoint, guard, id, book, refused, notes: 0, connection: 0, incarnation: 1 };
-        town.join().await;
+        scenario.join().await;
         let three = |w: &World| w.nodes.iter().all(|node| node.view().alive_count() == 3);
-        town.world.wait_until(secs(20), three).await.unwrap();
-        town
+        scenario.world.wait_until(secs(20), three).await.unwrap();
+        scenario
     }
 
     pub(super) async fn join(&mut self) {
@@ -434,7 +434,13 @@ impl Town {
 
     /// Sends malformed bytes, and asserts that the node closes the stream and counts a drop for `reason`.
     /// Returns the elapsed time.
-    pub(super) async fn is_cut_off(&self, mut line: Line, lie: &str, bytes: &[u8], reason: &str) -> Duration {
+    pub(super) async fn assert_closed(
+        &self,
+        mut line: Line,
+        lie: &str,
+        bytes: &[u8],
+        reason: &str,
+    ) -> Duration {
         let before = self.dropped(reason);
         // The node may have closed the stream before all is written.
         let _ = line.write(bytes).await;
@@ -471,7 +477,7 @@ impl Town {
 
     /// Asserts that the honest peer is served, each of its notes arrived once, nothing panicked, and no
     /// streams leaked.
-    pub(super) async fn unharmed(&mut self) {
+    pub(super) async fn assert_unharmed(&mut self) {
         self.serves().await;
         sleep(ms(100)).await;
         let honest: Vec<_> =
@@ -485,43 +491,44 @@ impl Town {
 
     /// Asserts that only the honest peer's link remains open.
     pub(super) async fn quiet(&mut self) {
-        self.unharmed().await;
+        self.assert_unharmed().await;
         let metrics = self.node().metrics();
         assert_eq!((metrics.links_open, metrics.streams_open), (1, 0), "the honest peer's link");
     }
 
     /// Rejoins the malicious member as a new instance.
-    pub(super) async fn move_on(&mut self) {
+    pub(super) async fn rejoin_as_new_instance(&mut self) {
         self.id = NodeId::new("liar", self.id.run() + 1);
         self.incarnation += 1;
         self.join().await;
         let known = |w: &World| w.nodes[0].view().get("liar").is_some_and(|m| m.id == self.id);
-        self.world.wait_until(SOON, known).await.expect("the name should be known");
+        self.world.wait_until(WAIT_TIMEOUT, known).await.expect("the name should be known");
     }
 }
 
 /// Runs a test with and without encryption.
-pub(super) fn in_both<F: Future<Output = ()>>(test: impl Fn(Town) -> F) {
+pub(super) fn in_both<F: Future<Output = ()>>(test: impl Fn(AttackScenario) -> F) {
     for sealed in [false, true] {
-        paused(async { test(Town::new(sealed).await).await });
+        paused(async { test(AttackScenario::new(sealed).await).await });
     }
 }
 
 /// Runs a test with and without encryption, and checks that peak memory is at most `most` bytes.
-pub(super) fn in_both_within<F: Future<Output = ()>>(most: u64, test: impl Fn(Town) -> F) {
+pub(super) fn in_both_within<F: Future<Output = ()>>(most: u64, test: impl Fn(AttackScenario) -> F) {
     let memory = measure(|| in_both(test));
     assert!(memory.bytes_max <= most, "{memory:?}");
 }
 
-pub(super) fn upload(town: &Town, kind: &str, head: &impl Serialize) -> Vec<u8> {
-    let address = codec::encode_address(&PayloadAddress::Direct { from: town.id.clone(), to: town.there() });
+pub(super) fn upload(scenario: &AttackScenario, kind: &str, head: &impl Serialize) -> Vec<u8> {
+    let address =
+        codec::encode_address(&PayloadAddress::Direct { from: scenario.id.clone(), to: scenario.there() });
     framed(&[&address[..], &[kind.len() as u8], kind.as_bytes(), &payload(head)].concat())
 }
 
 /// Begins an upload, and returns the node's receipt.
-pub(super) async fn begin(town: &mut Town, read: bool) -> (Line, Receipt) {
-    let mut line = town.open(StreamKind::Upload).await;
-    let first = upload(town, Store::KIND, &Store { read });
+pub(super) async fn begin(scenario: &mut AttackScenario, read: bool) -> (Line, Receipt) {
+    let mut line = scenario.open(StreamKind::Upload).await;
+    let first = upload(scenario, Store::KIND, &Store { read });
     line.write(&first).await.unwrap();
     let receipt = line.frame().await.unwrap();
     (line, codec::decode_receipt(receipt[0]).unwrap())

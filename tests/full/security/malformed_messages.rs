@@ -24,7 +24,7 @@ use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 
 use super::generator::{
-    Cast, DATAGRAM_BUDGET, Dice, LABEL, MAX_DATAGRAM, addr, extremes, header_of, nested, packet, packet_of,
+    Cast, DATAGRAM_BUDGET, Fuzzer, LABEL, MAX_DATAGRAM, addr, extremes, header_of, nested, packet, packet_of,
     read, stream_of, written,
 };
 
@@ -47,7 +47,7 @@ fn full_datagram(messages: &[Message]) -> Vec<u8> {
 
 /// Decodes datagrams, checks the memory budget, and counts messages and errors.
 struct Reader {
-    dice: Dice,
+    fuzzer: Fuzzer,
     envelope: Envelope,
     datagrams: usize,
     decoded: BTreeMap<usize, usize>,
@@ -56,19 +56,19 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(dice: Dice) -> Self {
+    fn new(fuzzer: Fuzzer) -> Self {
         let envelope = Envelope::new("").unwrap();
         let (decoded, reasons) = Default::default();
-        Self { dice, envelope, datagrams: 0, decoded, reasons, most: 0 }
+        Self { fuzzer, envelope, datagrams: 0, decoded, reasons, most: 0 }
     }
 
     fn read_spoilt(&mut self, datagram: &[u8], most: usize) {
-        let spoilt = self.dice.spoilt(datagram, most);
-        self.read(&spoilt);
+        let corrupted = self.fuzzer.corrupted(datagram, most);
+        self.read(&corrupted);
     }
 
     fn read(&mut self, datagram: &[u8]) -> Vec<Message> {
-        self.dice.note(datagram);
+        self.fuzzer.note(datagram);
         let mut result = None;
         let memory = measure(|| result = Some(read(&self.envelope, datagram)));
         let (messages, error) = result.unwrap();
@@ -87,17 +87,17 @@ impl Reader {
 
 #[test]
 fn no_datagram_makes_a_decoder_panic_or_allocate_more_than_256_kib() {
-    let mut reader = Reader::new(Dice::new());
+    let mut reader = Reader::new(Fuzzer::new());
     let cast = Cast::of("somebody", "anybody");
     let messages = cast.each_kind();
 
     for _ in 0..20_000 {
-        let len = if reader.dice.below(100) == 0 { MAX_DATAGRAM } else { reader.dice.below(200) };
-        let mut bytes = reader.dice.bytes(len);
+        let len = if reader.fuzzer.below(100) == 0 { MAX_DATAGRAM } else { reader.fuzzer.below(200) };
+        let mut bytes = reader.fuzzer.bytes(len);
         // Up to twelve valid bytes come first, so that random bytes reach the inner decoders as well.
-        let message = messages[reader.dice.below(Message::KINDS)].clone();
+        let message = messages[reader.fuzzer.below(Message::KINDS)].clone();
         let right = packet("", &[Message::Nack(Nack { seq: 7 }), message]);
-        let known = reader.dice.below(12).min(len);
+        let known = reader.fuzzer.below(12).min(len);
         bytes[..known].copy_from_slice(&right[..known]);
         reader.read(&bytes);
     }
@@ -178,8 +178,8 @@ fn state(header: &StateHeader, members: usize, user: &[u8]) -> Bytes {
 }
 
 /// Decodes a whole state and checks the memory budget, which excludes the input bytes.
-fn take_in(dice: &mut Dice, bytes: Vec<u8>) -> Option<usize> {
-    dice.note(&bytes);
+fn take_in(fuzzer: &mut Fuzzer, bytes: Vec<u8>) -> Option<usize> {
+    fuzzer.note(&bytes);
     let bytes = Bytes::from(bytes);
     let mut members = None;
     let memory = measure(|| {
@@ -193,13 +193,13 @@ fn take_in(dice: &mut Dice, bytes: Vec<u8>) -> Option<usize> {
             members = Some(taken);
         }
     });
-    assert!(memory.bytes_max <= STREAM_BUDGET, "{memory:?} for {} bytes", dice.case.len());
+    assert!(memory.bytes_max <= STREAM_BUDGET, "{memory:?} for {} bytes", fuzzer.case.len());
     members
 }
 
 #[test]
 fn no_stream_makes_a_decoder_panic_or_hold_more_than_1_mib_beyond_its_bytes() {
-    let mut dice = Dice::new();
+    let mut fuzzer = Fuzzer::new();
     let cast = Cast::of("somebody", "anybody");
     let header = header_of(NodeId::new("member-0", 0x1122_3344_5566_7788));
     let mut chunks = vec![
@@ -216,58 +216,58 @@ fn no_stream_makes_a_decoder_panic_or_hold_more_than_1_mib_beyond_its_bytes() {
     ]);
     for chunk in &chunks {
         for cut in 0..chunk.len() {
-            assert_eq!(take_in(&mut dice, chunk[..cut].to_vec()), None, "a state truncated at {cut}");
+            assert_eq!(take_in(&mut fuzzer, chunk[..cut].to_vec()), None, "a state truncated at {cut}");
             let _ = codec::decode(&chunk[..cut]);
         }
         for bytes in extremes(chunk) {
             let _ = codec::decode(&bytes);
-            take_in(&mut dice, bytes);
+            take_in(&mut fuzzer, bytes);
         }
         for _ in 0..3000 {
-            let spoilt = dice.spoilt(chunk, 6);
-            let _ = codec::decode(&spoilt);
-            take_in(&mut dice, spoilt);
+            let corrupted = fuzzer.corrupted(chunk, 6);
+            let _ = codec::decode(&corrupted);
+            take_in(&mut fuzzer, corrupted);
         }
         // A state nested in the user bytes and in the member list of another state.
-        take_in(&mut dice, state(&header, 2, chunk).to_vec());
-        take_in(&mut dice, [&state(&header, 0, b"")[..], chunk].concat());
+        take_in(&mut fuzzer, state(&header, 2, chunk).to_vec());
+        take_in(&mut fuzzer, [&state(&header, 0, b"")[..], chunk].concat());
     }
     for _ in 0..10_000 {
-        let len = dice.below(300);
-        let bytes = dice.bytes(len);
-        take_in(&mut dice, bytes);
+        let len = fuzzer.below(300);
+        let bytes = fuzzer.bytes(len);
+        take_in(&mut fuzzer, bytes);
     }
     // Lengths without matching data, and states of maximum size, both intact and corrupted.
     for (members, user_len) in [(u32::MAX, 0), (0, u32::MAX), (u32::MAX, u32::MAX), (1 << 20, 1 << 20)] {
         let mut lie = Vec::new();
         codec::encode_reply(&Ok(StateHeader { members, user_len, ..header.clone() }), &mut lie);
-        assert_eq!(take_in(&mut dice, lie), None);
+        assert_eq!(take_in(&mut fuzzer, lie), None);
     }
     let large = state(&header, 50_000, &vec![7; 1 << 20]);
     assert!(large.len() > 3 << 20);
-    assert_eq!(take_in(&mut dice, large.to_vec()), Some(50_000));
+    assert_eq!(take_in(&mut fuzzer, large.to_vec()), Some(50_000));
     for _ in 0..20 {
-        let spoilt = dice.spoilt(&large, 3);
-        take_in(&mut dice, spoilt);
+        let corrupted = fuzzer.corrupted(&large, 3);
+        take_in(&mut fuzzer, corrupted);
     }
     let noise = "\u{1b}".repeat(2 << 20);
-    take_in(&mut dice, State::refuse(Refusal::Vetoed(noise)).to_vec());
+    take_in(&mut fuzzer, State::refuse(Refusal::Vetoed(noise)).to_vec());
 
     // The first bytes of a stream.
     let right = [Envelope::new("").unwrap(), Envelope::new(LABEL).unwrap()];
     for _ in 0..20_000 {
-        let envelope = &right[dice.below(2)];
-        let spoilt = dice.spoilt(&envelope.open_stream(StreamKind::PushPull), 3);
-        let cut = dice.below(spoilt.len() + 1);
-        if let Ok([kind]) = envelope.strip(&spoilt[..cut]) {
+        let envelope = &right[fuzzer.below(2)];
+        let corrupted = fuzzer.corrupted(&envelope.open_stream(StreamKind::PushPull), 3);
+        let cut = fuzzer.below(corrupted.len() + 1);
+        if let Ok([kind]) = envelope.strip(&corrupted[..cut]) {
             let _ = StreamKind::of(*kind);
         }
     }
 }
 
 #[test]
-fn rules_take_every_decoded_message_without_a_panic_and_in_bounds() {
-    let mut reader = Reader::new(Dice::new());
+fn state_machine_handles_every_decoded_message_within_its_limits() {
+    let mut reader = Reader::new(Fuzzer::new());
     let mut now = Instant::now();
     let config = Arc::new(Config { max_members: 64, max_relays: 64, max_tombstones: 64, ..Config::local() });
     let names = ["self", "ann", "bob"];
@@ -280,8 +280,8 @@ fn rules_take_every_decoded_message_without_a_panic_and_in_bounds() {
     let (mut taken, mut refused) = (0, 0);
     for round in 0..60_000 {
         let message = &cast(names[round % 3]).each_kind()[round / 3 % Message::KINDS];
-        let spoilt = reader.dice.spoilt(&written(message), 3);
-        for message in reader.read(&packet_of("", &[spoilt])) {
+        let corrupted = reader.fuzzer.corrupted(&written(message), 3);
+        for message in reader.read(&packet_of("", &[corrupted])) {
             let verdict = match &message {
                 Message::Alive(m) => table.alive(m, now, &mut rules),
                 Message::Suspect(m) => table.suspect(m, now, &mut rules),
@@ -328,7 +328,7 @@ fn rules_take_every_decoded_message_without_a_panic_and_in_bounds() {
 /// memory is counted. The counting allocator moves a buffer that grows, so for a moment there are
 /// two copies of what has arrived.
 #[test]
-fn a_length_that_a_stream_only_claims_reserves_nothing() {
+fn declared_stream_length_allocates_no_memory() {
     let system = System::new();
     let node = system.block_on(async {
         let node = Cluster::builder("alone").config(Config::local()).bind("127.0.0.1:0".parse().unwrap());

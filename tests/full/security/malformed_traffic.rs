@@ -25,8 +25,8 @@ use memberlist_tests::loopback::wait_until;
 use memberlist_tests::{ms, secs};
 
 use super::generator::{
-    Cast, Dice, LABEL, MAX_DATAGRAM, OTHER_LABEL, addr, extremes, header_of, nested, packet, packet_of, read,
-    stream_of, written,
+    Cast, Fuzzer, LABEL, MAX_DATAGRAM, OTHER_LABEL, addr, extremes, header_of, nested, packet, packet_of,
+    read, stream_of, written,
 };
 
 /// Returns the events that a subscriber has received so far.
@@ -73,14 +73,14 @@ fn assert_unharmed(node: &Cluster) {
 }
 
 /// A sender with a socket that is not a member.
-struct Stranger {
+struct UnknownSender {
     socket: UdpSocket,
     node: SocketAddr,
     id: NodeId,
     pings: u32,
 }
 
-impl Stranger {
+impl UnknownSender {
     fn of(node: &Cluster) -> Self {
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_read_timeout(Some(ms(100))).unwrap();
@@ -142,10 +142,10 @@ impl Stranger {
     }
 
     /// Sends datagrams no faster than the node reads them.
-    fn send_all(&mut self, dice: &mut Dice, datagrams: impl IntoIterator<Item = Vec<u8>>) -> usize {
+    fn send_all(&mut self, fuzzer: &mut Fuzzer, datagrams: impl IntoIterator<Item = Vec<u8>>) -> usize {
         let mut sent = 0;
         for datagram in datagrams {
-            dice.note(&datagram);
+            fuzzer.note(&datagram);
             self.send(&datagram);
             sent += 1;
             if sent % 32 == 0 || datagram.len() > 1400 {
@@ -266,14 +266,14 @@ fn inert(about: &NodeId, runs: [u64; 2]) -> Vec<Message> {
 }
 
 #[actix::test]
-async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
-    let mut dice = Dice::new();
+async fn malicious_bytes_change_no_state_and_are_counted_by_reason() {
+    let mut fuzzer = Fuzzer::new();
     let (north, south) = pair().await;
     let nodes = [&north, &south];
     let before = nodes.map(table);
     let mut events = nodes.map(|node| Box::pin(node.events(Replay::None)));
     let (about, other) = (south.view().local().clone(), north.view().local().clone());
-    let mut stranger = Stranger::of(&north);
+    let mut stranger = UnknownSender::of(&north);
     let mut datagrams = 0;
 
     // With the wrong label, even valid messages must have no effect. Corrupting a few bytes cannot produce
@@ -284,10 +284,10 @@ async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
     let mut wrong_label = Vec::new();
     for (message, label) in foreign.iter().flat_map(|message| [(message, OTHER_LABEL), (message, "")]) {
         let honest = packet(label, std::slice::from_ref(message));
-        wrong_label.extend((0..30).map(|_| dice.spoilt(&honest, 4)));
+        wrong_label.extend((0..30).map(|_| fuzzer.corrupted(&honest, 4)));
         wrong_label.push(honest);
     }
-    datagrams += stranger.send_all(&mut dice, wrong_label);
+    datagrams += stranger.send_all(&mut fuzzer, wrong_label);
 
     // With the right label: noise, inert messages (corrupted, truncated or with extreme values), valid
     // suspicions nested in opaque payloads, and stale or irrelevant updates.
@@ -295,39 +295,39 @@ async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
     for member in [&about, &other] {
         for message in inert(&member.id, runs) {
             let honest = packet(LABEL, std::slice::from_ref(&message));
-            let spoilt: Vec<_> = (0..100).map(|_| dice.spoilt(&honest, 2)).collect();
+            let corrupted: Vec<_> = (0..100).map(|_| fuzzer.corrupted(&honest, 2)).collect();
             let cut = (0..honest.len()).map(|cut| honest[..cut].to_vec());
             let message = written(&message);
             let numbers = extremes(&message).map(|bytes| packet_of(LABEL, &[bytes]));
-            datagrams += stranger.send_all(&mut dice, spoilt.into_iter().chain(cut).chain(numbers));
+            datagrams += stranger.send_all(&mut fuzzer, corrupted.into_iter().chain(cut).chain(numbers));
         }
     }
     let accusation = packet(LABEL, &[real.suspect(about.incarnation), real.dead(about.incarnation)]);
     // One of the enclosing alive messages causes a name conflict.
     let hidden =
         Cast { about: NodeId::new("north-tower", 1), from: id(&north), addr: RIVAL.parse().unwrap() };
-    datagrams += stranger.send_all(&mut dice, nested(&hidden, LABEL, &accusation));
-    datagrams += stranger.send_all(&mut dice, nested(&hidden, LABEL, &accusation[..40]));
+    datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation));
+    datagrams += stranger.send_all(&mut fuzzer, nested(&hidden, LABEL, &accusation[..40]));
     let mut noise = Vec::new();
     for n in 0..2000 {
-        let len = if n % 100 == 0 { MAX_DATAGRAM } else { dice.below(300) };
-        let mut bytes = dice.bytes(len);
+        let len = if n % 100 == 0 { MAX_DATAGRAM } else { fuzzer.below(300) };
+        let mut bytes = fuzzer.bytes(len);
         let honest = packet_of(LABEL, &[[0; 1]]);
-        let known = dice.below(honest.len()).min(len);
+        let known = fuzzer.below(honest.len()).min(len);
         bytes[..known].copy_from_slice(&honest[..known]);
         noise.push(bytes);
     }
-    datagrams += stranger.send_all(&mut dice, noise);
+    datagrams += stranger.send_all(&mut fuzzer, noise);
     for (about, other) in [(&about, &other), (&other, &about)] {
         let useless = useless(about, other);
         let together = packet(LABEL, &useless);
         let each = useless.iter().map(|message| packet(LABEL, std::slice::from_ref(message)));
-        datagrams += stranger.send_all(&mut dice, each.chain([together]));
+        datagrams += stranger.send_all(&mut fuzzer, each.chain([together]));
     }
-    datagrams += stranger.send_all(&mut dice, one_for_each_reason());
+    datagrams += stranger.send_all(&mut fuzzer, one_for_each_reason());
     assert!(datagrams > 5000, "{datagrams}");
 
-    let streams = hostile_streams(&mut dice, &stranger, &north, &south);
+    let streams = hostile_streams(&mut fuzzer, &stranger, &north, &south);
     assert!(streams > 300, "{streams}");
 
     // Check that every drop reason occurred, and that nothing else changed.
@@ -367,7 +367,7 @@ async fn hostile_bytes_leave_a_live_node_as_it_was_and_are_counted_by_reason() {
 }
 
 /// Opens malformed streams of every kind, and returns their number.
-fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south: &Cluster) -> usize {
+fn hostile_streams(fuzzer: &mut Fuzzer, stranger: &UnknownSender, north: &Cluster, south: &Cluster) -> usize {
     use StreamKind::{Ping, PushPull};
     let mallory = NodeId::new("mallory", 666);
     let runs = [id(north).run(), id(south).run()];
@@ -432,7 +432,7 @@ fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south:
         silent.push(bytes);
     }
     for bytes in &silent {
-        dice.note(bytes);
+        fuzzer.note(bytes);
         let answer = stranger.stream(bytes);
         // The response is empty, or reports a label or key mismatch.
         let barrier =
@@ -451,17 +451,17 @@ fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south:
     let about = inert(&id(south), runs).remove(0);
     others.push(whole(Ping, &written(&about)));
     for _ in 0..150 {
-        others.push(dice.spoilt(&honest, 2));
-        others.push(dice.spoilt(&whole(Ping, &written(&about)), 4));
+        others.push(fuzzer.corrupted(&honest, 2));
+        others.push(fuzzer.corrupted(&whole(Ping, &written(&about)), 4));
     }
     for _ in 0..100 {
-        let len = dice.below(200);
-        let noise = dice.bytes(len);
+        let len = fuzzer.below(200);
+        let noise = fuzzer.bytes(len);
         others.push(whole(PushPull, &noise));
         others.push(noise);
     }
     for bytes in &others {
-        dice.note(bytes);
+        fuzzer.note(bytes);
         stranger.stream(bytes);
     }
     // A stream on which nothing is sent at all is closed.
@@ -472,13 +472,13 @@ fn hostile_streams(dice: &mut Dice, stranger: &Stranger, north: &Cluster, south:
 }
 
 #[actix::test]
-async fn flood_of_useless_messages_neither_fills_a_node_nor_silences_it() {
+async fn node_stays_bounded_and_responsive_under_a_flood() {
     const FLOOD: usize = 20_000;
     let (north, south) = pair().await;
     let nodes = [&north, &south];
     let before = nodes.map(table);
     let mut events = nodes.map(|node| Box::pin(node.events(Replay::None)));
-    let mut stranger = Stranger::of(&north);
+    let mut stranger = UnknownSender::of(&north);
 
     let (about, other) = (south.view().local().clone(), north.view().local().clone());
     let mut messages = [useless(&about, &other), useless(&other, &about)].concat();
@@ -533,10 +533,10 @@ async fn flood_of_useless_messages_neither_fills_a_node_nor_silences_it() {
 }
 
 #[actix::test]
-async fn no_answer_to_a_datagram_of_an_unknown_peer_is_larger_than_it() {
+async fn response_to_an_unknown_peer_is_no_larger_than_its_datagram() {
     // With probes disabled, broadcasts stay queued for gossip and are piggybacked on responses to members.
     let (north, south) = pair_with(Config { probe_interval: Duration::ZERO, ..Config::local() }).await;
-    let mut stranger = Stranger::of(&north);
+    let mut stranger = UnknownSender::of(&north);
     let here = stranger.socket.local_addr().unwrap();
     let (own, peer) = (north.view().local().clone(), south.view().local().clone());
     let name = |name: &str, run| NodeId::new(name, run);

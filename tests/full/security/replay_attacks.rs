@@ -30,7 +30,7 @@ const VICTIM: usize = 5;
 const TO_ANYBODY: &[u8] = b"to whoever is there";
 
 /// The number of datagrams per batch, which is below the capacity of a node's queue.
-const AT_ONCE: usize = 200;
+const BATCH_SIZE: usize = 200;
 
 /// The reasons for which replayed datagrams and streams are dropped.
 const REASONS: [&str; 16] = [
@@ -58,13 +58,13 @@ fn outsider() -> SocketAddr {
 }
 
 /// A node, with the bytes and events delivered to its application.
-struct Seat {
+struct ObservedNode {
     node: Cluster,
     bytes: Rc<RefCell<Vec<UserBytes>>>,
     events: Rc<RefCell<Vec<MemberEvent>>>,
 }
 
-impl Seat {
+impl ObservedNode {
     async fn at(builder: ClusterBuilder) -> Self {
         let node = builder.start().await.expect("the node should start");
         let (bytes, ear) = heard::<UserBytes>();
@@ -98,9 +98,9 @@ impl Seat {
     }
 }
 
-struct Stage {
+struct ReplayScenario {
     world: World,
-    seats: Vec<Seat>,
+    seats: Vec<ObservedNode>,
     tap: Tap,
     attacker: std::sync::Arc<dyn Endpoint>,
 }
@@ -110,7 +110,7 @@ fn builder(world: &World, i: usize, label: &str, n: u8) -> ClusterBuilder {
     with_key(world, i, n).label(label)
 }
 
-impl Stage {
+impl ReplayScenario {
     /// Starts a cluster and generates messages of every kind.
     async fn set(seed: u64) -> Self {
         let config = Config {
@@ -126,7 +126,7 @@ impl Stage {
         let mut stage = Self { world, seats: Vec::new(), tap, attacker };
         for i in 0..=VICTIM {
             let builder = builder(&stage.world, i, "ours", 1).meta(Bytes::from(format!("meta of {i}")));
-            stage.seats.push(Seat::at(builder).await);
+            stage.seats.push(ObservedNode::at(builder).await);
             if i > 0 {
                 stage.seats[i].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
             }
@@ -158,7 +158,7 @@ impl Stage {
         self.world.wait_until(secs(60), six).await.expect("the suspicion should be refuted");
         // User messages of each kind.
         let id = |i: usize| seats[i].node.view().local().id.clone();
-        for (i, Seat { node, .. }) in seats[..NODES].iter().enumerate() {
+        for (i, ObservedNode { node, .. }) in seats[..NODES].iter().enumerate() {
             let to = (i + 1) % NODES;
             let peer = node.peer(&id(to)).expect("the peer should be known");
             peer.cast_bytes(Bytes::from(format!("cast by {i}"))).expect("the send should succeed");
@@ -199,7 +199,7 @@ impl Stage {
     }
 
     fn stand(&self) -> Vec<String> {
-        self.seats[..NODES].iter().map(Seat::stands).collect()
+        self.seats[..NODES].iter().map(ObservedNode::stands).collect()
     }
 
     fn dropped(&self) -> BTreeMap<&'static str, u64> {
@@ -239,7 +239,7 @@ impl Stage {
         for (from, to, bytes) in datagrams {
             self.world.network.forge(&bytes, from, to).expect("the send should succeed");
             played += 1;
-            if played % AT_ONCE == 0 {
+            if played % BATCH_SIZE == 0 {
                 sleep(ms(50)).await;
             }
         }
@@ -321,15 +321,15 @@ fn is_for_anybody(packet: &[u8]) -> bool {
 fn replayed_packets_change_nothing_wherever_they_are_sent() {
     for seed in [1, 2] {
         paused(async {
-            let stage = Stage::set(seed).await;
+            let stage = ReplayScenario::set(seed).await;
             let recorded = datagrams(&stage.tap);
             let to_living = || recorded.iter().filter(|d| there(d.to));
             let again = to_living().map(|d| (d.from, d.to, d.bytes.to_vec()));
             stage.play_late("again", again, stage.world.network.stats().cut).await;
             let elsewhere = to_living().rev().map(|d| (outsider(), d.to, d.bytes.to_vec()));
             stage.play("backwards, from elsewhere", elsewhere).await;
-            let spoilt = to_living().enumerate().map(|(n, d)| (d.from, d.to, flipped(&d.bytes, n)));
-            stage.play("with a bit flipped", spoilt).await;
+            let corrupted = to_living().enumerate().map(|(n, d)| (d.from, d.to, flipped(&d.bytes, n)));
+            stage.play("with a bit flipped", corrupted).await;
             // A packet encrypted for one node fails to decrypt on any other.
             let for_one = || recorded.iter().filter(|d| !is_for_anybody(&d.bytes));
             stage.play("to others", for_one().map(|d| (d.from, beside(d.to), d.bytes.to_vec()))).await;
@@ -346,10 +346,10 @@ fn replayed_packets_change_nothing_wherever_they_are_sent() {
 #[test]
 fn replayed_packets_are_dropped_by_a_restarted_node() {
     paused(async {
-        let mut stage = Stage::set(3).await;
+        let mut stage = ReplayScenario::set(3).await;
         let recorded = datagrams(&stage.tap);
         stage.seats[3].node.shutdown().await;
-        stage.seats[3] = Seat::at(builder(&stage.world, 3, "ours", 1).rng_seed(99)).await;
+        stage.seats[3] = ObservedNode::at(builder(&stage.world, 3, "ours", 1).rng_seed(99)).await;
         stage.seats[3].node.join(&["10.0.0.1"]).await.expect("the join should succeed");
         sleep(secs(30)).await;
         stage.until_whole().await;
@@ -361,8 +361,9 @@ fn replayed_packets_are_dropped_by_a_restarted_node() {
 #[test]
 fn a_recorded_ping_is_answered_once_elsewhere_and_changes_nothing() {
     paused(async {
-        let stage = Stage::set(4).await;
-        let heard = |seat: &Seat| seat.bytes.borrow().iter().filter(|m| m.bytes == TO_ANYBODY).count();
+        let stage = ReplayScenario::set(4).await;
+        let heard =
+            |seat: &ObservedNode| seat.bytes.borrow().iter().filter(|m| m.bytes == TO_ANYBODY).count();
         for seat in &stage.seats[..NODES] {
             assert_eq!(heard(seat), 1, "each was sent one such message by its neighbour");
         }
@@ -389,7 +390,7 @@ fn a_recorded_ping_is_answered_once_elsewhere_and_changes_nothing() {
 #[test]
 fn replayed_streams_change_nothing_wherever_they_are_sent() {
     paused(async {
-        let stage = Stage::set(5).await;
+        let stage = ReplayScenario::set(5).await;
         let recorded = streams(&stage.tap);
         let dialled = |s: &TappedStream| s.of(true);
         stage.say_all("again", recorded.iter().map(|s| (s.to, dialled(s)))).await;
@@ -397,17 +398,17 @@ fn replayed_streams_change_nothing_wherever_they_are_sent() {
         let back = recorded.iter().filter(|s| there(s.from));
         stage.say_all("reflected", back.map(|s| (s.from, dialled(s)))).await;
         // A flipped bit in a record's length may only make the node wait for more data.
-        let spoilt = recorded.iter().enumerate().map(|(n, s)| (s.to, flipped(&dialled(s), n)));
-        stage.say_all("with a bit flipped", spoilt).await;
+        let corrupted = recorded.iter().enumerate().map(|(n, s)| (s.to, flipped(&dialled(s), n)));
+        stage.say_all("with a bit flipped", corrupted).await;
         let answers = recorded.iter().filter(|s| !s.of(false).is_empty());
         stage.say_all("what was answered", answers.map(|s| (s.to, s.of(false)))).await;
     });
 }
 
 #[test]
-fn replayed_answer_in_place_of_a_dead_member_opens_for_nobody() {
+fn replayed_response_from_a_dead_members_address_fails_to_decrypt() {
     paused(async {
-        let stage = Stage::set(6).await;
+        let stage = ReplayScenario::set(6).await;
         let stood = stage.stand();
         let answers: Vec<_> = stage
             .tap
@@ -440,11 +441,11 @@ fn replayed_answer_in_place_of_a_dead_member_opens_for_nobody() {
 #[test]
 fn neighbours_with_the_same_key_or_the_same_label_change_nothing() {
     paused(async {
-        let stage = Stage::set(7).await;
+        let stage = ReplayScenario::set(7).await;
         for (first, label, n, reason) in [(10, "them", 1, "label"), (20, "ours", 9, "sealed")] {
             let mut others = Vec::new();
             for i in first..first + 3 {
-                others.push(Seat::at(builder(&stage.world, i, label, n)).await);
+                others.push(ObservedNode::at(builder(&stage.world, i, label, n)).await);
             }
             for other in &others[1..] {
                 other.node.join(&[&addr(first).to_string()]).await.expect("the join should succeed");

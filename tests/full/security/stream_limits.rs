@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::streams::{framed, head, joiner, silent, source, start, state_of};
 
 #[test]
-fn source_that_holds_many_streams_keeps_no_other_from_being_served() {
+fn source_with_many_streams_does_not_starve_other_sources() {
     Log::of(|log| async move {
         let mut world = World::cluster(43, Config::lan(), 2).await;
         world.start(1).await;
@@ -39,7 +39,7 @@ fn source_that_holds_many_streams_keeps_no_other_from_being_served() {
         let asked = Instant::now();
         world.nodes[2].join(&["10.0.0.1:7946"]).await.expect("the join should succeed");
         assert!(asked.elapsed() <= ms(20), "the joiner had to wait for {:?}", asked.elapsed());
-        // Push/pull and probes between members go on as before.
+        // Push/pull and probes between members are unaffected.
         sleep(secs(60)).await;
         for node in &world.nodes {
             assert_eq!((node.view().alive_count(), node.metrics().suspect_messages), (3, 0));
@@ -126,7 +126,7 @@ async fn drip(world: &World, first: &[u8], reads: bool, rest: &[u8]) -> Duration
 }
 
 #[test]
-fn slowly_sent_bytes_hold_no_phase_of_a_stream_beyond_its_limit() {
+fn slow_sender_cannot_extend_a_stream_phase_timeout() {
     paused(async {
         let mut world = World::new(43, Config::lan());
         world.start(1).await;
@@ -138,7 +138,7 @@ fn slowly_sent_bytes_hold_no_phase_of_a_stream_beyond_its_limit() {
         let ping = [head(StreamKind::Ping), framed(&[0; 300])].concat();
         let cases: [(&str, &[u8], bool, &[u8]); 13] = [
             ("the first byte", &[], false, &exchange),
-            ("what it is for", &exchange[..1], false, &exchange[1..]),
+            ("the stream kind", &exchange[..1], false, &exchange[1..]),
             ("the length of a state", &exchange[..opening], false, &exchange[opening..]),
             ("the rest of that length", &exchange[..opening + 1], false, &exchange[opening + 1..]),
             ("a state", &exchange[..opening + 4], false, &exchange[opening + 4..]),
@@ -150,7 +150,7 @@ fn slowly_sent_bytes_hold_no_phase_of_a_stream_beyond_its_limit() {
             ("the length of a ping", &ping[..opening], false, &ping[opening..]),
             ("a ping", &ping[..opening + 4], false, &ping[opening + 4..]),
             // A stream of a later wire version ends after its refusal.
-            ("what a later wire says", &[0xB2], false, &[0xB2; 100]),
+            ("a later wire version", &[0xB2], false, &[0xB2; 100]),
         ];
         for (i, (phase, first, reads, rest)) in cases.into_iter().enumerate() {
             let took = drip(&world, first, reads, rest).await;
@@ -165,7 +165,7 @@ fn slowly_sent_bytes_hold_no_phase_of_a_stream_beyond_its_limit() {
 }
 
 #[test]
-fn peer_that_does_not_read_its_answer_is_given_up_in_time() {
+fn peer_that_does_not_read_its_response_times_out() {
     paused(async {
         let mut world = World::new(29, silent());
         world.start(1).await;
@@ -202,7 +202,7 @@ fn ended(node: &Cluster) -> u64 {
 }
 
 #[test]
-fn silent_streams_do_not_keep_others_out() {
+fn idle_streams_do_not_block_joins() {
     const STREAMS: usize = 600;
     // All streams come from one address, so raise the per-source limit.
     let config =
@@ -233,7 +233,7 @@ fn silent_streams_do_not_keep_others_out() {
         let (took, most) = tokio::join!(join, sample);
         // Incoming streams get half of the limit, plus possibly the joiner's stream. The rest is reserved for
         // outgoing streams.
-        assert!((32..=33).contains(&most), "{most} streams open at once");
+        assert!((32..=33).contains(&most), "{most} concurrent streams");
         assert_eq!(ended(&node), STREAMS as u64);
         assert!(took <= config.tcp_timeout + ms(100), "the joiner had to wait for {took:?}");
         drop(held);

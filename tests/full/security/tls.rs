@@ -18,14 +18,14 @@ use tokio::time::{sleep, timeout};
 
 use super::sealed_cluster::{key, rotate, with_key};
 use super::streams::source;
-use super::tls_cluster::{Double, SOON, Store, cluster, dropped, faults, peer, serve, start};
+use super::tls_cluster::{Double, Store, WAIT_TIMEOUT, cluster, dropped, faults, peer, serve, start};
 
 fn pieces(n: u64, len: usize) -> impl Stream<Item = io::Result<Bytes>> + Send {
     futures_util::stream::iter((0..n).map(move |_| Ok(Bytes::from(vec![3; len]))))
 }
 
 #[test]
-fn cluster_under_tls_works_like_any_other_and_sends_nothing_in_the_clear() {
+fn tls_cluster_works_and_sends_no_plaintext() {
     paused(async {
         let authority = Authority::new();
         let mut world = World::new(1, Config::lan());
@@ -38,7 +38,7 @@ fn cluster_under_tls_works_like_any_other_and_sends_nothing_in_the_clear() {
         serve(&world.nodes[1]);
         let to = peer(&world.nodes[0], &world.nodes[1]);
         for n in 0..100 {
-            assert_eq!(to.ask(&Double(n), SOON).await, Ok(2 * n));
+            assert_eq!(to.ask(&Double(n), WAIT_TIMEOUT).await, Ok(2 * n));
         }
         let uploaded = to.upload(&Store, pieces(300, 64 << 10)).await;
         assert_eq!(uploaded, Ok((3 * 300 * (64 << 10), true)));
@@ -110,7 +110,11 @@ fn node_without_a_valid_certificate_is_refused_and_both_sides_log_why() {
             println!("{who}: {}", joined.expect_err("the join should fail"));
             assert_eq!(faults(&stranger), [(there, 1)], "{who}");
             let heard = |_: &World| dropped(&world.nodes[0], here) == counted + 1;
-            assert!(world.wait_until(SOON, heard).await.is_some(), "{who}: {:?}", faults(&world.nodes[0]));
+            assert!(
+                world.wait_until(WAIT_TIMEOUT, heard).await.is_some(),
+                "{who}: {:?}",
+                faults(&world.nodes[0])
+            );
             assert!(log.with("stream closed: ").len() <= 2, "{who}");
             stranger.shutdown().await;
             // Each kind of log line is limited to one per minute.
@@ -157,7 +161,7 @@ fn nodes_with_and_without_tls_do_not_meet_and_both_sides_log_why() {
                 "{joined:?}"
             );
             assert_eq!((faults(&tls), faults(&plain)), (vec![("no_tls", 1)], vec![("tls", 1)]));
-            sleep(SOON).await;
+            sleep(WAIT_TIMEOUT).await;
             assert_eq!(
                 (log.with("does not use TLS, but").len(), log.with("unexpected TLS traffic").len()),
                 (1, 1)
@@ -188,7 +192,7 @@ fn a_peer_without_tls_gets_an_alert_however_much_it_sends_first() {
         let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
         stream.write_all(&[0xB1; 500_000]).await.expect("the send should succeed");
         let mut answer = Vec::new();
-        timeout(SOON, stream.read_to_end(&mut answer))
+        timeout(WAIT_TIMEOUT, stream.read_to_end(&mut answer))
             .await
             .expect("timed out waiting for the end")
             .expect("the stream should close without a reset");
@@ -198,7 +202,7 @@ fn a_peer_without_tls_gets_an_alert_however_much_it_sends_first() {
 }
 
 #[test]
-fn new_certificates_are_used_by_streams_that_begin_from_then_on() {
+fn new_streams_use_replaced_certificates() {
     paused(async {
         let (old, new) = (Authority::new(), Authority::new());
         let tls: Vec<_> = (0..3).map(|_| old.tls()).collect();
@@ -228,7 +232,7 @@ fn new_certificates_are_used_by_streams_that_begin_from_then_on() {
                 let answered = async { while ask(0, 3).await.is_err() {} };
                 // Until the last node completes the first step, some nodes may not trust each other.
                 if i == 2 || !std::ptr::eq(by, &old) {
-                    timeout(SOON, answered).await.expect("adjacent steps should be compatible");
+                    timeout(WAIT_TIMEOUT, answered).await.expect("adjacent steps should be compatible");
                 }
             }
         }
@@ -274,7 +278,7 @@ fn pings_over_streams_are_answered_under_tls() {
         assert_eq!(faults(&world.nodes[0]), []);
         tls.replace(&other.tls());
         let counted = |w: &World| dropped(&w.nodes[0], "tls_certificate") > 0;
-        assert!(world.wait_until(SOON, counted).await.is_some(), "{:?}", faults(&world.nodes[0]));
+        assert!(world.wait_until(WAIT_TIMEOUT, counted).await.is_some(), "{:?}", faults(&world.nodes[0]));
     });
 }
 
@@ -288,12 +292,12 @@ async fn all_can_talk(world: &World, step: &str) {
             let to = peer(&world.nodes[from], &world.nodes[to]);
             while to.ask(&Double(4), secs(5)).await != Ok(8) {}
         };
-        timeout(SOON, asked).await.unwrap_or_else(|_| panic!("{step}: {from} cannot talk to {to}"));
+        timeout(WAIT_TIMEOUT, asked).await.unwrap_or_else(|_| panic!("{step}: {from} cannot talk to {to}"));
     }
 }
 
 #[test]
-fn a_running_cluster_goes_to_tls_in_three_steps_and_all_can_talk_meanwhile() {
+fn cluster_migrates_to_tls_in_three_steps_without_downtime() {
     paused(async {
         let authority = Authority::new();
         let mut world = World::cluster(15, Config::lan(), 3).await;
@@ -316,7 +320,7 @@ fn a_running_cluster_goes_to_tls_in_three_steps_and_all_can_talk_meanwhile() {
                     runs.iter().all(|id| node.peer(id).is_some() || node.view().local().id == *id)
                 })
             };
-            assert!(world.wait_until(SOON * 3, all).await.is_some(), "{}", world.disagreements(3));
+            assert!(world.wait_until(WAIT_TIMEOUT * 3, all).await.is_some(), "{}", world.disagreements(3));
             all_can_talk(&world, "heard").await;
         }
         let tap = Tap::default();
@@ -330,7 +334,7 @@ fn a_running_cluster_goes_to_tls_in_three_steps_and_all_can_talk_meanwhile() {
             if how == TlsUse::Spoken {
                 let plain = world.builder(3).start().await.expect("the node should start");
                 assert!(plain.join(&["10.0.0.1:7946"]).await.is_ok());
-                assert!(plain.leave(SOON).await.is_ok());
+                assert!(plain.leave(WAIT_TIMEOUT).await.is_ok());
                 plain.shutdown().await;
                 world.network.tap(tap.clone());
             }
@@ -346,7 +350,7 @@ fn a_running_cluster_goes_to_tls_in_three_steps_and_all_can_talk_meanwhile() {
 }
 
 #[test]
-fn tls_alone_lets_no_node_start_off_loopback_and_the_error_says_why() {
+fn tls_without_a_key_fails_to_start_off_loopback() {
     paused(async {
         let authority = Authority::new();
         let network = MemoryNetwork::new(1);
@@ -371,7 +375,7 @@ fn tls_alone_lets_no_node_start_off_loopback_and_the_error_says_why() {
 }
 
 #[test]
-fn settings_that_nobody_would_accept_are_an_error_at_once() {
+fn settings_that_peers_would_reject_fail_immediately() {
     let (ours, theirs) = (Authority::new(), Authority::new());
     let good = ours.sign(&[NAME], |_| ());
     for name in ["", "10.0.0.1", "a b", "-"] {
@@ -398,7 +402,7 @@ fn settings_that_nobody_would_accept_are_an_error_at_once() {
 }
 
 #[test]
-fn certificates_are_read_from_files_and_what_is_wrong_with_them_is_said() {
+fn certificate_files_are_loaded_and_errors_are_explained() {
     let authority = Authority::new();
     let good = authority.sign(&[NAME], |_| ());
     let dir = Directory::new();

@@ -11,7 +11,7 @@ use memberlist_full_tests::certificates::Authority;
 use memberlist_tests::{World, secs};
 use serde::{Deserialize, Serialize};
 
-pub(super) const SOON: Duration = secs(20);
+pub(super) const WAIT_TIMEOUT: Duration = secs(20);
 
 /// The reasons for which a node drops a stream because of TLS.
 pub(super) const REASONS: [&str; 6] =
@@ -34,15 +34,15 @@ impl PeerMessage for Store {
 }
 
 #[derive(Default)]
-pub(super) struct Desk {
+pub(super) struct TestHandler {
     pub(super) heard: Rc<RefCell<Vec<u64>>>,
 }
 
-impl Actor for Desk {
+impl Actor for TestHandler {
     type Context = Context<Self>;
 }
 
-impl Handler<Double> for Desk {
+impl Handler<Double> for TestHandler {
     type Result = u64;
     fn handle(&mut self, Double(n): Double, _: &mut Context<Self>) -> u64 {
         self.heard.borrow_mut().push(n);
@@ -50,7 +50,7 @@ impl Handler<Double> for Desk {
     }
 }
 
-impl Handler<Upload<Store>> for Desk {
+impl Handler<Upload<Store>> for TestHandler {
     type Result = ResponseFuture<(u64, bool)>;
     fn handle(&mut self, mut m: Upload<Store>, _: &mut Context<Self>) -> Self::Result {
         Box::pin(async move {
@@ -67,7 +67,7 @@ impl Handler<Upload<Store>> for Desk {
 }
 
 pub(super) fn serve(node: &Cluster) -> Rc<RefCell<Vec<u64>>> {
-    let desk = Desk::default();
+    let desk = TestHandler::default();
     let heard = desk.heard.clone();
     let desk = desk.start();
     node.serve::<Double>(desk.clone().recipient()).expect("the node should be running").detach();

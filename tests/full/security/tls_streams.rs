@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::streams::source;
-use super::tls_cluster::{Double, SOON, cluster, dropped, faults, peer, serve, start};
+use super::tls_cluster::{Double, WAIT_TIMEOUT, cluster, dropped, faults, peer, serve, start};
 
 /// Connects as a plain TLS client.
 async fn connect(stranger: &dyn Endpoint, client: ClientConfig) -> TlsStream<Box<dyn Connection>> {
@@ -55,7 +55,7 @@ fn stalled_or_trickling_handshake_times_out_like_any_silent_stream() {
                 let mut answer = Vec::new();
                 let _ = stream.read_to_end(&mut answer).await;
             };
-            timeout(SOON, saying).await.expect("the node should drop the stream");
+            timeout(WAIT_TIMEOUT, saying).await.expect("the node should drop the stream");
             assert!(start.elapsed() < secs(12), "{sent} {pause}: {:?}", start.elapsed());
             assert_eq!(dropped(node, "stream_timeout"), before + 1, "{sent} {pause}");
         }
@@ -84,7 +84,7 @@ fn a_dial_of_a_peer_that_accepts_and_stays_silent_times_out() {
 }
 
 #[test]
-fn a_cut_stream_is_told_from_one_that_has_ended() {
+fn truncated_stream_is_distinguished_from_a_clean_close() {
     paused(async {
         let authority = Authority::new();
         let world = cluster(7, &authority, 1).await;
@@ -108,13 +108,17 @@ fn a_cut_stream_is_told_from_one_that_has_ended() {
             }
             drop(stream);
             let counted = |_: &World| dropped(node, reason) == before + 1;
-            assert!(world.wait_until(SOON, counted).await.is_some(), "{i}: {reason}: {:?}", faults(node));
+            assert!(
+                world.wait_until(WAIT_TIMEOUT, counted).await.is_some(),
+                "{i}: {reason}: {:?}",
+                faults(node)
+            );
         }
     });
 }
 
 #[test]
-fn garbage_behind_a_good_handshake_breaks_that_stream_alone() {
+fn garbage_after_a_valid_handshake_breaks_only_that_stream() {
     paused(async {
         let authority = Authority::new();
         let world = cluster(8, &authority, 2).await;
@@ -136,15 +140,19 @@ fn garbage_behind_a_good_handshake_breaks_that_stream_alone() {
             let before = dropped(&world.nodes[0], "tls_broken");
             stream.get_mut().0.write_all(bytes).await.expect("the send should succeed");
             let counted = |_: &World| dropped(&world.nodes[0], "tls_broken") == before + 1;
-            assert!(world.wait_until(SOON, counted).await.is_some(), "{i}: {:?}", faults(&world.nodes[0]));
+            assert!(
+                world.wait_until(WAIT_TIMEOUT, counted).await.is_some(),
+                "{i}: {:?}",
+                faults(&world.nodes[0])
+            );
         }
         serve(&world.nodes[0]);
-        assert_eq!(peer(&world.nodes[1], &world.nodes[0]).ask(&Double(4), SOON).await, Ok(8));
+        assert_eq!(peer(&world.nodes[1], &world.nodes[0]).ask(&Double(4), WAIT_TIMEOUT).await, Ok(8));
     });
 }
 
 #[test]
-fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
+fn malformed_handshakes_do_not_harm_a_node() {
     paused(async {
         let authority = Authority::new();
         let mut world = cluster(11, &authority, 1).await;
@@ -175,7 +183,7 @@ fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
             let _ = stream.write_all(&bytes).await;
             let _ = stream.shutdown().await;
             let mut answer = Vec::new();
-            let answered = timeout(SOON, stream.read_to_end(&mut answer)).await;
+            let answered = timeout(WAIT_TIMEOUT, stream.read_to_end(&mut answer)).await;
             assert!(answered.is_ok(), "the stream was left open for {bytes:02x?}");
         }
         // An endless ClientHello in records of maximum size.
@@ -187,7 +195,7 @@ fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
                 sent += record.len();
             }
         };
-        timeout(SOON, endless).await.expect("the node should drop the stream");
+        timeout(WAIT_TIMEOUT, endless).await.expect("the node should drop the stream");
         // The node reads 64 KiB and discards 1 MiB while it sends its alert. One more window is in flight.
         assert!(sent < 1_300_000, "{sent} bytes were taken");
 
@@ -202,7 +210,7 @@ fn handshakes_of_every_wrong_kind_do_a_node_no_harm() {
 }
 
 #[test]
-fn links_that_break_go_on_under_tls_and_nothing_is_lost_or_said_twice() {
+fn tls_links_reconnect_without_loss_or_duplicates() {
     paused(async {
         let authority = Authority::new();
         let world = cluster(9, &authority, 2).await;
@@ -217,7 +225,7 @@ fn links_that_break_go_on_under_tls_and_nothing_is_lost_or_said_twice() {
             }
         }
         for fate in fates {
-            assert_eq!(timeout(SOON, fate).await.expect("timed out"), Ok(()));
+            assert_eq!(timeout(WAIT_TIMEOUT, fate).await.expect("timed out"), Ok(()));
         }
         assert_eq!(*heard.borrow(), (0..2000).collect::<Vec<_>>());
         assert!(world.nodes[0].metrics().links_up >= 5, "{}", world.nodes[0].metrics().links_up);
@@ -237,14 +245,14 @@ fn silent_stream_times_out_alike_where_plain_streams_are_accepted_too() {
             let mut stream = stranger.dial(addr(0)).await.expect("the node should be listening");
             stream.write_all(said).await.expect("the send should succeed");
             let mut answer = Vec::new();
-            let ended = timeout(SOON, stream.read_to_end(&mut answer)).await;
+            let ended = timeout(WAIT_TIMEOUT, stream.read_to_end(&mut answer)).await;
             ended.expect("the node should drop the stream").expect("the stream should close cleanly");
             assert!(answer.is_empty(), "{said:?}");
             assert_eq!(dropped(&world.nodes[0], "stream_timeout"), before + 1, "{said:?}");
         }
         // A stream that closes without data is treated as a port check.
         drop(stranger.dial(addr(0)).await.expect("the node should be listening"));
-        sleep(SOON).await;
+        sleep(WAIT_TIMEOUT).await;
         assert_eq!(dropped(&world.nodes[0], "truncated"), 0);
     });
 }

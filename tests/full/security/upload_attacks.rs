@@ -12,13 +12,15 @@ use super::lying_peer::{Fetch, MIB, Store, begin, config, in_both, in_both_withi
 use super::streams::framed;
 
 #[test]
-fn uploads_that_lie_hold_little_and_end() {
-    in_both_within(6 * MIB, |mut town| async move {
+fn malicious_uploads_use_bounded_memory_and_time() {
+    in_both_within(6 * MIB, |mut scenario| async move {
         // Malformed heads.
-        let address =
-            codec::encode_address(&PayloadAddress::Direct { from: town.id.clone(), to: town.there() });
+        let address = codec::encode_address(&PayloadAddress::Direct {
+            from: scenario.id.clone(),
+            to: scenario.there(),
+        });
         let broadcast = codec::encode_address(&PayloadAddress::Broadcast {
-            origin: town.id.clone(),
+            origin: scenario.id.clone(),
             id: 1,
             kind: "".into(),
         });
@@ -30,17 +32,17 @@ fn uploads_that_lie_hold_little_and_end() {
             ("a broadcast", framed(&[&broadcast[..], &[1, 65]].concat()), "kind"),
             ("nothing", framed(&[]), "truncated"),
         ] {
-            let line = town.open(StreamKind::Upload).await;
-            town.is_cut_off(line, lie, &bytes, reason).await;
+            let line = scenario.open(StreamKind::Upload).await;
+            scenario.assert_closed(line, lie, &bytes, reason).await;
         }
         // An upload without a handler, and one whose head cannot be decoded: the rest is not read.
         for (kind, reason, receipt) in [
             ("nobody/1", "no_handler", Receipt::NoHandler),
             (Store::KIND, "undecodable", Receipt::Undecodable),
         ] {
-            let before = town.dropped(reason);
-            let mut line = town.open(StreamKind::Upload).await;
-            let first = upload(&town, kind, &Fetch(1_000_000));
+            let before = scenario.dropped(reason);
+            let mut line = scenario.open(StreamKind::Upload).await;
+            let first = upload(&scenario, kind, &Fetch(1_000_000));
             line.write(&first).await.unwrap();
             assert_eq!(line.frame().await.unwrap(), [codec::encode_receipt(receipt)]);
             line.end().await;
@@ -48,47 +50,48 @@ fn uploads_that_lie_hold_little_and_end() {
                 line.write(&framed(&[7; 60_000]).repeat(4)).await.is_err(),
                 "the node should not read the body"
             );
-            assert_eq!(town.dropped(reason), before + 1);
+            assert_eq!(scenario.dropped(reason), before + 1);
         }
-        town.quiet().await;
+        scenario.quiet().await;
         // Malformed pieces.
         for (lie, bytes, reason) in [
             ("a piece of 2^32 - 1", vec![0xff; 100], "too_long"),
             ("a piece just too long", 65_537_u32.to_le_bytes().to_vec(), "too_long"),
         ] {
-            let (mut line, receipt) = begin(&mut town, true).await;
+            let (mut line, receipt) = begin(&mut scenario, true).await;
             assert_eq!(receipt, Receipt::Taken);
             line.write(&framed(b"some")).await.unwrap();
-            town.is_cut_off(line, lie, &bytes, reason).await;
+            scenario.assert_closed(line, lie, &bytes, reason).await;
         }
         // An upload that stops in the middle.
-        let (line, _) = begin(&mut town, true).await;
-        let took = town.is_cut_off(line, "an upload that stops", &framed(b"some"), "stream_timeout").await;
+        let (line, _) = begin(&mut scenario, true).await;
+        let took =
+            scenario.assert_closed(line, "an upload that stops", &framed(b"some"), "stream_timeout").await;
         assert!(took <= secs(61), "{took:?}");
         sleep(ms(10)).await;
-        assert_eq!(town.believed(), ["cut"; 3], "each handler should see a truncated body");
+        assert_eq!(scenario.believed(), ["cut"; 3], "each handler should see a truncated body");
         // An endless upload to a handler that does not read can fill only the window.
-        let (mut line, _) = begin(&mut town, false).await;
+        let (mut line, _) = begin(&mut scenario, false).await;
         let mut written = 0;
         let piece = framed(&[7; 65_000]);
         while timeout(secs(1), line.write(&piece)).await.is_ok() {
             written += piece.len();
         }
         assert!(written < 600_000, "{written} bytes are in flight");
-        town.serves().await;
+        scenario.serves().await;
         drop(line);
         sleep(secs(400)).await;
-        town.quiet().await;
+        scenario.quiet().await;
     });
 }
 
 #[test]
 fn one_peer_does_not_take_all_of_a_handlers_uploads() {
-    in_both(|mut town| async move {
+    in_both(|mut scenario| async move {
         let mut lines = Vec::new();
         loop {
             // Streams beyond the per-source limit wait.
-            let Ok((line, receipt)) = timeout(secs(5), begin(&mut town, true)).await else {
+            let Ok((line, receipt)) = timeout(secs(5), begin(&mut scenario, true)).await else {
                 break;
             };
             assert_eq!(receipt, Receipt::Taken);
@@ -99,7 +102,7 @@ fn one_peer_does_not_take_all_of_a_handlers_uploads() {
             config().max_streams_per_source,
             "one peer should get half of a handler's upload capacity"
         );
-        let peer = town.world.nodes[1].peer(&town.there()).unwrap();
+        let peer = scenario.world.nodes[1].peer(&scenario.there()).unwrap();
         let body = futures_util::stream::iter([Ok(Bytes::from_static(b"honest"))]);
         assert_eq!(peer.upload(&Store { read: true }, body).await, Ok(6));
     });

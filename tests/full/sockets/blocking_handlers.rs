@@ -57,7 +57,7 @@ impl Handler<UserBytes> for Blocker {
 }
 
 #[test]
-fn handler_that_blocks_its_thread_for_ten_seconds_delays_nobody_else() {
+fn handler_that_blocks_for_ten_seconds_delays_nothing_else() {
     const BLOCKED: Duration = secs(10);
     System::new().block_on(async {
         // In real time, over real sockets, each node on a thread of its own.
@@ -127,7 +127,7 @@ impl<const BLOCKS: bool> Handler<Work<BLOCKS>> for Worker {
 }
 
 #[test]
-fn handler_that_blocks_its_thread_is_a_warning_and_a_slow_one_is_none() {
+fn blocking_handler_logs_a_warning_but_a_slow_handler_does_not() {
     // The log lines come from other threads.
     let log = Log::default();
     // Other tests in this process measure their allocations, so their log lines must not be stored.

@@ -35,7 +35,7 @@ fn a_name_that_resolves_only_later_is_joined_once_it_does() {
 }
 
 #[test]
-fn dns_name_that_moves_is_resolved_anew_whatever_its_time_to_live() {
+fn changed_dns_name_is_resolved_again_regardless_of_its_ttl() {
     real(async {
         let dns = DnsServer::start();
         let resolver = DnsResolver::with_servers(&[dns.addr()]);
@@ -48,7 +48,7 @@ fn dns_name_that_moves_is_resolved_anew_whatever_its_time_to_live() {
 }
 
 #[test]
-fn an_answer_that_udp_cuts_off_is_asked_for_over_tcp() {
+fn truncated_udp_response_is_retried_over_tcp() {
     real(async {
         let dns = DnsServer::start();
         let a = started(local("a")).await;
@@ -68,7 +68,7 @@ fn an_answer_that_udp_cuts_off_is_asked_for_over_tcp() {
 }
 
 #[test]
-fn a_service_gives_hosts_with_ports_of_their_own() {
+fn srv_records_provide_hosts_and_ports() {
     real(async {
         let dns = DnsServer::start();
         let (a, b) = (started(local("a")).await, started(local("b")).await);
@@ -121,7 +121,7 @@ fn an_unanswered_query_for_one_address_family_does_not_hold_up_the_other() {
 }
 
 #[test]
-fn silent_dns_server_fails_its_seed_by_name_and_delays_no_other() {
+fn unresponsive_dns_server_fails_only_its_own_seed() {
     real(async {
         let dns = DnsServer::start();
         for kind in [RecordType::A, RecordType::AAAA] {
@@ -176,7 +176,7 @@ fn first_of_several_dns_servers_decides() {
 }
 
 #[test]
-fn a_dns_server_that_is_silent_or_gone_leaves_the_next_one_time_to_answer() {
+fn unresponsive_dns_server_leaves_time_for_the_next_server() {
     real(async {
         let [knows, denies, silent] = three_servers("db.example.");
         let gone = SocketAddr::new(V4, dead_port());

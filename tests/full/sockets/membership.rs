@@ -16,7 +16,7 @@ use memberlist_tests::loopback::local;
 use memberlist_tests::{ms, secs};
 use tokio::time::{sleep, timeout};
 
-const SOON: Duration = secs(10);
+const WAIT_TIMEOUT: Duration = secs(10);
 
 /// Returns an address that is currently free for both UDP and TCP.
 fn free_port() -> SocketAddr {
@@ -30,7 +30,7 @@ fn free_port() -> SocketAddr {
 }
 
 #[test]
-fn start_at_a_half_taken_address_binds_nothing() {
+fn start_binds_nothing_if_the_tcp_or_udp_port_is_in_use() {
     System::new().block_on(async {
         let busy = |started: Result<Cluster, StartError>, at: SocketAddr| match started {
             Err(StartError::Bind(addr, error)) => {
@@ -93,7 +93,7 @@ fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
             assert_eq!(at.ip(), ip);
             assert!(std::net::UdpSocket::bind(at).is_err() && std::net::TcpListener::bind(at).is_err());
             b.join(&[&at.to_string()]).await.expect("the join should succeed");
-            assert_eq!(a.ready(Until::Members(2), SOON).await, Ok(true));
+            assert_eq!(a.ready(Until::Members(2), WAIT_TIMEOUT).await, Ok(true));
             b.shutdown().await;
             a.shutdown().await;
             assert!(std::net::UdpSocket::bind(at).is_ok(), "the port should be released");
@@ -103,9 +103,9 @@ fn port_0_is_one_port_for_datagrams_and_streams_over_ipv4_and_ipv6() {
 
 /// Makes the next datagram read block for 1.5 s.
 #[derive(Clone)]
-struct Sticky(Arc<AtomicBool>);
+struct BlockingRead(Arc<AtomicBool>);
 
-impl Alteration for Sticky {
+impl Alteration for BlockingRead {
     fn before_recv(&self) -> io::Result<()> {
         if self.0.swap(false, Relaxed) {
             // Block deliberately in a call that must not block.
@@ -116,7 +116,7 @@ impl Alteration for Sticky {
 }
 
 #[test]
-fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
+fn stalled_actor_is_reported_and_lowers_node_health() {
     actix::System::new().block_on(async {
         let stick = Arc::new(AtomicBool::new(false));
         let config = Config { stall_after: ms(300), ..Config::local() };
@@ -124,7 +124,7 @@ fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
         let a = Cluster::builder("a")
             .config(config.clone())
             .bind(bind)
-            .network(Altered(SystemNetwork, Sticky(stick.clone())));
+            .network(Altered(SystemNetwork, BlockingRead(stick.clone())));
         let a = a.start().await.expect("the node should start");
         let b = Cluster::builder("b").config(config).bind(bind).start().await.expect("the node should start");
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
@@ -132,8 +132,10 @@ fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
         stick.store(true, Relaxed);
         // On a slow machine, other handlers may also appear stalled.
         let since = loop {
-            if let NodeEvent::Stalled { actor: "Transport", since } =
-                timeout(SOON, told.recv()).await.expect("timed out").expect("the node should be running")
+            if let NodeEvent::Stalled { actor: "Transport", since } = timeout(WAIT_TIMEOUT, told.recv())
+                .await
+                .expect("timed out")
+                .expect("the node should be running")
             {
                 break since;
             }
@@ -146,7 +148,7 @@ fn hanging_actor_of_a_node_is_reported_and_lowers_its_health() {
                 sleep(ms(5)).await;
             }
         };
-        timeout(SOON, doubted).await.expect("the health score should degrade");
+        timeout(WAIT_TIMEOUT, doubted).await.expect("the health score should degrade");
         a.shutdown().await;
         b.shutdown().await;
     });

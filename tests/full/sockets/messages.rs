@@ -10,7 +10,7 @@ use memberlist_tests::secs;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-const SOON: Duration = secs(20);
+const WAIT_TIMEOUT: Duration = secs(20);
 
 #[derive(Debug, Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
@@ -31,7 +31,7 @@ fn refused_messages_are_each_reported_however_many_are_read_at_once() {
             .map(|_| peer.send_bytes(Bytes::new()).expect("the queue should have capacity"))
             .collect();
         for sent in all {
-            let outcome = timeout(SOON, sent).await.expect("timed out");
+            let outcome = timeout(WAIT_TIMEOUT, sent).await.expect("timed out");
             assert_eq!(outcome, Err(NotSent::Never(Cause::NoHandler)));
         }
         assert_eq!(peer.status().dropped, MANY as u64);

@@ -117,7 +117,7 @@ fn rejoin_file_is_written_once_an_interval_at_most_and_only_on_change() {
 }
 
 #[test]
-fn rejoin_file_with_an_interval_of_zero_is_written_at_the_end_alone() {
+fn rejoin_file_with_a_zero_interval_is_written_only_at_shutdown() {
     paused(async {
         let config = Config { rejoin_interval: Duration::ZERO, ..Config::lan() };
         let store = MemoryStore::new();
@@ -162,7 +162,7 @@ fn last_member_is_ready_after_a_crash_until_another_cluster_refuses_it() {
 }
 
 #[test]
-fn a_member_of_the_last_run_is_declared_gone_and_not_looked_for_any_more() {
+fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
     paused(async {
         let (mut world, store) = pair().await;
         world.add(world.builder(2).seeds(seed(0))).await;
@@ -200,7 +200,7 @@ fn a_member_of_the_last_run_is_declared_gone_and_not_looked_for_any_more() {
 }
 
 #[test]
-fn a_node_that_left_restarts_above_its_old_incarnation_and_looks_for_nobody() {
+fn node_that_left_restarts_with_a_higher_incarnation_and_does_not_rejoin() {
     paused(async {
         let (world, store) = pair().await;
         sleep(secs(10)).await;
@@ -223,7 +223,7 @@ fn a_node_that_left_restarts_above_its_old_incarnation_and_looks_for_nobody() {
 }
 
 #[test]
-fn damaged_rejoin_file_is_warned_of_ignored_and_written_anew() {
+fn corrupt_rejoin_file_is_logged_ignored_and_overwritten() {
     Log::of(async |log| {
         let (world, store) = pair().await;
         world.kill(0).await;
@@ -251,7 +251,7 @@ fn damaged_rejoin_file_is_warned_of_ignored_and_written_anew() {
 }
 
 #[test]
-fn rejoin_file_of_another_node_or_program_is_left_as_it_is() {
+fn foreign_rejoin_file_is_not_modified() {
     Log::of(async |log| {
         let (world, store) = (World::new(1, Config::lan()), MemoryStore::new());
         let mine = started(world.builder(0).label("shop").memory_store(&store)).await;
@@ -303,7 +303,7 @@ fn rejoin_file_of_a_former_label_is_replaced_once_the_node_has_joined() {
 }
 
 #[test]
-fn a_file_that_is_too_old_gives_its_incarnation_and_no_members() {
+fn stale_rejoin_file_provides_the_incarnation_but_no_members() {
     Log::of(async |log| {
         let (world, store) = pair().await;
         world.kill(0).await;
@@ -325,7 +325,7 @@ fn a_file_that_is_too_old_gives_its_incarnation_and_no_members() {
 }
 
 #[test]
-fn full_disk_is_reported_now_and_then_and_used_again_when_there_is_room() {
+fn full_disk_is_reported_periodically_and_writes_resume() {
     Log::of(async |log| {
         let (world, store) = pair().await;
         store.fail(Some(io::ErrorKind::StorageFull));
@@ -348,7 +348,7 @@ fn full_disk_is_reported_now_and_then_and_used_again_when_there_is_room() {
 }
 
 #[test]
-fn unreadable_rejoin_file_is_a_warning_and_no_failed_start() {
+fn unreadable_rejoin_file_logs_a_warning_and_the_node_starts() {
     Log::of(async |log| {
         let (world, store) = (World::new(1, Config::lan()), MemoryStore::new());
         store.fail(Some(io::ErrorKind::PermissionDenied));
@@ -362,7 +362,7 @@ fn unreadable_rejoin_file_is_a_warning_and_no_failed_start() {
 }
 
 #[test]
-fn a_disk_that_takes_a_minute_delays_a_start_by_a_second_and_nothing_else() {
+fn slow_disk_only_delays_startup_by_a_second() {
     Log::of(async |log| {
         let store = MemoryStore::new();
         store.slow(secs(60));
@@ -413,7 +413,7 @@ impl Store for Blocked {
 }
 
 #[test]
-fn blocked_store_delays_neither_start_nor_answers_nor_end_of_its_node() {
+fn blocked_store_does_not_block_startup_responses_or_shutdown() {
     for load in [true, false] {
         real(async {
             let (release, let_go) = mpsc::channel();
@@ -462,7 +462,7 @@ fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_file_in_a_directory_that_may_be_written_to_but_not_read_is_written() {
+fn rejoin_file_is_written_in_a_write_only_directory() {
     use nix::unistd::{Uid, chown, geteuid, setfsuid};
     use std::os::unix::fs::PermissionsExt;
 
@@ -509,7 +509,7 @@ impl Store for Panics {
 }
 
 #[test]
-fn a_store_that_panics_is_asked_again_and_harms_nobody() {
+fn panicking_store_is_retried_and_does_not_harm_the_node() {
     real(async {
         let calls = Arc::new(AtomicU64::new(0));
         let config = Config { rejoin_interval: ms(100), ..Config::local() };
@@ -531,7 +531,7 @@ async fn survives(file: &Path, at: SocketAddr) {
 }
 
 #[test]
-fn node_runs_though_the_path_of_its_rejoin_file_leads_nowhere() {
+fn node_runs_with_an_unusable_rejoin_file_path() {
     real(async {
         let (dir, any) = (Directory::new(), ([127, 0, 0, 1], 0).into());
         dir.write("file", "");
@@ -546,7 +546,7 @@ fn node_runs_though_the_path_of_its_rejoin_file_leads_nowhere() {
 }
 
 #[test]
-fn rejoin_file_is_replaced_as_a_whole_and_no_link_beside_it_followed() {
+fn rejoin_file_is_replaced_atomically_without_following_symlinks() {
     let dir = Directory::new();
     let mut store = FileStore::new(dir.file(FILE));
     assert_eq!(store.load().expect("the item does not exist"), None);
@@ -570,7 +570,7 @@ fn rejoin_file_is_replaced_as_a_whole_and_no_link_beside_it_followed() {
 
 #[cfg(unix)]
 #[test]
-fn file_store_refuses_and_keeps_what_is_no_regular_file() {
+fn file_store_refuses_to_replace_a_special_file() {
     use std::os::unix::fs::FileTypeExt;
     use std::os::unix::net::UnixListener;
     let dir = Directory::new();

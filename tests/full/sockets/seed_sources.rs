@@ -37,7 +37,7 @@ async fn meet(world: &World) {
 }
 
 #[test]
-fn nodes_that_know_a_list_find_each_other_in_whatever_order_they_start() {
+fn nodes_with_a_seed_list_meet_in_any_start_order() {
     let run = |seed| {
         paused(async move {
             let mut world = World::new(seed, Config::lan());
@@ -55,7 +55,7 @@ fn nodes_that_know_a_list_find_each_other_in_whatever_order_they_start() {
 }
 
 #[test]
-fn members_are_not_joined_again_and_a_node_that_has_left_looks_for_nobody() {
+fn discovery_skips_members_and_stops_after_a_leave() {
     paused(async {
         let world = with_sources(7, silent(), 3).await;
         sleep(secs(5)).await;
@@ -95,7 +95,7 @@ fn discovery_with_an_interval_of_zero_runs_only_while_a_node_is_alone() {
 }
 
 #[test]
-fn two_halves_that_gave_each_other_up_meet_again_through_their_seeds() {
+fn long_partition_heals_through_seeds() {
     paused(async {
         let world = with_sources(10, Config::lan(), 4).await;
         world.network.partition(&[addr(0), addr(1)], &[addr(2), addr(3)]);
@@ -109,7 +109,7 @@ fn two_halves_that_gave_each_other_up_meet_again_through_their_seeds() {
 }
 
 #[test]
-fn seed_list_beyond_its_limit_is_cut_and_the_rest_counted() {
+fn oversized_seed_list_is_truncated_and_the_excess_is_counted() {
     paused(async {
         let world = World::new(11, silent());
         let node = started(world.builder(0).seeds(vec!["10.0.0.1:7946"; 1030])).await;
@@ -126,7 +126,7 @@ fn seed_list_beyond_its_limit_is_cut_and_the_rest_counted() {
 }
 
 /// Returns the lines that a node with these seeds logs in two minutes about being its own seed.
-fn said_of_oneself(seeds: &'static [usize]) -> Vec<(Level, String)> {
+fn own_seed_warnings(seeds: &'static [usize]) -> Vec<(Level, String)> {
     Log::of(async |log| {
         let mut world = World::new(12, Config::lan());
         world.add(world.builder(0).seeds(list(seeds.iter().copied()))).await;
@@ -140,18 +140,20 @@ fn said_of_oneself(seeds: &'static [usize]) -> Vec<(Level, String)> {
 }
 
 #[test]
-fn node_among_its_own_seeds_is_warned_of_once_if_no_other_seed_works() {
-    let [(Level::WARN, only)] = &said_of_oneself(&[0, 0])[..] else { panic!("expected exactly one warning") };
+fn node_that_is_its_own_seed_warns_once_if_no_other_seed_works() {
+    let [(Level::WARN, only)] = &own_seed_warnings(&[0, 0])[..] else {
+        panic!("expected exactly one warning")
+    };
     assert!(only.contains("all seeds point to") && only.contains("addr=10.0.0.1:7946"), "{only}");
-    assert_eq!(said_of_oneself(&[0, 1, 9]), []);
-    let [(Level::WARN, beside)] = &said_of_oneself(&[8, 0, 9])[..] else {
+    assert_eq!(own_seed_warnings(&[0, 1, 9]), []);
+    let [(Level::WARN, beside)] = &own_seed_warnings(&[8, 0, 9])[..] else {
         panic!("expected exactly one warning")
     };
     assert!(beside.contains("10.0.0.1:7946: the seed is this node itself; 10.0.0.9:7946"), "{beside}");
 }
 
 #[test]
-fn a_node_that_is_left_alone_says_so_once_and_for_whom_it_looks() {
+fn isolated_node_warns_once_with_its_retry_intervals() {
     Log::of(async |log| {
         let world = with_sources(13, Config::lan(), 3).await;
         assert_eq!(log.with("alone: ").len(), 0);
@@ -168,13 +170,13 @@ fn a_node_that_is_left_alone_says_so_once_and_for_whom_it_looks() {
 }
 
 /// A source that panics, hangs or blocks. It reports when each query ends and when it is dropped.
-struct Odd {
+struct FaultySource {
     asked: Arc<AtomicUsize>,
-    does: Does,
+    does: Behaviour,
     ended: mpsc::Sender<&'static str>,
 }
 
-enum Does {
+enum Behaviour {
     Panic,
     Hang,
     /// Blocks until a message arrives.
@@ -189,26 +191,26 @@ impl Drop for Ends {
     }
 }
 
-impl Drop for Odd {
+impl Drop for FaultySource {
     fn drop(&mut self) {
         let _ = self.ended.send("source");
     }
 }
 
-impl Discover for Odd {
+impl Discover for FaultySource {
     fn seeds(&mut self) -> Seeds<'_> {
         self.asked.fetch_add(1, SeqCst);
         let ends = Ends(self.ended.clone(), "answer");
         match &self.does {
-            Does::Panic => Box::pin(async move {
+            Behaviour::Panic => Box::pin(async move {
                 let _ends = ends;
                 panic!("a source of the test's own")
             }),
-            Does::Hang => Box::pin(async move {
+            Behaviour::Hang => Box::pin(async move {
                 let _ends = ends;
                 pending().await
             }),
-            Does::Block(until) => {
+            Behaviour::Block(until) => {
                 let _ = until.recv();
                 Box::pin(ready(Ok(Vec::new())))
             }
@@ -226,8 +228,10 @@ fn sources_that_panic_hang_or_block_disturb_neither_the_node_nor_each_other() {
         // Each query times out after 500 ms and is retried.
         let config = Config { join_timeout: ms(500), discover_interval: ms(100), ..Config::local() };
         let mut builder = local("b").config(config);
-        for (does, asked) in [Does::Panic, Does::Hang, Does::Block(block)].into_iter().zip(&asked) {
-            builder = builder.seeds(Odd { asked: asked.clone(), does, ended: ended.clone() });
+        for (does, asked) in
+            [Behaviour::Panic, Behaviour::Hang, Behaviour::Block(block)].into_iter().zip(&asked)
+        {
+            builder = builder.seeds(FaultySource { asked: asked.clone(), does, ended: ended.clone() });
         }
         drop(ended);
         let b = started(builder.seeds(list_of(&a))).await;
@@ -268,7 +272,7 @@ fn list_of(node: &Cluster) -> Vec<String> {
 }
 
 #[test]
-fn a_file_is_read_anew_each_time_and_need_not_be_there_at_first() {
+fn seed_file_is_reread_and_may_be_missing_at_first() {
     real(async {
         let dir = Directory::new();
         let path = dir.file("seeds");
@@ -318,7 +322,7 @@ mod commands {
     }
 
     #[test]
-    fn a_command_says_the_seeds() {
+    fn command_output_provides_seeds() {
         real(async {
             let a = started(local("a")).await;
             let script = format!("echo '# ours'; echo {}", list_of(&a)[0]);
@@ -328,7 +332,7 @@ mod commands {
     }
 
     #[test]
-    fn a_command_that_fails_or_says_too_much_is_an_error_with_its_reason() {
+    fn command_failure_or_oversized_output_is_an_error() {
         real(async {
             let failed =
                 sh("echo x; echo no luck >&2; exit 3").seeds().await.expect_err("the command should fail");
@@ -347,7 +351,7 @@ mod commands {
     }
 
     #[test]
-    fn a_command_that_hangs_is_killed_in_time_and_with_its_node() {
+    fn hanging_command_is_killed_on_timeout_and_on_shutdown() {
         real(async {
             let dir = Directory::new();
             let (one, other) = (dir.file("one"), dir.file("other"));

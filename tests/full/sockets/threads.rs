@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 /// The number of workers that actix-web starts on a host with eight cores.
 const WORKERS: u32 = 8;
 
-const SOON: Duration = secs(30);
+const WAIT_TIMEOUT: Duration = secs(30);
 
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
 #[rtype(result = "u32")]
@@ -33,27 +33,27 @@ struct Answered(u32);
 #[rtype(result = "()")]
 struct Unanswered;
 
-struct Desk;
+struct TestHandler;
 
-impl Actor for Desk {
+impl Actor for TestHandler {
     type Context = Context<Self>;
 }
 
-impl Handler<Answered> for Desk {
+impl Handler<Answered> for TestHandler {
     type Result = u32;
     fn handle(&mut self, Answered(n): Answered, _: &mut Self::Context) -> u32 {
         n + 1
     }
 }
 
-impl Handler<Unanswered> for Desk {
+impl Handler<Unanswered> for TestHandler {
     type Result = ResponseFuture<()>;
     fn handle(&mut self, _: Unanswered, _: &mut Self::Context) -> Self::Result {
         Box::pin(std::future::pending())
     }
 }
 
-impl Handler<Upload<Answered>> for Desk {
+impl Handler<Upload<Answered>> for TestHandler {
     type Result = ResponseFuture<u32>;
     fn handle(&mut self, m: Upload<Answered>, _: &mut Self::Context) -> Self::Result {
         let Upload { head: Answered(n), body, .. } = m;
@@ -63,7 +63,7 @@ impl Handler<Upload<Answered>> for Desk {
 
 /// Serves all types of messages.
 fn serve(node: &Cluster) {
-    let desk = Desk.start();
+    let desk = TestHandler.start();
     node.serve::<Answered>(desk.clone().recipient()).expect("the node should be running").detach();
     node.serve::<Unanswered>(desk.clone().recipient()).expect("the node should be running").detach();
     node.serve_upload::<Answered>(desk.recipient()).expect("the node should be running").detach();
@@ -96,7 +96,7 @@ fn cluster_handle_is_used_by_eight_workers_at_once() {
             worker.spawn(async move {
                 for i in 0..200 {
                     let question = Answered(n * 1000 + i);
-                    assert_eq!(peer.ask(&question, SOON).await, Ok(question.0 + 1));
+                    assert_eq!(peer.ask(&question, WAIT_TIMEOUT).await, Ok(question.0 + 1));
                     let sent = peer.send_wait(&question).await.expect("the peer should respond");
                     assert_eq!(sent.await, Ok(()));
                     assert_eq!(cluster.view().alive_count(), 2);
@@ -106,7 +106,7 @@ fn cluster_handle_is_used_by_eight_workers_at_once() {
             });
         }
         for end in ended {
-            timeout(SOON, end).await.expect("timed out").expect("each worker ends without a panic");
+            timeout(WAIT_TIMEOUT, end).await.expect("timed out").expect("each worker ends without a panic");
         }
         assert_eq!(other.metrics().lanes["ordered"].received, u64::from(WORKERS) * 400);
         for node in [one, other] {
@@ -130,10 +130,10 @@ fn stopped_while_asking(own_arbiter: bool) -> Vec<Result<(), AskError>> {
             let started = Instant::now();
             tell.send(block_on(futures_util::future::join_all(questions)))
                 .expect("the receiver should be alive");
-            assert!(started.elapsed() < SOON * 2);
+            assert!(started.elapsed() < WAIT_TIMEOUT * 2);
         });
         // Wait until the requests have arrived.
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while other.metrics().lanes["ordered"].received < 20 {
             assert!(Instant::now() < deadline, "the requests should arrive");
             sleep(ms(5)).await;
@@ -142,7 +142,7 @@ fn stopped_while_asking(own_arbiter: bool) -> Vec<Result<(), AskError>> {
         drop(one);
         asker
     });
-    let all = told.recv_timeout(SOON * 2).expect("every request should complete");
+    let all = told.recv_timeout(WAIT_TIMEOUT * 2).expect("every request should complete");
     asker.join().expect("timed out waiting for the end");
     all
 }
@@ -284,7 +284,7 @@ async fn all_calls(other: Cluster) {
 }
 
 #[test]
-fn calls_that_wait_work_under_any_executor() {
+fn async_calls_work_under_any_executor() {
     System::new().block_on(async {
         let key = Key::from_bytes(&[7; 32]).expect("a valid key length");
         // A thread without a runtime, and one whose runtime has no timers.
@@ -307,25 +307,25 @@ fn calls_that_wait_work_under_any_executor() {
     });
 }
 
-/// A message whose deserialization blocks the node's thread until `GO_ON` releases it. Deserialization fails
+/// A message whose deserialization blocks the node's thread until `RELEASE` releases it. Deserialization fails
 /// after 10 s.
 #[derive(Message, PeerMessage, Serialize)]
 #[rtype(result = "()")]
 struct Halt;
 
-static GO_ON: Mutex<Option<mpsc::Receiver<()>>> = Mutex::new(None);
+static RELEASE: Mutex<Option<mpsc::Receiver<()>>> = Mutex::new(None);
 
 impl<'de> Deserialize<'de> for Halt {
     fn deserialize<D: serde::Deserializer<'de>>(_: D) -> Result<Self, D::Error> {
         // The sender deserializes it, too.
         let here = thread::current().name() == Some("memberlist");
-        let go_on = here.then(|| GO_ON.lock().expect("no panic").take()).flatten();
+        let go_on = here.then(|| RELEASE.lock().expect("no panic").take()).flatten();
         go_on.map_or(Ok(()), |go_on| go_on.recv_timeout(secs(10))).map_err(serde::de::Error::custom)?;
         Ok(Self)
     }
 }
 
-impl Handler<Halt> for Desk {
+impl Handler<Halt> for TestHandler {
     type Result = ();
     fn handle(&mut self, _: Halt, _: &mut Self::Context) {}
 }
@@ -334,13 +334,13 @@ impl Handler<Halt> for Desk {
 fn request_times_out_while_the_thread_of_the_node_is_blocked() {
     System::new().block_on(async {
         let (a, b) = (started(local("a")).await, started(local("b")).await);
-        a.serve::<Halt>(Desk.start().recipient()).expect("the node should be running").detach();
+        a.serve::<Halt>(TestHandler.start().recipient()).expect("the node should be running").detach();
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
         assert_eq!(a.ready(Until::Members(2), secs(5)).await, Ok(true));
         let (go_on, halted) = mpsc::channel();
-        *GO_ON.lock().expect("no panic") = Some(halted);
+        *RELEASE.lock().expect("no panic") = Some(halted);
         let told = b.peers()[0].send(&Halt).expect("the queue should have capacity");
-        while GO_ON.lock().expect("no panic").is_some() {
+        while RELEASE.lock().expect("no panic").is_some() {
             sleep(ms(1)).await;
         }
         assert_eq!(a.peers()[0].ask(&Answered(1), ms(20)).await, Err(AskError::Timeout));

@@ -1,4 +1,4 @@
-//! What tracing costs when it is off, and what older peers receive.
+//! The cost of tracing when it is off, and compatibility with older peers.
 
 use actix_memberlist::testing::memory::Tap;
 use actix_memberlist::{IncomingTrace, handler_fn};
@@ -87,7 +87,7 @@ fn only_traced_messages_have_extra_allocations() {
     let per_request = |tracing| {
         let total =
             |count| allocation_counter::measure(|| ask_repeatedly(tracing, 4, count, 0, None)).count_total;
-        // The first run initializes caches. The difference of the others excludes the start of the nodes.
+        // The first run initializes caches. Subtracting the other two runs excludes node startup.
         let [_, short, long] = [1, 100, 1100].map(total);
         (long - short) as f64 / 1000.0
     };

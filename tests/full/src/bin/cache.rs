@@ -40,15 +40,15 @@ use common::options::Options;
 type Error = Box<dyn std::error::Error>;
 
 /// Maximum number of values per node, and maximum sizes of a value and a key in bytes.
-const ITEMS: usize = 1000;
-const ITEM: usize = 64 << 10;
-const KEY: usize = 200;
+const MAX_ITEMS: usize = 1000;
+const MAX_VALUE_LEN: usize = 64 << 10;
+const MAX_KEY_LEN: usize = 200;
 
 /// Timeout for peers to respond after a miss.
-const PATIENCE: Duration = Duration::from_millis(500);
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for leaving the cluster.
-const LEAVE: Duration = Duration::from_secs(5);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Broadcast after a write to invalidate copies of the value.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ impl Cache {
     fn put(&mut self, key: String, item: Item) {
         let now = Instant::now();
         self.items.retain(|_, (_, until)| *until > now);
-        if self.items.len() >= ITEMS && !self.items.contains_key(&key) {
+        if self.items.len() >= MAX_ITEMS && !self.items.contains_key(&key) {
             let oldest = self.items.iter().min_by_key(|(_, (_, until))| *until).map(|(key, _)| key.clone());
             oldest.map(|key| self.items.remove(&key));
         }
@@ -175,7 +175,7 @@ async fn read(
     if let Some(item) = found {
         return HttpResponse::Ok().insert_header(("x-cache", "hit")).body(item.value);
     }
-    let mut answers = node.ask_all(Select::Others, &Lookup { key: key.clone() }, PATIENCE);
+    let mut answers = node.ask_all(Select::Others, &Lookup { key: key.clone() }, PEER_TIMEOUT);
     while let Some((from, answer)) = answers.next().await {
         // Nodes that are cut off, stop or have no such cache are skipped.
         let Ok(Some(item)) = answer else { continue };
@@ -196,15 +196,15 @@ async fn write(
     node: web::Data<Cluster>,
 ) -> impl Responder {
     let key = key.into_inner();
-    if key.len() > KEY {
-        return HttpResponse::UriTooLong().body(format!("a key has at most {KEY} bytes"));
+    if key.len() > MAX_KEY_LEN {
+        return HttpResponse::UriTooLong().body(format!("key too long (max {MAX_KEY_LEN} bytes)"));
     }
     if cache.send(Write(key.clone(), value)).await.is_err() {
         return unavailable("no cache");
     }
     match node.broadcast(&Invalidate { key }) {
         Ok(_) => HttpResponse::NoContent().finish(),
-        Err(error) => unavailable(&format!("written here, but the others were not told: {error}")),
+        Err(error) => unavailable(&format!("written locally, but peers were not notified: {error}")),
     }
 }
 
@@ -257,7 +257,7 @@ async fn serve(options: Options, http: SocketAddr, keep: u32) -> Result<(), Erro
     let (cluster, items) = (web::Data::new(node.clone()), web::Data::new(cache));
     let app = move || {
         let app = App::new().app_data(cluster.clone()).app_data(items.clone());
-        app.app_data(web::PayloadConfig::new(ITEM)).service(read).service(write).service(peers)
+        app.app_data(web::PayloadConfig::new(MAX_VALUE_LEN)).service(read).service(write).service(peers)
     };
     let server = HttpServer::new(app)
         .bind(http)
@@ -269,6 +269,6 @@ async fn serve(options: Options, http: SocketAddr, keep: u32) -> Result<(), Erro
     // On SIGTERM, the server finishes its open requests before the node leaves.
     server.run().await?;
     println!("{} leaves", options.name);
-    node.leave(LEAVE).await?;
+    node.leave(LEAVE_TIMEOUT).await?;
     Ok(())
 }

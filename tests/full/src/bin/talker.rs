@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 /// How long a request waits for its answer.
-const ANSWER: Duration = Duration::from_secs(20);
+const ASK_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn say(line: &Value) {
     // An error means that the parent is gone.
@@ -58,28 +58,28 @@ impl<const LANE: usize> PeerMessage for Ask<LANE> {
 }
 
 /// An actor that prints each message.
-struct Ear {
+struct MessagePrinter {
     at: String,
 }
 
-impl Ear {
+impl MessagePrinter {
     fn heard(&self, from: &str, kind: &str, number: u64) {
         say(&json!({"event": "heard", "number": number, "at": self.at, "from": from, "kind": kind}));
     }
 }
 
-impl Actor for Ear {
+impl Actor for MessagePrinter {
     type Context = Context<Self>;
 }
 
-impl<const LANE: usize> Handler<FromPeer<Tell<LANE>>> for Ear {
+impl<const LANE: usize> Handler<FromPeer<Tell<LANE>>> for MessagePrinter {
     type Result = ();
     fn handle(&mut self, m: FromPeer<Tell<LANE>>, _: &mut Context<Self>) {
         self.heard(&m.from.to_string(), Tell::<LANE>::KIND, m.msg.number);
     }
 }
 
-impl<const LANE: usize> Handler<FromPeer<Ask<LANE>>> for Ear {
+impl<const LANE: usize> Handler<FromPeer<Ask<LANE>>> for MessagePrinter {
     type Result = actix::MessageResult<FromPeer<Ask<LANE>>>;
     fn handle(&mut self, m: FromPeer<Ask<LANE>>, _: &mut Context<Self>) -> Self::Result {
         self.heard(&m.from.to_string(), Ask::<LANE>::KIND, m.msg.number);
@@ -88,13 +88,13 @@ impl<const LANE: usize> Handler<FromPeer<Ask<LANE>>> for Ear {
 }
 
 /// An actor that prints which members join and die.
-struct Eye;
+struct MemberPrinter;
 
-impl Actor for Eye {
+impl Actor for MemberPrinter {
     type Context = Context<Self>;
 }
 
-impl Handler<MemberEvent> for Eye {
+impl Handler<MemberEvent> for MemberPrinter {
     type Result = ();
     fn handle(&mut self, event: MemberEvent, _: &mut Context<Self>) {
         let (what, member) = match &event {
@@ -107,9 +107,9 @@ impl Handler<MemberEvent> for Eye {
 }
 
 /// Wraps the system network to print the bound address, which differs from the advertised address.
-struct Known;
+struct ReportingNetwork;
 
-impl Network for Known {
+impl Network for ReportingNetwork {
     fn bind(&self, addr: SocketAddr) -> Binding {
         let binding = SystemNetwork.bind(addr);
         Box::pin(async move {
@@ -161,7 +161,7 @@ fn ask<const LANE: usize>(peer: &Peer, number: u64, size: usize) {
     taken(number, peer, Ask::<LANE>::KIND);
     let peer = peer.clone();
     spawn(async move {
-        match peer.ask(&Ask::<LANE> { number, body: vec![2; size].into() }, ANSWER).await {
+        match peer.ask(&Ask::<LANE> { number, body: vec![2; size].into() }, ASK_TIMEOUT).await {
             Ok(same) if same == number => ended(number, Ok(())),
             Err(AskError::Send(error)) => refused(number, &error),
             Err(AskError::NotSent(error)) => ended(number, Err(error)),
@@ -199,14 +199,14 @@ async fn obey(node: &Cluster, order: &Value) {
 }
 
 fn serve(node: &Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    let ear = Ear { at: node.view().local().id.to_string() }.start();
+    let ear = MessagePrinter { at: node.view().local().id.to_string() }.start();
     node.serve_from::<Tell<0>>(ear.clone().recipient())?.detach();
     node.serve_from::<Tell<1>>(ear.clone().recipient())?.detach();
     node.serve_from::<Tell<2>>(ear.clone().recipient())?.detach();
     node.serve_from::<Ask<0>>(ear.clone().recipient())?.detach();
     node.serve_from::<Ask<1>>(ear.clone().recipient())?.detach();
     node.serve_from::<Ask<2>>(ear.recipient())?.detach();
-    node.subscribe(Eye.start().recipient(), Replay::Snapshot)?.detach();
+    node.subscribe(MemberPrinter.start().recipient(), Replay::Snapshot)?.detach();
     Ok(())
 }
 
@@ -223,7 +223,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     });
     let config = Config { suspicion_mult: SUSPICION, ..Config::local() };
-    let builder = Cluster::builder(name.as_str()).config(config).network(Known);
+    let builder = Cluster::builder(name.as_str()).config(config).network(ReportingNetwork);
     let node = builder.bind("127.0.0.1:0".parse()?).advertise(advertised.parse()?).start().await?;
     serve(&node)?;
     say(&json!({"event": "started", "id": node.view().local().id.to_string()}));
