@@ -65,7 +65,7 @@ fn concurrent_recording_does_not_mix_node_labels() {
         };
         let series = text.lines().filter(|line| !line.starts_with('#') && !line.is_empty()).count();
         assert!(text.lines().all(|line| line.matches("node=").count() <= 1));
-        // Each node has the series and the values that it has when it is recorded alone.
+        // Concurrent recording yields the same series and values as separate recording.
         let alone = |node: &'static str, metrics: &Metrics| {
             let (recorder, handle) = prometheus();
             metrics::with_local_recorder(&recorder, || metrics.record(&[("node", node)]));

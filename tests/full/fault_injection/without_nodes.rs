@@ -124,7 +124,7 @@ fn partition_drops_datagrams_only_in_its_direction() {
         two.answer(b"lost");
         two.say(b"go on");
         assert_eq!(heard(&two.there).await, b"go on");
-        // The first datagram has been dropped before the next one is let through.
+        // Wait until the first datagram has been dropped before healing the partition.
         while two.faults.stats().cut < 2 {
             assert!(two.here.try_recv(&mut [0; 100]).is_err());
             sleep(ms(1)).await;

@@ -19,7 +19,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before a possibly lost broadcast is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// An example, with its input and output.
+/// A running example process.
 struct Program {
     name: String,
     process: Process,

@@ -201,7 +201,7 @@ impl Pair {
         self.know();
     }
 
-    /// Waits until each node has printed that the other one is alive.
+    /// Waits until each node has reported its peer as alive.
     fn know(&mut self) {
         self.read_until("they know each other", |pair| pair.holds(0) && pair.holds(1));
     }

@@ -105,7 +105,7 @@ fn encrypted_datagrams_cause_no_panic_and_allocate_256_kib_at_most() {
         }
         for _ in 0..4000 {
             let corrupted = fuzzer.corrupted(packet, 4);
-            // A change may leave a byte as it was.
+            // Random corruption may leave the packet unchanged.
             if corrupted != *packet {
                 assert!(!reader.read(&corrupted));
             }

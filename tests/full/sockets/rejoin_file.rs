@@ -1,4 +1,4 @@
-//! The rejoin file: its contents, when it is written, and that file or disk failures do not disrupt the node.
+//! The rejoin file: its contents, when it is written, and tolerance of file and disk failures.
 
 use std::net::SocketAddr;
 use std::path::Path;
