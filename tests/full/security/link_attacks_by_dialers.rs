@@ -149,9 +149,9 @@ fn malformed_hellos_are_refused_with_the_reason() {
         let lies = [
             ("for another node", with(&|h| h.to = NodeId::new("n001", h.to.run())), Refusal::NotMe),
             ("for another run", with(&|h| h.to = NodeId::new("n000", 1)), Refusal::NotMe),
-            ("of nobody", with(&|h| h.from = NodeId::new("nobody", RUN)), Refusal::UnknownSender),
-            ("of another run", with(&|h| h.from = NodeId::new("liar", RUN + 1)), Refusal::UnknownSender),
-            ("of the node itself", with(&|h| h.from = there.clone()), Refusal::UnknownSender),
+            ("of nobody", with(&|h| h.from = NodeId::new("nobody", RUN)), Refusal::Stranger),
+            ("of another run", with(&|h| h.from = NodeId::new("liar", RUN + 1)), Refusal::Stranger),
+            ("of the node itself", with(&|h| h.from = there.clone()), Refusal::Stranger),
             ("of an earlier link", with(&|h| h.link = first - 1), Refusal::Overtaken),
             (
                 "of the same connection",
@@ -515,8 +515,8 @@ fn link_to_a_wrong_node_or_from_a_non_member_is_refused_with_its_reason() {
             .expect("the update should be applied");
         let told = scenario.node().peer(&id).unwrap().send(&Note(1)).unwrap();
         assert!(timeout(secs(60), told).await.expect("an outcome").is_err());
-        assert_eq!(scenario.refused.borrow()[0], ("other".to_owned(), Refusal::UnknownSender));
-        assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::UnknownSender));
+        assert_eq!(scenario.refused.borrow()[0], ("other".to_owned(), Refusal::Stranger));
+        assert_eq!(there.borrow()[0], ("n000".to_owned(), Refusal::Stranger));
         assert!(book.borrow().is_empty(), "no message should be delivered");
     });
 }

@@ -158,7 +158,7 @@ fn malformed_welcomes_are_refused_and_complete_no_message() {
             ),
             ("a length near 2^32", vec![0xf0, 0xff, 0xff, 0xff], "too_long"),
             ("a welcome of a MiB", (1_u32 << 20).to_le_bytes().to_vec(), "too_long"),
-            ("a refusal", framed(&codec::encode_welcome(&Err(Refusal::UnknownSender))), "stream_refused"),
+            ("a refusal", framed(&codec::encode_welcome(&Err(Refusal::Stranger))), "stream_refused"),
             ("silence", Vec::new(), "stream_timeout"),
         ];
         for (lie, bytes, reason) in lies {
