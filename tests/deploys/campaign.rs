@@ -136,7 +136,7 @@ async fn send_traffic(cluster: TestCluster, shop: Rc<Shop>, load: Load, is_on: R
     }
 }
 
-/// What happened in a run.
+/// The outcome of a run.
 struct Outcome {
     /// Why states could be lost.
     excuse: Option<&'static str>,

@@ -539,7 +539,7 @@ impl Values {
     }
 }
 
-/// What happened to the shared values in a deploy.
+/// The outcome of a deploy for the shared values.
 pub struct Outcome {
     pub excuse: Option<&'static str>,
     pub lost_values: u64,
