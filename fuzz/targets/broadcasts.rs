@@ -1,5 +1,5 @@
-//! The queue of broadcasts, compared with a plain list that is sorted each time: both push,
-//! replace, send and drop the same entries, and each packet holds the same messages.
+//! Compares the broadcast queue with a reference model, a plain list that is sorted on every use. Both must
+//! push, replace, send and drop the same entries, and produce packets with the same messages.
 
 #![no_main]
 
@@ -16,7 +16,7 @@ use memberlist_protocol::wire::message::{Message, Nack};
 use memberlist_protocol::wire::packet::packing::{MAX_PARTS, PART_OVERHEAD, Packer, PacketMessages};
 
 #[derive(Arbitrary, Debug)]
-struct Life {
+struct Scenario {
     max_entries: u8,
     max_bytes: u16,
     max_len: u8,
@@ -36,12 +36,12 @@ fn source(forwarded: bool) -> BroadcastOrigin {
     if forwarded { BroadcastOrigin::Forwarded } else { BroadcastOrigin::Own }
 }
 
-/// One of a few names, so that names repeat.
+/// Maps a byte to one of eight names, so that names repeat.
 fn name(n: u8) -> String {
     format!("n{}", n % 8)
 }
 
-/// An entry of the plain list.
+/// An entry in the reference model.
 #[derive(Clone, Debug)]
 struct Entry {
     source: BroadcastOrigin,
@@ -57,31 +57,30 @@ impl Entry {
     }
 }
 
-struct Bench {
+struct Harness {
     queue: BroadcastQueue<u32>,
     plain: Vec<Entry>,
     max_entries: usize,
     max_bytes: usize,
     max_len: usize,
-    /// The number of pushed entries, and of those that have ended.
+    /// The number of entries pushed, and the number that have left the queue.
     pushed: u32,
     ended: u32,
 }
 
-impl Bench {
-    fn new(life: &Life) -> Self {
-        let max_len = usize::from(life.max_len) + 1;
-        // As in valid settings, there is room for some entries, and for each one that fits into a
-        // packet.
+impl Harness {
+    fn new(scenario: &Scenario) -> Self {
+        let max_len = usize::from(scenario.max_len) + 1;
+        // As with any valid configuration, the queue holds at least one entry of the maximum length.
         let (max_entries, max_bytes) =
-            (usize::from(life.max_entries) + 1, usize::from(life.max_bytes).max(max_len));
+            (usize::from(scenario.max_entries) + 1, usize::from(scenario.max_bytes).max(max_len));
         let queue = BroadcastQueue::new(max_entries, max_bytes, max_len);
         Self { queue, plain: Vec::new(), max_entries, max_bytes, max_len, pushed: 0, ended: 0 }
     }
 
     fn push(&mut self, source: BroadcastOrigin, name: Option<String>, len: usize) {
         let number = self.pushed;
-        // No message is empty, and each one is different.
+        // Messages are never empty. Their content is the entry's number.
         let bytes: Bytes = number.to_le_bytes().into_iter().cycle().take(len.max(1)).collect();
         let (mut ended, mut expected) = (Vec::new(), Vec::new());
         let pushed =
@@ -100,8 +99,12 @@ impl Bench {
         }
         let mut refused = false;
         while self.plain.len() == self.max_entries || self.bytes() + bytes.len() > self.max_bytes {
-            let (at, last) =
-                self.plain.iter().enumerate().max_by_key(|(_, entry)| entry.rank()).expect("it is full");
+            let (at, last) = self
+                .plain
+                .iter()
+                .enumerate()
+                .max_by_key(|(_, entry)| entry.rank())
+                .expect("a full queue has a last entry");
             if last.source < source {
                 refused = true;
                 break;
@@ -146,13 +149,13 @@ impl Bench {
         let (before, mut parts_left) = (packer.room(), MAX_PARTS - taken);
         let mut ended = Vec::new();
         self.queue.fill(&mut packer, source, spare, limit, |t, e| ended.push((t, e)));
-        assert!(packer.room() + spare.min(before) >= before.min(spare), "more than is free");
+        assert!(packer.room() + spare.min(before) >= before.min(spare), "the packet uses the reserved space");
         let packet = packer.finish().unwrap_or_default();
         let parts = PacketMessages::of(&packet).into_iter().flatten().map(|part| part.expect("whole"));
         let sent: Vec<Bytes> = parts.skip(taken).map(Bytes::copy_from_slice).collect();
         assert!(packet.len() <= 1 + room);
 
-        // Entries are sent in the order of their ranks if there is room.
+        // Entries that fit are sent in rank order.
         let mut order: Vec<u32> = Vec::new();
         self.plain.sort_by_key(Entry::rank);
         for entry in self.plain.iter().filter(|entry| entry.source == source) {
@@ -164,7 +167,11 @@ impl Bench {
         let mut expected = Vec::new();
         let mut bytes = Vec::new();
         for number in order {
-            let at = self.plain.iter().position(|entry| entry.number == number).expect("it is there");
+            let at = self
+                .plain
+                .iter()
+                .position(|entry| entry.number == number)
+                .expect("the entry is in the model");
             bytes.push(self.plain[at].bytes.clone());
             self.plain[at].sent += 1;
             if self.plain[at].sent >= limit {
@@ -202,19 +209,19 @@ impl Bench {
     }
 }
 
-/// Runs the same steps on the queues of a node: each packet keeps its size, and each ticket comes
-/// back once.
-fn gossip(life: &Life) {
-    let size = 64 + usize::from(life.max_len);
+/// Runs the same steps on a node's gossip queues. Packets must respect the size limit, and each ticket must
+/// complete exactly once.
+fn gossip(scenario: &Scenario) {
+    let size = 64 + usize::from(scenario.max_len);
     let config = Config {
         udp_buffer_size: size,
-        max_user_broadcasts: usize::from(life.max_entries) + 1,
+        max_user_broadcasts: usize::from(scenario.max_entries) + 1,
         ..Config::lan()
     };
     let start = Instant::now();
     let mut gossip = Gossip::<u32>::new(&config, 0, 0, start);
     let (mut pushed, mut open) = (0, std::collections::BTreeSet::new());
-    for step in &life.steps {
+    for step in &scenario.steps {
         let ended = RefCell::new(Vec::new());
         let mut end = |ticket: Option<u32>, _| ended.borrow_mut().extend(ticket);
         let mut sent = |ticket, _| match ticket {
@@ -261,39 +268,39 @@ fn gossip(life: &Life) {
             Step::Finish => gossip.finish(&mut end),
         }
         for ticket in ended.take() {
-            assert!(open.remove(&ticket), "{ticket} ends again");
+            assert!(open.remove(&ticket), "ticket {ticket} completed twice");
         }
-        assert!(gossip.len().1 <= usize::from(life.max_entries) + 1);
+        assert!(gossip.len().1 <= usize::from(scenario.max_entries) + 1);
     }
-    // Each packet takes at least one entry, so none waits for ever.
+    // Each packet carries at least one entry, so no entry starves.
     let mut packets = 0;
     while !gossip.is_empty() {
         let packet = gossip.packet(1, |ticket, _| open.retain(|open| Ticket::User(Some(*open)) != ticket));
-        assert!(packet.is_some(), "{:?} wait, and nothing goes", gossip.len());
+        assert!(packet.is_some(), "{:?} entries are queued, but no packet was produced", gossip.len());
         packets += 1;
         assert!(packets <= 100_000);
     }
     assert!(open.is_empty());
 }
 
-fuzz_target!(|life: Life| {
-    let mut bench = Bench::new(&life);
-    for step in &life.steps {
+fuzz_target!(|scenario: Scenario| {
+    let mut harness = Harness::new(&scenario);
+    for step in &scenario.steps {
         match step {
             Step::Push { forwarded, name: of, len } => {
-                bench.push(source(*forwarded), of.map(name), (*len).into())
+                harness.push(source(*forwarded), of.map(name), (*len).into())
             }
-            Step::Invalidate(n) => bench.invalidate(&name(*n)),
+            Step::Invalidate(n) => harness.invalidate(&name(*n)),
             Step::Fill { forwarded, room, taken, spare, limit } => {
                 let (room, taken) = (usize::from(*room % 4096), usize::from(*taken));
-                bench.fill(source(*forwarded), room, taken, (*spare).into(), u32::from(*limit % 8));
+                harness.fill(source(*forwarded), room, taken, (*spare).into(), u32::from(*limit % 8));
             }
             Step::Many { forwarded, count } => {
-                (0..*count % 32).for_each(|_| bench.push(source(*forwarded), None, 1));
+                (0..*count % 32).for_each(|_| harness.push(source(*forwarded), None, 1));
             }
-            Step::Finish => bench.finish(),
+            Step::Finish => harness.finish(),
         }
-        bench.check();
+        harness.check();
     }
-    gossip(&life);
+    gossip(&scenario);
 });

@@ -1,4 +1,4 @@
-//! Text that people write or that is read from files: settings, addresses, keys, and snapshots.
+//! Fuzzes the parsers for user input and files: settings, addresses, keys and snapshots.
 
 #![no_main]
 
@@ -13,7 +13,7 @@ use memberlist_protocol::config::{Config, Network, Size, Span};
 use memberlist_protocol::keyring::{Key, Keys};
 use memberlist_protocol::snapshot::Snapshot;
 
-/// Checks that a value which can be read is printed in a form that is read as the same value.
+/// Checks that a parsed value round-trips through `Display` and `FromStr`.
 fn is_read_back<T: FromStr + Display + PartialEq + Debug>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         assert_eq!(value.to_string().parse().ok(), Some(value));

@@ -1,5 +1,5 @@
-//! Any bytes as a datagram: unchanged, within a valid label, checksum, encryption and compression,
-//! and changed on their way. Decoded messages are encoded again, and must have the same meaning.
+//! Fuzzes datagram decoding with arbitrary bytes: raw, wrapped in a valid label, checksum, encryption and
+//! compression, or corrupted in transit. Decoded messages must round-trip through encoding.
 
 #![no_main]
 
@@ -19,27 +19,27 @@ use memberlist_protocol::wire::{WireError, compression, native};
 #[path = "shared/memory.rs"]
 mod memory;
 
-/// The instances of the sender and of the receiver.
+/// The instance numbers of the sender and the receiver.
 const SENDER: u64 = 1;
 const RECEIVER: u64 = 2;
 
-/// Most bytes that a node may allocate at once for a datagram: the size of a full one when it is
-/// decompressed, and growing space for its parts.
-const MOST: usize = 256 * 1024;
+/// Maximum size of a single allocation while handling a datagram, in bytes. Covers a full decompressed
+/// datagram and the growing buffer for its parts.
+const MAX_ALLOCATION: usize = 256 * 1024;
 
 fn codec(checksum: bool, compress: bool, label: &str, keys: &[Key]) -> PacketCodec {
     let config = Config { packet_checksum: checksum, compress_packets: compress, ..Config::lan() };
     let labels = Labels { own: label.into(), accepted: vec!["old".into()] };
     let ring = (!keys.is_empty()).then_some(keys);
-    PacketCodec::new(&config, labels, ring, EncryptionMode::Required).expect("sound settings")
+    PacketCodec::new(&config, labels, ring, EncryptionMode::Required).expect("valid settings")
 }
 
-/// Keys of each length.
+/// One key of each supported length.
 static KEYS: LazyLock<[Key; 3]> = LazyLock::new(|| {
-    [16, 24, 32].map(|len| Key::from_bytes(&vec![len as u8; len]).expect("a length of AES"))
+    [16, 24, 32].map(|len| Key::from_bytes(&vec![len as u8; len]).expect("a valid AES key length"))
 });
 
-/// Handles bytes of a stranger, at a node without keys and at one with keys.
+/// Delivers bytes from an unknown sender to nodes with and without keys.
 fn arrive(packet: &[u8]) {
     static NODES: LazyLock<Mutex<[PacketCodec; 3]>> = LazyLock::new(|| {
         let keys = &KEYS[..];
@@ -55,7 +55,7 @@ fn arrive(packet: &[u8]) {
         let mut packet = packet.to_vec();
         let unwrapped = node.unwrap(RECEIVER, &mut packet, |_| {});
         if let Ok(unwrapped) = unwrapped {
-            assert!(!sealed_only, "a seal was forged");
+            assert!(!sealed_only, "accepted a forged encrypted packet");
             body(unwrapped.body);
         }
     }
@@ -64,8 +64,8 @@ fn arrive(packet: &[u8]) {
     }
 }
 
-/// Sends a body from one node to another, unchanged or with one byte changed. The bits of `how`
-/// choose the label, checksum, compression and encryption.
+/// Sends a packet body from one node to another, optionally corrupting one byte. The bits of `how` select the
+/// label, checksum, compression and encryption.
 fn travel(how: u8, at: u16, by: u8, inside: &[u8]) {
     let bit = |n: u8| how & 1 << n != 0;
     let keys = match how >> 5 & 3 {
@@ -77,20 +77,20 @@ fn travel(how: u8, at: u16, by: u8, inside: &[u8]) {
     let mut to = codec(bit(1), !bit(2), label, keys);
     let mut packet = Vec::new();
     let receiver = bit(3).then_some(RECEIVER);
-    from.wrap(SENDER, receiver, inside, &mut packet).expect("there is a key");
-    assert!(packet.len() <= inside.len() + from.overhead(), "more around a body than is said");
+    from.wrap(SENDER, receiver, inside, &mut packet).expect("a key is installed");
+    assert!(packet.len() <= inside.len() + from.overhead(), "the packet exceeds the declared overhead");
     let sealed = !keys.is_empty();
     let sound = packet.clone();
     if by != 0 && usize::from(at) < packet.len() {
         packet[usize::from(at)] ^= by;
         match to.unwrap(RECEIVER, &mut packet, |_| {}) {
-            Ok(_) if sealed => panic!("a changed packet opens"),
+            Ok(_) if sealed => panic!("a corrupted packet was decrypted"),
             Ok(unwrapped) => body(unwrapped.body),
             Err(_) => {}
         }
     }
     let mut again = sound.clone();
-    let unwrapped = to.unwrap(RECEIVER, &mut again, |_| {}).expect("an honest packet");
+    let unwrapped = to.unwrap(RECEIVER, &mut again, |_| {}).expect("an unmodified packet");
     assert_eq!(unwrapped.body, inside);
     assert_eq!(unwrapped.sealed.map(|seal| (seal.by, seal.addressed)), sealed.then_some((SENDER, bit(3))));
     body(unwrapped.body);
@@ -99,12 +99,12 @@ fn travel(how: u8, at: u16, by: u8, inside: &[u8]) {
         assert_eq!(to.unwrap(RECEIVER, &mut again, |_| {}), Err(WireError::Replayed));
         let mut other = codec(bit(1), bit(2), label, keys);
         let elsewhere = other.unwrap(RECEIVER + 1, &mut sound.clone(), |_| {}).is_ok();
-        assert_eq!(elsewhere, !bit(3), "for one node alone, or for all");
+        assert_eq!(elsewhere, !bit(3), "only an unaddressed packet may decrypt at another node");
         assert_eq!(from.unwrap(SENDER, &mut sound.clone(), |_| {}), Err(WireError::Reflected));
     }
 }
 
-/// Reads the body of a packet: a count and messages.
+/// Parses a packet body, which consists of a count and the messages.
 fn body(bytes: &[u8]) {
     let Ok(parts) = PacketMessages::of(bytes) else { return };
     let mut read = Vec::new();
@@ -118,7 +118,7 @@ fn body(bytes: &[u8]) {
     let mut buf = vec![0; bytes.len().max(1)];
     let mut packer = Packer::body(&mut buf);
     for part in &read {
-        assert!(packer.push_encoded(part), "what was in a packet has room in one as large");
+        assert!(packer.push_encoded(part), "the parts of a packet must fit in a packet of the same size");
     }
     if let Some(packet) = packer.finish().filter(|_| whole) {
         assert_eq!(packet, bytes);
@@ -127,12 +127,12 @@ fn body(bytes: &[u8]) {
     pack(&messages, bytes.len());
 }
 
-/// Checks that a message about relayed broadcasts is read again from its own encoding.
+/// Checks that a relay message round-trips through encoding.
 fn relayed(bytes: &[u8]) {
     let Some(Ok(message)) = native::decode_relay(bytes) else { return };
     let written = match &message {
         RelayMessage::Relay(relay) => {
-            native::encode_relay(relay.seq, relay.segment, &relay.broadcast).expect("there is room")
+            native::encode_relay(relay.seq, relay.segment, &relay.broadcast).expect("the size is unlimited")
         }
         RelayMessage::IHave(have) => native::encode_i_have(&have.from, &have.ids, usize::MAX).0,
         RelayMessage::Graft(graft) => native::encode_graft(&graft.from, &graft.ids, usize::MAX).0,
@@ -141,17 +141,22 @@ fn relayed(bytes: &[u8]) {
     assert_eq!(native::decode_relay(&written), Some(Ok(message)));
 }
 
-/// Checks that a message is decoded again from its own encoding.
+/// Checks that a message round-trips through encoding, and returns the message.
 fn message(bytes: &[u8]) -> Option<Message> {
     relayed(bytes);
     let message = native::decode(bytes).ok()?;
-    let written = native::encoded(&message, usize::MAX).expect("there is room");
-    assert!(written.len() <= bytes.len(), "{} bytes, {} are enough", written.len(), bytes.len());
+    let written = native::encoded(&message, usize::MAX).expect("the size is unlimited");
+    assert!(
+        written.len() <= bytes.len(),
+        "re-encoded to {} bytes, but the input had only {}",
+        written.len(),
+        bytes.len()
+    );
     assert_eq!(native::decode(&written).as_ref(), Ok(&message));
     assert!(Message::NAMES.get(message.kind()).is_some());
     let mut room = vec![0; written.len()];
     assert_eq!(native::encode(&message, &mut room), Ok(written.len()));
-    assert!(native::encode(&message, &mut room[1..]).is_err(), "it has no room, and was written");
+    assert!(native::encode(&message, &mut room[1..]).is_err(), "encoding into a short buffer succeeded");
     assert!(native::encoded(&message, written.len() - 1).is_err());
     if let Message::Direct(direct) = &message {
         bundle(&direct.parts);
@@ -175,14 +180,14 @@ fn bundle(bundle: &Bundle) {
     assert!(again.parts().eq(bundle.parts()) && bundle.kinds().count() <= bundle.count());
 }
 
-/// Packs messages into one packet of `room` bytes, as far as they fit.
+/// Packs as many messages as fit into one packet of `room` bytes.
 fn pack(messages: &[Message], room: usize) {
     let mut buf = vec![0; room.max(1)];
     let mut packer = Packer::body(&mut buf);
     let mut packed = Vec::new();
     for message in messages {
         let (before, left) = (packer.len(), packer.room());
-        let len = native::encoded(message, usize::MAX).expect("there is room").len();
+        let len = native::encoded(message, usize::MAX).expect("the size is unlimited").len();
         let fitted = packer.push(message);
         assert_eq!(fitted, left >= PART_OVERHEAD + len);
         assert_eq!(packer.len(), if fitted { before + PART_OVERHEAD + len } else { before });
@@ -199,7 +204,7 @@ fn pack(messages: &[Message], room: usize) {
 }
 
 fuzz_target!(|data: &[u8]| {
-    memory::within(MOST, || match data {
+    memory::within(MAX_ALLOCATION, || match data {
         [0, packet @ ..] => arrive(packet),
         [1, how, low, high, by, inside @ ..] => travel(*how, u16::from_le_bytes([*low, *high]), *by, inside),
         [2, inside @ ..] => body(inside),

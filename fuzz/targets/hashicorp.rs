@@ -1,6 +1,8 @@
-//! Any bytes on HashiCorp's wire: as a datagram, as messages on a stream, as a full state, as
-//! fields; and valid messages within label, checksum, compression and encryption, unchanged or
-//! changed on their way. Decoded messages are encoded again, and must have the same meaning.
+//! Fuzzes HashiCorp's wire format.
+//!
+//! Arbitrary bytes are decoded as a datagram, as stream messages, as a full state and as message fields.
+//! Valid messages are wrapped in a label, checksum, compression and encryption, and optionally corrupted in
+//! transit. Decoded messages must round-trip through encoding.
 
 #![no_main]
 
@@ -28,9 +30,9 @@ mod memory;
 
 const WIRE: Wire = Wire::HashiCorp;
 
-/// Keys of each length.
+/// One key of each supported length.
 static KEYS: LazyLock<[Key; 3]> = LazyLock::new(|| {
-    [16, 24, 32].map(|len| Key::from_bytes(&vec![len as u8; len]).expect("a length of AES"))
+    [16, 24, 32].map(|len| Key::from_bytes(&vec![len as u8; len]).expect("a valid AES key length"))
 });
 
 fn codec(protocol: u8, compress: bool, label: &str, keys: &[Key], sealing: EncryptionMode) -> PacketCodec {
@@ -38,11 +40,11 @@ fn codec(protocol: u8, compress: bool, label: &str, keys: &[Key], sealing: Encry
         Config { wire: WIRE, hashicorp_protocol: protocol, compress_packets: compress, ..Config::lan() };
     let labels = Labels { own: label.into(), accepted: vec!["old".into()] };
     let ring = (!keys.is_empty()).then_some(keys);
-    PacketCodec::new(&config, labels, ring, sealing).expect("sound settings")
+    PacketCodec::new(&config, labels, ring, sealing).expect("valid settings")
 }
 
-/// Three nodes without a label, and three with one: a node without keys, one with keys that accepts
-/// plain packets, and one that does not.
+/// Returns three codecs without a label and three with a label. In each group, the first has no keys, the
+/// second has keys but accepts plaintext, and the third requires encryption.
 fn nodes() -> MutexGuard<'static, [PacketCodec; 6]> {
     static NODES: LazyLock<Mutex<[PacketCodec; 6]>> = LazyLock::new(|| {
         let node = |label, keys, sealing| codec(5, false, label, keys, sealing);
@@ -57,19 +59,19 @@ fn nodes() -> MutexGuard<'static, [PacketCodec; 6]> {
     NODES.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
-/// The body of a packet as a node reads it, and whether it was encrypted.
+/// Unwraps a packet, and returns its body and whether it was encrypted.
 fn taken(node: &mut PacketCodec, packet: &[u8]) -> Result<(Vec<u8>, bool), WireError> {
     let mut packet = packet.to_vec();
     let unwrapped = node.unwrap(0, &mut packet, |_| {})?;
     Ok((unwrapped.body.to_vec(), unwrapped.sealed.is_some()))
 }
 
-/// Handles the bytes of a stranger as a datagram, and the same bytes from a sender with a key.
+/// Delivers bytes as a datagram from an unknown sender, then encrypted by a sender that has a key.
 fn arrive(packet: &[u8]) {
     for [bare, open, closed] in nodes().as_chunks_mut().0 {
         let found = taken(bare, packet);
-        assert_eq!(taken(open, packet), found, "keys change nothing of what is not sealed");
-        assert!(taken(closed, packet).is_err(), "a seal was forged");
+        assert_eq!(taken(open, packet), found, "keys must not affect plaintext packets");
+        assert!(taken(closed, packet).is_err(), "accepted a forged encrypted packet");
         let Ok((found, sealed)) = found else { continue };
         assert!(!sealed);
         body(&found);
@@ -80,15 +82,15 @@ fn arrive(packet: &[u8]) {
             let mut packet = packet.to_vec();
             HashiCorpEncryption::new(&KEYS[1..], 1)
                 .seal(version, b"", 0, &mut packet)
-                .expect("there is a key");
+                .expect("a key is installed");
             let mut closed = codec(2, false, "", &KEYS[..], EncryptionMode::Required);
             assert_eq!(taken(&mut closed, &packet), Ok((found.clone(), true)));
         }
     }
 }
 
-/// Two nodes of one cluster. The second one has the keys in another order, and may accept plain
-/// packets.
+/// Returns a sender's codec and a factory for the receiver's codec. The receiver has the same keys in reverse
+/// order, and may accept plaintext.
 fn pair(how: u8) -> (PacketCodec, impl Fn() -> PacketCodec) {
     let bit = move |n: u8| how >> n & 1 != 0;
     let label = if bit(0) { "shop" } else { "" };
@@ -106,7 +108,7 @@ fn pair(how: u8) -> (PacketCodec, impl Fn() -> PacketCodec) {
 fn travel(how: u8, at: u16, by: u8, inside: &[u8]) {
     let mut room = [0; 1400];
     let mut packer = Packer::body(&mut room).speaking(WIRE);
-    // Messages at the end that cannot be read are left out.
+    // Trailing messages that cannot be parsed are skipped.
     let _ = each_message(inside, |bytes| {
         if let Ok(message) = hashicorp::decode(bytes) {
             packer.push(&message);
@@ -115,8 +117,8 @@ fn travel(how: u8, at: u16, by: u8, inside: &[u8]) {
     let Some(inside) = packer.written() else { return };
     let (mut from, to) = pair(how);
     let mut packet = Vec::new();
-    from.wrap(1, None, inside, &mut packet).expect("there is a key");
-    assert!(packet.len() <= inside.len() + from.overhead(), "more around a body than is said");
+    from.wrap(1, None, inside, &mut packet).expect("a key is installed");
+    assert!(packet.len() <= inside.len() + from.overhead(), "the packet exceeds the declared overhead");
     let (sealed, mut receiver) = (from.seals_out(), to());
     assert_eq!(taken(&mut receiver, &packet), Ok((inside.to_vec(), sealed)));
     if sealed {
@@ -128,14 +130,15 @@ fn travel(how: u8, at: u16, by: u8, inside: &[u8]) {
         && let Ok((found, opened)) = taken(&mut to(), &changed)
     {
         let protected = if sealed { opened } else { packet[first] == kind::HAS_CRC };
-        assert!(!protected || usize::from(at) == first, "a changed packet is taken in");
+        assert!(!protected || usize::from(at) == first, "a corrupted packet was accepted");
         body(&found);
     }
 }
 
-/// The bytes with one of them changed. Encryption protects all bytes except its version: with
-/// another version, padding counts as content, or the last bytes as padding. A checksum protects
-/// all bytes except the one that announces it.
+/// Returns a copy of `bytes` with one byte corrupted.
+///
+/// Encryption protects every byte except the encryption version. With a different version, padding is read as
+/// content, or trailing content as padding. A checksum protects every byte except the checksum's marker byte.
 fn changed(bytes: &[u8], at: u16, by: u8) -> Option<Vec<u8>> {
     let mut changed = bytes.to_vec();
     *changed.get_mut(usize::from(at)).filter(|_| by != 0)? ^= by;
@@ -151,11 +154,12 @@ fn talk(how: u8, at: u16, by: u8, message: &[u8]) {
     if let Some(less) = message.len().checked_sub(1) {
         assert_eq!(expanded(&packed, less), Err(WireError::Compressed));
     }
-    // Messages are neither compressed nor encrypted before they are sent.
+    // Skip inputs that are already compressed or encrypted, because a node never wraps such messages.
     let Some(..kind::COMPRESS | kind::NACK..) = message.first() else { return };
     let (mut from, to) = pair(how);
     let (mut receiver, label, compress) = (to(), from.label().to_owned(), how >> 7 != 0);
-    let written = from.wrap_message(label.as_bytes(), compress, message.to_vec()).expect("there is a key");
+    let written =
+        from.wrap_message(label.as_bytes(), compress, message.to_vec()).expect("a key is installed");
     let (sealed, honest) = (from.seals_out(), Ok((message.to_vec(), from.seals_out())));
     if written != message {
         assert_eq!(Extent::default().look(&written), Ok(Arrived::Whole(written.len())));
@@ -169,15 +173,15 @@ fn talk(how: u8, at: u16, by: u8, message: &[u8]) {
         let again = receiver.unwrap_message(label.as_bytes(), written.clone(), MAX_EXPANDED);
         assert_eq!(again, Err(WireError::Replayed));
     }
-    // The version of the encryption comes after the kind and the length.
+    // The encryption version follows the kind and the length, at offset 5.
     if let Some(changed) = changed(&written, at, by)
         && let Ok((_, opened)) = to().unwrap_message(label.as_bytes(), changed, MAX_EXPANDED)
     {
-        assert!(!opened || at == 5, "a changed message opens");
+        assert!(!opened || at == 5, "a corrupted message was decrypted");
     }
 }
 
-/// Reads a body that a codec has returned: a count and messages.
+/// Parses a packet body returned by a codec, which consists of a count and the messages.
 fn body(bytes: &[u8]) {
     let mut parts = PacketMessages::of(bytes).expect("there is a message").peekable();
     while let Some(part) = parts.next() {
@@ -188,26 +192,27 @@ fn body(bytes: &[u8]) {
     }
 }
 
-/// Checks that a message is decoded again from its own encoding.
+/// Checks that a message round-trips through encoding.
 fn message(bytes: &[u8]) {
     fields(bytes);
     let Ok(message) = hashicorp::decode(bytes) else { return };
-    let written = hashicorp::encoded(&message).expect("there is a word for what was read");
+    let written = hashicorp::encoded(&message).expect("a decoded message can be encoded");
     assert_eq!(hashicorp::decode(&written).as_ref(), Ok(&message));
     let mut room = vec![0; written.len()];
     assert_eq!(WIRE.encode(&message, &mut room), Ok(written.len()));
-    assert!(WIRE.encode(&message, &mut room[1..]).is_err(), "it has no room, and was written");
+    assert!(WIRE.encode(&message, &mut room[1..]).is_err(), "encoding into a short buffer succeeded");
     if let Message::Alive(alive) = &message {
         let tags = alive.tags.unpack();
         assert_eq!(hashicorp::tags_of_meta(&hashicorp::tags_as_meta(&tags)), tags);
     }
 }
 
-/// The length of a message of fields, whatever follows it. Messages of the application have no end
-/// of their own.
+/// Returns the length of the structured message at the start of the input. Returns `None` for user messages,
+/// which are not self-delimiting.
 fn extent(message: &[u8]) -> Option<usize> {
     let (&kind, value) = message.split_first()?;
-    // Streams accept only a few kinds, but the end of each kind is found in the same way.
+    // Streams accept only a few kinds. All kinds are delimited in the same way, so substitute an accepted
+    // kind.
     match Extent::default().look(&[&[kind::ERROR], value].concat()) {
         Ok(Arrived::Whole(len)) if kind != kind::USER => Some(len),
         _ => None,
@@ -223,14 +228,17 @@ fn fields(bytes: &[u8]) {
     if matches!(read, RawMessage::User { .. }) {
         return;
     }
-    let len = extent(bytes).expect("it was read");
-    assert_eq!(RawMessage::read(&bytes[..len]), Ok(read), "what is behind it counts nothing");
+    let len = extent(bytes).expect("the message was parsed");
+    assert_eq!(RawMessage::read(&bytes[..len]), Ok(read), "trailing bytes must be ignored");
     for cut in (0..len.min(2048)).step_by(1 + len / 64) {
-        assert!(RawMessage::read(&bytes[..cut]).is_err(), "{cut} of {len} bytes are a message");
+        assert!(
+            RawMessage::read(&bytes[..cut]).is_err(),
+            "a truncated message ({cut} of {len} bytes) was parsed"
+        );
     }
 }
 
-/// A message as it is encoded: an empty source address is left out.
+/// Normalizes a message as encoding does, by omitting an empty source address.
 fn said(mut body: RawMessage<'_>) -> RawMessage<'_> {
     if let RawMessage::Ping { source, .. } | RawMessage::IndirectPing { source, .. } = &mut body {
         source.addr = source.addr.filter(|addr| !addr.is_empty());
@@ -238,8 +246,8 @@ fn said(mut body: RawMessage<'_>) -> RawMessage<'_> {
     body
 }
 
-/// Joins the fields of two messages of one kind, with an unknown key between them: the last value
-/// of each key counts.
+/// Concatenates the fields of two messages of one kind, with an unknown key in between. The last value of
+/// each key must win.
 fn twice(bytes: &[u8]) {
     let Some((first, rest)) = extent(bytes).map(|len| bytes.split_at(len)) else { return };
     let Some((second, rest)) = extent(rest).map(|len| rest.split_at(len)) else { return };
@@ -259,7 +267,7 @@ fn twice(bytes: &[u8]) {
         && let RawMessage::Ping { source: before, .. } | RawMessage::IndirectPing { source: before, .. } =
             said(one)
     {
-        // Empty values are not encoded, and overwrite nothing.
+        // Empty values are not encoded, so they do not overwrite earlier values.
         *source = PingSource {
             addr: source.addr.or(before.addr),
             port: if source.port == 0 { before.port } else { source.port },
@@ -269,7 +277,7 @@ fn twice(bytes: &[u8]) {
     assert_eq!(RawMessage::read(&both), Ok(expected));
 }
 
-/// Reads a message from a stream: its end is found in the same place however the bytes arrive.
+/// Reads a message from a stream. The message must end at the same offset however the bytes are split.
 fn trickle(first: u16, bytes: &[u8]) {
     let end = Extent::default().look(bytes);
     let mut in_two = Extent::default();
@@ -292,19 +300,19 @@ fn trickle(first: u16, bytes: &[u8]) {
     }
     let Ok(Arrived::Whole(len)) = end else { return };
     let whole = &bytes[..len];
-    assert_eq!(Extent::default().look(whole), end, "what is behind it counts nothing");
+    assert_eq!(Extent::default().look(whole), end, "trailing bytes must be ignored");
     let [found, open, closed] = {
         let [bare, open, closed, ..] = &mut *nodes();
         [bare, open, closed].map(|node| node.unwrap_message(b"", whole.to_vec(), MAX_EXPANDED))
     };
-    assert!(closed.is_err(), "a seal was forged");
-    assert_eq!(open.ok(), found.clone().ok(), "keys change nothing of what is not sealed");
+    assert!(closed.is_err(), "accepted a forged encrypted message");
+    assert_eq!(open.ok(), found.clone().ok(), "keys must not affect plaintext messages");
     let Ok((message, sealed)) = found else { return };
     assert!(!sealed && message.len() <= MAX_EXPANDED);
     match whole {
         [kind::COMPRESS, ..] => {}
         [kind::USER, rest @ ..] => {
-            let told = UserMessage::read(rest).expect("it is whole");
+            let told = UserMessage::read(rest).expect("the message is complete");
             assert!(rest.ends_with(told.bytes));
             let mut written = Vec::new();
             told.write(&mut written);
@@ -315,14 +323,14 @@ fn trickle(first: u16, bytes: &[u8]) {
     }
 }
 
-/// The members at the start of a full state, as far as they can be read.
+/// Returns the members at the start of a full state, up to the first one that cannot be parsed.
 fn listed(bytes: &[u8]) -> Vec<Remembered> {
     let [kind::PUSH_PULL, rest @ ..] = bytes else { return Vec::new() };
     let mut rest = rest;
     let Ok(head) = PushPullHeader::read(&mut rest) else { return Vec::new() };
     let mut written = Vec::new();
     head.write(&mut written);
-    // Small numbers do not show which version of the library has written them.
+    // Small numbers are encoded identically by old and new library versions, so `old` may not round-trip.
     assert_eq!(
         PushPullHeader::read(&mut &written[1..]).map(|again| PushPullHeader { old: head.old, ..again }),
         Ok(head)
@@ -340,8 +348,8 @@ fn listed(bytes: &[u8]) -> Vec<Remembered> {
     (0..head.nodes).map_while(next).flatten().collect()
 }
 
-/// Reads a full state, at once and in steps, from the address of one of its members or from another
-/// one.
+/// Parses a full state both in one pass and incrementally. The sender's address is either a listed member's
+/// or an unrelated address.
 fn state(step: u8, who: u8, bytes: &[u8]) {
     const OWN: &str = "node-0";
     let members = listed(bytes);
@@ -370,10 +378,10 @@ fn state(step: u8, who: u8, bytes: &[u8]) {
         Ok(Err(refusal)) => return refused(refusal),
         Err(error) => {
             let short = matches!(error, WireError::Truncated | WireError::Trailing);
-            return assert!(!(whole && short), "it came whole: {error}");
+            return assert!(!(whole && short), "the state was complete: {error}");
         }
     };
-    assert!(whole, "no stream gives such a state");
+    assert!(whole, "accepted a state that a stream would not deliver as one message");
     let at = canonical(at);
     let is_there = |member: &&Remembered| {
         let addr = canonical(member.alive.addr);
@@ -402,15 +410,17 @@ fn refused(refusal: Refusal) {
     let at = ([10, 0, 0, 9], 1).into();
     let read = State::begin_on(WIRE, written, at).expect("a refusal").expect_err("no state");
     for refusal in [refusal, read] {
-        let Refusal::Vetoed(why) = refusal else { panic!("{refusal:?} has no word there") };
+        let Refusal::Vetoed(why) = refusal else {
+            panic!("{refusal:?} does not exist in HashiCorp's wire format")
+        };
         assert!(why.chars().count() <= 200 && !why.contains(char::is_control));
     }
 }
 
-/// Most bytes that a reader of this input may allocate at once.
+/// Returns the maximum size of a single allocation for this input, in bytes.
 fn most(data: &[u8]) -> usize {
     match data {
-        // The decompressed bytes, and the rest of a packet, in space that doubles as it grows.
+        // The decompressed bytes and the rest of a packet, in a buffer that doubles as it grows.
         [0..=3, ..] => 2 * (MAX_EXPANDED + 4096),
         _ => 4096 + 16 * data.len(),
     }

@@ -1,5 +1,7 @@
-//! Both ends of a link, while connections lose their tail and are replaced, frames are duplicated
-//! and lost, and one end forgets its state; and each end alone against a peer that sends anything.
+//! Fuzzes the link protocol.
+//!
+//! Both ends run together while connections are truncated and replaced, frames are duplicated and lost, and
+//! the receiver loses its state. Each end also runs alone against a peer that sends arbitrary frames.
 
 #![no_main]
 
@@ -17,12 +19,12 @@ use memberlist_protocol::wire::message::Receipt;
 use memberlist_protocol::wire::state::Refusal;
 use memberlist_protocol::wire::{link as frames, native};
 
-/// Most refusals that are kept. Beyond it, some have to be acknowledged before the next message is
-/// handled.
+/// Maximum number of refusals that a receiver keeps. At this limit, some refusals must be acknowledged before
+/// the next message is handled.
 const MAX_REFUSED: usize = 8;
 const MAX_BYTES: usize = 1000;
 
-/// Kinds of messages, each of which can be paused.
+/// The number of message kinds. Each kind can be paused separately.
 const KINDS: u32 = 3;
 
 #[derive(Arbitrary, Debug)]
@@ -34,7 +36,7 @@ enum Step {
     End,
     Forget,
     TakeBack(u8),
-    Send { at: u8, count: u8, astray: Astray },
+    Send { at: u8, count: u8, fault: FrameFault },
     ArriveThere { at: u8, count: u8, receipt: u8 },
     Acknowledge(u8),
     ArriveBack { at: u8, count: u8 },
@@ -43,13 +45,13 @@ enum Step {
 }
 
 #[derive(Arbitrary, Debug, Clone, Copy)]
-enum Astray {
+enum FrameFault {
     No,
     Lost,
     Twice,
 }
 
-/// A number near the expected one, or any.
+/// A sequence number that is either close to the expected value or arbitrary.
 #[derive(Arbitrary, Debug, Clone, Copy)]
 enum Number {
     Near(i8),
@@ -74,28 +76,28 @@ fn lane(n: u8) -> Lane {
 }
 
 fn receipt(n: u8) -> Receipt {
-    // Half of the messages are taken.
+    // Half of the messages are accepted.
     [Receipt::Taken, Receipt::Busy, Receipt::Taken, Receipt::NoHandler, Receipt::Taken, Receipt::Undecodable]
         [usize::from(n % 6)]
 }
 
-/// A connection, with the encoded frames on their way in each direction.
+/// A connection, with the encoded frames in flight in each direction.
 struct Connection {
     place: ConnectionId,
     there: VecDeque<Vec<u8>>,
     back: VecDeque<Vec<u8>>,
     begun: bool,
     welcomed: bool,
-    /// The sender has closed it; frames that it has sent may still arrive.
+    /// Whether the sender has closed the connection. Frames in flight may still arrive.
     left: bool,
-    /// The receiver has closed it.
+    /// Whether the receiver has closed the connection.
     shut: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Fate {
+enum Reported {
     Told(DeliveryOutcome),
-    /// Reported at the end of the link.
+    /// An outcome reported when the link ended.
     Ended(DeliveryOutcome),
 }
 
@@ -108,20 +110,21 @@ struct Pair {
     connections: Vec<Connection>,
     used: [Option<u64>; 2],
     welcomed: [u64; 2],
-    /// By message: its link, lane and size, the reported outcome, and what the receiver did.
+    /// Per message ID: the link, lane and size (`sent`), the reported outcome (`told`), and the receiver's
+    /// receipt (`taken`).
     sent: Vec<(u64, Lane, usize)>,
-    told: BTreeMap<u32, Fate>,
+    told: BTreeMap<u32, Reported>,
     taken: BTreeMap<u32, Receipt>,
     /// The last message that was handled, by link, lane and kind.
     last: BTreeMap<(u64, Lane, u32), u32>,
-    /// The kinds that are paused, and whether any ever was.
+    /// Which kinds are paused, and whether any kind has ever been paused.
     paused: [bool; KINDS as usize],
     has_paused: bool,
 }
 
-fn tell(told: &mut BTreeMap<u32, Fate>, id: u32, fate: Fate) {
+fn tell(told: &mut BTreeMap<u32, Reported>, id: u32, fate: Reported) {
     let before = told.insert(id, fate);
-    assert_eq!(before, None, "{id} was told of, and is told {fate:?}");
+    assert_eq!(before, None, "message {id} has a second outcome: {fate:?}");
 }
 
 impl Pair {
@@ -158,13 +161,13 @@ impl Pair {
                 self.out.take_back(
                     |_, id| id % 4 == u32::from(n % 4),
                     |_, id| {
-                        tell(told, id, Fate::Told(DeliveryOutcome::Unsent));
+                        tell(told, id, Reported::Told(DeliveryOutcome::Unsent));
                     },
                 );
             }
-            Step::Send { at, count, astray } => {
+            Step::Send { at, count, fault } => {
                 if let Some(at) = some(at) {
-                    (0..=count % 8).for_each(|_| self.send(at, astray));
+                    (0..=count % 8).for_each(|_| self.send(at, fault));
                 }
             }
             Step::ArriveThere { at, count, receipt: n } => {
@@ -197,12 +200,12 @@ impl Pair {
         self.check();
     }
 
-    /// Checks the sender's bounds, and the number of messages that it holds.
+    /// Checks the sender's limits and its count of pending messages.
     fn check(&self) {
         let open = (0..self.sent.len()).filter(|id| !self.told.contains_key(&(*id as u32)));
         let (count, bytes) = open.fold((0, 0), |(n, sum), id| (n + 1, sum + self.sent[id].2));
-        assert_eq!(self.out.held(), (count, bytes), "each that has no outcome is held");
-        // While messages are paused there is more room for the others.
+        assert_eq!(self.out.held(), (count, bytes), "exactly the messages without an outcome are pending");
+        // While some kinds are paused, the sender allows extra capacity for the remaining kinds.
         let with = |max: usize| if self.has_paused { max + max / 4 } else { max };
         assert!(count <= with(self.max) && (bytes <= with(MAX_BYTES) || count == 1));
         assert_eq!(Carrier::ALL.iter().all(|carrier| self.out.is_empty(*carrier)), count == 0);
@@ -249,7 +252,7 @@ impl Pair {
         self.used[carrier as usize] = Some(self.connection);
     }
 
-    /// Closes the sender's side of a connection. The first `arrive` frames on their way still arrive.
+    /// Closes the sender's side of a connection. The first `arrive` frames in flight are still delivered.
     fn leave(&mut self, carrier: Carrier, arrive: usize) {
         let Some(used) = self.used[carrier as usize].take() else { return };
         let at = ConnectionId { link: self.link, carrier, connection: used };
@@ -260,7 +263,7 @@ impl Pair {
         }
     }
 
-    fn send(&mut self, at: usize, astray: Astray) {
+    fn send(&mut self, at: usize, fault: FrameFault) {
         let connection = &mut self.connections[at];
         if !connection.welcomed || connection.left || connection.place.link != self.link {
             return;
@@ -280,10 +283,10 @@ impl Pair {
             &mut bytes,
         );
         bytes.extend_from_slice(&payload);
-        let copies = match astray {
-            Astray::No => 1,
-            Astray::Lost => 0,
-            Astray::Twice => 2,
+        let copies = match fault {
+            FrameFault::No => 1,
+            FrameFault::Lost => 0,
+            FrameFault::Twice => 2,
         };
         connection.there.extend(std::iter::repeat_n(bytes.split_off(frames::LENGTH), copies));
     }
@@ -305,7 +308,7 @@ impl Pair {
             return;
         }
         let Ok(Frame::Message { lane, number, payload, .. }) = frames::read(&bytes) else {
-            panic!("no message")
+            panic!("expected a message frame")
         };
         let id = u32::from_le_bytes(payload.try_into().expect("four bytes"));
         match self.incoming.receive(connection.place, lane, number) {
@@ -322,15 +325,19 @@ impl Pair {
 
     fn take(&mut self, id: u32, receipt: Receipt) {
         let before = self.taken.insert(id, receipt);
-        assert_eq!(before, None, "{id} has come twice");
-        if let Some(Fate::Told(told)) = self.told.get(&id) {
-            assert_eq!(*told, DeliveryOutcome::InDoubt, "{id} comes after that");
+        assert_eq!(before, None, "message {id} was delivered twice");
+        if let Some(Reported::Told(told)) = self.told.get(&id) {
+            assert_eq!(
+                *told,
+                DeliveryOutcome::InDoubt,
+                "message {id} was delivered after a definite outcome"
+            );
         }
         let (link, lane, _) = self.sent[id as usize];
-        // During a pause other kinds overtake.
+        // Other kinds may overtake a paused kind.
         let kind = if self.has_paused { id % KINDS } else { KINDS };
         let last = self.last.insert((link, lane, kind), id);
-        assert!(last.is_none_or(|before| before < id), "{id} comes after {last:?}");
+        assert!(last.is_none_or(|before| before < id), "message {id} was delivered after {last:?}");
     }
 
     fn acknowledge(&mut self, at: usize) {
@@ -357,7 +364,7 @@ impl Pair {
         }
         let Some(bytes) = connection.back.pop_front() else { return };
         let (carrier, told) = (connection.place.carrier, &mut self.told);
-        let tell = |id, _, settled| tell(told, id, Fate::Told(settled));
+        let tell = |id, _, settled| tell(told, id, Reported::Told(settled));
         let ended = if !connection.welcomed {
             match native::decode_welcome(&bytes).expect("a welcome") {
                 Ok(welcome) => {
@@ -368,7 +375,9 @@ impl Pair {
                 Err(_) => true,
             }
         } else {
-            let Ok(Frame::Ack { lane, next, refused }) = frames::read(&bytes) else { panic!("no ack") };
+            let Ok(Frame::Ack { lane, next, refused }) = frames::read(&bytes) else {
+                panic!("expected an ack frame")
+            };
             let refused = frames::refused(refused).expect("a list");
             self.out.acked(lane, next, &refused, tell).is_err()
         };
@@ -377,29 +386,29 @@ impl Pair {
         }
     }
 
-    /// Lets the sender give up its messages for a carrier.
+    /// Makes the sender abandon its pending messages for a carrier.
     fn give_up(&mut self, carrier: Carrier) {
         self.leave(carrier, usize::MAX);
         let told = &mut self.told;
-        self.out.give_up(carrier, |id, _, settled| tell(told, id, Fate::Told(settled)));
+        self.out.give_up(carrier, |id, _, settled| tell(told, id, Reported::Told(settled)));
         self.out.take_back(
             |lane, _| lane.carrier() == carrier,
-            |_, id| tell(told, id, Fate::Told(DeliveryOutcome::Unsent)),
+            |_, id| tell(told, id, Reported::Told(DeliveryOutcome::Unsent)),
         );
         assert!(self.out.is_empty(carrier));
     }
 
-    /// Lets the sender end the link and begin another one.
+    /// Makes the sender end the link and start a new link.
     fn end(&mut self) {
         Carrier::ALL.into_iter().for_each(|carrier| self.leave(carrier, usize::MAX));
         let told = &mut self.told;
-        self.out.end(|_, id, settled| tell(told, id, Fate::Ended(settled)));
+        self.out.end(|_, id, settled| tell(told, id, Reported::Ended(settled)));
         assert_eq!(self.out.held(), (0, 0));
         self.out = LinkSender::new(self.max, MAX_BYTES);
         (self.link, self.connection, self.welcomed) = (self.link + 1, 0, [0; 2]);
     }
 
-    /// Runs without faults: each message is settled soon, and the reported outcomes are true.
+    /// Runs without faults, then checks that every message has an outcome and that the outcomes are correct.
     fn finish(&mut self) {
         Carrier::ALL.into_iter().for_each(|carrier| self.leave(carrier, usize::MAX));
         self.out.resume(|_| true);
@@ -411,7 +420,7 @@ impl Pair {
             }
             for _ in 0..4 * self.max + self.connections.iter().map(|c| c.there.len()).sum::<usize>() {
                 for at in 0..self.connections.len() {
-                    self.send(at, Astray::No);
+                    self.send(at, FrameFault::No);
                     self.arrive_there(at, Receipt::Taken);
                     self.acknowledge(at);
                     self.arrive_back(at);
@@ -430,18 +439,18 @@ impl Pair {
                 }
             }
         }
-        assert_eq!(self.out.held(), (0, 0), "they are held in a calm");
+        assert_eq!(self.out.held(), (0, 0), "messages are still pending after a fault-free period");
         for id in 0..self.sent.len() as u32 {
             let taken = self.taken.get(&id);
             let fits = match self.told.get(&id) {
                 None => false,
-                Some(Fate::Told(DeliveryOutcome::Receipt(receipt))) => taken == Some(receipt),
-                Some(Fate::Told(DeliveryOutcome::Unsent) | Fate::Ended(DeliveryOutcome::Unsent)) => {
+                Some(Reported::Told(DeliveryOutcome::Receipt(receipt))) => taken == Some(receipt),
+                Some(Reported::Told(DeliveryOutcome::Unsent) | Reported::Ended(DeliveryOutcome::Unsent)) => {
                     taken.is_none()
                 }
                 Some(_) => true,
             };
-            assert!(fits, "{id}: told {:?}, taken {taken:?}", self.told.get(&id));
+            assert!(fits, "message {id}: outcome {:?}, receipt {taken:?}", self.told.get(&id));
         }
     }
 }
@@ -456,24 +465,24 @@ struct Greeting {
     answers: Option<u64>,
 }
 
-/// What a peer that sends anything does to a receiver.
+/// An action of a misbehaving sender.
 #[derive(Arbitrary, Debug)]
-enum Lie {
+enum RogueStep {
     Hello(Greeting),
     Message { link: u8, bulk: bool, connection: u8, lane: u8, number: Number, receipt: u8 },
     Many { lane: u8, count: u8, receipt: u8 },
     Ack(u8),
 }
 
-/// Runs a receiver against such a peer. In each lane, the number that the receiver has last
-/// reported as expected is new, lower ones are duplicates, and higher ones are refused.
-fn deceive(lies: Vec<Lie>) {
+/// Runs a receiver against a misbehaving sender. In each lane, the expected sequence number must be treated
+/// as new, lower numbers as duplicates, and higher numbers as errors.
+fn fuzz_receiver(steps: Vec<RogueStep>) {
     let mut incoming = LinkReceiver::default();
     let mut next: BTreeMap<Lane, u64> = BTreeMap::new();
     let mut current: [Option<ConnectionId>; 2] = [None; 2];
-    for lie in lies {
-        match lie {
-            Lie::Hello(greeting) => {
+    for step in steps {
+        match step {
+            RogueStep::Hello(greeting) => {
                 let carrier = carrier(greeting.bulk);
                 let due =
                     |at: usize| carrier.lanes().get(at).and_then(|lane| next.get(lane)).copied().unwrap_or(0);
@@ -496,7 +505,7 @@ fn deceive(lies: Vec<Lie>) {
                 let (before, link) = (next.clone(), incoming.link());
                 let was = current[carrier as usize];
                 let Ok(heard) = incoming.begin(&hello) else {
-                    assert_eq!(incoming.link(), link, "a hello that is refused changes nothing");
+                    assert_eq!(incoming.link(), link, "a rejected hello must change nothing");
                     assert!(was.is_none_or(|was| incoming.is_current(was) || was.link != link));
                     continue;
                 };
@@ -515,12 +524,12 @@ fn deceive(lies: Vec<Lie>) {
                     let known = was.is_some() && hello.link == link;
                     assert!(
                         !known || stands >= before.get(lane).copied().unwrap_or(0),
-                        "what came may come again"
+                        "a delivered message could be delivered again"
                     );
                     next.insert(*lane, stands);
                 }
             }
-            Lie::Message { link, bulk, connection, lane: n, number, receipt: how } => {
+            RogueStep::Message { link, bulk, connection, lane: n, number, receipt: how } => {
                 let (lane, carrier) = (lane(n), carrier(bulk));
                 let due = next.get(&lane).copied().unwrap_or(0);
                 let (place, number) = (
@@ -541,7 +550,7 @@ fn deceive(lies: Vec<Lie>) {
                     next.insert(lane, due + 1);
                 }
             }
-            Lie::Many { lane: n, count, receipt: how } => {
+            RogueStep::Many { lane: n, count, receipt: how } => {
                 let Some(at) = current[lane(n).carrier() as usize] else { continue };
                 for _ in 0..count % 32 {
                     let due = next.get(&lane(n)).copied().unwrap_or(0);
@@ -550,7 +559,7 @@ fn deceive(lies: Vec<Lie>) {
                     next.insert(lane(n), due + 1);
                 }
             }
-            Lie::Ack(n) => {
+            RogueStep::Ack(n) => {
                 if current[lane(n).carrier() as usize].is_none() {
                     continue;
                 }
@@ -560,16 +569,16 @@ fn deceive(lies: Vec<Lie>) {
                     assert!(ack.refused.iter().all(|(number, _)| *number < ack.next));
                 }
                 assert_eq!(incoming.ack(lane(n)), None);
-                assert!(!incoming.is_sated(lane(n)), "all has been told");
+                assert!(!incoming.is_sated(lane(n)), "all refusals have been reported");
             }
         }
     }
 }
 
-/// Refused messages: number and receipt.
+/// Refused messages, each as a sequence number and a receipt.
 type Refused = Vec<(Number, u8)>;
 
-/// What a peer that answers anything does to a sender.
+/// A step for a sender whose receiver misbehaves.
 #[derive(Arbitrary, Debug)]
 enum Answer {
     Push { lane: u8, bytes: u8 },
@@ -589,9 +598,14 @@ fn answer(max: usize, answers: Vec<Answer>) {
     let mut out = LinkSender::new(max, MAX_BYTES);
     let (mut sizes, mut told) = (Vec::<usize>::new(), BTreeMap::new());
     for answer in answers {
-        let tell = |id, (_, _): (Lane, u64), settled| tell(&mut told, id, Fate::Told(settled));
+        let tell = |id, (_, _): (Lane, u64), settled| tell(&mut told, id, Reported::Told(settled));
         let first = |out: &LinkSender<u32>, lane: Lane| {
-            let at = lane.carrier().lanes().iter().position(|of| *of == lane).expect("one of its own");
+            let at = lane
+                .carrier()
+                .lanes()
+                .iter()
+                .position(|of| *of == lane)
+                .expect("a lane belongs to its carrier");
             out.sent(lane.carrier())[at].first
         };
         match answer {
@@ -608,7 +622,11 @@ fn answer(max: usize, answers: Vec<Answer>) {
                 let (due, held) = (first(&out, lane(n)), out.held());
                 let next = next.near(due);
                 if out.acked(lane(n), next, &list(&refused, due), tell).is_err() {
-                    assert_eq!((out.held(), first(&out, lane(n))), (held, due), "nonsense settles nothing");
+                    assert_eq!(
+                        (out.held(), first(&out, lane(n))),
+                        (held, due),
+                        "an invalid ack must settle nothing"
+                    );
                 } else {
                     assert_eq!(first(&out, lane(n)), next);
                 }
@@ -638,16 +656,16 @@ fn answer(max: usize, answers: Vec<Answer>) {
                 let told = &mut told;
                 out.take_back(
                     |_, id| id % 4 == u32::from(n % 4),
-                    |_, id| self::tell(told, id, Fate::Told(DeliveryOutcome::Unsent)),
+                    |_, id| self::tell(told, id, Reported::Told(DeliveryOutcome::Unsent)),
                 );
             }
         }
         let open = (0..sizes.len()).filter(|id| !told.contains_key(&(*id as u32)));
         let held = open.fold((0, 0), |(n, sum), id| (n + 1, sum + sizes[id]));
-        assert_eq!(out.held(), held, "each that has no outcome is held");
+        assert_eq!(out.held(), held, "exactly the messages without an outcome are pending");
         assert!(held.0 <= max && (held.1 <= MAX_BYTES || held.0 == 1));
     }
-    out.end(|_, id, settled| tell(&mut told, id, Fate::Ended(settled)));
+    out.end(|_, id, settled| tell(&mut told, id, Reported::Ended(settled)));
     assert_eq!((told.len(), out.held()), (sizes.len(), (0, 0)));
 }
 
@@ -660,7 +678,7 @@ fn fuzz(data: &[u8]) -> arbitrary::Result<()> {
             Vec::<Step>::arbitrary_take_rest(u)?.iter().for_each(|step| pair.step(step));
             pair.finish();
         }
-        2 => deceive(Vec::arbitrary_take_rest(u)?),
+        2 => fuzz_receiver(Vec::arbitrary_take_rest(u)?),
         _ => answer(max, Vec::arbitrary_take_rest(u)?),
     }
     Ok(())

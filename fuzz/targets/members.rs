@@ -1,6 +1,6 @@
-//! A life of the membership table: updates, accusations, verdicts, leave messages, full states and
-//! time, in any order. It is compared with the members that a subscriber knows from events, and
-//! with a list of those that are gone.
+//! Fuzzes the membership table with updates, suspicions, death declarations, leave messages, full states and
+//! elapsed time, in any order. The table is compared with a subscriber's event-based view and with a list of
+//! departed instances.
 
 #![no_main]
 
@@ -25,25 +25,25 @@ use memberlist_protocol::wire::state::State;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 
-/// The names of members. The first is the local node's.
+/// The member names. The first name is the local node's.
 const NAMES: [&str; 7] = ["self", "a", "b", "c", "d", "e", "f"];
 const OWN_RUN: u64 = 9;
-/// The size of a datagram, into which every message has to fit.
+/// The datagram size in bytes. Every message must fit in one datagram.
 const PACKET: usize = 1400;
 
 #[derive(Arbitrary, Debug)]
-struct Life {
+struct Scenario {
     settings: Settings,
     steps: Vec<Step>,
 }
 
 #[derive(Arbitrary, Debug)]
 struct Settings {
-    /// Room for four members, or for all.
+    /// Whether the table is limited to four members.
     crowded: bool,
-    /// Room for three tombstones, or for all.
-    few_graves: bool,
-    /// Steps of eight incarnations at most, or of 2^30.
+    /// Whether the table is limited to three tombstones.
+    few_tombstones: bool,
+    /// Whether the maximum incarnation step is 8 instead of 2^30.
     small_steps: bool,
     reclaim: bool,
 }
@@ -76,11 +76,11 @@ enum Step {
     Leave,
     Rejoin,
     ForceLeave(u8),
-    /// The node's own full state comes back to it.
+    /// The node merges its own full state.
     Echo,
-    /// Time goes by while the node runs.
+    /// Time passes while the node runs.
     Pass(Span),
-    /// Time goes by, and the node does not run.
+    /// Time passes while the node is paused.
     Sleep(Span),
 }
 
@@ -91,12 +91,12 @@ struct Who {
     incarnation: Incarnation,
 }
 
-/// An incarnation, mostly near the known one.
+/// An incarnation number, usually close to the member's known incarnation.
 #[derive(Arbitrary, Debug)]
 enum Incarnation {
     Near(i8),
     Small(u8),
-    /// The highest step that is allowed, and a number that is added to it.
+    /// The known incarnation plus the maximum allowed step and a small offset.
     Far(i8),
     Any(u32),
 }
@@ -104,7 +104,7 @@ enum Incarnation {
 #[derive(Arbitrary, Debug)]
 struct Word {
     who: Who,
-    /// The host, if it is not the member's own.
+    /// The host to advertise instead of the member's usual host.
     host: Option<u8>,
     content: u8,
 }
@@ -143,33 +143,33 @@ fn name(n: u8) -> &'static str {
 }
 
 fn addr(host: u8) -> SocketAddr {
-    // One of eight addresses is invalid.
+    // One in eight addresses is invalid.
     SocketAddr::from(([10, 0, 0, host], if host % 8 == 7 { 0 } else { 7946 }))
 }
 
-/// The instances that are gone: the highest incarnation of each, and the time of the last change.
+/// The dead and departed instances, each with its highest incarnation and the time of its last change.
 type Gone = BTreeMap<NodeId, (u32, Instant)>;
 
-struct Bench {
+struct Harness {
     table: Members,
     config: Arc<Config>,
     now: Instant,
     rng: Xoshiro256PlusPlus,
-    /// The members as a subscriber knows them from events.
+    /// The members according to a subscriber that sees only events.
     told: BTreeMap<String, (NodeId, MemberState, u32)>,
     gone: Gone,
-    /// For how long each suspect has been one while the node ran.
-    doubted: BTreeMap<NodeId, Duration>,
+    /// How long each suspect has been suspected, excluding time in which the node was paused.
+    suspected_for: BTreeMap<NodeId, Duration>,
     sleeps: u32,
     own: OwnState,
 }
 
-impl Bench {
+impl Harness {
     fn new(settings: &Settings) -> Self {
         let minutes = |n: u64| Duration::from_secs(60 * n);
         let config = Arc::new(Config {
             max_members: if settings.crowded { 4 } else { 100 },
-            max_tombstones: if settings.few_graves { 3 } else { 10_000 },
+            max_tombstones: if settings.few_tombstones { 3 } else { 10_000 },
             max_incarnation_step: if settings.small_steps { 8 } else { 1 << 30 },
             dead_node_reclaim_time: minutes(u64::from(settings.reclaim)),
             dead_retention: minutes(30),
@@ -190,7 +190,7 @@ impl Bench {
             rng: Xoshiro256PlusPlus::seed_from_u64(1),
             told,
             gone: Gone::new(),
-            doubted: BTreeMap::new(),
+            suspected_for: BTreeMap::new(),
             sleeps: 0,
             own: OwnState::default(),
         }
@@ -292,7 +292,7 @@ impl Bench {
         }
     }
 
-    /// Checks that this node refutes an accusation against it, if the accused incarnation is possible.
+    /// Checks that this node refutes a suspicion about itself, if the suspected incarnation is plausible.
     fn accused(&self, id: &NodeId, incarnation: u32) {
         let (local, rng) = (self.table.local(), &mut self.rng.clone());
         let step = self.config.accusation_step();
@@ -311,7 +311,7 @@ impl Bench {
         let version = self.table.version();
         let mut effects = self.table.apply(decision, self.now);
         for (rev, (number, change)) in (before.rev() + 1..).zip(&effects.changes) {
-            assert_eq!(*number, rev, "events are numbered without a gap");
+            assert_eq!(*number, rev, "events must be numbered consecutively");
             self.hear(change);
         }
         let after = self.table.view();
@@ -327,7 +327,10 @@ impl Bench {
             changed |= !same;
             self.compare(old, new);
         }
-        assert!(!changed || self.table.version() > version, "a record has changed, and the version has not");
+        assert!(
+            !changed || self.table.version() > version,
+            "a record changed, but the table version did not"
+        );
         for (about, message) in effects.broadcast.iter().map(|(name, message)| (&**name, message)) {
             self.said(about, message);
         }
@@ -345,17 +348,20 @@ impl Bench {
         effects
     }
 
-    /// Compares the record of one name before and after a step.
+    /// Compares a member's record before and after a step.
     fn compare(&mut self, old: Option<&Arc<Member>>, new: Option<&Arc<Member>>) {
         let own = |member: &Member| member.name() == NAMES[0];
         if let (Some(old), Some(new)) = (old, new)
             && old.id == new.id
         {
-            assert!(new.incarnation >= old.incarnation, "an incarnation goes back: {old:?} {new:?}");
+            assert!(new.incarnation >= old.incarnation, "the incarnation decreased: {old:?} {new:?}");
             let returns = old.state.is_gone() && new.state.is_present();
-            assert!(!returns || new.incarnation > old.incarnation, "back without a word: {new:?}");
+            assert!(
+                !returns || new.incarnation > old.incarnation,
+                "a member returned without a higher incarnation: {new:?}"
+            );
             let left = (old.state, new.state) == (MemberState::Left, MemberState::Dead);
-            assert!(!left, "whoever has left is not held for dead: {new:?}");
+            assert!(!left, "a member that had left was declared dead: {new:?}");
             assert!(old.state == new.state || new.since == self.now, "{old:?} {new:?}");
         }
         if let Some(new) = new.filter(|new| !own(new))
@@ -365,7 +371,10 @@ impl Bench {
             && self.config.max_tombstones > 3
             && self.now - *at <= self.config.tombstone_retention
         {
-            assert!(new.incarnation > *incarnation, "{new:?} is back from the dead of {incarnation}");
+            assert!(
+                new.incarnation > *incarnation,
+                "{new:?} returned despite a tombstone at incarnation {incarnation}"
+            );
         }
         let went = match (old, new) {
             (_, Some(new)) if own(new) => None,
@@ -378,15 +387,15 @@ impl Bench {
         };
         if let Some((id, incarnation)) = went {
             let known = self.gone.entry(id).or_insert((incarnation, self.now));
-            // An instance that was forgotten in between, with its tombstone, counts no more.
+            // Ignore the earlier incarnation if the instance's tombstone has expired in the meantime.
             let still = self.now - known.1 <= self.config.tombstone_retention;
             *known = (if still { known.0.max(incarnation) } else { incarnation }, self.now);
         }
     }
 
-    /// Handles an event like a subscriber.
+    /// Applies an event to the subscriber's view.
     fn hear(&mut self, change: &Change) {
-        let state = |bench: &Self, id: &NodeId| bench.told.get(id.name()).cloned();
+        let state = |harness: &Self, id: &NodeId| harness.told.get(id.name()).cloned();
         let is = |told: &Option<(NodeId, MemberState, u32)>, member: &Member, wanted: &[MemberState]| {
             told.as_ref().is_some_and(|(id, state, _)| *id == member.id && wanted.contains(state))
         };
@@ -403,7 +412,7 @@ impl Bench {
             }
             Change::Suspected { member, .. } => {
                 let told = state(self, &member.id);
-                // A suspect is accused again if it has refuted in between.
+                // A suspect can be suspected again at a higher incarnation, if it refuted in the meantime.
                 let higher = told.as_ref().is_some_and(|(.., known)| member.incarnation > *known);
                 let fits = is(&told, member, &[Alive]) || higher && is(&told, member, &[Suspect]);
                 (member, fits && member.state == Suspect)
@@ -439,10 +448,11 @@ impl Bench {
     /// Checks that a broadcast message agrees with the member's record.
     fn said(&self, about: &str, message: &Message) {
         assert!(native::encoded(message, PACKET).is_ok());
-        let held = self.table.members().get(about).expect("news of somebody who is there");
+        let held = self.table.members().get(about).expect("a broadcast update is about a known member");
         let waits = self.table.view().is_on_probation(about);
         match message {
-            // Messages of a member on probation are broadcast, and so are accusations against it.
+            // During flap damping, the member's alive messages and suspicions about the member are still
+            // broadcast.
             Message::Alive(Alive { id, incarnation, .. })
             | Message::Suspect(Suspect { id, incarnation, .. })
                 if waits =>
@@ -460,7 +470,7 @@ impl Bench {
             }
             Message::Dead(m) => {
                 assert_eq!((&m.id, m.incarnation), (&held.id, held.incarnation));
-                // Another node's verdict counts as an accusation here, and is passed on unchanged.
+                // A peer's death declaration counts only as a suspicion locally, but is forwarded unchanged.
                 let accused =
                     self.config.own_verdicts && *m.from != *NAMES[0] && held.state == MemberState::Suspect;
                 let state = if m.is_left() { MemberState::Left } else { MemberState::Dead };
@@ -482,7 +492,7 @@ impl Bench {
             let told = self.told.get(member.name()).filter(|(id, ..)| *id == member.id || own);
             assert_eq!(told.map(|(_, state, _)| *state), Some(member.state), "{member:?}");
         }
-        assert_eq!(self.told.len(), members.len(), "the subscriber knows of others");
+        assert_eq!(self.told.len(), members.len(), "the subscriber knows members that the table does not");
         assert_eq!(counts.iter().sum::<usize>(), members.len());
         for (state, count) in [MemberState::Alive, MemberState::Suspect, MemberState::Dead, MemberState::Left]
             .into_iter()
@@ -497,31 +507,31 @@ impl Bench {
         let suspects = |id: &NodeId| {
             members.get(id.name()).is_some_and(|m| m.id == *id && m.state == MemberState::Suspect)
         };
-        self.doubted.retain(|id, _| suspects(id));
+        self.suspected_for.retain(|id, _| suspects(id));
         for suspect in members.iter().filter(|m| m.state == MemberState::Suspect) {
-            self.doubted.entry(suspect.id.clone()).or_default();
+            self.suspected_for.entry(suspect.id.clone()).or_default();
         }
     }
 
-    /// Lets time pass while the node runs, which wakes whenever something is due.
+    /// Advances time while the node runs, waking the node at each deadline.
     fn pass(&mut self, time: Duration) {
         let end = self.now + time;
         loop {
             let next = self.table.due().max(self.now).min(end);
-            for time in self.doubted.values_mut() {
+            for time in self.suspected_for.values_mut() {
                 *time += next - self.now;
             }
             self.now = next;
             while let Some(decision) = self.table.on_time(self.now, &mut self.rng) {
                 self.apply(decision);
             }
-            assert!(self.table.due() > self.now, "it is due, and there is nothing to do");
+            assert!(self.table.due() > self.now, "a deadline has passed, but there is nothing to do");
             let longest = Bounds::new(&self.config, NAMES.len()).max * 2
                 + self.config.suspicion_base() * 2 * (self.sleeps + 1);
             assert!(
-                self.doubted.values().all(|time| *time <= longest),
-                "in doubt for long: {:?}",
-                self.doubted
+                self.suspected_for.values().all(|time| *time <= longest),
+                "suspected for too long: {:?}",
+                self.suspected_for
             );
             if self.now == end {
                 return;
@@ -535,7 +545,10 @@ impl Bench {
         let mut bytes = State::head(&own.header, 0);
         bytes.extend_from_slice(&own.members);
         let mut state = State::decode(bytes.into(), NAMES[0]).expect("a state").expect("no refusal");
-        let sender = state.sender().expect("it is the first one").expect("on this wire it is known");
+        let sender = state
+            .sender()
+            .expect("the sender is listed first")
+            .expect("the native wire format identifies the sender");
         assert_eq!(sender.alive.id, self.table.local().id);
         assert_eq!((state.header.members as usize, state.namesakes().len()), (self.table.members().len(), 1));
         while let Some(member) = state.next_member() {
@@ -547,13 +560,13 @@ impl Bench {
     }
 }
 
-fuzz_target!(|life: Life| {
-    let mut bench = Bench::new(&life.settings);
-    for step in &life.steps {
-        bench.step(step);
+fuzz_target!(|scenario: Scenario| {
+    let mut harness = Harness::new(&scenario.settings);
+    for step in &scenario.steps {
+        harness.step(step);
     }
-    // Without further messages no member stays suspected, and those that are gone are forgotten.
-    bench.pass(Duration::from_secs(3600));
-    let mut left = bench.table.members().iter().filter(|member| member.name() != NAMES[0]);
+    // Without further messages, all suspicions expire and all departed members are removed.
+    harness.pass(Duration::from_secs(3600));
+    let mut left = harness.table.members().iter().filter(|member| member.name() != NAMES[0]);
     assert!(left.all(|member| member.state == MemberState::Alive));
 });

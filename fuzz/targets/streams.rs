@@ -1,6 +1,6 @@
-//! Any bytes on streams: headers, frames of links, full states and differences, addresses, key-rotation commands,
-//! compressed blocks, encrypted records, schemas, and values of the application. Decoded values are
-//! encoded again, and must have the same meaning.
+//! Fuzzes stream decoding with arbitrary bytes: headers, link frames, full states and differences, addresses,
+//! key-rotation commands, compressed blocks, encrypted records, schemas and application payloads. Decoded
+//! values must round-trip through encoding.
 
 #![no_main]
 
@@ -37,8 +37,8 @@ use serde::{Deserialize, Serialize};
 #[path = "shared/memory.rs"]
 mod memory;
 
-/// Checks that a value is read again from its own encoding, which is no longer. The exception is a
-/// refusal of a later version, whose number is kept as a short text.
+/// Checks that a value round-trips, and that its encoding is not longer than the input. The length check
+/// allows 16 bytes, because a refusal code from a later version is stored as a short string.
 fn again<T: Debug + PartialEq>(
     bytes: &[u8],
     read: impl Fn(&[u8]) -> Result<T, WireError>,
@@ -57,7 +57,7 @@ fn head(bytes: &[u8]) {
         let labels = || Labels { own: "shop".into(), accepted: vec!["old".into()] };
         let codec =
             |ring: Option<&[Key]>| PacketCodec::new(&Config::lan(), labels(), ring, EncryptionMode::Required);
-        Mutex::new([codec(None), codec(Some(&[key()]))].map(|codec| codec.expect("sound settings")))
+        Mutex::new([codec(None), codec(Some(&[key()]))].map(|codec| codec.expect("valid settings")))
     });
     let read = PacketHeader::of(bytes);
     match bytes.first() {
@@ -75,22 +75,26 @@ fn head(bytes: &[u8]) {
     for node in nodes.iter() {
         if let Ok(sealed) = node.admit_stream(head) {
             assert!(matches!(head.label, b"shop" | b"old"));
-            assert_eq!(sealed, node.requires_seals(), "each stream is sealed, or none can be");
+            assert_eq!(
+                sealed,
+                node.requires_seals(),
+                "streams must be encrypted exactly if the node has keys"
+            );
         }
     }
     if let Some(kind) = bytes.get(head.len).and_then(|kind| StreamKind::of(*kind).ok())
         && let Ok(label) = std::str::from_utf8(head.label)
         && head.flags == 0
     {
-        let opened = Envelope::new(label).expect("not longer than it was").open_stream(kind);
+        let opened = Envelope::new(label).expect("the label was within the limit").open_stream(kind);
         assert_eq!(&opened[..], &bytes[..=head.len]);
     }
 }
 
-/// Reads the frames of a link, one after the other.
+/// Parses consecutive link frames.
 fn frames(mut bytes: &[u8]) {
     while let Some((len, rest)) = bytes.split_first_chunk::<{ link::LENGTH }>() {
-        // A length counts only as far as there are bytes, so a wrong one hides nothing.
+        // Clamp the length to the available bytes, so that a wrong length still reaches the frame parser.
         let len = (u32::from_le_bytes(*len) as usize).min(rest.len());
         let (body, rest) = rest.split_at(len);
         if let Ok(frame) = link::read(body) {
@@ -151,7 +155,7 @@ fn address(bytes: &[u8]) {
     assert_eq!(native::decode_address(&written), Ok((address, written.len())));
 }
 
-/// Reads a full state, at once and in steps.
+/// Parses a full state both in one pass and incrementally.
 fn state(step: u8, bytes: &[u8]) {
     const OWN: &str = "me";
     let all = Bytes::copy_from_slice(bytes);
@@ -196,7 +200,8 @@ fn state(step: u8, bytes: &[u8]) {
     }
 }
 
-/// Reads the bytes as each step of an exchange of differences. What a node makes of one, it reads as the next.
+/// Parses the bytes as each step of a differential push/pull. The output of one step is fed into the next
+/// step.
 fn differences(bytes: &[u8]) {
     static VIEW: LazyLock<View> = LazyLock::new(|| {
         let (mut members, now) = (MemberMap::new(1), Instant::now());
@@ -205,7 +210,7 @@ fn differences(bytes: &[u8]) {
             member.state = if i < 6 { MemberState::Alive } else { MemberState::Dead };
             members.put(Arc::new(member));
         }
-        View::new(1, members.get("n0").expect("it is there").clone(), members)
+        View::new(1, members.get("n0").expect("n0 was just added").clone(), members)
     });
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(1);
     if let Ok(comparison) = differences::compare(VIEW.members(), bytes) {
@@ -251,24 +256,26 @@ fn blocks(mut bytes: &[u8]) {
     let mut packed = Vec::new();
     compression::pack_block(all, &mut packed);
     if let Some((head, rest)) = packed.split_first_chunk().filter(|_| !all.is_empty()) {
-        let head = compression::BlockHead::read(*head, all.len()).expect("a block of its own");
+        let head = compression::BlockHead::read(*head, all.len()).expect("a block that was just packed");
         let mut whole = Vec::new();
-        head.unpack(rest, &mut whole).expect("a block of its own");
+        head.unpack(rest, &mut whole).expect("a block that was just packed");
         assert_eq!(whole, &all[..all.len().min(compression::BLOCK)]);
     }
 }
 
 fn key() -> Key {
-    Key::from_bytes(&[7; 16]).expect("a length of AES")
+    Key::from_bytes(&[7; 16]).expect("a valid AES key length")
 }
 
-/// Sends records over an encrypted stream: each opens in order, once, and not with a byte changed.
+/// Sends records over an encrypted stream. Each record must decrypt exactly once, in order, and only if
+/// unmodified.
 fn records(at: u16, by: u8, mut body: &[u8]) {
     let seals = Encryption::new(&[key()]);
     let opening = Opening { key: key().id(), half: KeyShare { run: 1, number: 2 } };
     assert_eq!(Opening::read(opening.to_bytes()), opening);
-    let end =
-        |end| seals.stream(b"shop", opening, KeyShare { run: 3, number: 4 }, end).expect("there is a key");
+    let end = |end| {
+        seals.stream(b"shop", opening, KeyShare { run: 3, number: 4 }, end).expect("a key is installed")
+    };
     let (mut there, mut here) = (end(StreamEnd::Dialled), end(StreamEnd::Accepted));
     while !body.is_empty() {
         let mut record = Vec::new();
@@ -281,8 +288,8 @@ fn records(at: u16, by: u8, mut body: &[u8]) {
             changed[usize::from(at)] ^= by;
             assert_eq!(here.open(&mut changed), Err(WireError::Seal));
         }
-        assert!(there.open(&mut record.clone()).is_err(), "its own record comes back");
-        here.open(&mut record).expect("an honest record");
+        assert!(there.open(&mut record.clone()).is_err(), "a reflected record was decrypted");
+        here.open(&mut record).expect("an unmodified record");
         assert_eq!(record, &body[..sealed]);
         assert!(here.open(&mut record).is_err());
         body = &body[sealed..];
@@ -306,14 +313,14 @@ struct Mixed {
     number: Result<i8, f64>,
 }
 
-/// Reads values of the application's types.
+/// Decodes payloads of typical application types.
 fn payload(shape: u8, bytes: &[u8]) {
     fn of<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
         let Ok(value) = native::decode_payload::<T>(bytes) else { return };
         let mut written = Vec::new();
         native::encode_payload(&value, &mut written).expect("plain values");
         assert!(written.len() <= bytes.len());
-        let value: T = native::decode_payload(&written).expect("as it was written");
+        let value: T = native::decode_payload(&written).expect("a payload that was just encoded");
         let mut again = Vec::new();
         native::encode_payload(&value, &mut again).expect("plain values");
         assert_eq!(again, written);
@@ -366,7 +373,7 @@ fn stream(data: &[u8]) {
     }
 }
 
-/// Compares schemas: each is equal to itself, and can be compared with any other.
+/// Checks that each schema matches itself, and that any two schemas can be compared.
 fn schemas((one, other): (&[u8], &[u8])) {
     let read = |bytes| again(bytes, Schema::read, Schema::to_bytes);
     let (one, other) = (read(one), read(other));
@@ -383,13 +390,13 @@ fn one_byte<T>(bytes: &[u8], read: impl Fn(u8) -> Result<T, WireError>) -> Resul
     if let [byte] = bytes { read(*byte) } else { Err(WireError::Trailing) }
 }
 
-/// Most bytes that a reader of this input may allocate at once.
+/// Returns the maximum size of a single allocation for this input, in bytes.
 fn most(data: &[u8]) -> usize {
-    /// Most memory that one message may claim.
+    /// Maximum memory that one message may reserve, in bytes.
     const SPARE: usize = 256 * 1024;
     let len = data.len();
     match data {
-        // The output of successive blocks grows.
+        // The output buffer grows with each block.
         [9, ..] => SPARE + 2 * compression::MAX_RATIO * len,
         // The limits of `decode_payload`, doubled for a list that grows.
         [11, ..] => 2 * [64 << 10, 1 << 20].into_iter().find(|step| len * 16 <= *step).unwrap_or(16 << 20),

@@ -68,7 +68,7 @@ async fn read_error(register: &PostgresRegister) -> String {
 
 #[actix_rt::test]
 #[ignore = "needs tests/postgres"]
-async fn register_writes_only_after_the_present_number() {
+async fn register_swaps_only_at_the_current_version() {
     let register = Schema::new("numbers").register();
     assert_eq!(register.read("a").await.unwrap(), (0, vec![]));
     assert!(!register.compare_and_swap("a", 1, vec![9]).await.unwrap());
@@ -99,7 +99,7 @@ async fn register_continues_with_the_table_and_rows_of_release_0_1_2() {
 
 #[actix_rt::test]
 #[ignore = "needs tests/postgres"]
-async fn register_lets_one_of_many_write_also_while_they_create_the_table() {
+async fn register_has_one_winner_even_during_concurrent_table_creation() {
     let schema = Schema::new("many");
     let registers: Vec<_> = (0..8).map(|_| schema.register()).collect();
     for _ in 0..10 {
@@ -116,7 +116,7 @@ async fn register_lets_one_of_many_write_also_while_they_create_the_table() {
 
 #[actix_rt::test]
 #[ignore = "needs tests/postgres"]
-async fn register_needs_no_right_to_create_a_table_that_exists() {
+async fn register_needs_no_create_privilege_if_the_table_exists() {
     let register = Schema::new("modest").register();
     sql("ALTER SCHEMA modest OWNER TO postgres; GRANT USAGE ON SCHEMA modest TO modest");
     assert_eq!(read_error(&register).await, "PostgreSQL: permission denied for schema modest");
@@ -186,7 +186,7 @@ impl Proxy {
 
 #[actix_rt::test]
 #[ignore = "needs tests/postgres"]
-async fn register_closes_its_connections_when_a_call_is_given_up() {
+async fn register_closes_its_connections_when_a_call_is_cancelled() {
     let mut schema = Schema::new("hung");
     let proxy = Proxy::start(schema.server);
     schema.server = proxy.addr.clone();
@@ -232,7 +232,7 @@ async fn register_names_a_wrong_password_without_showing_it() {
 
 #[actix_rt::test]
 #[ignore = "needs tests/postgres"]
-async fn register_takes_both_forms_of_connection_strings_as_they_are_pasted() {
+async fn register_accepts_both_connection_string_formats_with_whitespace() {
     let schema = Schema::new("pasted");
     let (host, port) = schema.server.split_once(':').unwrap();
     let pairs = format!("host={host} port={port} user=pasted password={} dbname=postgres", Schema::PASSWORD);
@@ -242,7 +242,7 @@ async fn register_takes_both_forms_of_connection_strings_as_they_are_pasted() {
 }
 
 #[test]
-fn register_says_what_is_wrong_with_a_connection_string_without_quoting_it() {
+fn register_explains_an_invalid_connection_string_without_quoting_it() {
     for (text, why) in [
         ("\n", "names no host"),
         ("password=herring", "names no host"),
@@ -321,7 +321,7 @@ fn end_while_frozen(signal: Signal) -> Vec<String> {
 
 #[test]
 #[ignore = "takes 4 s"]
-fn accounts_leave_no_process_behind_when_the_first_is_killed() {
+fn accounts_leave_no_process_behind_when_the_harness_is_killed() {
     end_while_frozen(Signal::SIGKILL);
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use actix_memberlist::Config;
 use memberlist_protocol::membership::suspicion::Bounds;
-use memberlist_slow_tests::host_cluster::{Cluster, Held, name};
+use memberlist_slow_tests::host_cluster::{Cluster, SeenAs, name};
 use memberlist_slow_tests::netns::allowed;
 use memberlist_tests::secs;
 
@@ -35,11 +35,11 @@ fn crash(hosts: usize) -> Duration {
 fn heal(cluster: &mut Cluster) {
     cluster.wait("all agree", HEAL_TIMEOUT, Cluster::agree);
     let from = cluster.watch(STABLE_PERIOD);
-    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.told());
+    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.format_history());
 }
 
 #[test]
-fn halves_that_held_each_other_for_dead_agree_within_30_s_of_healing() {
+fn partitioned_halves_converge_within_30_s_of_healing() {
     let Some(mut cluster) = allowed().then(|| Cluster::meet("halves", 16)) else { return };
     let halves = [1..=8, 9..=16];
     cluster.netns("cut 1-8 9-16");
@@ -47,13 +47,17 @@ fn halves_that_held_each_other_for_dead_agree_within_30_s_of_healing() {
     // and a node whose probes fail first degrades its own health score.
     cluster.wait("each half declares the other half dead", 2 * crash(16), |cluster| {
         let [one, two] = &halves;
-        one.clone().all(|host| cluster.hold(two.clone(), host, Held::Dead))
-            && two.clone().all(|host| cluster.hold(one.clone(), host, Held::Dead))
+        one.clone().all(|host| cluster.hold(two.clone(), host, SeenAs::Dead))
+            && two.clone().all(|host| cluster.hold(one.clone(), host, SeenAs::Dead))
     });
     cluster.watch(silence());
     for half in &halves {
         for host in half.clone() {
-            assert!(cluster.hold(half.clone(), host, Held::Alive), "host {host}:\n{}", cluster.told());
+            assert!(
+                cluster.hold(half.clone(), host, SeenAs::Alive),
+                "host {host}:\n{}",
+                cluster.format_history()
+            );
         }
     }
     cluster.netns("mend");
@@ -63,8 +67,8 @@ fn halves_that_held_each_other_for_dead_agree_within_30_s_of_healing() {
 /// Which packets of a host are lost.
 #[derive(PartialEq)]
 enum Lost {
-    ToTheOthers,
-    FromTheOthers,
+    Outbound,
+    Inbound,
     All,
 }
 
@@ -77,17 +81,17 @@ fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
     cluster.say(&[1, 3]);
     let left = limit.saturating_duration_since(Instant::now());
     cluster
-        .wait("the peers declare host 3 dead", left, |cluster| cluster.hold(others.clone(), 3, Held::Dead));
+        .wait("the peers declare host 3 dead", left, |cluster| cluster.hold(others.clone(), 3, SeenAs::Dead));
     cluster.watch(silence());
     // Packets were lost only in the intended direction.
-    assert_eq!(cluster.heard(from, [3], 1), *lost == Lost::ToTheOthers, "{}", cluster.told());
-    assert_eq!(cluster.heard(from, others, 3), *lost == Lost::FromTheOthers, "{}", cluster.told());
+    assert_eq!(cluster.heard(from, [3], 1), *lost == Lost::Outbound, "{}", cluster.format_history());
+    assert_eq!(cluster.heard(from, others, 3), *lost == Lost::Inbound, "{}", cluster.format_history());
     // The peers do not declare each other dead, even if they receive host 3's suspicions.
     let wrong = |(who, whom, _): &(usize, &str, &str)| *who != 3 && *whom != name(3);
     assert!(
         !cluster.said(from, "dead").iter().any(wrong),
         "a healthy host was declared dead:\n{}",
-        cluster.told()
+        cluster.format_history()
     );
     cluster.netns(mend);
     heal(&mut cluster);
@@ -97,38 +101,38 @@ fn lose(network: &str, lost: &Lost, cut: &str, mend: &str) {
     assert!(
         !cluster.said(from, "dead").iter().any(own),
         "healthy hosts declared each other dead:\n{}",
-        cluster.told()
+        cluster.format_history()
     );
 }
 
 #[test]
-fn a_host_that_hears_and_is_not_heard_is_dead_to_the_others_and_soon_back() {
-    lose("mute", &Lost::ToTheOthers, "cut 3 1-6 --one-way", "mend");
+fn host_that_cannot_send_is_declared_dead_and_recovers() {
+    lose("mute", &Lost::Outbound, "cut 3 1-6 --one-way", "mend");
 }
 
 #[test]
-fn host_that_receives_nothing_is_dead_to_the_others_who_stay_alive() {
-    lose("deaf", &Lost::FromTheOthers, "cut 1-6 3 --one-way", "mend");
+fn host_that_cannot_receive_is_declared_dead_and_its_peers_stay_alive() {
+    lose("deaf", &Lost::Inbound, "cut 1-6 3 --one-way", "mend");
 }
 
 #[test]
-fn a_host_whose_cable_is_pulled_is_dead_to_the_others_and_soon_back() {
+fn unplugged_host_is_declared_dead_and_recovers() {
     lose("cable", &Lost::All, "unplug 3", "plug 3");
 }
 
 #[test]
-fn a_host_that_gets_another_address_is_soon_known_by_that_one() {
+fn peers_learn_the_new_address_of_a_host() {
     let Some(mut cluster) = allowed().then(|| Cluster::meet_anywhere("move", 5)) else { return };
     let from = cluster.now();
     cluster.netns("move 3");
     // Allow for three address checks by the node, plus the time for the update to spread.
     cluster.wait("all know host 3 by its new address", secs(20), |cluster| {
-        let told = [cluster.said(from, "updated"), cluster.said(from, "joined")].concat();
-        let knows = |host| told.contains(&(host, &*name(3), "10.77.0.103:7946"));
+        let updates = [cluster.said(from, "updated"), cluster.said(from, "joined")].concat();
+        let knows = |host| updates.contains(&(host, &*name(3), "10.77.0.103:7946"));
         cluster.others(3).all(knows) && cluster.agree()
     });
     let from = cluster.watch(STABLE_PERIOD);
-    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.told());
+    assert_eq!(cluster.said(from, "dead"), [], "{}", cluster.format_history());
 }
 
 #[test]
@@ -138,11 +142,11 @@ fn hosts_without_udp_to_some_or_all_others_are_not_suspected() {
     cluster.netns("cut 1 2 --udp");
     let from = cluster.watch(secs(30));
     for kind in ["suspected", "dead"] {
-        assert_eq!(cluster.said(from, kind), [], "{kind}:\n{}", cluster.told());
+        assert_eq!(cluster.said(from, kind), [], "{kind}:\n{}", cluster.format_history());
     }
     // Verify that datagrams were actually dropped.
-    assert!(cluster.lost_udp(&[3], &[1, 2, 4, 5, 6]), "{}", cluster.told());
-    assert!(cluster.lost_udp(&[1, 2, 4, 5, 6], &[3]), "{}", cluster.told());
+    assert!(cluster.lost_udp(&[3], &[1, 2, 4, 5, 6]), "{}", cluster.format_history());
+    assert!(cluster.lost_udp(&[1, 2, 4, 5, 6], &[3]), "{}", cluster.format_history());
 }
 
 /// Timeout for a host to log why it is unreachable.
@@ -151,14 +155,14 @@ const TIMEOUT: Duration = secs(60);
 /// Makes all three hosts broadcast a burst of lines, and checks that each line reaches both peers.
 fn talk(cluster: &mut Cluster) {
     let (from, lines) = (cluster.now(), 100);
-    cluster.say_at_once(&[1, 2, 3], lines);
+    cluster.broadcast_burst(&[1, 2, 3], lines);
     cluster.wait("all hosts have received each line", secs(30), |cluster| {
-        (1..=3).all(|who| cluster.others(who).all(|whom| cluster.lines_heard(from, who, whom) == lines))
+        (1..=3).all(|who| cluster.others(who).all(|whom| cluster.lines_received(from, who, whom) == lines))
     });
 }
 
 #[test]
-fn a_host_with_a_mistyped_address_says_so_itself() {
+fn host_with_a_mistyped_advertise_address_logs_the_cause() {
     let mistyped = |host| if host == 3 { "--advertise 10.77.0.13:7946" } else { "" };
     let Some(mut cluster) = allowed().then(|| Cluster::start("mistyped", 3, mistyped)) else { return };
     cluster.wait("host 3 has logged why it is unreachable", TIMEOUT, |cluster| {
@@ -167,7 +171,7 @@ fn a_host_with_a_mistyped_address_says_so_itself() {
 }
 
 #[test]
-fn a_host_without_udp_says_so_itself_and_nobody_misses_a_line() {
+fn host_with_blocked_udp_logs_the_cause_and_no_broadcast_is_lost() {
     let Some(mut cluster) = allowed().then(|| Cluster::meet("blocked", 3)) else { return };
     cluster.netns("cut 3 1-2 --udp");
     cluster.wait("host 3 has logged that UDP is blocked", TIMEOUT, |cluster| cluster.lost_udp(&[3], &[1, 2]));
@@ -175,7 +179,7 @@ fn a_host_without_udp_says_so_itself_and_nobody_misses_a_line() {
 }
 
 #[test]
-fn host_behind_a_path_of_1280_bytes_misses_no_line() {
+fn host_behind_an_mtu_of_1280_bytes_misses_no_broadcast() {
     let Some(mut cluster) = allowed().then(|| Cluster::meet("narrow", 3)) else { return };
     cluster.netns("narrow 3 1280");
     talk(&mut cluster);

@@ -269,7 +269,7 @@ fn doctor_names_both_ends_of_a_blocked_path() {
 }
 
 #[test]
-fn doctor_names_a_lossy_host_and_not_those_that_notice_it() {
+fn doctor_blames_a_lossy_host_and_not_its_peers() {
     if !allowed() {
         return;
     }
@@ -281,7 +281,7 @@ fn doctor_names_a_lossy_host_and_not_those_that_notice_it() {
 }
 
 #[test]
-fn doctor_reports_a_frozen_host_once_and_soon_no_more() {
+fn doctor_reports_a_paused_host_once_and_then_clears_the_finding() {
     if !allowed() {
         return;
     }
@@ -294,7 +294,7 @@ fn doctor_reports_a_frozen_host_once_and_soon_no_more() {
 }
 
 #[test]
-fn doctor_reports_a_cut_site_once_on_each_side() {
+fn doctor_reports_a_partition_once_on_each_side() {
     if !allowed() {
         return;
     }
@@ -315,7 +315,7 @@ fn doctor_reports_a_cut_site_once_on_each_side() {
 }
 
 #[test]
-fn doctor_of_an_isolated_host_says_so_and_the_others_report_it_dead() {
+fn doctor_reports_isolation_on_the_host_and_death_on_its_peers() {
     if !allowed() {
         return;
     }

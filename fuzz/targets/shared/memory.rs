@@ -1,4 +1,4 @@
-//! The largest allocation of a run: a length that a peer only claims must not reserve memory.
+//! Tracks the largest allocation of a run, to check that a length claimed by a peer does not reserve memory.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::AtomicUsize;
@@ -10,7 +10,7 @@ struct Measured;
 static MEMORY: Measured = Measured;
 static LARGEST: AtomicUsize = AtomicUsize::new(0);
 
-// SAFETY: each call goes on to the system's allocator as it came.
+// SAFETY: every call is forwarded unchanged to the system allocator.
 unsafe impl GlobalAlloc for Measured {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         LARGEST.fetch_max(layout.size(), Relaxed);
@@ -27,11 +27,11 @@ unsafe impl GlobalAlloc for Measured {
     }
 }
 
-/// Runs `what`, which must not allocate more than `most` bytes at once.
+/// Runs `what`, and asserts that no single allocation exceeds `most` bytes.
 pub fn within<T>(most: usize, what: impl FnOnce() -> T) -> T {
     LARGEST.store(0, Relaxed);
     let value = what();
     let largest = LARGEST.load(Relaxed);
-    assert!(largest <= most, "{largest} bytes in one piece, at most {most} are due");
+    assert!(largest <= most, "allocated {largest} bytes in one block (max {most})");
     value
 }

@@ -1,4 +1,4 @@
-//! The chaos: faults of the nodes, and planned leaves and joins. The seed decides their order, victims and lengths.
+//! Fault injection, and planned leaves and joins. The seed determines their order, targets and durations.
 
 use std::time::{Duration, Instant};
 
@@ -15,37 +15,39 @@ use crate::options::Changes;
 use crate::process::Signal;
 use crate::summary::{Cause, Change};
 
-/// Lengths of faults in milliseconds: shorter than the lease of 5 s, and long enough for another node to take over.
+/// Fault durations in milliseconds. `SHORT` is below the 5 s lease, and `LONG` lets another node take over.
 const SHORT: std::ops::Range<u64> = 500..4_500;
 const LONG: std::ops::Range<u64> = 6_000..14_000;
 
 #[derive(Clone, Copy)]
 enum Fault {
-    /// SIGKILL, and a restart.
+    /// SIGKILL, followed by a restart.
     Kill,
-    /// SIGKILL while writes are under way, which arrive when another node has the accounts. A voter loses its file.
+    /// SIGKILL with writes in flight, which reach storage after another node has taken over the accounts. A
+    /// Raft voter also loses its file.
     KillWithLateWrites,
-    /// SIGSTOP, and SIGCONT.
+    /// SIGSTOP, followed by SIGCONT.
     Freeze,
-    /// A cut from the other nodes.
+    /// A partition from all peers.
     Cut,
-    /// A cut from the other nodes and the register.
+    /// A partition from all peers and from the register.
     CutWithRegister,
 }
 
 #[derive(Clone, Copy)]
 enum Step {
-    /// A node joins, then one leaves.
+    /// A new node joins, then an existing node leaves.
     Replace,
-    /// Half of the nodes are cut off together. Unlike a node that is alone, they can go on hosting.
+    /// Half of the nodes are partitioned off together. Unlike a single isolated node, this group can continue
+    /// hosting.
     Split,
     Short(Fault),
     Long(Fault),
-    /// Two faults of two nodes at once.
+    /// Concurrent faults on two nodes.
     Both(Fault, Fault),
 }
 
-/// The steps of one round, which are shuffled. So a run of a few minutes has each of them.
+/// The steps of one round, run in random order. A run of a few minutes therefore covers every step.
 const ROUND: [Step; 16] = [
     Step::Replace,
     Step::Replace,
@@ -65,7 +67,8 @@ const ROUND: [Step; 16] = [
     Step::Both(Fault::Cut, Fault::Freeze),
 ];
 
-/// Takes one step after the other, each in a calm cluster, and adds them to `changes`. It ends only with an error.
+/// Runs steps indefinitely and records them in `changes`, letting the cluster settle between steps. Returns
+/// only on error.
 pub(crate) async fn run(run: &Run, nodes: &mut Vec<Node>, changes: &mut Vec<Change>) -> Result<(), Error> {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(run.options.seed);
     let mut begin = |cause| changes.push(Change { cause, began: Instant::now() });
@@ -101,11 +104,11 @@ pub(crate) async fn run(run: &Run, nodes: &mut Vec<Node>, changes: &mut Vec<Chan
                 Step::Both(first, second) => vec![(first, LONG), (second, SHORT.start..LONG.end)],
             };
             begin(Cause::Fault);
-            let strikes = nodes
+            let injections = nodes
                 .iter_mut()
                 .zip(faults)
-                .map(|(node, (fault, lengths))| strike(run, node, fault, rng.random_range(lengths)));
-            try_join_all(strikes).await?;
+                .map(|(node, (fault, lengths))| inject_fault(run, node, fault, rng.random_range(lengths)));
+            try_join_all(injections).await?;
             run.settle(nodes).await?;
         }
     }
@@ -118,13 +121,13 @@ async fn leave(run: &Run, mut node: Node) -> Result<(), Error> {
     loop {
         match node.process.ended()? {
             Some(status) if status.success() => return Ok(()),
-            Some(status) => return Err(format!("{} has failed to leave: {status}", node.name).into()),
+            Some(status) => return Err(format!("{} failed to leave: {status}", node.name).into()),
             None => sleep(Duration::from_millis(20)).await,
         }
     }
 }
 
-/// Cuts the first half of the nodes off from the rest and the first process, for some milliseconds.
+/// Partitions the first half of the nodes from the remaining nodes and the harness for `ms` milliseconds.
 async fn split(run: &Run, nodes: &mut [Node], ms: u64) -> Result<(), Error> {
     let (far, near) = nodes.split_at_mut(nodes.len().div_ceil(2));
     let far_addrs: Vec<_> = far.iter().map(|node| node.addr).collect();
@@ -144,8 +147,8 @@ async fn split(run: &Run, nodes: &mut [Node], ms: u64) -> Result<(), Error> {
     Ok(())
 }
 
-/// Lets a node suffer a fault for some milliseconds.
-async fn strike(run: &Run, node: &mut Node, fault: Fault, ms: u64) -> Result<(), Error> {
+/// Applies a fault to a node for `ms` milliseconds.
+async fn inject_fault(run: &Run, node: &mut Node, fault: Fault, ms: u64) -> Result<(), Error> {
     let length = Duration::from_millis(ms);
     match fault {
         Fault::Kill | Fault::KillWithLateWrites => {

@@ -1,5 +1,5 @@
-//! Cuts between this process and the others, made by wrappers around its network and its register. Datagrams are
-//! dropped and streams stand still, as with a pulled cable. Storage always stays reachable.
+//! Simulates partitions by wrapping this process's network and register. Datagrams are dropped and streams
+//! stall, as with an unplugged cable. Storage always stays reachable.
 
 use std::future::poll_fn;
 use std::io;
@@ -13,14 +13,15 @@ use actix_memberlist_services::{PostgresRegister, Register, RegisterFailure};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The cuts of this process from other nodes, the register and storage.
+/// The network faults that currently apply to this process.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Cut {
     pub(crate) all_nodes: bool,
-    /// Single nodes. They need the same order about this one, since an accepted stream does not tell whose it is.
+    /// Individual peers to block. Each peer must also block this node, because an accepted stream does not
+    /// identify its sender.
     pub(crate) nodes: Vec<SocketAddr>,
     pub(crate) register: bool,
-    /// The delay of its requests to storage, in milliseconds.
+    /// The delay added to this process's storage requests, in milliseconds.
     pub(crate) storage_delay_ms: u64,
 }
 
@@ -33,7 +34,7 @@ impl Cut {
     }
 }
 
-/// The present cut, and the tasks that wait for its end.
+/// Locks the current partition and the wakers of the tasks that it blocks.
 fn state() -> MutexGuard<'static, (Cut, Vec<Waker>)> {
     static STATE: Mutex<(Cut, Vec<Waker>)> = Mutex::new((Cut::NONE, Vec::new()));
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
@@ -48,7 +49,7 @@ pub(crate) fn storage_delay_ms() -> u64 {
     state().0.storage_delay_ms
 }
 
-/// Pending while `blocks` holds for the cut.
+/// Returns `Pending` while `blocks` is true for the current partition.
 fn poll_open(cx: &Context<'_>, blocks: impl Fn(&Cut) -> bool) -> Poll<()> {
     let (cut, waiting) = &mut *state();
     if !blocks(cut) {
@@ -60,10 +61,10 @@ fn poll_open(cx: &Context<'_>, blocks: impl Fn(&Cut) -> bool) -> Poll<()> {
     Poll::Pending
 }
 
-/// A network or an endpoint that follows the cut.
+/// A network or endpoint that obeys the current partition.
 pub(crate) struct Cuttable<T>(pub(crate) T);
 
-/// A stream that follows the cut, and the address of its other end.
+/// A stream that obeys the current partition, with its remote address.
 struct Stream(Box<dyn Connection>, SocketAddr);
 
 impl Network for Cuttable<SystemNetwork> {
@@ -140,8 +141,8 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// The register of one run. It follows the cut, and puts the run's name before each name, so that runs can share a
-/// server.
+/// A register that obeys the current partition. Names are prefixed with the run's name, so that runs can
+/// share a server.
 pub(crate) struct RunRegister {
     pub(crate) run: String,
     pub(crate) postgres: PostgresRegister,

@@ -1,4 +1,5 @@
-//! The first process. It starts the others, is a member that asks but hosts nothing, and prints the summary.
+//! The harness process. The harness starts the child processes, joins the cluster as a client that hosts no
+//! accounts, and prints the summary.
 
 use std::cell::Cell;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,12 +21,12 @@ use crate::{Error, chaos};
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
-/// The time that all deposits must succeed for the cluster to count as calm. It is more than the second for which a view
-/// must stand still before the register follows it.
-const CALM: Duration = Duration::from_secs(3);
+/// How long all deposits must succeed for the cluster to count as settled. Longer than the one second that a
+/// view must be stable before the register follows it.
+const STABLE_PERIOD: Duration = Duration::from_secs(3);
 
-/// The longest wait for a calm cluster.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Timeout for the cluster to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A process that hosts accounts.
 pub(crate) struct Node {
@@ -34,7 +35,7 @@ pub(crate) struct Node {
     pub(crate) process: Process,
 }
 
-/// What the processes of a run have in common.
+/// The state of a run.
 pub(crate) struct Run {
     pub(crate) options: Options,
     name: String,
@@ -43,16 +44,16 @@ pub(crate) struct Run {
     storage: Storage,
     notes: Notes,
     pub(crate) voters: Option<Voters>,
-    /// How many nodes were started.
+    /// The number of node processes started so far.
     started: Cell<u32>,
 }
 
-/// Makes deposits for the time that the options say, or until Ctrl-C, and checks the books.
+/// Makes deposits for the configured duration or until Ctrl-C, then verifies the balances.
 pub(crate) async fn run(options: Options) -> Result<(), Error> {
     let name = format!("accounts-{}-{}", SystemTime::UNIX_EPOCH.elapsed()?.as_micros(), std::process::id());
     if let Some(postgres) = &options.postgres {
-        let read = timeout(PATIENCE, PostgresRegister::new(postgres)?.read(&name)).await;
-        read.map_err(|_| "PostgreSQL does not answer")?.map_err(|error| error as Error)?;
+        let read = timeout(SETTLE_TIMEOUT, PostgresRegister::new(postgres)?.read(&name)).await;
+        read.map_err(|_| "timed out connecting to PostgreSQL")?.map_err(|error| error as Error)?;
     }
     let notes = Notes::default();
     let (_storage, addr) = Process::start(&Role::Storage, notes.clone()).await?;
@@ -86,18 +87,18 @@ pub(crate) async fn run(options: Options) -> Result<(), Error> {
     };
     let ((), ended) = tokio::join!(asking, changing);
 
-    // The nodes end first: each deposit that they have acknowledged is then in the books.
+    // Stop the nodes first, so that every acknowledged deposit is in storage before the balances are read.
     let ended = ended.and_then(|()| check_running(&mut nodes));
     drop(nodes);
     run.member.shutdown().await;
-    let books = run.storage.books().await.map_err(|error| format!("storage does not answer: {error}"))?;
+    let books = run.storage.books().await.map_err(|error| format!("failed to read from storage: {error}"))?;
     let summary = Summary::new(&books, &run.notes.all(), &changes);
     summary.events().iter().for_each(|event| run.options.print(event));
     summary.verdict().and(ended)
 }
 
 impl Run {
-    /// The address of the first process.
+    /// Returns the address of the harness's node.
     pub(crate) fn addr(&self) -> SocketAddr {
         self.member.view().local().addr
     }
@@ -107,7 +108,8 @@ impl Run {
         self.start(format!("node-{}", self.started.get() + 1), ANY_PORT).await
     }
 
-    /// Starts a killed node again, with its name and address. If the port is taken by now, a new node replaces it.
+    /// Restarts a killed node with the same name and address. If the port is in use, starts a new node
+    /// instead.
     pub(crate) async fn restart(&self, node: &Node) -> Result<Node, Error> {
         if std::net::UdpSocket::bind(node.addr).and(std::net::TcpListener::bind(node.addr)).is_err() {
             return self.start_node().await;
@@ -135,7 +137,7 @@ impl Run {
         Ok(Node { name, addr, process })
     }
 
-    /// Sees to it that the voters, if there are any, are three of these nodes.
+    /// Ensures that all three Raft voters are among `nodes`. Does nothing in a run without Raft.
     pub(crate) async fn keep_voters_among(&self, nodes: &[Node]) -> Result<(), Error> {
         match &self.voters {
             Some(voters) => voters.keep_among(self, nodes).await,
@@ -143,12 +145,13 @@ impl Run {
         }
     }
 
-    /// Waits until these nodes are the members and deposits succeed, so that one change is not measured with the next.
+    /// Waits until the members are exactly `nodes` and deposits succeed, so that consecutive changes are
+    /// measured separately.
     pub(crate) async fn settle(&self, nodes: &mut [Node]) -> Result<(), Error> {
         self.keep_voters_among(nodes).await?;
         let began = Instant::now();
         let mut complete_since = began;
-        while began.elapsed() < PATIENCE {
+        while began.elapsed() < SETTLE_TIMEOUT {
             sleep(Duration::from_millis(100)).await;
             check_running(nodes)?;
             let peers = self.member.peers();
@@ -158,7 +161,7 @@ impl Run {
             if peers.len() != nodes.len() || !nodes.iter().all(is_member) {
                 complete_since = Instant::now();
             }
-            if complete_since.elapsed() >= CALM && self.deposits_succeed() {
+            if complete_since.elapsed() >= STABLE_PERIOD && self.deposits_succeed() {
                 return Ok(());
             }
         }
@@ -166,14 +169,16 @@ impl Run {
         Ok(())
     }
 
-    /// Whether the last deposits are acknowledged, apart from those that were made just now.
+    /// Returns whether all recent deposits were acknowledged, ignoring the very latest, which may be in
+    /// flight.
     fn deposits_succeed(&self) -> bool {
         let notes = self.notes.all();
-        let mut last = notes::of_first_process(&notes).rev().take_while(|noted| noted.asked.elapsed() < CALM);
-        last.all(|noted| noted.acknowledged.is_some() || noted.asked.elapsed() < CALM / 10)
+        let mut last =
+            notes::of_harness(&notes).rev().take_while(|noted| noted.asked.elapsed() < STABLE_PERIOD);
+        last.all(|noted| noted.acknowledged.is_some() || noted.asked.elapsed() < STABLE_PERIOD / 10)
     }
 
-    /// Prints what happens now.
+    /// Prints an event with the time since the start of the run.
     pub(crate) fn tell(&self, event: &str, node: Option<&Node>) {
         let mut line = json!({ "event": event, "at_ms": self.began.elapsed().as_millis() });
         if let Some(node) = node {
@@ -183,11 +188,11 @@ impl Run {
     }
 }
 
-/// Fails if a node has ended without being told to.
+/// Returns an error if a node has exited unexpectedly.
 fn check_running(nodes: &mut [Node]) -> Result<(), Error> {
     for node in nodes.iter_mut().filter(|node| !node.process.was_killed()) {
         if let Some(status) = node.process.ended()? {
-            return Err(format!("{} has ended by itself: {status}", node.name).into());
+            return Err(format!("{} exited unexpectedly: {status}", node.name).into());
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! One actor for each account, in several processes that are killed, frozen and cut off. No money is lost.
+//! A chaos test of keyed actors. Each bank account is an actor, hosted by processes that are killed, paused
+//! and partitioned. The test checks that no money is lost.
 //!
 //! ```text
 //! cargo run -p memberlist-accounts -- --chaos --seconds 60
@@ -6,13 +7,14 @@
 //! tests/postgres cargo run -p memberlist-accounts -- --chaos --seconds 60 --register postgres
 //! ```
 //!
-//! This file has what a service would have: the actor, its start, and a deposit. An actor keeps its balance in
-//! memory and writes the new sum, so a write of an outdated actor would lose money. The fence in
-//! `storage.rs` refuses such writes.
+//! This file contains the code that a real service would have: the actor, its startup, and a deposit. An
+//! actor keeps its balance in memory and writes the new total, so a write from a stale actor would lose
+//! money. The fencing token check in `storage.rs` rejects such writes.
 //!
-//! The program starts its other processes itself: the nodes, and one with the balances in SQLite. It ends with a
-//! summary, whose figures `summary.rs` explains, and fails if a deposit was lost or counted twice, or if
-//! storage took a stale write. A run with PostgreSQL leaves one row of its own in the register's table.
+//! The program starts its own child processes: the nodes, and a storage process that keeps the balances in
+//! SQLite. At the end it prints a summary, whose fields are documented in `summary.rs`. The program fails if
+//! a deposit was lost or counted twice, or if storage accepted a stale write. A run with PostgreSQL leaves
+//! one row in the register's table.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -38,8 +40,8 @@ use storage::{Row, Storage};
 
 type Error = Box<dyn std::error::Error>;
 
-/// The time limit for one deposit.
-const WITHIN: Duration = Duration::from_secs(3);
+/// Timeout for one deposit.
+const DEPOSIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A payment into an account.
 #[derive(Message, PeerMessage, Serialize, Deserialize)]
@@ -55,22 +57,23 @@ struct Deposit {
 enum Outcome {
     /// The deposit is in storage.
     Stored,
-    /// The deposit is not in storage and never will be, so it may be made again.
+    /// The deposit is not in storage and never will be, so a retry is safe.
     NotStored,
-    /// Only storage can tell, by the deposit's id.
+    /// The outcome is unknown. Only a lookup of the deposit's ID in storage can determine it.
     Unknown,
 }
 
 /// The actor of one account.
 struct Account {
     balance: i64,
-    /// The account's row in storage, with the fence that goes along with each write.
+    /// The account's row in storage, with the fencing token that accompanies each write.
     row: Row,
 }
 
 impl Account {
-    /// Raises the account's fence and reads its balance, in one statement. From then on, storage refuses the writes
-    /// of all earlier actors. The fence is the term; without one, storage counts it up itself.
+    /// Raises the account's fencing token and reads its balance in one statement. Storage then rejects writes
+    /// from all earlier actors. The token is `term`; if `term` is `None`, storage increments the stored
+    /// token.
     async fn load(storage: &Storage, key: Key, term: Option<Term>) -> Result<Self, Error> {
         let (row, balance) = storage.load(&key, term.map(i64::from)).await?;
         Ok(Self { balance, row })
@@ -82,7 +85,7 @@ impl Actor for Account {
 }
 
 impl Handler<Deposit> for Account {
-    // The next deposit waits until this one is written.
+    // The next deposit waits until the current deposit has been written.
     type Result = AtomicResponse<Self, Outcome>;
 
     fn handle(&mut self, deposit: Deposit, _: &mut Context<Self>) -> Self::Result {
@@ -93,7 +96,8 @@ impl Handler<Deposit> for Account {
                 Ok(false) => Outcome::NotStored,
                 Err(_) => Outcome::Unknown,
             };
-            // A newer actor has the account, or the balance in memory may be wrong. The next message loads it anew.
+            // Either a newer actor owns the account, or the balance in memory may be wrong. Stop, so that the
+            // next message reloads the account.
             ctx.stop();
             outcome
         });
@@ -101,7 +105,8 @@ impl Handler<Deposit> for Account {
     }
 }
 
-/// Lets this node host accounts: numbered with a register, else by its view of the cluster.
+/// Hosts accounts on this node, with fenced placement if there is a register and best-effort placement
+/// otherwise.
 fn host(services: &Services, storage: Storage, register: Option<impl Register>) -> Result<Keyed, Error> {
     let accounts = match register {
         Some(register) => services
@@ -121,7 +126,7 @@ fn host(services: &Services, storage: Storage, register: Option<impl Register>) 
 
 /// Pays one cent into an account, on whichever node its actor runs.
 async fn deposit(accounts: &Keyed, account: &str, id: i64) -> Outcome {
-    match accounts.at(account).ask(&Deposit { id, cents: 1 }, WITHIN).await {
+    match accounts.at(account).ask(&Deposit { id, cents: 1 }, DEPOSIT_TIMEOUT).await {
         Ok(outcome) => outcome,
         Err(KeyedError::Never(_)) => Outcome::NotStored,
         Err(_) => Outcome::Unknown,

@@ -1,4 +1,5 @@
-//! A process that hosts accounts. It makes deposits too, so its actors have work while it is cut off.
+//! A process that hosts accounts. The process also makes deposits, so that its actors have work during a
+//! partition.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -17,19 +18,19 @@ use crate::notes::Asker;
 use crate::process::Report;
 use crate::storage::Storage;
 
-/// The deposits that a node makes in a second.
+/// The number of deposits that each node makes per second.
 const RATE: u32 = 20;
 
-/// The time limit for leaving, with the hand-over of the accounts.
-const LEAVE: Duration = Duration::from_secs(10);
+/// Timeout for a graceful leave, including the handoff of the accounts.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What a node is told at its start.
+/// The startup settings that the harness passes to a node.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Settings {
     /// The name of the run.
     pub(crate) run: String,
     pub(crate) name: String,
-    /// The number of the process. A restarted node has its old name and a new number.
+    /// The process number. A restarted node keeps its name but gets a new number.
     pub(crate) process: u32,
     pub(crate) bind: SocketAddr,
     pub(crate) seed: SocketAddr,
@@ -38,20 +39,21 @@ pub(crate) struct Settings {
     pub(crate) accounts: u32,
 }
 
-/// The authority on which node has an account.
+/// The mechanism that decides which node owns an account.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Authority {
     View,
-    /// The register on the server with this connection string.
+    /// A PostgreSQL register, with its connection string.
     Postgres(String),
-    /// The register of these voters. The node runs a voter, or a spare, with that file.
+    /// A Raft register with these voters. The node runs a voter or a spare that stores its state in `file`.
     Raft {
         voters: Vec<String>,
         file: PathBuf,
     },
 }
 
-/// A member of a run's cluster. The label keeps out the nodes of other runs, which may get a port that was ours.
+/// Returns a builder for a member of the run's cluster. The label excludes nodes of other runs, which may
+/// reuse this run's ports.
 pub(crate) fn builder(run: &str, name: &str, bind: SocketAddr) -> ClusterBuilder {
     Cluster::builder(name).config(Config::local()).label(run).bind(bind).network(Cuttable(SystemNetwork))
 }
@@ -60,7 +62,7 @@ pub(crate) fn builder(run: &str, name: &str, bind: SocketAddr) -> ClusterBuilder
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let Settings { run, name, process, bind, seed, storage, authority, accounts } = settings;
     let node = builder(&run, &name, bind).seeds(seed).start().await?;
-    // By view, a node that has not joined yet would take all accounts for its own.
+    // With best-effort placement, a node that has not yet joined would host all accounts itself.
     node.join(&[&seed.to_string()]).await?;
     let services = Services::start(&node).await?;
     let storage = Storage { addr: storage, node: process };
@@ -81,7 +83,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let (asker, stop) = (Asker { process, accounts, per_second: RATE }, Cell::new(false));
     let asking = asker.run(&keyed, &stop, |note| Report::Note(note).send());
     let leaving = async {
-        let left = node.shutdown_on_signal(LEAVE, || async { stop.set(true) }).await;
+        let left = node.shutdown_on_signal(LEAVE_TIMEOUT, || async { stop.set(true) }).await;
         stop.set(true);
         left
     };

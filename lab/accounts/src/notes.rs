@@ -1,4 +1,4 @@
-//! The deposits that the processes make, and their notes of them. The first process keeps all notes.
+//! Generates deposits and records their outcomes. The harness collects the records of all processes.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -13,10 +13,12 @@ use tokio::time::MissedTickBehavior;
 
 use crate::Outcome;
 
-/// The ids of a process's deposits begin at its number times this. The first process has the number 0.
+/// The size of each process's range of deposit IDs. Process `n` starts at `n * IDS`, and the harness is
+/// process 0.
 const IDS: i64 = 1 << 40;
 
-/// A process's deposits: to each account in turn, at a steady rate, whether or not earlier ones are answered.
+/// A load generator that deposits into each account in turn at a fixed rate, without waiting for earlier
+/// replies.
 pub(crate) struct Asker {
     pub(crate) process: u32,
     pub(crate) accounts: u32,
@@ -24,10 +26,10 @@ pub(crate) struct Asker {
 }
 
 impl Asker {
-    /// Makes deposits until `stop` is set, and waits for their answers.
+    /// Makes deposits until `stop` is set, then waits for the outstanding replies.
     pub(crate) async fn run(&self, accounts: &Keyed, stop: &Cell<bool>, note: impl Fn(Note)) {
         let mut ticks = tokio::time::interval(Duration::from_secs(1) / self.per_second);
-        // Timers fire once in a millisecond at most, so a higher rate needs bursts.
+        // Timers fire at most once per millisecond, so a higher rate requires bursts.
         if self.per_second <= 500 {
             ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         }
@@ -46,23 +48,23 @@ fn name(account: i64) -> String {
     format!("user-{account}")
 }
 
-/// What an asker notes before and after a deposit.
+/// A record that a client emits before and after each deposit.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Note {
     Asked { id: i64, account: String },
     Ended { id: i64, outcome: Outcome },
 }
 
-/// A deposit as its asker saw it, with the times at which the notes arrived.
+/// A deposit from the client's point of view, with the times at which the harness received the records.
 pub(crate) struct Noted {
     pub(crate) account: String,
     pub(crate) asked: Instant,
     pub(crate) outcome: Outcome,
-    /// When the asker heard that it is stored.
+    /// When the client reported that the deposit was stored.
     pub(crate) acknowledged: Option<Instant>,
 }
 
-/// The notes of all processes, by the deposits' ids.
+/// The deposit records of all processes, by deposit ID.
 #[derive(Clone, Default)]
 pub(crate) struct Notes(Arc<Mutex<BTreeMap<i64, Noted>>>);
 
@@ -88,7 +90,8 @@ impl Notes {
     }
 }
 
-/// The deposits of the first process, oldest first. The chaos spares it, so its waits are those of the accounts.
-pub(crate) fn of_first_process(notes: &BTreeMap<i64, Noted>) -> impl DoubleEndedIterator<Item = &Noted> {
+/// Returns the harness's deposits, oldest first. No faults are injected into the harness, so its latencies
+/// reflect the accounts' availability.
+pub(crate) fn of_harness(notes: &BTreeMap<i64, Noted>) -> impl DoubleEndedIterator<Item = &Noted> {
     notes.range(..IDS).map(|(_, noted)| noted)
 }

@@ -1,4 +1,4 @@
-//! The command line.
+//! Command-line options.
 
 use std::ops::RangeInclusive;
 
@@ -9,16 +9,16 @@ const USAGE: &str = "\
 accounts [OPTION]..
   --nodes N                 processes that host accounts (default 3)
   --seconds S               how long the run lasts once the cluster is up (default 10)
-  --register KIND           what decides which node has an account: view (default), postgres or raft
+  --register KIND           placement of accounts: view (default), postgres or raft
   --postgres URL            the server for --register postgres (default: DATABASE_URL)
-  --chaos                   kill, freeze and cut off nodes, and let them leave and join
-  --planned                 only let them leave and join
-  --seed N                  what the chaos is drawn from (default 0)
-  --accounts N              how many accounts there are (default 16)
-  --rate N                  deposits a second by the first process; each node adds 20 (default 320)
+  --chaos                   kill, pause and partition nodes, with planned leaves and joins
+  --planned                 run only planned leaves and joins
+  --seed N                  random seed for the fault schedule (default 0)
+  --accounts N              number of accounts (default 16)
+  --rate N                  deposits per second by the harness; each node adds 20 (default 320)
   --json                    print lines of JSON";
 
-/// What happens to the nodes during a run.
+/// The kinds of membership change that a run applies.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Changes {
     None,
@@ -26,13 +26,13 @@ pub(crate) enum Changes {
     PlannedAndFaults,
 }
 
-/// The values of the options.
+/// The parsed command-line options.
 pub(crate) struct Options {
     pub(crate) nodes: u32,
     pub(crate) seconds: u32,
     /// The connection string, if the register is in PostgreSQL.
     pub(crate) postgres: Option<String>,
-    /// Whether three of the nodes keep the register.
+    /// Whether the register is a Raft group of three nodes.
     pub(crate) raft: bool,
     pub(crate) changes: Changes,
     pub(crate) seed: u64,
@@ -42,7 +42,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Reads the command line. If it is wrong, or asks for help, this prints the usage and ends the program.
+    /// Parses the command line. Prints the usage and exits on invalid options or `--help`.
     pub(crate) fn read() -> Self {
         common::or_usage(Self::parse(), USAGE)
     }
@@ -77,8 +77,8 @@ impl Options {
                     println!("{USAGE}");
                     std::process::exit(0);
                 }
-                // It may be a connection string with its password.
-                Value(_) => return Err("an argument belongs to no option".into()),
+                // Do not echo the argument, because it may be a connection string with a password.
+                Value(_) => return Err("unexpected positional argument".into()),
                 _ => return Err(arg.unexpected()),
             }
         }
@@ -86,10 +86,10 @@ impl Options {
             "view" | "raft" if url.is_some() => return Err("--postgres needs --register postgres".into()),
             "view" | "raft" => None,
             "postgres" => Some(url.or_else(|| std::env::var("DATABASE_URL").ok()).ok_or(
-                "--register postgres needs a server: give --postgres URL, set DATABASE_URL, \
-                 or put tests/postgres before the command, which starts one",
+                "--register postgres requires a server: pass --postgres URL, set DATABASE_URL, or \
+                    prefix the command with tests/postgres to start a temporary server",
             )?),
-            _ => return Err("--register: it is view, postgres or raft".into()),
+            _ => return Err("--register: expected view, postgres or raft".into()),
         };
         options.raft = register == "raft";
         if options.raft && options.nodes < 3 {
@@ -99,12 +99,12 @@ impl Options {
             return Err("--chaos and --planned need at least 2 nodes".into());
         }
         if options.changes != Changes::None && !cfg!(unix) {
-            return Err("--chaos and --planned need the signals of Unix".into());
+            return Err("--chaos and --planned require Unix signals".into());
         }
         Ok(options)
     }
 
-    /// Prints an event, which is an object whose first field is `event`.
+    /// Prints an event, which is a JSON object whose first field is `event`.
     pub(crate) fn print(&self, event: &Value) {
         if self.json {
             return println!("{event}");
@@ -121,6 +121,6 @@ impl Options {
 fn number(option: &str, args: &mut lexopt::Parser, range: RangeInclusive<u32>) -> Result<u32, lexopt::Error> {
     common::value(option, args.value()?, |text| {
         let number = text.parse().ok().filter(|number| range.contains(number));
-        number.ok_or_else(|| format!("it is a number from {} to {}", range.start(), range.end()))
+        number.ok_or_else(|| format!("expected a number from {} to {}", range.start(), range.end()))
     })
 }

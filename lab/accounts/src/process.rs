@@ -1,5 +1,5 @@
-//! The processes that the program starts. Each is this program again, gets orders on its standard input, reports on
-//! its standard output, and ends with the first process.
+//! Child processes. Each child runs this same executable, reads commands from standard input, reports on
+//! standard output, and exits with the harness.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
@@ -14,10 +14,11 @@ use crate::cut::{self, Cut};
 use crate::node::Settings;
 use crate::notes::{Note, Notes};
 
-/// The variable with the role of a process. Unlike an argument, it hides the connection string from other users.
+/// The environment variable that holds a child's role. Unlike an argument, a variable hides the connection
+/// string from other users.
 const ROLE: &str = "ACCOUNTS_ROLE";
 
-/// What a started process is.
+/// The role of a child process.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Role {
     Storage,
@@ -25,10 +26,12 @@ pub(crate) enum Role {
 }
 
 impl Role {
-    /// The role of this process, which from then on follows its orders. The first process has none.
+    /// Returns this process's role, or `None` in the harness. In a child process, also starts reading
+    /// commands from standard input.
     pub(crate) fn of_this_process() -> Result<Option<Self>, Error> {
         let Ok(role) = std::env::var(ROLE) else { return Ok(None) };
-        // A frozen process does not see the end of its input. Other systems send it SIGHUP, as its group is orphaned.
+        // A paused process cannot notice that its input was closed. On systems other than Linux, the process
+        // receives SIGHUP because its process group is orphaned.
         #[cfg(target_os = "linux")]
         nix::sys::prctl::set_pdeathsig(nix::sys::signal::SIGKILL)?;
         thread::Builder::new().name("orders".into()).spawn(|| {
@@ -40,7 +43,7 @@ impl Role {
     }
 }
 
-/// A line from a started process to the first one.
+/// A message from a child process to the harness.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Report {
     Listening(SocketAddr),
@@ -48,7 +51,7 @@ pub(crate) enum Report {
 }
 
 impl Report {
-    /// Sends it. Once this returns, it arrives even if the process is killed.
+    /// Sends the report. Once this method returns, the report arrives even if the process is killed.
     pub(crate) fn send(&self) {
         if write_line(io::stdout(), self).is_err() {
             std::process::exit(0);
@@ -56,29 +59,31 @@ impl Report {
     }
 }
 
-/// A signal of the chaos.
+/// A signal that the harness sends to a node.
 pub(crate) enum Signal {
     Stop,
     Continue,
     Terminate,
 }
 
-/// A started process. It is killed when this is dropped.
+/// A child process, which is killed on drop.
 pub(crate) struct Process {
     child: Child,
     reader: Option<JoinHandle<()>>,
 }
 
 impl Process {
-    /// Starts a process, whose notes go to `notes`. Returns it with the address that it listens on.
+    /// Starts a child process whose deposit records are added to `notes`. Returns the process and its
+    /// listening address.
     pub(crate) async fn start(role: &Role, notes: Notes) -> Result<(Self, SocketAddr), Error> {
         let mut command = Command::new(std::env::current_exe()?);
         command.env(ROLE, serde_json::to_string(role)?).stdin(Stdio::piped()).stdout(Stdio::piped());
-        // Ctrl-C is for the first process alone, which needs storage for its summary.
+        // Only the harness may receive Ctrl-C, because it still needs the storage process for the summary.
         #[cfg(unix)]
         std::os::unix::process::CommandExt::process_group(&mut command, 0);
         let mut process = Self { child: command.spawn()?, reader: None };
-        let output = BufReader::new(process.child.stdout.take().ok_or("a process has no output")?);
+        let output =
+            BufReader::new(process.child.stdout.take().ok_or("the child process has no standard output")?);
         let (listening, addr) = oneshot::channel();
         let mut listening = Some(listening);
         process.reader = Some(thread::Builder::new().name("reports".into()).spawn(move || {
@@ -86,16 +91,16 @@ impl Process {
                 match serde_json::from_str(&line) {
                     Ok(Report::Listening(addr)) => _ = listening.take().map(|to| to.send(addr)),
                     Ok(Report::Note(note)) => notes.add(note),
-                    Err(error) => eprintln!("a report is unreadable: {error}"),
+                    Err(error) => eprintln!("failed to parse a report: {error}"),
                 }
             }
         })?);
-        Ok((process, addr.await.map_err(|_| "a process has ended at its start")?))
+        Ok((process, addr.await.map_err(|_| "a child process exited during startup")?))
     }
 
-    /// Orders the process to cut itself off, or to end that.
+    /// Sets the process's simulated partition. `Cut::NONE` heals the partition.
     pub(crate) fn cut(&mut self, cut: Cut) -> Result<(), Error> {
-        Ok(write_line(self.child.stdin.as_mut().ok_or("a process has no input")?, &cut)?)
+        Ok(write_line(self.child.stdin.as_mut().ok_or("the child process has no standard input")?, &cut)?)
     }
 
     #[cfg(unix)]
@@ -111,10 +116,10 @@ impl Process {
 
     #[cfg(not(unix))]
     pub(crate) fn signal(&self, _: Signal) -> Result<(), Error> {
-        Err("this system has no signals".into())
+        Err("signals are not supported on this system".into())
     }
 
-    /// Its exit status, if it has ended.
+    /// Returns the exit status if the process has exited.
     pub(crate) fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
         self.child.try_wait()
     }
@@ -123,9 +128,9 @@ impl Process {
         self.reader.is_none()
     }
 
-    /// Kills it, and waits until its last notes are read.
+    /// Kills the process and waits until its remaining reports have been read.
     pub(crate) fn kill(&mut self) {
-        // These fail only if it has ended already.
+        // These calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
         let _ = self.reader.take().map(JoinHandle::join);
@@ -138,14 +143,14 @@ impl Drop for Process {
     }
 }
 
-/// A value as a line of JSON.
+/// Serializes a value as a line of JSON.
 pub(crate) fn line(value: &impl Serialize) -> io::Result<Vec<u8>> {
     let mut line = serde_json::to_vec(value)?;
     line.push(b'\n');
     Ok(line)
 }
 
-/// Writes a line of JSON in one piece.
+/// Writes a line of JSON with a single `write_all`.
 fn write_line(mut to: impl Write, value: &impl Serialize) -> io::Result<()> {
     to.write_all(&line(value)?)
 }

@@ -1,7 +1,8 @@
-//! The storage process, which has the balances and their fences in SQLite, and its client.
+//! The storage process, which keeps balances and fencing tokens in SQLite, and its client.
 //!
-//! Each actor has a connection of its own, with a line of JSON for each request and answer. Storage logs each load
-//! and write with the number of that connection, so the summary can tell stale writes without trusting the fence.
+//! Each actor has its own connection, with one JSON line per request and response. Storage logs every load
+//! and write with the connection's number, so the summary can detect stale writes without trusting the
+//! fencing tokens.
 
 use std::collections::HashMap;
 use std::io::{self, BufRead, Write};
@@ -20,19 +21,22 @@ use tokio::net::TcpStream;
 use crate::process::{Report, line};
 use crate::{Error, cut};
 
-/// The log is also the list of deposits. Their ids are not unique there, so one that is handled twice shows.
+/// The database schema. The log also serves as the list of deposits. Deposit IDs have no unique constraint,
+/// so duplicates are visible.
 const TABLES: &str = "
     CREATE TABLE accounts (id TEXT PRIMARY KEY, fence INTEGER NOT NULL, balance INTEGER NOT NULL DEFAULT 0);
     CREATE TABLE log (account TEXT, node INTEGER, actor INTEGER, fence INTEGER, deposit INTEGER, taken INTEGER);";
-/// Numbered: the actor's term becomes the fence. No row is returned if a newer actor has the account.
+/// The load for fenced placement: stores the actor's term as the fencing token. Returns no row if a newer
+/// actor owns the account.
 const LOAD_NUMBERED: &str = "
     INSERT INTO accounts (id, fence) VALUES (?1, ?2)
     ON CONFLICT (id) DO UPDATE SET fence = ?2 WHERE fence <= ?2 RETURNING fence, balance";
-/// By view: each load raises the fence, so the actor that loaded last has the account.
+/// The load for best-effort placement: increments the fencing token, so the actor that loaded last owns the
+/// account.
 const LOAD_BY_VIEW: &str = "
     INSERT INTO accounts (id, fence) VALUES (?1, 1)
     ON CONFLICT (id) DO UPDATE SET fence = fence + 1 RETURNING fence, balance";
-/// No row is changed if another actor has loaded the account since.
+/// The write of a balance. Changes no row if another actor has since loaded the account.
 const WRITE: &str = "UPDATE accounts SET balance = ?3 WHERE id = ?1 AND fence = ?2";
 const LOG: &str = "INSERT INTO log VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 
@@ -40,16 +44,16 @@ const LOG: &str = "INSERT INTO log VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
 #[derive(Clone, Copy)]
 pub(crate) struct Storage {
     pub(crate) addr: SocketAddr,
-    /// The number of the process that uses it, for the log.
+    /// The client's process number, which is recorded in the log.
     pub(crate) node: u32,
 }
 
 impl Storage {
-    /// Raises the fence of an account. Returns its row and its balance.
+    /// Raises an account's fencing token, and returns the account's row and balance.
     pub(crate) async fn load(&self, account: &str, term: Option<i64>) -> Result<(Row, i64), Error> {
         let link = self.connect().await?;
         let loaded: Option<(i64, i64)> = link.ask(Operation::Load { account: account.into(), term }).await?;
-        let (fence, balance) = loaded.ok_or("a newer actor has the account")?;
+        let (fence, balance) = loaded.ok_or("a newer actor owns the account")?;
         Ok((Row { link: Rc::new(link), account: account.into(), fence }, balance))
     }
 
@@ -64,7 +68,7 @@ impl Storage {
     }
 }
 
-/// The row of an account, as one actor has loaded it.
+/// An actor's handle to the account row that it loaded.
 pub(crate) struct Row {
     link: Rc<Link>,
     account: String,
@@ -72,7 +76,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    /// Stores a balance and the id of its deposit in one transaction. Returns false if the fence refuses that.
+    /// Stores a balance and the deposit's ID in one transaction. Returns false if the fencing token is stale.
     pub(crate) fn write(&self, balance: i64, deposit: i64) -> impl Future<Output = io::Result<bool>> + use<> {
         let write = Operation::Write { account: self.account.clone(), fence: self.fence, balance, deposit };
         let link = self.link.clone();
@@ -80,7 +84,7 @@ impl Row {
     }
 }
 
-/// All that storage has.
+/// The complete contents of storage.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Books {
     pub(crate) balances: HashMap<String, i64>,
@@ -92,10 +96,10 @@ pub(crate) struct Books {
 pub(crate) struct Entry {
     pub(crate) account: String,
     pub(crate) node: u32,
-    /// The number of the connection.
+    /// The connection number, which identifies the actor.
     pub(crate) actor: i64,
     pub(crate) fence: i64,
-    /// The id of a write's deposit. A load has none.
+    /// The deposit ID for a write, or `None` for a load.
     pub(crate) deposit: Option<i64>,
     pub(crate) taken: bool,
 }
@@ -103,7 +107,8 @@ pub(crate) struct Entry {
 #[derive(Serialize, Deserialize)]
 struct Request {
     node: u32,
-    /// How long it is under way. Storage does the waiting, so the request arrives even after its sender's death.
+    /// The simulated network delay in milliseconds. Storage applies the delay, so the request arrives even if
+    /// the sender has died.
     delay_ms: u64,
     operation: Operation,
 }
@@ -134,7 +139,7 @@ impl Link {
 
 /// Runs the storage process.
 pub(crate) fn serve() -> Result<(), Error> {
-    // A database without a name is a temporary file, which does not outlast the process.
+    // An empty name creates a temporary database, which is deleted when the process exits.
     let database = Connection::open("")?;
     database.execute_batch(TABLES)?;
     let database = Arc::new(Mutex::new(database));
@@ -151,7 +156,7 @@ pub(crate) fn serve() -> Result<(), Error> {
     Ok(())
 }
 
-/// Answers the requests of one connection, until that ends.
+/// Serves the requests of one connection until the connection closes.
 fn answer(mut stream: &net::TcpStream, actor: i64, database: &Mutex<Connection>) -> Result<(), Error> {
     for request in io::BufReader::new(stream).lines().map_while(Result::ok) {
         let Request { node, delay_ms, operation } = serde_json::from_str(&request)?;
@@ -165,7 +170,7 @@ fn answer(mut stream: &net::TcpStream, actor: i64, database: &Mutex<Connection>)
     Ok(())
 }
 
-/// Carries out an operation and logs it, in one transaction. Returns the answer.
+/// Executes and logs an operation in one transaction. Returns the serialized response.
 fn apply(database: &mut Connection, node: u32, actor: i64, operation: Operation) -> Result<Vec<u8>, Error> {
     let transaction = database.transaction()?;
     let answer = match operation {

@@ -1,4 +1,5 @@
-//! The figures of a run, from the books of storage and the notes of the askers. The actors have no say in them.
+//! Computes a run's results from the contents of storage and the clients' records, without relying on the
+//! actors.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -17,42 +18,47 @@ pub(crate) enum Cause {
     Fault,
 }
 
-/// A join, a leave, or a fault with its end. It lasts until the next one begins.
+/// A join, a leave, or a fault including its recovery. A change lasts until the next change begins.
 pub(crate) struct Change {
     pub(crate) cause: Cause,
     pub(crate) began: Instant,
 }
 
-/// The last line of a run.
+/// The results of a run, printed as the last line.
 #[derive(Serialize)]
 #[serde(tag = "event", rename = "summary")]
 pub(crate) struct Summary {
-    /// The deposits that were made, each of one cent.
+    /// The number of deposits attempted, each of one cent.
     deposits: usize,
-    /// Those that are in storage.
+    /// The number of deposits in storage.
     counted: usize,
-    /// Those whose asker did not learn whether they are.
+    /// The number of deposits whose outcome is unknown to the client.
     unknown: usize,
-    /// Acknowledged deposits that are not in storage, and stored ones that are missing from a balance.
+    /// The number of acknowledged deposits that are not in storage, plus stored deposits that are missing
+    /// from a balance.
     lost: u64,
-    /// Deposits that are stored twice, or although the asker was told that it may make them again; and cents in a
-    /// balance that have no deposit.
+    /// The number of deposits that were stored twice or stored despite being reported as not stored, plus
+    /// cents in a balance that have no deposit.
     twice: u64,
-    /// Writes that storage took after another actor had loaded the account, or after it had seen a higher fence.
+    /// The number of writes that storage accepted after another actor had loaded the account, or after seeing
+    /// a higher fencing token.
     stale_writes_taken: usize,
-    /// How often the next write of an account came from another process.
+    /// The number of times that consecutive writes to an account came from different processes.
     moves: usize,
-    /// The 99th percentile of the stalls, over each join or leave and each account that moved in it. The stall is the
-    /// longest time from a deposit of the first process until it, or a later one, was acknowledged. It can be too
-    /// short by the time between two deposits to an account: `--accounts` / `--rate` seconds.
+    /// The 99th percentile of the stalls during joins and leaves, with one sample per change and moved
+    /// account.
+    ///
+    /// A stall is the longest time from a deposit by the harness until that deposit or a later one was
+    /// acknowledged. The value can be too low by the interval between deposits to one account, which is
+    /// `--accounts` / `--rate` seconds.
     stall_p99_ms: Option<u128>,
-    /// The same over the faults.
+    /// The 99th percentile of the stalls during faults.
     after_crash_p99_ms: Option<u128>,
     #[serde(skip)]
     details: Details,
 }
 
-/// The line before the summary, which shows how much the run has put to the test.
+/// Counters that show how thoroughly the run exercised the system, printed before the summary.
 #[derive(Serialize)]
 #[serde(tag = "event", rename = "details")]
 struct Details {
@@ -60,7 +66,7 @@ struct Details {
     loads: usize,
     stale_loads_refused: usize,
     stale_writes_refused: usize,
-    /// How many stalls the percentiles are taken of, and their medians.
+    /// The sample counts and medians of the stalls.
     stalls: usize,
     stall_p50_ms: Option<u128>,
     stalls_after_crash: usize,
@@ -115,15 +121,15 @@ impl Summary {
         }
     }
 
-    /// The lines to print.
+    /// Returns the lines to print.
     pub(crate) fn events(&self) -> [Value; 2] {
         [json!(self.details), json!(self)]
     }
 
-    /// Fails if a promise was broken, or if the run shows nothing.
+    /// Returns an error if a guarantee was violated or no deposit was acknowledged.
     pub(crate) fn verdict(&self) -> Result<(), Error> {
         if self.lost > 0 || self.twice > 0 || self.stale_writes_taken > 0 {
-            return Err("a deposit was lost or counted twice, or storage took a stale write".into());
+            return Err("a deposit was lost or counted twice, or storage accepted a stale write".into());
         }
         if self.details.acknowledged == 0 {
             return Err("no deposit was acknowledged".into());
@@ -132,13 +138,13 @@ impl Summary {
     }
 }
 
-/// The writes that storage took, each with the id of its deposit.
+/// Returns the accepted writes, each with its deposit ID.
 fn writes(books: &Books) -> impl Iterator<Item = (&Entry, i64)> {
     books.log.iter().filter(|entry| entry.taken).filter_map(|entry| Some((entry, entry.deposit?)))
 }
 
 fn stale_writes_taken(books: &Books) -> usize {
-    // For each account, the actor that loaded it last and the highest fence so far.
+    // For each account, the actor that loaded it last and the highest fencing token so far.
     let mut latest = HashMap::<&str, (Option<i64>, i64)>::new();
     let mut stale = 0;
     for entry in books.log.iter().filter(|entry| entry.taken) {
@@ -152,7 +158,7 @@ fn stale_writes_taken(books: &Books) -> usize {
     stale
 }
 
-/// The ids of the deposits that were the first of their account in another process.
+/// Returns the ID of the first deposit after each move of an account to another process.
 fn moves(books: &Books) -> Vec<i64> {
     let mut nodes = HashMap::new();
     let moved = writes(books)
@@ -160,7 +166,7 @@ fn moves(books: &Books) -> Vec<i64> {
     moved.map(|(_, id)| id).collect()
 }
 
-/// The stall of each account that moved in each change of this cause, shortest first.
+/// Returns the stall of each moved account in each change with the given cause, shortest first.
 fn stalls(notes: &BTreeMap<i64, Noted>, changes: &[Change], moves: &[i64], of: Cause) -> Vec<Duration> {
     let change_at = |time| changes.partition_point(|change| change.began <= time).checked_sub(1);
     let moved: BTreeSet<_> = (moves.iter().filter_map(|id| notes.get(id)))
@@ -169,14 +175,15 @@ fn stalls(notes: &BTreeMap<i64, Noted>, changes: &[Change], moves: &[i64], of: C
         .collect();
 
     let mut longest = HashMap::<_, Duration>::new();
-    // For each account, the first acknowledgement of the deposits seen so far, which are the later ones.
+    // For each account, the earliest acknowledgement among later deposits. The loop runs backwards in time.
     let mut next = HashMap::<&str, Instant>::new();
-    for noted in notes::of_first_process(notes).rev() {
+    for noted in notes::of_harness(notes).rev() {
         let served = noted.acknowledged.into_iter().chain(next.get(noted.account.as_str()).copied()).min();
-        // If none was acknowledged, the end of the run came first.
+        // The run ended before this deposit or any later one was acknowledged.
         let Some(served) = served else { continue };
         next.insert(&noted.account, served);
-        // A wait belongs to the change in which it ends: a fault also hits the deposits that were made just before it.
+        // A stall is attributed to the change in which it ends, because a fault also affects deposits made
+        // just before the fault.
         if let Some(key) = change_at(served).map(|change| (change, &noted.account))
             && moved.contains(&key)
         {
@@ -189,7 +196,7 @@ fn stalls(notes: &BTreeMap<i64, Noted>, changes: &[Change], moves: &[i64], of: C
     stalls
 }
 
-/// A percentile of sorted times in milliseconds, by the nearest rank.
+/// Returns the nearest-rank percentile of sorted durations, in milliseconds.
 fn percentile(sorted: &[Duration], percent: usize) -> Option<u128> {
     sorted.get((sorted.len() * percent).div_ceil(100).checked_sub(1)?).map(Duration::as_millis)
 }

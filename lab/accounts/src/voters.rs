@@ -1,5 +1,5 @@
-//! The voters of `--register raft`. They are three of the nodes that host accounts, so the chaos hits them too; the
-//! other nodes run spares.
+//! The Raft voters for `--register raft`. Three of the nodes that host accounts are voters, so faults affect
+//! the register too. The remaining nodes run spares.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -13,52 +13,55 @@ use crate::Error;
 use crate::harness::{Node, Run};
 use crate::node::Authority;
 
-/// The longest wait for three voters that work.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Timeout for all three voters to become healthy.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The group of a run, with the folder of its files, which is removed at the end.
+/// A run's Raft group. The directory with the voters' files is removed on drop.
 pub(crate) struct Voters {
     register: RaftRegister,
     names: RefCell<Vec<String>>,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Voters {
     pub(crate) fn new(member: &Cluster, run: &str) -> Self {
         let names: Vec<_> = (1..=3).map(|number| format!("node-{number}")).collect();
-        let folder = std::env::temp_dir().join(run);
-        Self { register: RaftRegister::new(member, &names), names: RefCell::new(names), folder }
+        let dir = std::env::temp_dir().join(run);
+        Self { register: RaftRegister::new(member, &names), names: RefCell::new(names), dir }
     }
 
-    /// The authority that the node with that name is started with.
+    /// Returns the register settings for starting the named node.
     pub(crate) fn authority(&self, node: &str) -> Authority {
-        Authority::Raft { voters: self.names.borrow().clone(), file: self.folder.join(node) }
+        Authority::Raft { voters: self.names.borrow().clone(), file: self.dir.join(node) }
     }
 
     pub(crate) fn lose_file(&self, node: &Node) -> std::io::Result<()> {
-        std::fs::remove_file(self.folder.join(&node.name))
+        std::fs::remove_file(self.dir.join(&node.name))
     }
 
-    /// Does what an operator would: replaces voters that are not among these nodes, and waits until all three work.
+    /// Replaces voters that are not among `nodes`, as an operator would, and waits until all three voters are
+    /// healthy.
     pub(crate) async fn keep_among(&self, run: &Run, nodes: &[Node]) -> Result<(), Error> {
         let (voters, began) = (self.register.voters(), Instant::now());
         loop {
             let status = voters.status(Duration::from_secs(1)).await;
-            let seated: Vec<_> = status.voters.iter().filter(|voter| voter.lag.is_some()).collect();
-            let old = seated.iter().find(|voter| nodes.iter().all(|node| node.name != voter.name));
-            let new = nodes.iter().find(|node| seated.iter().all(|voter| voter.name != node.name));
+            let current: Vec<_> = status.voters.iter().filter(|voter| voter.lag.is_some()).collect();
+            let old = current.iter().find(|voter| nodes.iter().all(|node| node.name != voter.name));
+            let new = nodes.iter().find(|node| current.iter().all(|voter| voter.name != node.name));
             let mut refusal = None;
-            if let (Some(old), Some(new), 3) = (old, new, seated.len()) {
+            if let (Some(old), Some(new), 3) = (old, new, current.len()) {
                 run.tell("new_voter", Some(new));
-                refusal = voters.replace(&old.name, &new.name, PATIENCE).await.err();
-            } else if seated.len() == 3
-                && seated.iter().all(|voter| matches!(voter.role, Role::Leader | Role::Follower))
+                refusal = voters.replace(&old.name, &new.name, SETTLE_TIMEOUT).await.err();
+            } else if current.len() == 3
+                && current.iter().all(|voter| matches!(voter.role, Role::Leader | Role::Follower))
             {
-                self.names.replace(seated.iter().map(|voter| voter.name.clone()).collect());
+                self.names.replace(current.iter().map(|voter| voter.name.clone()).collect());
                 return Ok(());
             }
-            if began.elapsed() > PATIENCE {
-                return Err(format!("the voters do not work: {refusal:?}, {status:?}").into());
+            if began.elapsed() > SETTLE_TIMEOUT {
+                return Err(
+                    format!("timed out waiting for three healthy voters: {refusal:?}, {status:?}").into()
+                );
             }
             sleep(Duration::from_millis(200)).await;
         }
@@ -67,6 +70,6 @@ impl Voters {
 
 impl Drop for Voters {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(&self.folder);
+        let _ = std::fs::remove_dir_all(&self.dir);
     }
 }

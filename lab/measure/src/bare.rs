@@ -1,5 +1,5 @@
-//! The cost of the same traffic between bare sockets, without a cluster: the least that is possible
-//! on a machine.
+//! Baselines: the cost of equivalent traffic between plain sockets without a cluster, which is a lower bound
+//! for the machine.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use super::messages::{Mode, Placement, micros};
 use super::{Error, Options, round};
 
-/// Bytes of a datagram, about as many as a ping and its answer have.
+/// The datagram size in bytes, roughly that of a ping or an ack.
 const DATAGRAM: usize = 32;
 
-/// Exchanges as many datagrams as the failure detectors of an idle cluster, on as many threads:
-/// once in a probe interval each socket sends one to another, which answers.
+/// Exchanges as many datagrams as the failure detectors of an idle cluster, on the same number of threads.
+/// Once per probe interval, each socket sends a datagram to another socket, which replies.
 pub(crate) async fn udp(options: &Options) -> Result<Value, Error> {
     let threads = if options.arbiters == 0 { options.nodes } else { options.arbiters };
     let arbiters: Vec<_> = (0..threads).map(|_| Arbiter::new()).collect();
@@ -74,9 +74,9 @@ pub(crate) async fn udp(options: &Options) -> Result<Value, Error> {
     }))
 }
 
-/// Sends bytes back and forth over bare TCP, between the threads that a workload runs on: from the
-/// caller's thread to the first node's, over loopback to the second's, and all the way back. These
-/// are the hops of an acknowledged message, without anything else.
+/// Measures round trips over plain TCP between the threads that a workload uses. Each round trip goes from
+/// the caller's thread to the sender's thread, over loopback to the receiver's thread, and back. An
+/// acknowledged message takes the same path.
 pub(crate) async fn tcp(options: &Options) -> Result<Value, Error> {
     let arbiters = [Arbiter::new(), Arbiter::new()];
     let [sender, receiver] = options.placement.nodes(&arbiters);
@@ -91,7 +91,7 @@ pub(crate) async fn tcp(options: &Options) -> Result<Value, Error> {
         while stream.read_exact(&mut buf).await.is_ok() && stream.write_all(&buf).await.is_ok() {}
     });
     let count = Mode::Serial.count(options.count);
-    // Each request of the caller is the sender for its answer.
+    // A request consists only of the channel for its reply.
     type Request = tokio::sync::oneshot::Sender<()>;
     let (throw, mut thrown) = tokio::sync::mpsc::unbounded_channel::<Request>();
     let play = async move {

@@ -1,27 +1,30 @@
-//! The workload `large`: one real node, in a process of its own, among tens of thousands that this process plays.
-//! With `--real` the others are real nodes too, which shows how true the play is. `--gone` adds members that
-//! have left, as days of churn do; the node gossips that first, for up to a quarter of an hour.
+//! The `large` workload: one real node in its own process, among tens of thousands of peers that this process
+//! simulates.
 //!
-//! | figure | |
+//! With `--real`, the peers are real nodes too, which shows how accurate the simulation is. `--gone` adds
+//! members that have left, as days of churn would. The node first gossips those departures, which takes up to
+//! 15 minutes.
+//!
+//! | Result | Meaning |
 //! |---|---|
-//! | `join_ms` | from its start until it knows all members |
-//! | `cpu_percent`, `kbit_s` | of one core; payload in and out together. Both over `--seconds`, with `--churn` members that join or go in a minute. Of those that go, half crash |
-//! | `exchanges` | the push/pulls that it has begun in that time. Without one the two figures are too low: with 50,000 members that takes 360 s |
-//! | `rss_mb` | the most memory that its process has had by then |
-//! | `broadcast_ms` | from a member's call until its program has the bytes; the median of one for each 40 of `--seconds` |
-//! | `wrong_after_restart_s` | from the restart of `--restarts` members, by default a tenth, until it knows each new instance; `null` after two minutes |
-//! | `held_for_dead`, `queued`, `dropped` | in that time: the most dead members, the most updates that wait for gossip, and what it has dropped |
-//! | `restart_cpu_percent`, `restart_kbit_s` | its load in that time |
-//! | `busy_cpu_percent`, `busy_kbit_s`, `busy_broadcast_ms` | its load in the next half minute, while gossip repeats the restarts, and a broadcast then |
-//! | `joins_s`, `seed_rss_mb` | the joins that it answers in a second when one member in 50 restarts with it as the seed, and its most memory by then |
-//! | `leave_ms` | the length of its `leave` |
+//! | `join_ms` | Time from startup until the node knows all members. |
+//! | `cpu_percent`, `kbit_s` | Percentage of one core, and payload sent plus received. Both are measured over `--seconds`, with `--churn` joins or departures per minute. Half of the departures are crashes. |
+//! | `exchanges` | Push/pulls that the node started in that period. If there were none, `cpu_percent` and `kbit_s` are too low. With 50,000 members, a push/pull occurs every 360 s. |
+//! | `rss_mb` | Peak memory of the node's process at the end of that period. |
+//! | `broadcast_ms` | Median time from a peer's broadcast call until the node's application receives the bytes. One broadcast is sent per 40 s of `--seconds`. |
+//! | `wrong_after_restart_s` | Time from restarting `--restarts` members (default: a tenth) until the node knows every new instance. `null` if this takes over two minutes. |
+//! | `held_for_dead`, `queued`, `dropped` | The peak number of dead members, the peak number of updates queued for gossip, and the drop counters during the restart. |
+//! | `restart_cpu_percent`, `restart_kbit_s` | The node's load during the restart. |
+//! | `busy_cpu_percent`, `busy_kbit_s`, `busy_broadcast_ms` | The node's load in the following 30 s, while gossip retransmits the restarts, and the broadcast latency afterwards. |
+//! | `joins_s`, `seed_rss_mb` | Joins served per second when one member in 50 restarts with the node as its seed, and the node's peak memory afterwards. |
+//! | `leave_ms` | Duration of the node's `leave` call. |
 
 use std::time::{Duration, Instant};
 
 use actix::clock::sleep;
 use serde_json::{Value, json};
 
-use crate::{Error, Options, PATIENCE};
+use crate::{Error, Options, TIMEOUT};
 
 mod cast;
 mod frames;
@@ -34,34 +37,35 @@ use subject::{Report, Subject};
 /// The name of the workload.
 pub(crate) const WORKLOAD: &str = "large";
 
-/// The members around the node that is measured.
-trait Others {
-    /// The address of one of them.
+/// The peers of the measured node, either simulated or real.
+trait Peers {
+    /// Returns the address of a peer to use as the seed.
     fn seed(&self) -> String;
 
-    /// Lets each send the subject an encrypted packet, as in some hours: it keeps a replay window for each sender.
+    /// Makes every peer send the node an encrypted packet, as would happen over several hours. This affects
+    /// memory, because the node keeps a replay window per sender.
     async fn greet(&self) -> Result<(), Error> {
         Ok(())
     }
 
-    /// Lets a new member join, or the latest of those leave or crash, in turns.
+    /// Alternately adds a new member and makes that member leave or crash.
     async fn churn(&self) -> Result<(), Error>;
 
-    /// Ends that many members without a word, and starts them again at once.
+    /// Crashes `count` members and restarts them immediately.
     async fn restart(&self, count: usize) -> Result<(), Error>;
 
-    /// The time that a broadcast takes to the subject.
+    /// Returns the time that a broadcast takes to reach the measured node.
     async fn broadcast(&self, subject: &Subject) -> Result<Duration, Error>;
 
-    /// Lets that many members restart and join through the subject, and returns the time of that. Real nodes would
-    /// take the processor from it.
+    /// Makes `count` members restart and join through the measured node, and returns the elapsed time.
+    /// Returns `None` for real peers, which would compete with the node for CPU.
     async fn join(&self, _count: usize) -> Result<Option<Duration>, Error> {
         Ok(None)
     }
 }
 
-/// The median milliseconds of some broadcasts.
-async fn broadcast_ms(others: &impl Others, subject: &Subject, count: usize) -> Result<f64, Error> {
+/// Returns the median latency of `count` broadcasts, in milliseconds.
+async fn broadcast_ms(others: &impl Peers, subject: &Subject, count: usize) -> Result<f64, Error> {
     let mut times = Vec::new();
     for _ in 0..count {
         times.push(others.broadcast(subject).await?);
@@ -70,7 +74,7 @@ async fn broadcast_ms(others: &impl Others, subject: &Subject, count: usize) -> 
     Ok(times[count / 2].as_secs_f64() * 1000.0)
 }
 
-/// The percent of a core and the kbit/s between two reports.
+/// Returns the CPU usage (percent of one core) and the traffic (kbit/s) between two reports.
 fn load(before: &Report, after: &Report, time: Duration) -> (f64, f64) {
     let kbit = (after.bytes - before.bytes) as f64 * 8.0 / 1000.0;
     ((after.cpu - before.cpu).div_duration_f64(time) * 100.0, kbit / time.as_secs_f64())
@@ -80,17 +84,17 @@ pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
     if options.is_real {
         return measure(options, &real::Nodes::start(options).await?).await;
     }
-    let stage = stage::Stage::new(options)?;
+    let stage = stage::Simulator::new(options)?;
     tokio::select! {
         failed = stage.play() => failed.map(|never| match never {}),
         measured = measure(options, &stage) => measured,
     }
 }
 
-async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value), Error> {
+async fn measure(options: &Options, others: &impl Peers) -> Result<(bool, Value), Error> {
     let (subject, join_ms) = Subject::start(&others.seed()).await?;
     others.greet().await?;
-    // It gossips who has left.
+    // Wait until the node has finished gossiping the departed members.
     while subject.report().await?.queued > 0 && options.gone > 0 {
         sleep(Duration::from_secs(1)).await;
     }
@@ -105,7 +109,7 @@ async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value
         }
     };
     let phases = async {
-        // Push/pulls follow a join for some seconds.
+        // A join triggers extra push/pulls for a few seconds.
         sleep(25 * options.config.gossip_round()).await;
         let (before, start) = (subject.report().await?, Instant::now());
         sleep(Duration::from_secs(options.seconds)).await;
@@ -121,10 +125,10 @@ async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value
                 let report = subject.report().await?;
                 (held_for_dead, queued) = (held_for_dead.max(report.dead), queued.max(report.queued));
                 let is_right = report.restarted >= count && report.dead == 0;
-                if is_right || start.elapsed() > PATIENCE {
+                if is_right || start.elapsed() > TIMEOUT {
                     return Ok::<_, Error>((is_right.then(|| start.elapsed()), report));
                 }
-                // A report walks all members.
+                // Poll sparingly, because a report iterates over all members.
                 sleep(Duration::from_millis(100).max(start.elapsed() / 20)).await;
             }
         };
@@ -137,7 +141,9 @@ async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value
         if let Some((why, count)) =
             dropped.iter().find(|(why, count)| why.starts_with("stream_") && **count > 0)
         {
-            return Err(format!("the figures would be wrong: the node counts {count} of {why}").into());
+            return Err(
+                format!("the results would be invalid: the node's drop counter {why} is {count}").into()
+            );
         }
         dropped.retain(|why, count| {
             *count -= after.dropped.get(why).unwrap_or(&0);
@@ -148,7 +154,7 @@ async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value
         let joins = others.join(joiners).await?;
         let (seed_kb, usual) = (subject.report().await?.peak_kb, load(&before, &after, seconds));
         let round = |figure: f64| (figure * 1000.0).round() / 1000.0;
-        let figures = json!({
+        let results = json!({
             "join_ms": round(join_ms),
             "cpu_percent": round(usual.0),
             "rss_mb": round(after.peak_kb as f64 / 1000.0),
@@ -168,7 +174,7 @@ async fn measure(options: &Options, others: &impl Others) -> Result<(bool, Value
             "seed_rss_mb": joins.map(|_| round(seed_kb as f64 / 1000.0)),
             "leave_ms": round(subject.leave().await?),
         });
-        Ok((wrong.is_some(), figures))
+        Ok((wrong.is_some(), results))
     };
     tokio::select! {
         failed = churn => failed,

@@ -1,27 +1,29 @@
-//! The yardstick: the cost and the speed of a cluster, measured through the public API alone.
+//! Benchmarks of a cluster's resource usage and speed, measured through the public API only.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload all --nodes 300 --profile lan
 //! ```
 //!
-//! All nodes are in this process, on loopback; all join node 0 at once. It prints one JSON object a
-//! line. `bare_udp` is the cost of the datagrams of `steady` between bare sockets, without a
-//! cluster.
+//! In the membership workloads, all nodes run in this process on loopback and join node 0 concurrently. The
+//! program prints one JSON object per line. `bare_udp` is a baseline: the cost of sending the datagrams of
+//! `steady` between plain sockets, without a cluster.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload best_effort --size 64 --count 2000000 --placement apart
 //! ```
 //!
-//! Messages between two nodes. `errors` are calls that failed, but for those that found no room: these are repeated.
-//! p50 and p99 are of the call itself. `ok` means that there were none and that at least 99 % have arrived. With
-//! `--placement processes` the receiver is another process, which this one starts.
+//! The message workloads use two nodes. `errors` counts failed calls, except calls that hit backpressure,
+//! which are retried. p50 and p99 are the latencies of the call itself. `ok` means that there were no errors
+//! and at least 99 % of the messages arrived. With `--placement processes`, the receiver runs in a child
+//! process.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload registry --nodes 10 --entries 100000
 //! cargo run --release -p memberlist-measure -- --workload topic --nodes 10
 //! ```
 //!
-//! Actors that are registered under names, and a topic with 1,000 subscribers; its rate to one, beside that of plain messages.
+//! `registry` measures registering and finding actors by name. `topic` measures a topic with 1,000
+//! subscribers, and compares the throughput to one subscriber with that of plain messages.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload map --nodes 5 --entries 100000
@@ -30,17 +32,19 @@
 //! cargo run --release -p memberlist-measure -- --workload map_flush --count 10000
 //! ```
 //!
-//! Shared maps: scaling, memory at a full budget, memory with short-lived keys, and `flush` across three processes.
+//! The shared map workloads measure scaling, memory at a full budget, memory with short-lived keys, and
+//! `flush` across three processes.
 //!
 //! ```text
 //! cargo run --release -p memberlist-measure -- --workload large --members 50000 --churn 50 --seconds 360
 //! ```
 //!
-//! One real node among members that are played, on Linux: see `large.rs`.
+//! `large` measures one real node among simulated peers, and requires Linux. See `large.rs`.
 //!
-//! Processor time and memory are the process's; that of messages is both processes'.
+//! CPU time and memory are measured for the whole process. If the receiver is a child process, the CPU time
+//! per message includes both processes.
 
-#![allow(clippy::disallowed_methods, reason = "the tasks of a program, which no supervisor looks after")]
+#![allow(clippy::disallowed_methods, reason = "a benchmark's tasks need no supervisor")]
 
 use std::{
     process::ExitCode,
@@ -67,8 +71,8 @@ use messages::{Mode, Placement};
 
 type Error = Box<dyn std::error::Error>;
 
-/// The time limit for each step.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// Timeout for each step.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 const USAGE: &str = "measure [--workload converge|steady|broadcast|leave|crash|all|best_effort|reliable|ask|registry|topic|map|map_memory|map_ttl|map_flush|large (default all)] \
                      [--nodes N (default 100)] [--profile lan|wan|local (default lan)] \
@@ -147,7 +151,7 @@ fn options() -> Result<Options, lexopt::Error> {
             Long("placement") => {
                 let name: String = args.value()?.parse()?;
                 let names = Placement::ALL.map(|(name, _)| name);
-                let unknown = || format!("no placement {name:?}: there are {names:?}");
+                let unknown = || format!("unknown placement {name:?}; expected one of {names:?}");
                 options.placement = Placement::of(&name).ok_or_else(unknown)?;
             }
             Long("key") => options.access.set_key(args.value()?)?,
@@ -169,31 +173,29 @@ fn options() -> Result<Options, lexopt::Error> {
     #[cfg(not(target_os = "linux"))]
     let children = [receiver::WORKLOAD, shared_map::flush::HOLDER_WORKLOAD];
     if !known.contains(&&*options.workload) && !children.contains(&&*options.workload) {
-        return Err(format!("no workload {:?}: there are {known:?}", options.workload).into());
+        return Err(format!("unknown workload {:?}; expected one of {known:?}", options.workload).into());
     }
     if options.nodes < 2 {
         return Err("--nodes must be at least 2".into());
     }
     options.churn = churn.unwrap_or((options.members / 1000) as u32);
     if options.members < 10 || options.churn > 60_000 || options.loss > 50 {
-        return Err("--members is at least 10, --churn at most 60000, and --loss at most 50".into());
+        return Err("--members must be at least 10, --churn at most 60000, and --loss at most 50".into());
     }
     if options.workload == "large" && !options.access.label.is_empty() {
-        return Err("large takes no --label".into());
+        return Err("the large workload does not support --label".into());
     }
     options.restarts = restarts.unwrap_or(options.members / 10);
     if options.restarts > options.members - 2 {
-        return Err("--restarts is at most two less than --members".into());
+        return Err("--restarts must be at most --members minus 2".into());
     }
     if options.workload == "large"
         && options.members.saturating_add(options.gone) > options.config.max_members
     {
-        return Err(
-            format!("--members and --gone are at most {} together", options.config.max_members).into()
-        );
+        return Err(format!("--members plus --gone must be at most {}", options.config.max_members).into());
     }
     if options.is_real && (options.loss > 0 || options.gone > 0 || options.members > 2000) {
-        return Err("--real takes no --loss and no --gone, and at most 2000 --members".into());
+        return Err("--real does not support --loss or --gone, and allows at most 2000 --members".into());
     }
     Ok(options)
 }
@@ -297,18 +299,17 @@ async fn run(options: &Options) -> Result<bool, Error> {
     Ok(all_ok)
 }
 
-/// Prints a line with the parameters of a workload, whether all went well, and the figures. Returns
-/// whether all went well.
-fn print(head: Value, (ok, figures): (bool, Value)) -> bool {
+/// Prints a line with a workload's parameters, success flag and results. Returns the success flag.
+fn print(head: Value, (ok, results): (bool, Value)) -> bool {
     let mut line = Map::new();
-    for part in [head, json!({ "ok": ok }), figures] {
+    for part in [head, json!({ "ok": ok }), results] {
         line.extend(part.as_object().cloned().unwrap_or_default());
     }
     println!("{}", Value::Object(line));
     ok
 }
 
-/// Measures the time from the first join until each node sees all.
+/// Measures the time from the first join until every node sees all members.
 async fn converge(nodes: &[Cluster]) -> (bool, Value) {
     let seed = nodes[0].view().local().addr.to_string();
     let (start, cpu) = (Instant::now(), ProcessTime::now());
@@ -322,24 +323,24 @@ async fn converge(nodes: &[Cluster]) -> (bool, Value) {
     }
     for node in nodes {
         let node = node.clone();
-        tasks.push(actix::spawn(async move { node.ready(Until::Members(all), PATIENCE).await == Ok(true) }));
+        tasks.push(actix::spawn(async move { node.ready(Until::Members(all), TIMEOUT).await == Ok(true) }));
     }
     let mut ok = true;
     for task in tasks {
         ok &= task.await.unwrap_or(false);
     }
-    let figures = json!({
+    let results = json!({
         "converged_ms": millis(start.elapsed()),
         "cpu_s": round(cpu.elapsed().as_secs_f64()),
         "rss_mb": round(rss_kb() as f64 / 1024.0),
     });
-    (ok, figures)
+    (ok, results)
 }
 
-/// Measures the cost of a cluster in which nothing changes.
+/// Measures the resource usage of an idle cluster.
 async fn steady(nodes: &[Cluster], seconds: u64) -> (bool, Value) {
-    // The joins have to be gossiped first.
-    let deadline = Instant::now() + PATIENCE;
+    // Wait until the joins have been gossiped.
+    let deadline = Instant::now() + TIMEOUT;
     while nodes.iter().any(|node| node.metrics().broadcasts_queued > 0) && Instant::now() < deadline {
         actix::clock::sleep(Duration::from_millis(100)).await;
     }
@@ -354,16 +355,16 @@ async fn steady(nodes: &[Cluster], seconds: u64) -> (bool, Value) {
     let node_seconds = nodes.len() as f64 * time;
     let suspected: usize = nodes.iter().map(|node| node.view().count(MemberState::Suspect)).sum();
     let whole = nodes.iter().all(|node| node.view().alive_count() == nodes.len());
-    let figures = json!({
+    let results = json!({
         "cpu_ms_per_node_s": round(cpu.as_secs_f64() * 1000.0 / node_seconds),
         "rss_kb_per_node": rss / nodes.len() as u64,
         "packets_per_node_s": round((after.0 - before.0) as f64 / node_seconds),
         "bytes_per_node_s": round((after.1 - before.1) as f64 / node_seconds),
     });
-    (whole && suspected == 0, figures)
+    (whole && suspected == 0, results)
 }
 
-/// An actor that sends the time of each message that counts.
+/// An actor that reports the arrival time of each message that matches `counts`.
 struct Listener<M> {
     counts: Box<dyn Fn(&M) -> bool>,
     times: mpsc::UnboundedSender<Instant>,
@@ -382,8 +383,8 @@ impl<M: Message<Result = ()> + 'static> Handler<M> for Listener<M> {
     }
 }
 
-/// Measures how soon a broadcast reaches the program on each node, for several in turn, each from
-/// another node.
+/// Measures how quickly a broadcast reaches the application on each node. Sends several broadcasts in
+/// sequence, each from a different node.
 async fn broadcast(nodes: &[Cluster]) -> Result<(bool, Value), Error> {
     const ROUNDS: usize = 5;
     let (heard, mut times) = mpsc::unbounded_channel();
@@ -412,14 +413,14 @@ async fn broadcast(nodes: &[Cluster]) -> Result<(bool, Value), Error> {
     latencies.sort();
     let at = |share: f64| latencies.get(((latencies.len() as f64 * share) as usize).min(latencies.len() - 1));
     let at = |share: f64| at(share).copied().map(millis);
-    let figures = json!({
+    let results = json!({
         "reached": least, "p50_ms": at(0.5), "p99_ms": at(0.99), "max_ms": at(1.0), "packets": packets,
     });
-    Ok((least == nodes.len() - 1, figures))
+    Ok((least == nodes.len() - 1, results))
 }
 
-/// Ends the last node by `end`. Returns whether all others have noticed, and when the first and the
-/// last one did.
+/// Stops the last node with `end`. Returns whether all peers noticed, and the times at which the first and
+/// the last peer noticed.
 async fn gone<F: Future<Output = ()>>(
     nodes: &mut Vec<Cluster>,
     state: MemberState,
@@ -442,7 +443,7 @@ async fn gone<F: Future<Output = ()>>(
     end(node).await;
     let mut times = Vec::new();
     while times.len() < nodes.len() {
-        let left = PATIENCE.saturating_sub(start.elapsed());
+        let left = TIMEOUT.saturating_sub(start.elapsed());
         let Ok(Some(at)) = actix::clock::timeout(left, sightings.recv()).await else { break };
         times.push(at.saturating_duration_since(start));
     }
@@ -472,25 +473,27 @@ fn round(figure: f64) -> f64 {
     (figure * 1000.0).round() / 1000.0
 }
 
-/// The resident memory of this process in KiB, or 0 where the system has no such file.
+/// Returns this process's resident memory in KiB, or 0 if `/proc` is unavailable.
 fn rss_kb() -> u64 {
     memory_kb("VmRSS:")
 }
 
-/// A line of the status of this process, in kB.
+/// Returns a field of `/proc/self/status`, in KiB.
 fn memory_kb(name: &str) -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
     line.trim().trim_end_matches(" kB").parse().unwrap_or(0)
 }
 
-/// Raises the limit on open files: each node has two sockets, and a stream now and then at both ends.
+/// Raises the limit on open files. Each node has two sockets, and both ends of each stream are in this
+/// process.
 fn raise_open_files(nodes: usize) {
     let wanted = 8 * nodes as u64 + 200;
     match rlimit::increase_nofile_limit(wanted) {
         Ok(limit) if limit < wanted => {
             eprintln!(
-                "only {limit} files may be open, {wanted} are wanted: raise the hard limit (ulimit -Hn)"
+                "the limit on open files is {limit}, but {wanted} are needed: raise the hard limit \
+                    (ulimit -Hn)"
             );
         }
         Ok(_) => {}

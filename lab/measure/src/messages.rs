@@ -1,8 +1,7 @@
-//! Messages from one node to another over loopback: how fast they leave, how many arrive, and how
-//! long a call takes.
+//! Benchmarks of messages between two nodes over loopback: send rate, delivery count and call latency.
 //!
-//! The workloads differ in the calls ([`call`]). The threads ([`Placement`]), the clocks and the
-//! output are the same for all.
+//! The workloads differ only in the calls that they make ([`call`]). They share the thread layouts
+//! ([`Placement`]), the timing and the output format.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,31 +14,32 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::receiver::{Receiver, node};
-use super::{Error, Options, PATIENCE, round};
+use super::{Error, Options, TIMEOUT, round};
 
-/// The workloads of this kind.
+/// The names of the message workloads.
 pub(crate) const WORKLOADS: [&str; 3] = ["best_effort", "reliable", "ask"];
 
-/// The most pipelined messages whose outcome is not known yet.
+/// Maximum number of pipelined messages in flight.
 const WINDOW: usize = 1024;
 
-/// One in so many calls is timed, since reading the clock takes as long as a call.
-const TIMED: u64 = 16;
+/// The sampling interval for timing calls. Reading the clock takes as long as a call, so not every call is
+/// timed.
+const SAMPLE_EVERY: u64 = 16;
 
 /// The threads on which the nodes, the caller and the handler run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
-    /// Each node has an arbiter of its own, the caller another thread. The handler is on its node's.
+    /// Each node has its own arbiter, and the caller has a separate thread. The handler runs on its node's
+    /// arbiter.
     Apart,
-    /// The caller is a task on the arbiter of the node that sends.
+    /// The caller is a task on the sending node's arbiter.
     CallerOnNode,
     /// Both nodes, caller and handler share one arbiter.
     OneArbiter,
-    /// Each node is in a process of its own, on a thread of its own as is the default; the caller and the handler are on the
-    /// main threads.
+    /// Each node runs in its own process, on a dedicated thread (the default). The caller and the handler run
+    /// on the main threads.
     Processes,
-    /// Each node is in a process of its own, which has only one thread for node and caller, or node
-    /// and handler.
+    /// Each node runs in its own process, and shares one thread with the caller or the handler.
     ProcessesOneThread,
 }
 
@@ -64,13 +64,13 @@ impl Placement {
         Self::ALL.iter().find(|(_, placement)| *placement == self).map_or("", |(name, _)| name)
     }
 
-    /// The arbiters of the node that sends and of the one that receives.
+    /// Returns the arbiters of the sending node and the receiving node.
     pub(crate) fn nodes(self, arbiters: &[Arbiter; 2]) -> [&Arbiter; 2] {
         [&arbiters[0], &arbiters[usize::from(self != Self::OneArbiter)]]
     }
 }
 
-/// A message without an answer.
+/// A message without a reply.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 pub(crate) struct Load {
@@ -81,7 +81,7 @@ impl PeerMessage for Load {
     const KIND: &'static str = "measure.load/1";
 }
 
-/// A request whose answer is as long.
+/// A request whose reply has the same size.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Bytes")]
 pub(crate) struct Echo {
@@ -92,22 +92,21 @@ impl PeerMessage for Echo {
     const KIND: &'static str = "measure.echo/1";
 }
 
-/// The kind of the calls, and whether each waits for the one before.
+/// The type of call, and whether each call waits for the previous call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// Datagrams.
+    /// Best-effort datagrams.
     Casts,
-    /// Messages, each of which is acknowledged before the next one is sent. The time until then is
-    /// measured.
+    /// Reliable messages, one at a time. Measures the time until the acknowledgement.
     Serial,
-    /// Messages, many of which are under way at once. The time of the call is measured.
+    /// Reliable messages, with many in flight. Measures the duration of the send call.
     Pipelined,
-    /// Requests, one at a time. The time until the answer is measured.
+    /// Requests, one at a time. Measures the time until the reply.
     Asks,
 }
 
 impl Mode {
-    /// The modes of a workload, in the order in which they are measured.
+    /// Returns a workload's modes in the order in which they are measured.
     pub(crate) fn of(workload: &str) -> &'static [Self] {
         match workload {
             "reliable" => &[Self::Serial, Self::Pipelined],
@@ -124,7 +123,8 @@ impl Mode {
         }
     }
 
-    /// The number of calls. It is limited in modes in which each takes a change of threads or two.
+    /// Returns the number of calls to make. Serial modes are capped, because each call requires thread
+    /// switches.
     pub(crate) fn count(self, count: u64) -> u64 {
         match self {
             Self::Casts | Self::Pipelined => count,
@@ -133,25 +133,25 @@ impl Mode {
     }
 }
 
-/// The results of the caller.
+/// The caller's measurements.
 struct Called {
-    /// The beginning of the first call, and the end of the last one.
+    /// The start of the first call and the end of the last call.
     from: Instant,
     to: Instant,
     cpu: ProcessTime,
-    /// Calls that failed, without those that found no room and were repeated.
+    /// The number of failed calls, excluding calls that were retried because of backpressure.
     errors: u64,
-    /// The durations of some calls, in nanoseconds.
+    /// The durations of the sampled calls, in nanoseconds.
     times: Vec<u32>,
 }
 
-/// A quantile of sorted times, in microseconds.
+/// Returns a quantile of sorted nanosecond durations, in microseconds.
 pub(crate) fn micros(nanos: &[u32], share: f64) -> f64 {
     let at = (nanos.len() as f64 * share) as usize;
     round(nanos.get(at).map_or(0.0, |ns| f64::from(*ns)) / 1000.0)
 }
 
-/// Starts the nodes and runs the workload. Returns whether all went well, and the figures.
+/// Starts the nodes and runs the workload. Returns the success flag and the results.
 pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), Error> {
     let placement = options.placement;
     let arbiters = [Arbiter::new(), Arbiter::new()];
@@ -159,10 +159,10 @@ pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), 
     let to = Receiver::start(options, receiver).await?;
     let from = node("from", options, sender)?.start().await?;
     from.join(&[&to.addr().to_string()]).await?;
-    from.ready(Until::Members(2), PATIENCE).await?;
-    let peer = from.peers().into_iter().next().ok_or("the other node is not there")?;
-    // The link comes up.
-    peer.ask(&Echo { bytes: Bytes::new() }, PATIENCE).await?;
+    from.ready(Until::Members(2), TIMEOUT).await?;
+    let peer = from.peers().into_iter().next().ok_or("the receiver is not a member")?;
+    // Establish the link before measuring.
+    peer.ask(&Echo { bytes: Bytes::new() }, TIMEOUT).await?;
     let (before, _, cpu_before) = to.arrivals(&peer, 1).await?;
 
     let (size, count) = (options.size, mode.count(options.count));
@@ -180,7 +180,8 @@ pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), 
         Placement::Processes | Placement::ProcessesOneThread => drop(actix::spawn(calling)),
         _ => drop(sender.spawn(calling)),
     }
-    // Another process is asked only when all calls are over, since that costs something.
+    // Query a receiver in another process only after all calls have finished, because the queries would
+    // distort the measurement.
     let (called, arrivals) = if placement.is_one_process() {
         let (called, arrivals) = tokio::join!(called, to.arrivals(&peer, before + count));
         (called?, arrivals?)
@@ -193,7 +194,7 @@ pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), 
     let cpu = cpu.elapsed() + other_cpu.saturating_sub(cpu_before);
     times.sort_unstable();
     let per_s = |count: u64, time: Duration| (count as f64 / time.as_secs_f64().max(1e-9)).round();
-    let figures = json!({
+    let results = json!({
         "sent_per_s": per_s(count - errors, end - start),
         "delivered": delivered,
         "delivered_per_s": per_s(delivered, last),
@@ -204,11 +205,11 @@ pub(crate) async fn run(options: &Options, mode: Mode) -> Result<(bool, Value), 
     });
     from.shutdown().await;
     to.end().await?;
-    // One in a hundred datagrams may be lost.
-    Ok((errors == 0 && delivered * 100 >= count * 99, figures))
+    // Up to 1 % of the datagrams may be lost.
+    Ok((errors == 0 && delivered * 100 >= count * 99, results))
 }
 
-/// The parameters, which are printed with the figures.
+/// Returns the parameters that are printed with the results.
 pub(crate) fn head(options: &Options, mode: Mode) -> Value {
     let mut head = json!({
         "workload": options.workload,
@@ -222,20 +223,19 @@ pub(crate) fn head(options: &Options, mode: Mode) -> Value {
     head
 }
 
-/// Makes the calls of a workload, one after the other. If there is no room, it waits for a
-/// millisecond and tries again.
+/// Makes a workload's calls in sequence. If the send queue is full, waits one millisecond and retries.
 async fn call(mode: Mode, peer: &Peer, size: usize, count: u64) -> Called {
     let msg = Load { bytes: vec![7; size].into() };
-    let (mut errors, mut times) = (0, Vec::with_capacity((count / TIMED) as usize + 1));
+    let (mut errors, mut times) = (0, Vec::with_capacity((count / SAMPLE_EVERY) as usize + 1));
     let echo = Echo { bytes: vec![7; size].into() };
-    let (mut first, mut under_way) = (true, VecDeque::with_capacity(WINDOW));
+    let (mut first, mut in_flight) = (true, VecDeque::with_capacity(WINDOW));
     let (from, cpu) = (Instant::now(), ProcessTime::now());
     let mut n = 0;
-    while n < count || !under_way.is_empty() {
+    while n < count || !in_flight.is_empty() {
         if matches!(mode, Mode::Serial | Mode::Asks) {
             let start = Instant::now();
             let done = match mode {
-                Mode::Asks => peer.ask(&echo, PATIENCE).await.map(drop).map_err(|error| error.to_string()),
+                Mode::Asks => peer.ask(&echo, TIMEOUT).await.map(drop).map_err(|error| error.to_string()),
                 _ => match peer.send(&msg) {
                     Ok(sent) => sent.await.map_err(|error| error.to_string()),
                     Err(error) => Err(error.to_string()),
@@ -246,18 +246,18 @@ async fn call(mode: Mode, peer: &Peer, size: usize, count: u64) -> Called {
             n += 1;
             continue;
         }
-        if under_way.len() == WINDOW || n == count {
-            // Half of the window is left under way, so that the link has something to do meanwhile.
-            for sent in under_way.drain(..under_way.len().div_ceil(2)) {
+        if in_flight.len() == WINDOW || n == count {
+            // Leave half of the window in flight, so that the link stays busy.
+            for sent in in_flight.drain(..in_flight.len().div_ceil(2)) {
                 errors += failed(&mut first, sent.await);
             }
             continue;
         }
         loop {
-            let start = (n % TIMED == 0).then(Instant::now);
+            let start = (n % SAMPLE_EVERY == 0).then(Instant::now);
             let sent = match mode {
                 Mode::Casts => peer.cast(&msg),
-                _ => peer.send(&msg).map(|sent| under_way.push_back(sent)),
+                _ => peer.send(&msg).map(|sent| in_flight.push_back(sent)),
             };
             if let Some(start) = start {
                 times.push(u32::try_from(start.elapsed().as_nanos()).unwrap_or(u32::MAX));
@@ -276,7 +276,7 @@ async fn call(mode: Mode, peer: &Peer, size: usize, count: u64) -> Called {
     Called { from, to: Instant::now(), cpu, errors, times }
 }
 
-/// 1 if the call has failed, and else 0. The first error is printed.
+/// Returns 1 if the call failed and 0 otherwise. Prints the first error.
 fn failed<T, E: std::fmt::Display>(first: &mut bool, outcome: Result<T, E>) -> u64 {
     match outcome {
         Ok(_) => 0,

@@ -1,4 +1,4 @@
-//! The node that receives the messages, in this process or in another one.
+//! The receiving node, which runs in this process or in a child process.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -15,16 +15,15 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 
 use super::messages::{Echo, Load, Placement};
-use super::{Error, Options, PATIENCE};
+use super::{Error, Options, TIMEOUT};
 
-/// The workload of the other process.
+/// The workload name for the child process.
 pub(crate) const WORKLOAD: &str = "receive";
 
-/// The time without a message after which no more are expected.
-const SILENCE: Duration = Duration::from_millis(500);
+/// The idle time after which no more messages are expected.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A request for the number of messages that have arrived, and the processor time of that process
-/// so far, in microseconds.
+/// A request for the number of messages received and the receiver's CPU time in microseconds.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "(u64, u64)")]
 struct Progress;
@@ -66,7 +65,7 @@ impl Handler<Progress> for Counter {
     }
 }
 
-/// The builder of a node on the given thread, or on another one if the placement says so.
+/// Returns a builder for a node that runs on `arbiter`, unless the placement specifies another thread.
 pub(crate) fn node(name: &str, options: &Options, arbiter: &Arbiter) -> Result<ClusterBuilder, Error> {
     let builder = Cluster::builder(name).config(options.config.clone()).bind("127.0.0.1:0".parse()?);
     let builder = options.access.grant(builder);
@@ -95,7 +94,7 @@ pub(crate) enum Receiver {
         node: Cluster,
         arrived: Arc<AtomicU64>,
     },
-    /// A process that ends when its input does.
+    /// A child process that exits when its standard input is closed.
     There {
         process: Child,
         addr: SocketAddr,
@@ -114,10 +113,10 @@ impl Receiver {
         let mut program = Command::new(std::env::current_exe()?);
         program.args(std::env::args_os().skip(1)).args(["--workload", WORKLOAD]);
         let mut process = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let output = process.stdout.take().ok_or("the other process has no output")?;
+        let output = process.stdout.take().ok_or("the receiver process has no standard output")?;
         let mut line = String::new();
         BufReader::new(output).read_line(&mut line)?;
-        let addr = line.trim().parse().map_err(|_| "the other process has not started")?;
+        let addr = line.trim().parse().map_err(|_| "the receiver process failed to start")?;
         Ok(Self::There { process, addr })
     }
 
@@ -128,19 +127,19 @@ impl Receiver {
         }
     }
 
-    /// Waits until `count` messages have arrived, or no more do. Returns their number, the time of
-    /// the last one, and the processor time of the other process so far.
+    /// Waits until `count` messages have arrived or messages stop arriving. Returns the number of messages,
+    /// the time of the last arrival, and the child process's CPU time.
     pub(crate) async fn arrivals(&self, peer: &Peer, count: u64) -> Result<(u64, Instant, Duration), Error> {
         let (mut seen, mut last) = (0, Instant::now());
         loop {
             let (now, cpu) = match self {
                 Self::Here { arrived, .. } => (arrived.load(Relaxed), 0),
-                Self::There { .. } => peer.ask(&Progress, PATIENCE).await?,
+                Self::There { .. } => peer.ask(&Progress, TIMEOUT).await?,
             };
             if now > seen {
                 (seen, last) = (now, Instant::now());
             }
-            if seen >= count || seen > 0 && last.elapsed() > SILENCE || last.elapsed() > PATIENCE {
+            if seen >= count || seen > 0 && last.elapsed() > IDLE_TIMEOUT || last.elapsed() > TIMEOUT {
                 return Ok((seen, last, Duration::from_micros(cpu)));
             }
             actix::clock::sleep(Duration::from_millis(1)).await;
@@ -159,7 +158,7 @@ impl Receiver {
     }
 }
 
-/// Runs the node of the other process until the input ends.
+/// Runs the receiving node in the child process until standard input is closed.
 pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let counter = Counter::new().start();
     let node = Counter::serve(&counter, node("to", options, &Arbiter::new())?).start().await?;

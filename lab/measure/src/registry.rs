@@ -1,4 +1,4 @@
-//! The cost of registering actors and of finding them, and the speed of a topic.
+//! Benchmarks of registering and finding actors, and of topic throughput.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -9,12 +9,12 @@ use actix_memberlist_services::{Reach, Services, TopicEvent};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::{Error, Options, PATIENCE, millis, round, rss_kb};
+use crate::{Error, Options, TIMEOUT, millis, round, rss_kb};
 
 pub(crate) const WORKLOADS: [&str; 2] = ["registry", "topic"];
 
-/// The most published or sent messages whose outcome is not known yet.
-const UNDER_WAY: usize = 1000;
+/// Maximum number of published or sent messages in flight.
+const MAX_IN_FLIGHT: usize = 1000;
 
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
@@ -61,7 +61,7 @@ pub(crate) async fn run(options: &Options) -> Result<(bool, Value), Error> {
     if options.workload == "topic" { topic(options).await } else { registry(options).await }
 }
 
-/// Starts nodes with a thread each, as a program has them, and their registries.
+/// Starts `count` nodes and their registries. Each node has its own thread, as in an application.
 async fn start(options: &Options, count: usize) -> Result<Vec<(Cluster, Services)>, Error> {
     let mut all: Vec<(Cluster, Services)> = Vec::new();
     for i in 0..count {
@@ -81,15 +81,15 @@ async fn join(
     let node = options.access.grant(builder).start().await?;
     if let Some(seed) = seed {
         node.join(&[&seed.to_string()]).await?;
-        node.ready(Until::Members(i + 1), PATIENCE).await?;
+        node.ready(Until::Members(i + 1), TIMEOUT).await?;
     }
     let services = Services::start(&node).await?;
     Ok((node, services))
 }
 
-/// Waits until all registries have so many entries.
+/// Waits until every registry has exactly `entries` entries. Returns false on timeout.
 async fn until(nodes: &[(Cluster, Services)], entries: usize) -> bool {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while nodes.iter().any(|(_, services)| services.size().0 != entries) {
         if Instant::now() > deadline {
             return false;
@@ -149,10 +149,10 @@ async fn topic(options: &Options) -> Result<(bool, Value), Error> {
     for _ in 0..10 {
         ok &= topic.publish(&Tick(vec![0; options.size].into()))?.await.missed.is_empty();
     }
-    // One of them goes to the subscribers of the publisher's own node.
+    // One message per publish goes to the subscribers on the publisher's own node.
     let between_nodes = (sent() - before) / 10 - 1;
 
-    // The subscriber, like the handler beside it, is on a thread of its own.
+    // One actor on a separate thread acts as both the subscriber and the plain message handler.
     let arbiter = Arbiter::new();
     let desk = Desk::start_in_arbiter(&arbiter.handle(), |_| Desk::default());
     let topic = nodes[1].1.topic::<Tick>("one");
@@ -160,7 +160,7 @@ async fn topic(options: &Options) -> Result<(bool, Value), Error> {
     nodes[1].0.serve::<Tick>(desk.clone().recipient())?.detach();
     ok &= until(&nodes, 1000 + nodes.len() + 2).await;
     let (topic, tick) = (nodes[0].1.topic::<Tick>("one"), Tick(vec![0; options.size].into()));
-    let peer = nodes[0].0.peer(&nodes[1].0.view().local().id).ok_or("the other node is no member")?;
+    let peer = nodes[0].0.peer(&nodes[1].0.view().local().id).ok_or("the receiver is not a member")?;
     let (mut published, mut plain, mut lost) = (Vec::new(), Vec::new(), 0);
     for _ in 0..3 {
         let fails = |sent: Result<(), _>| lost += u64::from(sent.is_err());
@@ -178,7 +178,7 @@ async fn topic(options: &Options) -> Result<(bool, Value), Error> {
     ))
 }
 
-/// Sends `count` messages. Returns how many that were in a second, until the last outcome was known.
+/// Sends `count` messages. Returns the messages per second, measured until the last outcome is known.
 async fn rate<F: IntoFuture>(
     count: u64,
     send: impl AsyncFn() -> Result<F, Error>,
@@ -186,7 +186,7 @@ async fn rate<F: IntoFuture>(
 ) -> Result<f64, Error> {
     let (began, mut waiting) = (Instant::now(), VecDeque::new());
     for _ in 0..count {
-        if waiting.len() == UNDER_WAY
+        if waiting.len() == MAX_IN_FLIGHT
             && let Some(sent) = waiting.pop_front()
         {
             over(sent.await);
@@ -199,7 +199,7 @@ async fn rate<F: IntoFuture>(
     Ok((count as f64 / began.elapsed().as_secs_f64()).round())
 }
 
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+fn median(mut results: Vec<f64>) -> f64 {
+    results.sort_by(f64::total_cmp);
+    results[results.len() / 2]
 }

@@ -7,7 +7,7 @@ use cpu_time::ProcessTime;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::{Error, Options, PATIENCE, millis, round, rss_kb};
+use crate::{Error, Options, TIMEOUT, millis, round, rss_kb};
 
 pub(crate) mod flush;
 mod memory;
@@ -16,7 +16,7 @@ pub(crate) const WORKLOADS: [&str; 4] = ["map", "map_memory", "map_ttl", "map_fl
 
 const NAME: &str = "sessions";
 
-/// The bytes that count for an entry.
+/// The number of bytes that one entry counts against the budget.
 const ENTRY: usize = 66;
 
 type Map = SharedMap<String, String>;
@@ -49,17 +49,17 @@ async fn start_cluster(options: &Options) -> Result<Vec<Cluster>, Error> {
         nodes.push(start_next(options, &nodes).await?);
     }
     for node in &nodes {
-        node.ready(Until::Members(options.nodes), PATIENCE).await?;
+        node.ready(Until::Members(options.nodes), TIMEOUT).await?;
     }
     Ok(nodes)
 }
 
-/// Waits until all maps have so many entries.
+/// Waits until every map has exactly `entries` entries.
 async fn until(maps: &[Map], entries: usize) -> Result<(), Error> {
     for map in maps {
         let mut watcher = map.watch();
         while map.len() != entries {
-            timeout(PATIENCE, watcher.changed()).await??;
+            timeout(TIMEOUT, watcher.changed()).await??;
         }
     }
     Ok(())
@@ -90,7 +90,7 @@ async fn scaling(options: &Options) -> Result<(bool, Value), Error> {
     until(&maps, entries).await?;
     let newcomer = began.elapsed();
 
-    // A write that follows others waits for the next round.
+    // Wait for gossip to go idle, because a write that follows other writes is delayed until the next round.
     tokio::time::sleep(5 * options.config.gossip_interval).await;
     let began = Instant::now();
     maps[0].remove(&key(0))?;

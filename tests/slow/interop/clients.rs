@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 
 use actix_memberlist::{Broadcast, Cluster, Config, MemberState, VersionRange, Wire};
-use memberlist_slow_tests::hashicorp_nodes::{Process, SOON, host};
+use memberlist_slow_tests::hashicorp_nodes::{Process, TIMEOUT, host};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::loopback::wait_until;
 use nix::sys::signal::Signal;
@@ -25,7 +25,7 @@ async fn start(name: &str, config: Config, seed: SocketAddr) -> Cluster {
     // The seed may still be starting.
     let start = std::time::Instant::now();
     while let Err(error) = node.join(&[&seed.to_string()]).await {
-        assert!(start.elapsed() < SOON, "{error}");
+        assert!(start.elapsed() < TIMEOUT, "{error}");
     }
     node
 }
@@ -70,7 +70,7 @@ fn serf_lists_a_node_with_its_tags_and_sees_it_fail_and_leave() {
         let word = b"\0\x83\xa5LTime\x64\xa4Node\xa6polite\xa5Prune\xc2";
         node.broadcast_bytes(Broadcast::new(&word[..])).unwrap().await.unwrap();
         wait_until("Serf has received the leave message", || status("polite", "leaving")).await;
-        node.leave(SOON).await.unwrap();
+        node.leave(TIMEOUT).await.unwrap();
         wait_until("Serf reports the node as left", || status("polite", "left")).await;
 
         // Check that the node also detects when Serf leaves or crashes.
@@ -125,7 +125,7 @@ fn alertmanager_counts_a_node_until_it_leaves_or_crashes() {
 
         let leaving = start("leaving", config(), bind).await;
         wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;
-        leaving.leave(SOON).await.unwrap();
+        leaving.leave(TIMEOUT).await.unwrap();
         wait_until("Alertmanager has detected the leave", || alertmanager(web) == Some(1)).await;
         let crashing = start("crashing", config(), bind).await;
         wait_until("Alertmanager counts the node", || alertmanager(web) == Some(2)).await;

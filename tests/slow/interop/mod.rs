@@ -15,7 +15,7 @@ use actix_memberlist::{
 };
 use bytes::Bytes;
 use memberlist_protocol::membership::suspicion::Bounds;
-use memberlist_slow_tests::hashicorp_nodes::{Partner, SOON, allowed, host};
+use memberlist_slow_tests::hashicorp_nodes::{GoNode, TIMEOUT, allowed, host};
 use memberlist_tests::loopback::wait_until;
 use memberlist_tests::ms;
 use tokio::time::sleep;
@@ -114,7 +114,7 @@ impl Node {
         self.cluster.view().get(name).map(|member| member.state)
     }
 
-    async fn hears(&self, text: &[u8]) {
+    async fn wait_for_message(&self, text: &[u8]) {
         wait_until(&format!("a node receives {:?} bytes", text.len()), || {
             self.heard.borrow().iter().any(|bytes| *bytes == *text)
         })
@@ -153,10 +153,10 @@ impl ClusterOptions {
 }
 
 /// Starts three Rust nodes and three Go nodes, and joins each through a node of the other implementation.
-async fn meet(options: &ClusterOptions) -> ([Node; 3], [Partner; 3]) {
+async fn meet(options: &ClusterOptions) -> ([Node; 3], [GoNode; 3]) {
     let ours = async |i| Node::start(&format!("rust-{i}"), options).await;
     let ours = [ours(0).await, ours(1).await, ours(2).await];
-    let theirs = async |i| Partner::start(&format!("go-{i}"), &options.flags).await;
+    let theirs = async |i| GoNode::start(&format!("go-{i}"), &options.flags).await;
     let mut theirs = [theirs(0).await, theirs(1).await, theirs(2).await];
     for i in 0..3 {
         if i > 0 {
@@ -176,14 +176,14 @@ async fn meet(options: &ClusterOptions) -> ([Node; 3], [Partner; 3]) {
 }
 
 /// Waits until the names of the members that a Go node considers alive satisfy `holds`.
-async fn sees(partner: &mut Partner, holds: impl Fn(&BTreeSet<String>) -> bool) {
+async fn sees(partner: &mut GoNode, holds: impl Fn(&BTreeSet<String>) -> bool) {
     let start = Instant::now();
     loop {
         let seen: BTreeSet<_> = partner.members().await.into_iter().map(|(name, _)| name).collect();
         if holds(&seen) {
             return;
         }
-        assert!(start.elapsed() < SOON, "{} sees {seen:?}", partner.name);
+        assert!(start.elapsed() < TIMEOUT, "{} sees {seen:?}", partner.name);
         sleep(ms(20)).await;
     }
 }
@@ -211,23 +211,23 @@ fn check_mixed_cluster(options: impl FnOnce() -> ClusterOptions) {
         peer.send_bytes("over a stream".into()).unwrap().await.unwrap();
         peer.cast_bytes("in a packet".into()).unwrap();
         peer.send_bytes(vec![b'x'; 180_000].into()).unwrap().await.unwrap();
-        theirs[0].hears("over a stream").await;
-        theirs[0].hears("in a packet").await;
+        theirs[0].wait_for_message("over a stream").await;
+        theirs[0].wait_for_message("in a packet").await;
         theirs[0].wait("receives the large message", |event| event["len"] == 180_000).await;
         theirs[0].tell("send rust-0 over a stream").await;
         theirs[0].tell("cast rust-0 in a packet").await;
         theirs[0].tell("send-size rust-0 180000").await;
         for bytes in [&b"over a stream"[..], b"in a packet", &[b'x'; 180_000]] {
-            ours[0].hears(bytes).await;
+            ours[0].wait_for_message(bytes).await;
         }
 
         ours[2].cluster.broadcast_bytes(Broadcast::new("b:of rust")).unwrap();
         theirs[2].tell("broadcast of go").await;
         for partner in &mut theirs[..2] {
-            partner.hears("b:of rust").await;
+            partner.wait_for_message("b:of rust").await;
         }
         for node in &ours[..2] {
-            node.hears(b"b:of go").await;
+            node.wait_for_message(b"b:of go").await;
         }
 
         // Push/pull also carries application state.
@@ -278,7 +278,7 @@ fn check_mixed_cluster(options: impl FnOnce() -> ClusterOptions) {
         ours[0].cluster.faults().mend("go-0").unwrap();
 
         let [mut staying, mut leaving] = rest;
-        ours[1].cluster.leave(SOON).await.unwrap();
+        ours[1].cluster.leave(TIMEOUT).await.unwrap();
         let left = |e: &serde_json::Value| e["event"] == "leave" && e["name"] == "rust-1";
         assert_eq!(staying.wait("sees a leave", left).await["state"], "left");
         leaving.tell("leave").await;
@@ -343,7 +343,7 @@ fn the_longest_message_arrives_and_a_longer_one_is_refused() {
             let config = Config { compress_streams: false, ..config() };
             let options = ClusterOptions::new("", key, "-profile lan", config);
             let node = Node::start("rust", &options).await;
-            let mut partner = Partner::start("go", &options.flags).await;
+            let mut partner = GoNode::start("go", &options.flags).await;
             node.cluster.join(&[&partner.addr.to_string()]).await.unwrap();
             let peer = node.cluster.peer(&node.cluster.view().get("go").unwrap().id).unwrap();
             let refused = peer.send_bytes(vec![b'x'; longest + 1].into()).err();
@@ -355,7 +355,7 @@ fn the_longest_message_arrives_and_a_longer_one_is_refused() {
 }
 
 #[test]
-fn a_joiner_is_let_in_where_members_of_another_version_are_gone() {
+fn departed_members_with_an_incompatible_version_do_not_block_a_join() {
     run_interop(async {
         // The old Go nodes use delegate protocol 1, which the Rust node supports but the joining node does
         // not.
@@ -365,7 +365,7 @@ fn a_joiner_is_let_in_where_members_of_another_version_are_gone() {
         let node = Node::start("rust", &options).await;
         let old = [&options.flags[..], &["-delegate-protocol".into(), "1".into()]].concat();
         let [mut leaves, mut crashes] =
-            [Partner::start("leaves", &old).await, Partner::start("crashes", &old).await];
+            [GoNode::start("leaves", &old).await, GoNode::start("crashes", &old).await];
         for partner in [&mut leaves, &mut crashes] {
             partner.tell(&format!("join {}", node.addr())).await;
         }
@@ -379,7 +379,7 @@ fn a_joiner_is_let_in_where_members_of_another_version_are_gone() {
                 state => state == Some(MemberState::Dead),
             })
             .await;
-            let mut joiner = Partner::start(name, &options.flags).await;
+            let mut joiner = GoNode::start(name, &options.flags).await;
             joiner.tell(&format!("join {}", node.addr())).await;
             sees(&mut joiner, |seen| seen.len() == 2).await;
             joiner.tell("leave").await;
@@ -388,7 +388,7 @@ fn a_joiner_is_let_in_where_members_of_another_version_are_gone() {
 }
 
 #[test]
-fn a_change_of_keys_under_traffic_loses_nobody() {
+fn key_rotation_under_traffic_loses_no_member() {
     run_interop(async {
         let options = ClusterOptions::new("", 16, "", config());
         let (ours, mut theirs) = meet(&options).await;
@@ -413,7 +413,7 @@ fn a_change_of_keys_under_traffic_loses_nobody() {
                 let text = format!("b:{word} {turn}");
                 ours[0].cluster.broadcast_bytes(Broadcast::new(text.clone())).unwrap();
                 for partner in &mut theirs {
-                    partner.hears(&text).await;
+                    partner.wait_for_message(&text).await;
                 }
                 sleep(5 * config().probe_interval).await;
             }
@@ -440,14 +440,14 @@ fn a_minute_of_joins_and_leaves_ends_in_agreement() {
             let node = Node::start(&rust, &options).await;
             node.cluster.join(&[&theirs[0].addr.to_string()]).await.unwrap();
             ours.push(node);
-            let mut partner = Partner::start(&go, &options.flags).await;
+            let mut partner = GoNode::start(&go, &options.flags).await;
             partner.tell(&format!("join {}", ours[0].addr())).await;
             theirs.push(partner);
             // The first node of each implementation stays. In every second round, the departing nodes crash
             // instead of leaving.
             let (node, mut partner) = (ours.remove(1), theirs.remove(1));
             if round % 2 == 0 {
-                node.cluster.leave(SOON).await.unwrap();
+                node.cluster.leave(TIMEOUT).await.unwrap();
                 partner.tell("leave").await;
             }
             node.cluster.shutdown().await;

@@ -82,7 +82,7 @@ fn all_agents() -> impl Iterator<Item = usize> {
 
 #[test]
 #[ignore = "requires the released programs, which tests/released/run builds"]
-fn released_agents_and_todays_stay_one_cluster_through_upgrades() {
+fn released_and_current_agents_stay_one_cluster_through_upgrades() {
     let released = VERSIONS.map(|version| released("agent", version));
     let (agents, dir) = (Agents::default(), Directory::new());
     let mut mixed = Mixed { agents, released, old: RELEASED.into(), dir };

@@ -149,13 +149,13 @@ impl Mixed {
 
 #[test]
 #[ignore = "requires the released programs, which tests/released/run builds"]
-fn released_registries_and_todays_agree_through_upgrades() {
+fn registries_of_0_1_1_and_current_code_agree_through_upgrades() {
     agree_through_upgrades("0.1.1");
 }
 
 #[test]
 #[ignore = "requires the released programs, which tests/released/run builds"]
-fn registries_of_0_1_2_and_todays_agree_through_upgrades() {
+fn registries_of_0_1_2_and_current_code_agree_through_upgrades() {
     agree_through_upgrades("0.1.2");
 }
 

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 pub use memberlist_full_tests::process::Process;
 
 /// Timeout for an expected event, long enough for a slow machine.
-pub const SOON: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns whether tests may start third-party programs. If not, prints the reason once.
 pub fn allowed() -> bool {
@@ -65,7 +65,7 @@ fn program() -> &'static PathBuf {
 }
 
 /// A node of HashiCorp's memberlist.
-pub struct Partner {
+pub struct GoNode {
     process: Process,
     lines: mpsc::UnboundedReceiver<String>,
     /// The node's name.
@@ -76,7 +76,7 @@ pub struct Partner {
     pub events: Vec<Value>,
 }
 
-impl Partner {
+impl GoNode {
     /// Starts a node on loopback with additional flags.
     ///
     /// # Panics
@@ -95,7 +95,7 @@ impl Partner {
     }
 
     async fn next(&mut self) -> Option<Value> {
-        let line = timeout(SOON, self.lines.recv()).await.ok()??;
+        let line = timeout(TIMEOUT, self.lines.recv()).await.ok()??;
         Some(serde_json::from_str(&line).unwrap_or_else(|_| panic!("invalid JSON: {line}")))
     }
 
@@ -120,7 +120,7 @@ impl Partner {
     }
 
     /// Waits until the node has received a user message with this text.
-    pub async fn hears(&mut self, text: &str) {
+    pub async fn wait_for_message(&mut self, text: &str) {
         self.wait(&format!("receives {text:?}"), |event| event["text"] == text).await;
     }
 

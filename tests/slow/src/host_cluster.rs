@@ -46,7 +46,7 @@ pub fn serf(network: &Network, host: usize) -> Command {
 fn start(mut command: Command, host: usize, lines: &Sender<Line>) -> Process {
     let hear = || {
         let lines = lines.clone();
-        move |line| lines.send(Line { host, at: Instant::now(), what: What::read(line) }).is_ok()
+        move |line| lines.send(Line { host, at: Instant::now(), what: Output::read(line) }).is_ok()
     };
     let mut agent = Process::reading(command.stderr(Stdio::piped()), hear());
     read_lines(agent.stderr.take().unwrap(), hear());
@@ -60,33 +60,33 @@ pub fn name(host: usize) -> String {
 struct Line {
     host: usize,
     at: Instant,
-    what: What,
+    what: Output,
 }
 
-enum What {
+enum Output {
     /// An event.
-    Said(Value),
+    Event(Value),
     /// A log line.
-    Logged(String),
+    Log(String),
 }
 
-impl What {
+impl Output {
     /// Parses an output line. Events in Serf's log are converted to the format of the `agent` example.
     fn read(line: String) -> Self {
         if let Ok(said) = serde_json::from_str(&line) {
-            return Self::Said(said);
+            return Self::Event(said);
         }
         let event = |serfs: &str, ours: &str| {
             let (member, addr) = line.split_once(serfs)?.1.split_once(' ')?;
-            Some(Self::Said(json!({ "event": ours, "member": member, "detail": addr })))
+            Some(Self::Event(json!({ "event": ours, "member": member, "detail": addr })))
         };
         let said = event("serf: EventMemberJoin: ", "joined");
-        said.or_else(|| event("serf: EventMemberFailed: ", "dead")).unwrap_or(Self::Logged(line))
+        said.or_else(|| event("serf: EventMemberFailed: ", "dead")).unwrap_or(Self::Log(line))
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Held {
+pub enum SeenAs {
     /// The member is alive.
     Alive,
     /// The member is suspected or unreachable.
@@ -105,7 +105,7 @@ pub struct Cluster {
     start: Instant,
     history: Vec<Line>,
     /// The state of each member, by name, in the view of each host.
-    held: BTreeMap<(usize, String), Held>,
+    held: BTreeMap<(usize, String), SeenAs>,
 }
 
 impl Cluster {
@@ -148,7 +148,7 @@ impl Cluster {
         self.all().filter(move |other| *other != host)
     }
 
-    pub fn hold(&self, who: impl IntoIterator<Item = usize>, whom: usize, held: Held) -> bool {
+    pub fn hold(&self, who: impl IntoIterator<Item = usize>, whom: usize, held: SeenAs) -> bool {
         let name = name(whom);
         who.into_iter()
             .filter(|who| *who != whom)
@@ -157,7 +157,7 @@ impl Cluster {
 
     /// Returns whether every agent considers all its peers alive.
     pub fn agree(&self) -> bool {
-        self.all().all(|host| self.hold(self.all(), host, Held::Alive))
+        self.all().all(|host| self.hold(self.all(), host, SeenAs::Alive))
     }
 
     /// Runs a `tests/netns` command.
@@ -184,7 +184,7 @@ impl Cluster {
     }
 
     /// Makes each host broadcast a burst of lines, so that packets are full.
-    pub fn say_at_once(&mut self, hosts: &[usize], lines: usize) {
+    pub fn broadcast_burst(&mut self, hosts: &[usize], lines: usize) {
         for host in hosts {
             let all = format!("this is host {host}, which has much to say\n").repeat(lines);
             self.agents[host - 1].input().write_all(all.as_bytes()).unwrap();
@@ -194,16 +194,16 @@ impl Cluster {
     /// Returns whether any host in `who` has received a broadcast from host `whom` since history position
     /// `from`.
     pub fn heard(&self, from: usize, who: impl IntoIterator<Item = usize>, whom: usize) -> bool {
-        who.into_iter().any(|who| self.lines_heard(from, who, whom) > 0)
+        who.into_iter().any(|who| self.lines_received(from, who, whom) > 0)
     }
 
     /// Returns the number of broadcasts that host `who` has received from host `whom` since history position
     /// `from`.
-    pub fn lines_heard(&self, from: usize, who: usize, whom: usize) -> usize {
+    pub fn lines_received(&self, from: usize, who: usize, whom: usize) -> usize {
         let whom = name(whom);
         let heard = |line: &&Line| match &line.what {
-            What::Said(said) => line.host == who && said["event"] == "broadcast" && said["from"] == *whom,
-            What::Logged(_) => false,
+            Output::Event(said) => line.host == who && said["event"] == "broadcast" && said["from"] == *whom,
+            Output::Log(_) => false,
         };
         self.history[from..].iter().filter(heard).count()
     }
@@ -211,8 +211,8 @@ impl Cluster {
     /// Returns whether a line in the host's log contains all of `words`.
     pub fn logged(&self, host: usize, words: &[&str]) -> bool {
         self.history.iter().any(|line| match &line.what {
-            What::Logged(text) => line.host == host && words.iter().all(|word| text.contains(word)),
-            What::Said(_) => false,
+            Output::Log(text) => line.host == host && words.iter().all(|word| text.contains(word)),
+            Output::Event(_) => false,
         })
     }
 
@@ -221,7 +221,11 @@ impl Cluster {
         let start = Instant::now();
         let deadline = start + within;
         while !holds(self) {
-            assert!(self.hear(deadline), "timed out after {within:?} waiting until {what}:\n{}", self.told());
+            assert!(
+                self.hear(deadline),
+                "timed out after {within:?} waiting until {what}:\n{}",
+                self.format_history()
+            );
         }
         eprintln!(
             "{:7.2} s  {what}: after {:.2?} of at most {within:.2?}",
@@ -247,13 +251,13 @@ impl Cluster {
         let Ok(line) = self.lines.recv_timeout(deadline.saturating_duration_since(Instant::now())) else {
             return false;
         };
-        if let What::Said(said) = &line.what {
+        if let Output::Event(said) = &line.what {
             let held = match said["event"].as_str().unwrap_or_default() {
-                "joined" | "refuted" => Some(Held::Alive),
+                "joined" | "refuted" => Some(SeenAs::Alive),
                 // Without a member, the event means that the agent itself is unreachable.
                 "unreachable" if said["member"].is_null() => None,
-                "suspected" | "unreachable" => Some(Held::Suspect),
-                "dead" => Some(Held::Dead),
+                "suspected" | "unreachable" => Some(SeenAs::Suspect),
+                "dead" => Some(SeenAs::Dead),
                 // Member lists are long and not needed here.
                 "members" => return true,
                 // A snapshot means that events were lost, so the tracked states may be wrong.
@@ -283,7 +287,7 @@ impl Cluster {
 
     fn events(&self, from: usize, kind: &str) -> impl Iterator<Item = (&Line, &Value)> {
         self.history[from..].iter().filter_map(move |line| match &line.what {
-            What::Said(said) if said["event"] == kind => Some((line, said)),
+            Output::Event(said) if said["event"] == kind => Some((line, said)),
             _ => None,
         })
     }
@@ -295,13 +299,13 @@ impl Cluster {
     }
 
     /// Formats the whole history for an assertion message.
-    pub fn told(&self) -> String {
+    pub fn format_history(&self) -> String {
         let mut text = String::new();
         for line in &self.history {
             let at = line.at.saturating_duration_since(self.start).as_secs_f64();
             let _ = match &line.what {
-                What::Said(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
-                What::Logged(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
+                Output::Event(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
+                Output::Log(said) => writeln!(text, "{at:7.2} s  {}: {said}", line.host),
             };
         }
         text

@@ -1,11 +1,18 @@
-//! The cast: the messages of tens of thousands of members to one node. They share one table, so each costs a record.
+//! Generates the messages that tens of thousands of simulated peers send to one node. The peers share one
+//! membership table, so each peer costs only one record.
 //!
-//! What all members send to random others, each receives as well. So the node gets a ping in each probe interval,
-//! a packet of gossip as often as a member sends one, each update as often as a member repeats it, and an exchange
-//! for each of its own. An update arrives after the rounds that gossip takes to reach most members.
+//! Members choose their targets at random, so on average each member receives as much as it sends. The node
+//! therefore receives:
 //!
-//! The node is a member like any other, so the partner of an exchange has missed as many restarts as the node has,
-//! drawn by lot. Members that have missed one accuse the former instance when they probe it.
+//! - one ping per probe interval,
+//! - gossip packets at the rate at which a member sends them,
+//! - each update as many times as a member retransmits it, and
+//! - one push/pull for each push/pull that the node starts.
+//!
+//! An update arrives after the number of rounds that gossip needs to reach most members.
+//!
+//! The node is a typical member, so a push/pull partner has missed as many restarts as the node, chosen at
+//! random. A peer that has missed a restart suspects the previous instance when probing it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -31,7 +38,7 @@ const NO_ANSWER: Evidence = Evidence::NoAnswer { direct: true, helpers: 3, nacks
 
 const FIRST_HOST: Ipv4Addr = Ipv4Addr::new(127, 1, 0, 1);
 
-/// The name of a member, as long as those of real hosts.
+/// Returns a member's name, which is as long as a typical host name.
 pub(super) fn name(i: usize) -> String {
     format!("worker-eu-1a-{i:06}")
 }
@@ -39,28 +46,30 @@ pub(super) fn name(i: usize) -> String {
 /// An update on its way to the node.
 struct Update {
     message: Message,
-    /// The number of packets that are still to have it.
+    /// The number of packets that must still carry the update.
     copies: u32,
 }
 
-pub(super) struct Cast {
+pub(super) struct SimulatedPeers {
     table: Members,
     state: OwnState,
-    /// The updates that have yet to arrive, by their time and a random number, and those that arrive.
+    /// Future updates, keyed by arrival time and a random number (`coming`), and updates that are being
+    /// delivered (`updates`).
     coming: BTreeMap<(Instant, u64), Update>,
     updates: Vec<Update>,
-    /// The former records of the members that have restarted, and the new instances that the node has not got.
+    /// The previous records of restarted members (`former`), and the new instances that the node has not yet
+    /// received (`untold`).
     former: Vec<Arc<Member>>,
     untold: BTreeSet<NodeId>,
-    /// The member that goes next, and the number of the next one that joins.
+    /// The member that departs next, and the number of the next member to join.
     guest: Option<Member>,
     next: usize,
     pub(super) rng: Xoshiro256PlusPlus,
 }
 
-impl Cast {
-    /// A cast of `count` members and `gone` that have left, all with this port, each at an address of loopback of its
-    /// own.
+impl SimulatedPeers {
+    /// Creates `count` live members and `gone` members that have left. Each member has its own loopback
+    /// address and the given port.
     pub(super) fn new(config: &Config, count: usize, gone: usize, port: u16) -> Self {
         let (mut rng, now) = (Xoshiro256PlusPlus::seed_from_u64(0), Instant::now());
         let mut table = Members::new(Arc::new(config.clone()), member(config, 0, port, &mut rng), 0);
@@ -89,30 +98,34 @@ impl Cast {
         self.table.local()
     }
 
-    /// The record of the real node, once it has joined.
+    /// Returns the record of the real node, once it has joined.
     pub(super) fn subject(&self) -> Option<Arc<Member>> {
         self.table.members().get(subject::NAME).cloned()
     }
 
-    /// The member with that number, in any state.
+    /// Returns the member with number `i`, in any state.
     pub(super) fn numbered(&self, i: usize) -> Option<Arc<Member>> {
         self.table.members().get(&name(i)).cloned()
     }
 
-    /// The member whose host has that address.
+    /// Returns the member with the given IP address.
     pub(super) fn at(&self, ip: Ipv4Addr) -> Option<Arc<Member>> {
         self.numbered(ip.to_bits().checked_sub(FIRST_HOST.to_bits())? as usize)
     }
 
-    /// A random member of the cast.
-    pub(super) fn anybody(&mut self) -> Arc<Member> {
-        let is_played =
+    /// Returns a random live simulated member.
+    pub(super) fn random_member(&mut self) -> Arc<Member> {
+        let is_simulated =
             |member: &Member| member.state == MemberState::Alive && member.name() != subject::NAME;
-        self.table.members().sample(1, &mut self.rng, is_played).pop().unwrap_or(self.table.local().clone())
+        self.table
+            .members()
+            .sample(1, &mut self.rng, is_simulated)
+            .pop()
+            .unwrap_or(self.table.local().clone())
     }
 
-    /// The time that an update takes to most members: each that has it tells some others in its next round,
-    /// which is half a round away.
+    /// Returns the time that an update takes to reach most members. Each informed member forwards the update
+    /// in its next gossip round, which is half an interval away on average.
     pub(super) fn spread(&self) -> Duration {
         let rounds = (self.present() as f64).log(1.0 + self.config().gossip_nodes as f64);
         self.config().gossip_round().mul_f64(rounds / 2.0)
@@ -132,15 +145,15 @@ impl Cast {
         self.announce(message, Duration::ZERO);
     }
 
-    /// Lets a member's host fall silent: two members accuse it, and one declares it dead.
+    /// Simulates an unresponsive host: two members suspect the member, then one declares it dead.
     fn crash(&mut self, member: &Member) {
         let (id, incarnation) = (member.id.clone(), member.incarnation);
-        let [by, other] = [(); 2].map(|()| self.anybody().id.shared_name().clone());
+        let [by, other] = [(); 2].map(|()| self.random_member().id.shared_name().clone());
         for from in [by.clone(), other.clone()] {
             let suspect = Suspect { id: id.clone(), incarnation, from, evidence: NO_ANSWER };
             self.announce(Message::Suspect(suspect), Duration::ZERO);
         }
-        // A table believes no verdict but its own.
+        // A table accepts only its own node's death declarations.
         let from = self.first().id.shared_name().clone();
         let dead = Dead { id, incarnation, from, by, confirmed_by: vec![other], evidence: NO_ANSWER };
         self.announce(Message::Dead(dead), self.config().frozen_host_limit.unwrap_or_default());
@@ -155,33 +168,33 @@ impl Cast {
         }
     }
 
-    /// Lets the probes of one interval find former instances. Only members that have missed the restart accuse one,
-    /// or pass an accusation on.
+    /// Simulates one interval's probes of the previous instances. Only members that have missed a restart
+    /// raise or forward a suspicion.
     pub(super) fn accuse_former(&mut self) {
         let missed = self.missed();
         let copies = (f64::from(self.config().retransmit_limit(self.present())) * missed).ceil() as u32;
         for former in self.former.clone() {
             if self.rng.random_bool(missed) {
-                let (id, from) = (former.id.clone(), self.anybody().id.shared_name().clone());
+                let (id, from) = (former.id.clone(), self.random_member().id.shared_name().clone());
                 let suspect = Suspect { id, incarnation: former.incarnation, from, evidence: NO_ANSWER };
                 self.gossip(Message::Suspect(suspect), copies, Duration::ZERO);
             }
         }
     }
 
-    /// The share of the restarts that the node has missed.
+    /// Returns the fraction of restarts that the node has missed.
     fn missed(&self) -> f64 {
         self.untold.len() as f64 / self.former.len().max(1) as f64
     }
 
-    /// A new instance of a member, which has outbid its former one.
+    /// Returns a new instance of a member, with a higher incarnation than the previous instance.
     fn successor(&mut self, i: usize) -> Alive {
         let mut new = member(self.table.config(), i, self.first().addr.port(), &mut self.rng);
         new.incarnation = self.table.members().get(new.name()).map_or(1, |former| former.incarnation + 1);
         Alive::of(&new)
     }
 
-    /// Restarts a member, and returns it and the state with which it joins.
+    /// Restarts a member, and returns the member and its join state.
     pub(super) fn joiner(&mut self, i: usize) -> (Member, Bytes) {
         let alive = self.successor(i);
         self.enter(&Message::Alive(alive.clone()));
@@ -192,7 +205,7 @@ impl Cast {
         )
     }
 
-    /// Enters an update into the table, and lets its gossip begin after `delay`.
+    /// Applies an update to the table, and starts gossiping the update after `delay`.
     fn announce(&mut self, message: Message, delay: Duration) {
         if !matches!(message, Message::Suspect(_)) {
             self.enter(&message);
@@ -200,7 +213,7 @@ impl Cast {
         self.gossip(message, self.config().retransmit_limit(self.present()), delay);
     }
 
-    /// Takes in what the node says of itself.
+    /// Applies the real node's updates about itself, and ignores all other messages.
     pub(super) fn hear(&mut self, message: &Message) {
         match message {
             Message::Alive(Alive { id, .. }) | Message::Dead(Dead { id, .. })
@@ -224,7 +237,7 @@ impl Cast {
         }
     }
 
-    /// The answer to a ping, if its target runs.
+    /// Returns the ack for a ping, if the target is running.
     pub(super) fn ack(&self, seq: u32, target: &NodeId) -> Option<Message> {
         let member = self.table.members().get(target.name());
         member.filter(|member| member.state.is_present() && member.id.answers_to(target))?;
@@ -232,12 +245,13 @@ impl Cast {
         Some(Message::Ack(Ack { seq, payload: Bytes::new(), digest }))
     }
 
-    /// A ping of the node by a member.
+    /// Returns a ping from a member to the real node.
     pub(super) fn ping(&mut self, by: &Member, subject: &Member) -> Message {
         Message::Ping(Ping { seq: self.rng.random(), target: subject.id.clone(), from: by.id.clone() })
     }
 
-    /// Fills a packet with updates. Each sender has others in its queue, so where not all fit they are drawn by lot.
+    /// Fills a packet with updates. If not all updates fit, they are chosen at random, because each sender
+    /// would have a different queue.
     pub(super) fn fill(&mut self, packer: &mut Packer<'_>, is_lost: bool) {
         let now = Instant::now();
         while let Some(update) = self.coming.first_entry().filter(|update| update.key().0 <= now) {
@@ -258,13 +272,13 @@ impl Cast {
         self.updates.append(&mut sent);
     }
 
-    /// Lets an update arrive in that many packets, if its gossip begins after `delay`.
+    /// Schedules an update to arrive in `copies` packets, with gossip starting after `delay`.
     fn gossip(&mut self, message: Message, copies: u32, delay: Duration) {
         self.coming
             .insert((Instant::now() + delay + self.spread(), self.rng.random()), Update { message, copies });
     }
 
-    /// The view of the partner of an exchange.
+    /// Returns the view of a push/pull partner.
     pub(super) fn partner(&mut self) -> View {
         let (mut members, missed) = (self.table.members().clone(), self.missed());
         for former in &self.former {
@@ -275,9 +289,9 @@ impl Cast {
         View::new(0, self.table.local().clone(), members)
     }
 
-    /// A partner's answer to a state of the node.
+    /// Returns a partner's reply to a push/pull message from the node.
     pub(super) fn answer(&mut self, partner: &View, state: &State) -> Result<Vec<u8>, Error> {
-        self.hear(&Message::Alive(state.sender()?.ok_or("a state without its sender")?.alive));
+        self.hear(&Message::Alive(state.sender()?.ok_or("the state does not include its sender")?.alive));
         let (own, rest) = match state.question() {
             None if state.header.join => return Ok(self.history().into()),
             Some(Question::Known(known)) => (push_pull::rest(&self.table, known), Bytes::new()),
@@ -285,15 +299,16 @@ impl Cast {
                 (differences::wanted(partner, &[]), differences::compare(partner.members(), summary)?)
             }
             Some(Question::Wanted(names)) => (differences::wanted(partner, names), Bytes::new()),
-            // Only a small cluster sends it, which has no time to miss a restart.
+            // Only small clusters exchange full states, and they converge too quickly to miss a restart.
             None => (self.state.get(&self.table, false), Bytes::new()),
         };
         self.note_told(&own)?;
         Ok([&State::head(&own.header, rest.len())[..], &own.members, &rest].concat())
     }
 
-    /// The state for a joiner. A node ignores members that have left before it knew them, so these are alive first:
-    /// it then has the table of a node that has run for days.
+    /// Returns the state for a joining node. A node ignores departures of unknown members, so each departed
+    /// member is first listed as alive. The joining node then has the same table as a node that has run for
+    /// days.
     fn history(&self) -> Bytes {
         let (first, members) = (self.first(), self.table.members());
         let left = members.iter().filter(|member| member.state == MemberState::Left);
@@ -304,13 +319,13 @@ impl Cast {
         State::encode(header(&Alive::of(first), false), all.into_iter(), &[])
     }
 
-    /// The first state of a partner that dials the node for an exchange of differences.
+    /// Returns the first message of a partner that starts a differential push/pull with the node.
     pub(super) fn summary(partner: &View) -> Vec<u8> {
         let summary = Question::Summary(differences::summary(partner.members()));
         State::asking(differences::wanted(partner, &[]), summary, &[]).concat()
     }
 
-    /// Its second state, after the node's comparison.
+    /// Returns the partner's second message, in reply to the node's comparison.
     pub(super) fn differences(&mut self, partner: &View, comparison: &[u8]) -> Result<Vec<u8>, Error> {
         let (own, wanted) = differences::find(partner, comparison, &mut self.rng)?;
         self.note_told(&own)?;
@@ -333,12 +348,12 @@ fn header(sender: &Alive, join: bool) -> StateHeader {
     StateHeader { from, versions, join, tentative: false, members: 0, user_len: 0 }
 }
 
-/// Reads a state; a refusal is an error.
+/// Decodes a state, treating a refusal as an error.
 pub(super) fn decode(bytes: Bytes) -> Result<State, Error> {
     Ok(State::decode(bytes, "")?.map_err(|refusal| refusal.to_string())?)
 }
 
-/// A new instance of the member with that number.
+/// Returns a new instance of the member with number `i`.
 fn member(config: &Config, i: usize, port: u16, rng: &mut Xoshiro256PlusPlus) -> Member {
     let addr = SocketAddr::from((Ipv4Addr::from_bits(FIRST_HOST.to_bits() + i as u32), port));
     let mut member = Member::new(NodeId::drawn(name(i), rng), addr, 1, Instant::now());

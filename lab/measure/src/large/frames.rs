@@ -1,4 +1,4 @@
-//! The frames of a stream, compressed and encrypted as a node does it.
+//! Stream framing with the same compression and encryption as a real node.
 
 use std::cell::RefCell;
 
@@ -12,14 +12,14 @@ use tokio::net::TcpStream;
 
 use crate::Error;
 
-/// The bit in a frame's length which says that it goes in compressed blocks.
+/// The bit in a frame's length field that marks the frame as compressed.
 const PACKED: u32 = 1 << 31;
 
 /// One end of a stream without a label.
 pub(super) struct Frames {
     stream: TcpStream,
     encryption: Option<StreamEncryption>,
-    /// The bytes that have been decrypted, and not read.
+    /// Decrypted bytes that have not been read yet.
     unread: BytesMut,
 }
 
@@ -39,7 +39,9 @@ impl Frames {
                 let share = KeyShare::read(this.read().await?[..].try_into()?);
                 this.encryption = codec.borrow_mut().seals().stream(b"", opening, share, StreamEnd::Dialled);
             }
-            StreamPreamble::HashiCorp => return Err("the cast speaks the native wire".into()),
+            StreamPreamble::HashiCorp => {
+                return Err("simulated peers support only the native wire format".into());
+            }
         }
         this.write_bytes(&[StreamKind::PushPull.byte()]).await?;
         Ok(this)
@@ -52,7 +54,7 @@ impl Frames {
         run: u64,
     ) -> Result<(Self, StreamKind), Error> {
         let mut this = Self { stream, encryption: None, unread: BytesMut::new() };
-        // The wire, and the flags.
+        // Skip the wire format byte and the flags.
         this.read_bytes(2).await?;
         if codec.borrow().seals_out() {
             let opening = Opening::read(this.read_bytes(SEAL_HEAD).await?[..].try_into()?);

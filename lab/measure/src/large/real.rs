@@ -1,4 +1,4 @@
-//! Real nodes in this process around the one that is measured.
+//! Real peers for the measured node, running in this process.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -10,8 +10,8 @@ use actix_memberlist::{Broadcast, Cluster, Config, Until};
 use futures_util::future::try_join_all;
 
 use super::subject::{Subject, payload};
-use super::{Others, cast};
-use crate::{Access, Error, Options, PATIENCE};
+use super::{Peers, cast};
+use crate::{Access, Error, Options, TIMEOUT};
 
 const ANY_PORT: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
 
@@ -20,7 +20,7 @@ pub(super) struct Nodes {
     access: Access,
     arbiter: ArbiterHandle,
     nodes: RefCell<Vec<Cluster>>,
-    /// The member that goes next, and the number of the next one that joins.
+    /// The member that departs next, and the number of the next member to join.
     guest: Cell<Option<Cluster>>,
     next: Cell<usize>,
     /// The number of the member that broadcasts next.
@@ -28,7 +28,7 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    /// Starts all members but one, and waits until their joins are gossiped.
+    /// Starts all members except the measured node, and waits until their joins have been gossiped.
     pub(super) async fn start(options: &Options) -> Result<Self, Error> {
         crate::raise_open_files(options.members);
         let (config, arbiter, count) = (options.config.clone(), Arbiter::new().handle(), options.members - 1);
@@ -38,7 +38,7 @@ impl Nodes {
         let first = this.node(0, ANY_PORT).await?;
         this.nodes.borrow_mut().push(first);
         let others = try_join_all((1..count).map(|i| this.node(i, ANY_PORT))).await?;
-        try_join_all(others.iter().map(|node| node.ready(Until::Members(count), PATIENCE))).await?;
+        try_join_all(others.iter().map(|node| node.ready(Until::Members(count), TIMEOUT))).await?;
         while others.iter().any(|node| node.metrics().broadcasts_queued > 0) {
             sleep(Duration::from_millis(500)).await;
         }
@@ -54,7 +54,7 @@ impl Nodes {
     }
 }
 
-impl Others for Nodes {
+impl Peers for Nodes {
     fn seed(&self) -> String {
         self.nodes.borrow()[0].view().local().addr.to_string()
     }
@@ -63,7 +63,7 @@ impl Others for Nodes {
         match self.guest.take() {
             Some(guest) if !self.next.get().is_multiple_of(2) => guest.shutdown().await,
             Some(guest) => drop(actix::spawn(async move {
-                let _ = guest.leave(PATIENCE).await;
+                let _ = guest.leave(TIMEOUT).await;
                 guest.shutdown().await;
             })),
             None => self.guest.set(Some(self.node(self.next.replace(self.next.get() + 1), ANY_PORT).await?)),

@@ -1,4 +1,5 @@
-//! The sockets of the [cast](super::cast). One for datagrams and one for streams serve all addresses of loopback.
+//! The sockets of the [simulated peers](super::cast). One UDP socket and one TCP listener serve all loopback
+//! addresses.
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
@@ -28,31 +29,31 @@ use tokio::io::Interest;
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::Notify;
 
-use super::Others;
-use super::cast::{Cast, decode};
+use super::Peers;
+use super::cast::{SimulatedPeers, decode};
 use super::frames::Frames;
 use super::subject::{Subject, payload};
-use crate::{Error, Options, PATIENCE};
+use crate::{Error, Options, TIMEOUT};
 
-/// The members that join through the node at the same time: more than it has room for.
+/// The number of concurrent joins through the node, chosen to exceed the node's capacity.
 const JOINERS: usize = 300;
 
-pub(super) struct Stage {
-    cast: RefCell<Cast>,
+pub(super) struct Simulator {
+    cast: RefCell<SimulatedPeers>,
     datagrams: UdpSocket,
     streams: TcpListener,
     codec: RefCell<PacketCodec>,
     /// The probability that a datagram is lost, in each direction.
     loss: f64,
     has_churn: bool,
-    /// The id of the broadcast that was last given to the node, the time and the width of each part in which it has
-    /// relayed that, and the signal of the first.
+    /// The ID of the latest broadcast sent to the node, the send time and width of each segment that the node
+    /// has relayed for it, and a notification for the first segment.
     broadcast: Cell<u64>,
     parts: RefCell<Vec<(SystemTime, u64)>>,
     relayed: Notify,
 }
 
-/// A socket for all addresses of loopback, and for no other.
+/// Binds a socket to all loopback addresses and no other interface.
 fn bind(kind: Type, port: u16) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV4, kind, None)?;
     socket.bind_device(Some(b"lo"))?;
@@ -61,7 +62,7 @@ fn bind(kind: Type, port: u16) -> io::Result<Socket> {
     Ok(socket)
 }
 
-impl Stage {
+impl Simulator {
     pub(super) fn new(options: &Options) -> Result<Self, Error> {
         let streams = bind(Type::STREAM, 0)?;
         streams.listen(128)?;
@@ -72,7 +73,7 @@ impl Stage {
         socket::setsockopt(&datagrams, sockopt::ReceiveTimestampns, &true)?;
         let keys = options.access.key.as_ref().map(std::slice::from_ref);
         Ok(Self {
-            cast: RefCell::new(Cast::new(&options.config, options.members - 1, options.gone, port)),
+            cast: RefCell::new(SimulatedPeers::new(&options.config, options.members - 1, options.gone, port)),
             datagrams,
             streams,
             codec: RefCell::new(PacketCodec::new(
@@ -89,7 +90,7 @@ impl Stage {
         })
     }
 
-    /// Plays until something fails.
+    /// Runs the simulation until an error occurs.
     pub(super) async fn play(&self) -> Result<Infallible, Error> {
         let config = self.cast.borrow().config().clone();
         let mut probes = interval(config.probe_interval);
@@ -105,9 +106,9 @@ impl Stage {
                 Some(served) = exchanges.next() => served?,
                 _ = probes.tick() => {
                     self.cast.borrow_mut().accuse_former();
-                    self.send_from_anybody(true)?;
+                    self.send_from_random_member(true)?;
                 }
-                _ = gossip.tick() => self.send_from_anybody(false)?,
+                _ = gossip.tick() => self.send_from_random_member(false)?,
             }
         }
     }
@@ -116,7 +117,7 @@ impl Stage {
         self.cast.borrow_mut().rng.random_bool(self.loss)
     }
 
-    /// Reads a datagram, and returns its length, the address that it was sent to, and the time of that by the kernel.
+    /// Reads a datagram, and returns its length, destination address and kernel timestamp.
     fn receive(&self, buf: &mut [u8]) -> io::Result<(usize, Ipv4Addr, SystemTime)> {
         let mut control = nix::cmsg_space!(nix::libc::in_pktinfo, nix::libc::timespec);
         let (mut parts, fd) = ([IoSliceMut::new(buf)], self.datagrams.as_raw_fd());
@@ -133,10 +134,10 @@ impl Stage {
                 _ => {}
             }
         }
-        Ok((read.bytes, to.ok_or(io::Error::other("a datagram without its address"))?, at))
+        Ok((read.bytes, to.ok_or(io::Error::other("the datagram has no destination address"))?, at))
     }
 
-    /// Sends the node a member's packet, with a message and updates.
+    /// Sends the node a packet from a member, with an optional message and piggybacked updates.
     fn send(&self, from: &Member, first: Option<Message>) -> Result<(), Error> {
         self.send_packet(from, |packer, is_lost| {
             first.iter().for_each(|message| _ = packer.push(message));
@@ -144,7 +145,8 @@ impl Stage {
         })
     }
 
-    /// Sends the node a packet with what `fill` puts into it, which learns whether it will be lost.
+    /// Sends the node a packet built by `fill`. The second argument of `fill` is true if the packet will be
+    /// lost.
     fn send_packet(&self, from: &Member, fill: impl FnOnce(&mut Packer<'_>, bool)) -> Result<(), Error> {
         let Some(subject) = self.cast.borrow().subject() else { return Ok(()) };
         let (SocketAddr::V4(to), IpAddr::V4(host)) = (subject.addr, from.addr.ip()) else { return Ok(()) };
@@ -161,20 +163,20 @@ impl Stage {
         Ok(())
     }
 
-    fn send_from_anybody(&self, is_ping: bool) -> Result<(), Error> {
+    fn send_from_random_member(&self, is_ping: bool) -> Result<(), Error> {
         let mut cast = self.cast.borrow_mut();
-        let (Some(subject), sender) = (cast.subject(), cast.anybody()) else { return Ok(()) };
+        let (Some(subject), sender) = (cast.subject(), cast.random_member()) else { return Ok(()) };
         let ping = is_ping.then(|| cast.ping(&sender, &subject));
         drop(cast);
         self.send(&sender, ping)
     }
 
-    /// Lets the member at the address `to` answer a packet of the node.
+    /// Handles a packet from the node as the member at address `to`.
     fn answer(&self, packet: &mut [u8], to: Ipv4Addr, at: SystemTime) -> Result<(), Error> {
         let member = self.cast.borrow().at(to).filter(|member| member.state.is_present());
         let Some(member) = member.filter(|_| !self.is_lost()) else { return Ok(()) };
         let body = match self.codec.borrow_mut().unwrap(member.id.run(), packet, |_| {}) {
-            // It is for a former instance.
+            // The packet is addressed to a previous instance.
             Err(WireError::Seal) => return Ok(()),
             unwrapped => unwrapped?.body.to_vec(),
         };
@@ -212,15 +214,15 @@ impl Stage {
         }
     }
 
-    /// Serves a connection of the node: a ping, or an exchange.
+    /// Serves a connection from the node, which carries a ping or a push/pull.
     async fn serve(&self, stream: TcpStream) -> Result<(), Error> {
         let run = self.cast.borrow().first().id.run();
-        // A probe may only ask whether the host takes a connection.
+        // A probe may only check that the host accepts connections.
         let Ok((mut frames, kind)) = Frames::accept(stream, &self.codec, run).await else { return Ok(()) };
         let Ok(frame) = frames.read().await else { return Ok(()) };
         if kind != StreamKind::PushPull {
             if let Some(ack) = native::decode(&frame).ok().and_then(|ping| self.hear(&ping)) {
-                // It may have had its answer in a datagram meanwhile.
+                // The node may already have received the ack over UDP and closed the connection.
                 let _ = frames.write(&native::encoded(&ack, usize::MAX)?).await;
             }
             return Ok(());
@@ -228,7 +230,7 @@ impl Stage {
         let (state, partner) = (decode(frame)?, self.cast.borrow_mut().partner());
         let answer = self.cast.borrow_mut().answer(&partner, &state)?;
         frames.write(&answer).await?;
-        // For each regular exchange of the node, a member begins one with it.
+        // For each periodic push/pull that the node starts, a peer starts one with the node.
         match state.question() {
             Some(Question::Summary(_)) => {
                 let state = decode(frames.read().await?)?;
@@ -243,20 +245,22 @@ impl Stage {
 
     async fn exchange_differences(&self) -> Result<(), Error> {
         let partner = self.cast.borrow_mut().partner();
-        let Some((mut frames, compared)) = self.dial(partner.local(), &Cast::summary(&partner)).await? else {
+        let Some((mut frames, compared)) =
+            self.dial(partner.local(), &SimulatedPeers::summary(&partner)).await?
+        else {
             return Ok(());
         };
         let state = self.cast.borrow_mut().differences(&partner, &decode(compared)?.user)?;
         frames.write(&state).await?;
-        // The node may have no room for a long answer.
+        // The node may lack the capacity for a large reply.
         drop(frames.read().await);
         Ok(())
     }
 
-    /// Sends the node a member's state. Returns the stream and the answer, unless the node has no room for that or
-    /// has ended.
+    /// Sends a member's state to the node. Returns the stream and the reply, or `None` if the node is at
+    /// capacity or has stopped.
     async fn dial(&self, from: &Member, state: &[u8]) -> Result<Option<(Frames, Bytes)>, Error> {
-        let to = self.cast.borrow().subject().ok_or("it is no member")?.addr;
+        let to = self.cast.borrow().subject().ok_or("the measured node has not joined")?.addr;
         let socket = TcpSocket::new_v4()?;
         socket.bind((from.addr.ip(), 0).into())?;
         let exchange = async {
@@ -267,8 +271,10 @@ impl Stage {
         Ok(exchange.await.ok())
     }
 
-    /// Gives the node a new broadcast for a segment of that width around it, after a change of the members: on a real
-    /// way each hop is another node, which has not relayed anything since the last change.
+    /// Sends the node a new broadcast to relay to a ring segment of the given width around the node.
+    ///
+    /// With churn, the membership changes first. In a real cluster each hop is a different node, which has
+    /// not relayed anything since the last change.
     async fn relay(&self, width: u64) -> Result<SystemTime, Error> {
         if self.has_churn {
             self.cast.borrow_mut().churn();
@@ -276,8 +282,8 @@ impl Stage {
         let spread = self.cast.borrow().spread();
         sleep(spread + Duration::from_millis(300)).await;
         let subject = self.cast.borrow().subject();
-        let origin = self.cast.borrow_mut().anybody();
-        let place = ring::place(&subject.ok_or("it is no member")?.id);
+        let origin = self.cast.borrow_mut().random_member();
+        let place = ring::place(&subject.ok_or("the measured node has not joined")?.id);
         let segment = Segment { first: place.wrapping_sub(width / 2), last: place.wrapping_add(width / 2) };
         self.broadcast.set(self.broadcast.get() + 1);
         let broadcast = UserBroadcast {
@@ -294,7 +300,7 @@ impl Stage {
     }
 }
 
-impl Others for Stage {
+impl Peers for Simulator {
     fn seed(&self) -> String {
         self.cast.borrow().first().addr.to_string()
     }
@@ -322,9 +328,10 @@ impl Others for Stage {
         Ok(())
     }
 
-    /// The node does each hop of the way itself, from the whole ring down to one member. A hop ends when it sends the
-    /// middle one of its parts, and its next segment is as wide as that. A hop that is lost is repeated, and only the
-    /// repetition counts.
+    /// Measures a broadcast by making the node perform every hop, from the whole ring down to one member.
+    ///
+    /// A hop ends when the node sends its middle subsegment, whose width is used for the next hop. A lost hop
+    /// is retried, and only the retry is timed.
     async fn broadcast(&self, subject: &Subject) -> Result<Duration, Error> {
         let (mut time, mut width) = (Duration::ZERO, u64::MAX - 2);
         let gap = u64::MAX / self.cast.borrow().present() as u64;
@@ -348,21 +355,21 @@ impl Others for Stage {
                 return Ok(time + last?);
             }
         }
-        Err("the node relays no broadcast".into())
+        Err("the node did not relay the broadcast".into())
     }
 
     async fn join(&self, count: usize) -> Result<Option<Duration>, Error> {
         let join = async |i| {
             let (joiner, state) = self.cast.borrow_mut().joiner(i);
             let start = Instant::now();
-            // A seed without room closes the stream, and a joiner tries again.
-            while start.elapsed() < 5 * PATIENCE {
+            // A seed at capacity closes the stream, and the joining node retries.
+            while start.elapsed() < 5 * TIMEOUT {
                 if let Some((_, answer)) = self.dial(&joiner, &state).await? {
                     return State::begin(answer)?.map(drop).map_err(|refusal| refusal.to_string().into());
                 }
                 sleep(Duration::from_millis(100)).await;
             }
-            Err(Error::from("the node answers no joiner"))
+            Err(Error::from("timed out joining through the node"))
         };
         let start = Instant::now();
         stream::iter(1..=count).map(join).buffer_unordered(JOINERS).try_collect::<()>().await?;

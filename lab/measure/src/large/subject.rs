@@ -1,4 +1,5 @@
-//! The node that is measured: its process, and the handle of that. It answers each line with a line of JSON.
+//! The measured node's process, and a handle to that process. The process answers each input line with a line
+//! of JSON.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::sync::Mutex;
 
-use crate::{Error, Options, PATIENCE};
+use crate::{Error, Options, TIMEOUT};
 
 /// The name of the workload that the node's process runs.
 pub(crate) const WORKLOAD: &str = "subject";
@@ -24,26 +25,26 @@ pub(crate) const WORKLOAD: &str = "subject";
 /// The name of the node.
 pub(super) const NAME: &str = "subject";
 
-/// The figures of the node since its start.
+/// The node's statistics since startup.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Report {
     pub(super) cpu: Duration,
     pub(super) peak_kb: u64,
-    /// Payload, in and out.
+    /// Payload bytes sent and received.
     pub(super) bytes: u64,
-    /// The push/pulls that it has begun.
+    /// The number of push/pulls that the node has started.
     pub(super) exchanges: u64,
     pub(super) queued: u64,
     pub(super) dropped: BTreeMap<String, u64>,
-    /// The dead members, without those that came later than this node.
+    /// The number of dead members, excluding members that joined after this node.
     pub(super) dead: usize,
-    /// The members that it knows in a second instance.
+    /// The number of members that the node knows to have restarted.
     pub(super) restarted: usize,
-    /// The time on the way of the last broadcast, if one has come since the last report.
+    /// The latency of the latest broadcast, if a broadcast has arrived since the previous report.
     heard: Option<Duration>,
 }
 
-/// The payload of a broadcast that is sent now: 100 bytes, which begin with the time.
+/// Returns a 100-byte broadcast payload that starts with the current time.
 pub(super) fn payload() -> Bytes {
     let mut bytes = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos().to_le_bytes().to_vec();
     bytes.resize(100, 0);
@@ -66,7 +67,7 @@ impl Handler<UserBytes> for Listener {
     }
 }
 
-/// Runs the node. Its first line of input is its seed.
+/// Runs the measured node. The first line of standard input is the seed.
 pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
     let (seed, start, heard) = (lines.next_line().await?.ok_or("no seed")?, Instant::now(), Rc::default());
@@ -74,8 +75,8 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
     let builder = options.access.grant(builder);
     let node = builder.serve_bytes(Listener(Rc::clone(&heard)).start().recipient()).start().await?;
     node.join(&[&seed]).await?;
-    if !node.ready(Until::Members(options.members), PATIENCE).await? {
-        return Err(format!("it knows only {} members", node.view().alive_count()).into());
+    if !node.ready(Until::Members(options.members), TIMEOUT).await? {
+        return Err(format!("the node knows only {} members", node.view().alive_count()).into());
     }
     println!("{}", start.elapsed().as_secs_f64() * 1000.0);
     let guests = super::cast::name(options.members - 1);
@@ -101,20 +102,20 @@ pub(crate) async fn run(options: &Options) -> Result<(), Error> {
         println!("{}", serde_json::to_string(&report)?);
     }
     let start = Instant::now();
-    node.leave(PATIENCE).await?;
+    node.leave(TIMEOUT).await?;
     println!("{}", start.elapsed().as_secs_f64() * 1000.0);
     node.shutdown().await;
     Ok(())
 }
 
-/// The handle of the node's process, which is killed when this is dropped.
+/// A handle to the measured node's process, which is killed on drop.
 pub(super) struct Subject {
     _process: Child,
     pipes: Mutex<(ChildStdin, Lines<BufReader<ChildStdout>>)>,
 }
 
 impl Subject {
-    /// Starts the process, and returns it with the milliseconds of its join.
+    /// Starts the process, and returns it with its join time in milliseconds.
     pub(super) async fn start(seed: &str) -> Result<(Self, f64), Error> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(std::env::args_os().skip(1)).args(["--workload", WORKLOAD]);
@@ -128,27 +129,27 @@ impl Subject {
     async fn ask<T: DeserializeOwned>(&self, line: &str) -> Result<T, Error> {
         let (input, output) = &mut *self.pipes.lock().await;
         input.write_all(format!("{line}\n").as_bytes()).await?;
-        Ok(serde_json::from_str(&output.next_line().await?.ok_or("the node's process has ended")?)?)
+        Ok(serde_json::from_str(&output.next_line().await?.ok_or("the node's process exited unexpectedly")?)?)
     }
 
     pub(super) async fn report(&self) -> Result<Report, Error> {
         self.ask("report").await
     }
 
-    /// The time on the way of the broadcast that was just sent.
+    /// Waits for the broadcast that was just sent, and returns its latency.
     pub(super) async fn heard(&self) -> Result<Duration, Error> {
         let start = Instant::now();
-        while start.elapsed() < PATIENCE {
-            // A report walks all members, which would hold up the broadcast.
+        while start.elapsed() < TIMEOUT {
+            // Poll sparingly, because a report iterates over all members and would delay the broadcast.
             actix::clock::sleep(Duration::from_millis(200)).await;
             if let Some(time) = self.report().await?.heard {
                 return Ok(time);
             }
         }
-        Err("a broadcast has not arrived".into())
+        Err("timed out waiting for a broadcast".into())
     }
 
-    /// Lets it leave, and returns the milliseconds of that.
+    /// Makes the node leave, and returns the duration in milliseconds.
     pub(super) async fn leave(&self) -> Result<f64, Error> {
         self.ask("leave").await
     }

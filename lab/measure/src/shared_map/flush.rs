@@ -10,15 +10,15 @@ use actix_memberlist::{Cluster, MapOptions, SharedMap, Until};
 use serde_json::{Value, json};
 
 use super::{NAME, start_node};
-use crate::{Error, Options, PATIENCE, millis};
+use crate::{Error, Options, TIMEOUT, millis};
 
-/// The workload of the other two processes.
+/// The workload name for the two child processes.
 pub(crate) const HOLDER_WORKLOAD: &str = "map_holder";
 
 const PROCESSES: usize = 3;
 
 async fn open(node: &Cluster) -> Result<SharedMap<u64, String>, Error> {
-    node.ready(Until::Members(PROCESSES), PATIENCE).await?;
+    node.ready(Until::Members(PROCESSES), TIMEOUT).await?;
     Ok(node.shared_map_with(NAME, MapOptions::new().ttl(Duration::from_secs(1800))).await?)
 }
 
@@ -79,7 +79,7 @@ pub(super) async fn run(options: &Options) -> Result<(bool, Value), Error> {
     for key in 0..tries {
         map.insert(key, format!("{key:0200}"))?;
         let began = Instant::now();
-        let report = map.flush(PATIENCE).await;
+        let report = map.flush(TIMEOUT).await;
         latencies.push(began.elapsed());
         incomplete += u64::from(!report.is_complete() || report.confirmed.len() != holders.len());
         misses += u64::from(!holders[key as usize % holders.len()].has(key)?);
@@ -87,16 +87,16 @@ pub(super) async fn run(options: &Options) -> Result<(bool, Value), Error> {
     for key in tries..2 * tries {
         map.insert(key, format!("{key:0200}"))?;
         misses_without_flush += u64::from(!holders[key as usize % holders.len()].has(key)?);
-        map.flush(PATIENCE).await;
+        map.flush(TIMEOUT).await;
     }
     holders.into_iter().try_for_each(Holder::stop)?;
 
     latencies.sort();
     let percentile = |percent: usize| millis(latencies[(latencies.len() - 1) * percent / 100]);
-    let figures = json!({
+    let results = json!({
         "nodes": PROCESSES, "tries": tries, "misses": misses, "incomplete": incomplete,
         "p50_ms": percentile(50), "p99_ms": percentile(99), "max_ms": percentile(100),
         "misses_without_flush": misses_without_flush,
     });
-    Ok((misses == 0 && incomplete == 0, figures))
+    Ok((misses == 0 && incomplete == 0, results))
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::{NAME, start_cluster};
-use crate::{Error, Options, PATIENCE, memory_kb, round, rss_kb};
+use crate::{Error, Options, TIMEOUT, memory_kb, round, rss_kb};
 
 const BUDGET: usize = 64 << 20;
 
@@ -82,16 +82,16 @@ pub(super) async fn at_full_budget(options: &Options) -> Result<(bool, Value), E
         }
     }
     for map in &maps {
-        map.flush(PATIENCE).await;
+        map.flush(TIMEOUT).await;
     }
 
     let of_budget = |bytes: u64| round(bytes as f64 / (nodes.len() * BUDGET) as f64);
     let peak = of_budget(memory_kb("VmHWM:").saturating_sub(rss) * 1024);
     let estimate = of_budget(nodes.iter().map(|node| node.metrics().maps[NAME].bytes).sum());
-    let figures = json!({
+    let results = json!({
         "case": case, "entries": maps[0].len(), "estimate_of_budget": estimate, "peak_rss_of_budget": peak,
     });
-    Ok((peak <= 1.5, figures))
+    Ok((peak <= 1.5, results))
 }
 
 /// Inserts `--count` keys with a short TTL from one node, waiting whenever 1,000 keys are live. Reports the
@@ -115,9 +115,9 @@ pub(super) async fn with_short_lived_keys(options: &Options) -> Result<(bool, Va
         rss.push(rss_kb());
     }
     let is_constant = rss.iter().all(|kb| *kb <= rss[0] + rss[0] / 5);
-    let figures = json!({
+    let results = json!({
         "keys": 10 * tenth, "seconds": round(began.elapsed().as_secs_f64()),
         "mean_alive_at_peer": alive_at_peer / samples.max(1), "rss_kb": rss,
     });
-    Ok((is_constant, figures))
+    Ok((is_constant, results))
 }

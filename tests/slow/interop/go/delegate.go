@@ -10,15 +10,15 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// remembered is how many broadcasts a node knows again.
+// remembered is the number of broadcasts that a node keeps for deduplication.
 const remembered = 1000
 
-// retransmitMult is for broadcasts. With 2, as in the local profile, one in
-// twelve misses a given node out of five.
+// retransmitMult is the retransmit multiplier for broadcasts. With the local
+// profile's value of 2, one broadcast in twelve misses a given node out of five.
 const retransmitMult = 8
 
-// delegate is the application on top of memberlist: it tells all it hears and
-// passes broadcasts on. memberlist calls it from several goroutines.
+// delegate is the application on top of memberlist. It prints all received events
+// and forwards broadcasts. memberlist calls it from several goroutines.
 type delegate struct {
 	out   *output
 	queue memberlist.TransmitLimitedQueue
@@ -53,7 +53,7 @@ func (d *delegate) setState(text string) {
 	d.state = text
 }
 
-// broadcast queues a text for gossip and says whether it is new here.
+// broadcast queues a text for gossip and reports whether the text is new.
 func (d *delegate) broadcast(text string) bool {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -123,7 +123,8 @@ func (d *delegate) NotifyLeave(n *memberlist.Node) {
 	d.tell("leave", n)
 }
 
-// tell runs under memberlist's lock on its nodes, as all events do.
+// tell prints a membership event. Like all event callbacks, it runs while
+// memberlist holds its node lock.
 func (d *delegate) tell(event string, n *memberlist.Node) {
 	d.out.write(object{
 		"event": event,
@@ -134,7 +135,7 @@ func (d *delegate) tell(event string, n *memberlist.Node) {
 	})
 }
 
-// broadcast is a text in the queue. No other makes it obsolete.
+// broadcast is a queued text. It is never invalidated by another broadcast.
 type broadcast string
 
 func (b broadcast) Message() []byte                       { return []byte(b) }

@@ -1,8 +1,7 @@
-// Command interop runs one node of a HashiCorp memberlist cluster, as a
-// partner for the tests of actix-memberlist. Lines on standard input tell it
-// what to do, JSON lines on standard output say what happens, and memberlist's
-// log goes to standard error. Read the output all the time: the node stands
-// still while the pipe is full.
+// Command interop runs one HashiCorp memberlist node as a peer for the tests of
+// actix-memberlist. It reads commands from standard input, prints events as JSON
+// lines on standard output, and writes memberlist's log to standard error. Read
+// the output continuously, because the node blocks while the pipe is full.
 //
 // Flags:
 //
@@ -22,14 +21,14 @@
 //	-probe-interval, -probe-timeout, -gossip-interval, -push-pull-interval DURATION
 //	-suspicion-mult N
 //
-// Commands, run in order, one a line:
+// Commands, one per line, run in order:
 //
 //	join ADDR[,ADDR..]       join through these nodes ("contacted")
 //	members                  the nodes alive or suspect ("members")
-//	meta TEXT                change the metadata and tell the others
+//	meta TEXT                change the metadata and notify peers
 //	send NAME TEXT           user message over a stream
 //	cast NAME TEXT           user message in a packet
-//	send-size NAME N         the same with N bytes "x"
+//	send-size NAME N         like send or cast, with N bytes "x"
 //	cast-size NAME N
 //	broadcast TEXT           gossip the user message "b:"+TEXT
 //	state TEXT               user state for push/pull from now on
@@ -39,24 +38,24 @@
 //	key-remove HEX           drop a key that is not the primary
 //	keys                     the installed keys, the primary first ("keys")
 //	health                   health score, 0 is best ("score")
-//	leave                    leave the cluster; the process goes on
+//	leave                    leave the cluster; the process keeps running
 //	shutdown                 stop and exit with 0
-//	crash                    exit with 1 at once, as at the end of the input
+//	crash                    exit with 1 immediately, as on end of input
 //
-// Each but crash is answered by one line:
+// Every command except crash is answered by one line:
 //
-//	{"event":"done","command":WORD,"error":null or TEXT, and what is named above}
+//	{"event":"done","command":WORD,"error":null or TEXT, plus the fields named above}
 //
 // Events:
 //
 //	{"event":"ready","name","addr"}                            always the first line
 //	{"event":"join"|"update"|"leave","name","addr","meta","state"}
 //	{"event":"message","text"}                                 up to 200 bytes
-//	{"event":"message","len","first"}                          beyond, with 20 characters
+//	{"event":"message","len","first"}                          longer; first 20 characters
 //	{"event":"merge","text","join"}                            user state of another node
 //
-// The node tells of itself as well: it joins, updates and leaves. A message
-// that begins with "b:" is told and passed on only the first time.
+// The node also reports its own join, update and leave events. A message that
+// starts with "b:" is printed and forwarded only the first time it is received.
 package main
 
 import (
@@ -78,14 +77,14 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// patience is how long meta and leave wait for their broadcast.
-const patience = 5 * time.Second
+// broadcastTimeout is how long meta and leave wait for their broadcast.
+const broadcastTimeout = 5 * time.Second
 
 // object is one line of the output.
 type object map[string]any
 
-// output writes lines from any goroutine. It holds them back until start, so
-// that "ready" is the first.
+// output writes lines from any goroutine. Lines are buffered until start is
+// called, so that "ready" is the first line.
 type output struct {
 	lock    sync.Mutex
 	started bool
@@ -120,7 +119,7 @@ func encode(line object) {
 	}
 }
 
-// node is what the commands work on.
+// node holds the state that commands operate on.
 type node struct {
 	list     *memberlist.Memberlist
 	delegate *delegate
@@ -220,7 +219,7 @@ func override[T int | time.Duration](field *T, value T) {
 	}
 }
 
-// withKey decodes a key and hands it on.
+// withKey decodes a hex key and passes it to the callback.
 func withKey(text string, use func([]byte) error) error {
 	key, err := hex.DecodeString(text)
 	if err != nil {
@@ -229,7 +228,7 @@ func withKey(text string, use func([]byte) error) error {
 	return use(key)
 }
 
-// run does one command and adds what it finds to the answer.
+// run executes one command and adds its results to the answer.
 func (n *node) run(word, rest string, answer object) error {
 	switch word {
 	case "join":
@@ -243,7 +242,7 @@ func (n *node) run(word, rest string, answer object) error {
 		if err := n.delegate.setMeta(rest); err != nil {
 			return err
 		}
-		return n.list.UpdateNode(patience)
+		return n.list.UpdateNode(broadcastTimeout)
 	case "send", "cast", "send-size", "cast-size":
 		return n.message(word, rest)
 	case "broadcast":
@@ -266,7 +265,7 @@ func (n *node) run(word, rest string, answer object) error {
 		return withKey(rest, n.keys.UseKey)
 	case "key-remove":
 		if len(n.keys.GetKeys()) == 0 {
-			return errors.New("no keys") // where RemoveKey panics
+			return errors.New("no keys") // RemoveKey would panic
 		}
 		return withKey(rest, n.keys.RemoveKey)
 	case "keys":
@@ -280,7 +279,7 @@ func (n *node) run(word, rest string, answer object) error {
 		answer["score"] = n.list.GetHealthScore()
 		return nil
 	case "leave":
-		return n.list.Leave(patience)
+		return n.list.Leave(broadcastTimeout)
 	case "shutdown":
 		return n.list.Shutdown()
 	}

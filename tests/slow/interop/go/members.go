@@ -19,22 +19,22 @@ var states = map[memberlist.NodeStateType]string{
 	memberlist.StateLeft:    "left",
 }
 
-// record is the type in which memberlist keeps a node. It begins with the Node
-// that we are given, but has a field State of its own; Node.State is never set.
+// record mirrors memberlist's internal node type. It starts with the public Node,
+// but has a separate State field. memberlist never sets Node.State.
 var record = func() reflect.Type {
 	nodes, _ := reflect.TypeFor[memberlist.Memberlist]().FieldByName("nodeMap")
 	return nodes.Type.Elem().Elem()
 }()
 
-// stateOf finds the true state of a node that memberlist gave us (not of a
-// copy). Its lock on the nodes must be held.
+// stateOf returns the actual state of a node. The pointer must come from memberlist,
+// not from a copy. The caller must hold memberlist's node lock.
 func stateOf(n *memberlist.Node) memberlist.NodeStateType {
 	state := reflect.NewAt(record, unsafe.Pointer(n)).Elem().FieldByName("State")
 	return memberlist.NodeStateType(state.Int())
 }
 
-// members copies what Members gives, by name and with the true states. Members
-// gives pointers to nodes that go on changing, hence the lock.
+// members returns copies of the members, sorted by name, with their actual states.
+// It takes the lock because Members returns pointers to nodes that keep changing.
 func members(list *memberlist.Memberlist) []memberlist.Node {
 	live := list.Members()
 	lock := (*sync.RWMutex)(reflect.ValueOf(list).Elem().FieldByName("nodeLock").Addr().UnsafePointer())
@@ -50,7 +50,7 @@ func members(list *memberlist.Memberlist) []memberlist.Node {
 	return nodes
 }
 
-// find gives a copy of the member with this name.
+// find returns a copy of the member with this name.
 func find(list *memberlist.Memberlist, name string) (*memberlist.Node, error) {
 	for _, n := range members(list) {
 		if n.Name == name {
@@ -60,7 +60,7 @@ func find(list *memberlist.Memberlist, name string) (*memberlist.Node, error) {
 	return nil, fmt.Errorf("no member %q", name)
 }
 
-// describe puts nodes into the answer to "members".
+// describe converts nodes for the answer to "members".
 func describe(nodes []memberlist.Node) []object {
 	list := []object{}
 	for _, n := range nodes {

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use memberlist_full_tests::process::Process;
 use memberlist_full_tests::programs;
-use memberlist_slow_tests::host_cluster::{Cluster, Held, agent, name, serf};
+use memberlist_slow_tests::host_cluster::{Cluster, SeenAs, agent, name, serf};
 use memberlist_slow_tests::netns::Network;
 use memberlist_tests::secs;
 use rand::rngs::{SysRng, Xoshiro256PlusPlus};
@@ -110,7 +110,7 @@ fn unplug(cluster: &mut Cluster, host: usize) -> [Option<f64>; TIMES.len()] {
     let (from, start) = (cluster.now(), Instant::now());
     cluster.unplug(host);
     cluster.wait("all peers declare the host dead", DETECTION_TIMEOUT, |cluster| {
-        cluster.hold(1..host, host, Held::Dead)
+        cluster.hold(1..host, host, SeenAs::Dead)
     });
     let name = name(host);
     let after = |kind| {
