@@ -1,5 +1,5 @@
-//! A cluster that starts on processors which are too slow for it, as when many nodes share a few: each answer takes long,
-//! and no member is at fault.
+//! Starts a cluster on overloaded processors, as when many nodes share a few cores. Every response is slow,
+//! but no member has failed.
 
 use std::time::Duration;
 
@@ -9,11 +9,11 @@ use futures_util::future::{join, join_all};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
-/// What a datagram or a piece of a stream costs beside its bytes, as a number of bytes: a ping
-/// costs about 20 µs, and a member in a full state, of some 60 bytes, 2 µs.
-const EACH: u32 = 500;
+/// The fixed cost of a datagram or stream chunk, expressed in bytes. A ping costs about 20 µs, and a 60-byte
+/// member record in a push/pull costs 2 µs.
+const PACKET_OVERHEAD: u32 = 500;
 
-/// Starts `n` nodes that join at the same time. Says how long it takes until each sees all.
+/// Starts `n` nodes that join concurrently, and returns the time until every node sees all members.
 async fn start(world: &mut World, n: usize) -> Duration {
     world.start(n).await;
     let start = Instant::now();
@@ -24,24 +24,26 @@ async fn start(world: &mut World, n: usize) -> Duration {
     });
     let whole = |world: &World| world.nodes.iter().all(|node| node.view().alive_count() == n);
     join(join_all(joins), async {
-        world.wait_until(secs(30), whole).await.expect("each node sees all");
+        world.wait_until(secs(30), whole).await.expect("the cluster converges");
     })
     .await;
     start.elapsed()
 }
 
-/// The cost of packets with which all nodes together compute `times` as long as the start takes without it.
+/// Returns the packet cost at which the cluster's total CPU time is `times` the duration of an unloaded
+/// startup.
 fn work(seed: u64, n: usize, times: f64) -> Work {
     let (took, stats) = paused(async {
         let mut world = World::new(seed, Config::lan()).unrecorded();
         (start(&mut world, n).await, world.network.stats())
     });
     let arrivals = (stats.datagrams + stats.chunks) as f64;
-    let byte = took.mul_f64(times / (arrivals * f64::from(EACH) + stats.bytes as f64));
-    Work { each: byte * EACH, byte }
+    let byte = took.mul_f64(times / (arrivals * f64::from(PACKET_OVERHEAD) + stats.bytes as f64));
+    Work { each: byte * PACKET_OVERHEAD, byte }
 }
 
-/// The most members that nodes held for suspect and for dead in a minute after their start, the first seconds excepted.
+/// Returns the peak numbers of suspect and dead entries across all views, during the minute that begins 5 s
+/// after startup.
 fn most_accused(seed: u64, n: usize, config: Config) -> (usize, usize) {
     let work = work(seed, n, 3.0);
     paused(async {
@@ -60,7 +62,7 @@ fn most_accused(seed: u64, n: usize, config: Config) -> (usize, usize) {
 }
 
 #[test]
-fn cluster_on_processors_three_times_too_slow_accuses_nobody() {
+fn overloaded_cluster_suspects_no_member() {
     for (seed, n) in (1..=20).map(|seed| (seed, 16)).chain([(3, 100), (4, 300)]) {
         assert_eq!(most_accused(seed, n, Config::lan()), (0, 0), "seed {seed}, {n} nodes");
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use actix_memberlist::{Cluster, Config, JoinError, MemberEvent, MemberState, Refusal, Replay, Until};
-use memberlist_tests::{AT_ONCE, World, addr, drain, events, ms, paused, secs, seed, silent};
+use memberlist_tests::{IMMEDIATE, World, addr, drain, events, ms, paused, secs, seed, silent};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Returns the state, instance ID and address of each known member, by name.
@@ -138,7 +138,7 @@ fn join_tries_seeds_concurrently_and_reports_each_result() {
         let (world, seeds) = with_seeds(20).await;
         let start = Instant::now();
         let joined = world.nodes[0].join_seeds(&seeds).await.expect("ten seeds are live");
-        assert!(start.elapsed() <= Config::lan().join_timeout + AT_ONCE, "{:?}", start.elapsed());
+        assert!(start.elapsed() <= Config::lan().join_timeout + IMMEDIATE, "{:?}", start.elapsed());
         assert_eq!(joined.reached.len(), 10);
         assert!(joined.failed.iter().map(|(seed, _)| seed).eq(&seeds[..190]), "{:?}", joined.failed);
         let (cut, refused) = joined.failed.split_at(20);
@@ -166,7 +166,7 @@ fn cancelled_join_stops_dialling() {
         }
         assert!(timeout(secs(1), world.nodes[0].join_seeds(&seeds)).await.is_err());
         // The cancellation reaches the node's actors asynchronously.
-        sleep(AT_ONCE).await;
+        sleep(IMMEDIATE).await;
         let before = world.network.stats();
         assert!(before.dials > 0);
         // Seeds that would answer now are not dialled, either.

@@ -8,7 +8,7 @@ use actix_memberlist::{
     NodeId, Replay, Sender, SetTags, UpdateError,
 };
 use memberlist_tests::listen::user_bytes;
-use memberlist_tests::{AT_ONCE, World, addr, drain, events, paused, secs, seed};
+use memberlist_tests::{IMMEDIATE, World, addr, drain, events, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
 #[test]
@@ -20,9 +20,9 @@ fn leave_returns_when_its_message_is_sent() {
             let report = world.nodes[11].leave(secs(10)).await.expect("the node is running");
             assert!(report.announced);
             // Waiting for all retransmissions would take several gossip rounds of 200 ms.
-            assert!(start.elapsed() < AT_ONCE, "{:?}", start.elapsed());
+            assert!(start.elapsed() < IMMEDIATE, "{:?}", start.elapsed());
         }
-        let told = world.wait_until(AT_ONCE, |w| w.all_hold(0..11, 11, MemberState::Left)).await;
+        let told = world.wait_until(IMMEDIATE, |w| w.all_hold(0..11, 11, MemberState::Left)).await;
         assert!(told.is_some(), "{}", world.disagreements(12));
     });
 }
@@ -37,7 +37,7 @@ fn leave_without_peers_returns_immediately() {
         for node in [&alone, &world.nodes[0]] {
             let start = Instant::now();
             assert!(node.leave(secs(10)).await.expect("the node is running").announced);
-            assert!(start.elapsed() < AT_ONCE);
+            assert!(start.elapsed() < IMMEDIATE);
             assert_eq!(node.view().local().state, MemberState::Left);
         }
     });

@@ -15,7 +15,7 @@ use actix_memberlist::{
 use futures_util::{FutureExt, StreamExt};
 use memberlist_tests::listen::heard;
 use memberlist_tests::loopback::local;
-use memberlist_tests::{AT_ONCE, World, addr, events, ms, paused, secs, seed, silent};
+use memberlist_tests::{IMMEDIATE, World, addr, events, ms, paused, secs, seed, silent};
 use tokio::time::{sleep, timeout};
 
 use super::events_and_views::all_seen;
@@ -258,7 +258,7 @@ fn suspicion_that_runs_at_the_shutdown_never_fires() {
         sleep(secs(120)).await;
 
         let mut told = Vec::new();
-        while let Some(event) = timeout(AT_ONCE, stream.next()).await.expect("the stream ends") {
+        while let Some(event) = timeout(IMMEDIATE, stream.next()).await.expect("the stream ends") {
             told.push(event);
         }
         assert!(matches!(&told[..], [MemberEvent::Suspected { .. }]), "{told:?}");

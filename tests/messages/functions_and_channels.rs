@@ -10,7 +10,7 @@ use actix_memberlist::{
 };
 use futures_util::future::join_all;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{PATIENCE, local, started};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, started};
 use memberlist_tests::members::with_cluster;
 use memberlist_tests::{World, ms, secs};
 use serde::{Deserialize, Serialize};
@@ -133,7 +133,7 @@ fn function_runs_on_plain_tokio() {
     runtime.block_on(async {
         let a = started(local("a").serve(handler_fn(async |Double(n)| 2 * n))).await;
         let b = started(local("b").seeds(a.view().local().addr)).await;
-        assert_eq!(b.ready(Until::Members(2), PATIENCE).await, Ok(true));
-        assert_eq!(b.peers()[0].ask(&Double(21), PATIENCE).await, Ok(42));
+        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
+        assert_eq!(b.peers()[0].ask(&Double(21), WAIT_LIMIT).await, Ok(42));
     });
 }

@@ -421,7 +421,7 @@ async fn refused<M: PeerMessage<Result = ()>>(node: &Cluster, msg: &M) -> String
     let whys = all.map(|sent| sent.expect_err(M::KIND));
     assert!(whys.iter().all(|why| *why == whys[0]), "{whys:?}");
     let prefixes =
-        ["bincode cannot decode this type", "bincode requires the length", "bincode, the wire's format, "];
+        ["bincode cannot decode this type", "bincode requires the length", "bincode requires the field"];
     assert!(prefixes.iter().any(|prefix| whys[0].starts_with(prefix)), "{}: {}", M::KIND, whys[0]);
     whys[0].clone()
 }

@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use crate::{ms, secs};
 
 /// The timeout for any step of a test. It is long enough for a slow machine.
-pub const PATIENCE: Duration = secs(60);
+pub const WAIT_LIMIT: Duration = secs(60);
 
 /// Runs a test in real time.
 ///
@@ -18,7 +18,7 @@ pub const PATIENCE: Duration = secs(60);
 ///
 /// Panics if the test times out.
 pub fn real<T>(test: impl Future<Output = T>) -> T {
-    System::new().block_on(async { timeout(PATIENCE * 2, test).await.expect("the test timed out") })
+    System::new().block_on(async { timeout(WAIT_LIMIT * 2, test).await.expect("the test timed out") })
 }
 
 /// Returns a builder for a node on a free loopback port.
@@ -72,11 +72,11 @@ pub fn sockets() -> (SocketAddr, UdpSocket, TcpListener) {
 ///
 /// # Panics
 ///
-/// Panics if the condition is not met within [`PATIENCE`].
+/// Panics if the condition is not met within [`WAIT_LIMIT`].
 pub async fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        assert!(start.elapsed() < WAIT_LIMIT, "timed out waiting for: {what}");
         sleep(ms(10)).await;
     }
 }

@@ -53,7 +53,7 @@ pub const fn ms(n: u64) -> Duration {
 
 /// Slightly more than one round trip on the in-memory network. This is enough for a request and a reply that
 /// involve no timer.
-pub const AT_ONCE: Duration = ms(10);
+pub const IMMEDIATE: Duration = ms(10);
 
 /// Returns a configuration with probing, gossip and periodic push/pull disabled.
 pub fn silent() -> Config {

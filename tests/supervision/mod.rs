@@ -23,7 +23,7 @@ impl Restarted {
         let mut names = Vec::new();
         loop {
             // The next event arrives only after the previous event has been acknowledged.
-            tokio::time::sleep(memberlist_tests::AT_ONCE).await;
+            tokio::time::sleep(memberlist_tests::IMMEDIATE).await;
             match self.0.recv().now_or_never().flatten() {
                 Some((NodeEvent::Restarted { actor, .. }, _)) => names.push(actor),
                 Some(_) => {}

@@ -85,16 +85,16 @@ mod tests {
     fn invalid_seed_error_names_the_seed_and_the_reason() {
         for (seed, reason) in [
             ("", "empty"),
-            (":80", "no host"),
+            (":80", "missing host"),
             ("/10.0.0.1:9", "before the slash"),
-            ("db:http", "no number"),
-            ("db:65536", "no number"),
-            ("db:0", "port 0"),
-            ("10.0.0.1:0", "port 0"),
-            ("_gossip._tcp.db.example:9", "of their own"),
+            ("db:http", "must be a number"),
+            ("db:65536", "must be a number"),
+            ("db:0", "must not be 0"),
+            ("10.0.0.1:0", "must not be 0"),
+            ("_gossip._tcp.db.example:9", "must not have a port"),
             ("a b", "character"),
             ("http://x", "URL"),
-            ("127.0.0.1:7946/tcp", "follows the slash"),
+            ("127.0.0.1:7946/tcp", "after the slash"),
             ("10.0.0.0/8", "network"),
         ] {
             match parse(seed, 7946) {
@@ -112,7 +112,7 @@ mod tests {
         let told = |seed| parse(seed, 7946).unwrap_err().to_string();
         assert!(told("::1:7000").ends_with("; write [::1]:7000"), "{}", told("::1:7000"));
         assert!(told("http://a.example:7000").ends_with("; write a.example:7000"));
-        assert!(told("db:0").ends_with("port 0 is nobody's"));
+        assert!(told("db:0").ends_with("the port must not be 0"));
     }
 
     #[test]

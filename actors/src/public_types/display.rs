@@ -183,7 +183,7 @@ mod tests {
             (MemberEvent::Joined { rev, member: member.clone() }, "n4 joined at 10.0.0.4:7946"),
             (
                 MemberEvent::Suspected { rev, member: member.clone(), why: why("n3", &[], silent) },
-                "n4 is suspected by n3: no answer, nor to 2 of 3 others that tried",
+                "n4 is suspected by n3: no answer, and 2 of 3 indirect probes also failed",
             ),
             (MemberEvent::Refuted { rev, member: member.clone() }, "n4 refuted the suspicion"),
             (
@@ -192,16 +192,19 @@ mod tests {
                     member: member.clone(),
                     why: why("n3", &[], Evidence::Silent { helpers: 3 }),
                 },
-                "n4 is unreachable: its host is silent: no answer, and no connection, nor for 3 others that tried",
+                "n4 is unreachable: its host is unresponsive: pings and connections timed out, also for 3 other members",
             ),
             (left(Evidence::Announced), "n4 left"),
-            (left(Evidence::ForceLeave), "n4 left: forced to leave by an operator at n1"),
-            (left(Evidence::PushPull), "n4 left: another node's full state said so"),
+            (left(Evidence::ForceLeave), "n4 left: forced to leave by an operator on n1"),
+            (left(Evidence::PushPull), "n4 left: reported in a peer's push/pull state"),
             (
                 dead(why("n3", &["n5", "n2"], Evidence::Refused)),
-                "n4 is dead: accused by n3, confirmed by n5 and n2: its host refused the connection",
+                "n4 is dead: suspected by n3, confirmed by n5 and n2: its host refused the connection",
             ),
-            (dead(why("n4", &[], Evidence::Replaced)), "n4 is dead: a new run has taken its name"),
+            (
+                dead(why("n4", &[], Evidence::Replaced)),
+                "n4 is dead: replaced by a new instance with the same name",
+            ),
             (MemberEvent::Reaped { rev, id: member.id.clone() }, "n4 was removed from the member list"),
             (
                 MemberEvent::Conflict { rev, kept: member.clone(), other },
@@ -258,7 +261,7 @@ mod tests {
             (
                 NodeEvent::Unreachable { why: why("n3", &["n5", "n2"], misplaced) },
                 "peers cannot reach this node: 3 members declared this node dead (n3, n5 and n2); \
-                    they look for it at 10.0.0.2:7946, which is not an address of this host",
+                    peers try to reach it at 10.0.0.2:7946, which is not an address of this host",
             ),
             (NodeEvent::Reachable, "this node is reachable again"),
             (NodeEvent::Oldest { member: Some(member("n4").into()) }, "n4 is the oldest member"),

@@ -1,4 +1,4 @@
-//! The documentation is true: its links lead somewhere, and the names, tests and settings in it
+//! Checks that the documentation's links resolve, and that the names, tests and settings that it mentions
 //! exist.
 
 use std::collections::{BTreeSet, HashSet};
@@ -13,10 +13,10 @@ const FROM_MEMBERLIST: &str = include_str!("../../../docs/from-memberlist.md");
 const TESTS: &str = include_str!("../../README.md");
 const COVERAGE: &str = include_str!("../../memberlist-map.md");
 
-/// Tests of memberlist, with those that are commented out there and one tool.
-const THEIRS: usize = 149;
+/// The number of tests in HashiCorp's memberlist, including the commented-out tests and one helper.
+const UPSTREAM_TESTS: usize = 149;
 
-/// Its known weak points.
+/// The number of known weaknesses of HashiCorp's memberlist.
 const WEAK_POINTS: usize = 45;
 
 /// The documents that link to other files.
@@ -59,7 +59,7 @@ const DOCUMENTS: [&str; 36] = [
     "lab/README.md",
 ];
 
-/// Those that are packaged, and read where no other file of the repository is.
+/// The documents that are published with a crate, and therefore cannot use relative links.
 const PACKAGED: [&str; 10] = [
     "actors/README.md",
     "actors/CHANGELOG.md",
@@ -73,7 +73,7 @@ const PACKAGED: [&str; 10] = [
     "src/CHANGELOG.md",
 ];
 
-/// Where the packaged ones find the repository's files: each has one of these in front of its path.
+/// The URL prefixes with which packaged documents link to files in the repository.
 const REPOSITORY: [&str; 2] = [
     concat!(env!("CARGO_PKG_REPOSITORY"), "/blob/main/"),
     concat!(env!("CARGO_PKG_REPOSITORY"), "/tree/main/"),
@@ -83,24 +83,24 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// All Rust sources below these folders, one after the other.
+/// Returns the concatenated Rust sources in these directories.
 fn sources(folders: &[&str]) -> String {
     folders.iter().flat_map(|folder| rust_files(&root().join(folder))).map(|path| read(&path)).collect()
 }
 
-/// The names of all tests.
+/// Returns the names of all tests.
 fn tests(sources: &str) -> HashSet<&str> {
     let marked = ["#[test]\n", "#[actix::test]\n", "#[tokio::test]\n", "\n#[cluster_test"];
     let after = marked.iter().flat_map(|mark| sources.split(mark).skip(1));
     after.filter_map(|rest| rest.split_once("fn ")?.1.split_once('(')).map(|(name, _)| name).collect()
 }
 
-/// The text without its blocks of code.
+/// Returns the text without its code blocks.
 fn prose(text: &str) -> String {
     text.split("```").step_by(2).collect()
 }
 
-/// Where a document's links lead.
+/// Returns the targets of a document's links.
 fn links(text: &str) -> Vec<String> {
     let targets = prose(text);
     let targets = targets.split("](").skip(1).filter_map(|rest| rest.split_once(')'));
@@ -111,21 +111,21 @@ fn is_web(link: &str) -> bool {
     link.starts_with("https://")
 }
 
-/// The first block of code in that language.
+/// Returns the first code block in `language`.
 fn first_block<'a>(text: &'a str, language: &str) -> &'a str {
     let start = text.find(&format!("```{language}\n")).expect("a block");
     let end = text[start + 3..].find("```").expect("its end");
     &text[start..start + 3 + end]
 }
 
-/// The anchor of a heading, as the web sites of repositories make it.
+/// Returns the anchor that GitHub generates for a heading.
 fn anchor(heading: &str) -> String {
     let kept = heading.trim().to_lowercase().replace(' ', "-");
     kept.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
 }
 
 #[test]
-fn every_link_of_the_documents_leads_somewhere() {
+fn document_links_resolve() {
     let mut count = 0;
     for document in DOCUMENTS {
         let path = root().join(document);
@@ -161,7 +161,7 @@ fn packaged_documents_link_to_the_web_and_to_existing_files() {
 }
 
 #[test]
-fn the_package_of_the_node_is_installed_and_begins_as_the_readme_says() {
+fn crate_readme_has_the_dependencies_and_example_of_the_main_readme() {
     let packaged = read(&root().join("actors/README.md"));
     for language in ["toml", "rust"] {
         assert_eq!(first_block(&packaged, language), first_block(README, language));
@@ -209,13 +209,13 @@ fn each_package_has_the_text_of_its_licences() {
     }
 }
 
-/// A version of Rust as numbers, which can be compared.
+/// Parses a Rust version into comparable numbers.
 fn rust(version: &str) -> Vec<u32> {
     version.split('.').map(|part| part.parse().expect("a number")).collect()
 }
 
-/// The packages of Cargo.lock that are built on this platform, with the Rust that each of them takes. Those of other
-/// platforms need not be on this machine.
+/// Returns the locked packages for this platform, each with its minimum Rust version. Packages for other
+/// platforms may not have been downloaded.
 fn locked_packages() -> Vec<(String, Vec<u32>)> {
     let output = |command: &mut Command| {
         let output = command.current_dir(root()).output().expect("a program of Rust");
@@ -235,7 +235,7 @@ fn locked_packages() -> Vec<(String, Vec<u32>)> {
 }
 
 #[test]
-fn the_stated_rust_is_one_that_all_locked_packages_take() {
+fn locked_packages_support_the_stated_rust_version() {
     let stated = env!("CARGO_PKG_RUST_VERSION");
     assert!(
         README.contains(&format!("Requires Rust {stated} or later.")),
@@ -250,17 +250,17 @@ fn the_stated_rust_is_one_that_all_locked_packages_take() {
     assert!(newer.is_empty(), "the stated Rust is too old: {newer:#?}");
 }
 
-/// What stands in backquotes.
+/// Returns the backquoted parts of `text`.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// The rows of `memberlist-map.md`: what is covered, and the cell that says by which tests.
+/// Returns the subject and the list of tests from each row of `memberlist-map.md`.
 fn coverage() -> impl Iterator<Item = (String, String)> {
     rows(COVERAGE).into_iter().map(|row| (row[0].trim_matches('`').to_owned(), row[row.len() - 1].clone()))
 }
 
-/// Each test that `memberlist-map.md` names, after its row.
+/// Returns a (subject, test name) pair for each test that `memberlist-map.md` names.
 fn covering() -> Vec<(String, String)> {
     let is_test = |word: &&str| !word.contains(['.', '(']) && word.contains('_');
     let tests = |(row, here): (String, String)| -> Vec<_> {
@@ -269,7 +269,7 @@ fn covering() -> Vec<(String, String)> {
     coverage().flat_map(tests).collect()
 }
 
-/// The rows of a document's tables, by their cells, without heads and rules.
+/// Returns the cells of each table row, without headers and separators.
 fn rows(text: &str) -> Vec<Vec<String>> {
     let text = text.replace("\\|", "/");
     let text: Vec<_> = text.lines().collect();
@@ -280,7 +280,7 @@ fn rows(text: &str) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn each_feature_of_memberlist_has_a_place_here_or_says_that_it_has_none() {
+fn memberlist_feature_table_has_no_empty_cells() {
     let features: Vec<_> = rows(FROM_MEMBERLIST).into_iter().filter(|row| row.len() == 4).collect();
     assert!(features.len() > 50, "{}", features.len());
     for row in &features {
@@ -288,7 +288,7 @@ fn each_feature_of_memberlist_has_a_place_here_or_says_that_it_has_none() {
     }
 }
 
-/// The names that sources declare: items and fields, methods, and variants.
+/// Returns the names of the items, fields, methods and variants that `sources` declares.
 fn declared(sources: &str) -> HashSet<&str> {
     let name = |text: &str| text.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(text.len());
     let mut names = HashSet::new();
@@ -345,7 +345,7 @@ fn manual() -> impl Iterator<Item = (&'static str, String)> {
 fn names_settings_and_metrics_in_the_manual_exist() {
     let sources = sources(&["src", "actors/src", "admin/src", "raft/src", "services/src"]);
     let names = declared(&sources);
-    // Those of other libraries.
+    // These types belong to other libraries.
     let foreign =
         ["HttpServer", "Delegate", "EventDelegate", "AliveDelegate", "MergeDelegate", "ConflictDelegate"];
     let mut count = 0;
@@ -361,7 +361,7 @@ fn names_settings_and_metrics_in_the_manual_exist() {
             }
         }
         let words = text.split(|c: char| !c.is_alphanumeric() && c != '_');
-        // That one is a table in PostgreSQL.
+        // This name is a PostgreSQL table, not a metric.
         let words = words.filter(|word| *word != "memberlist_register");
         for metric in words.filter(|word| word.starts_with("memberlist_") && !word.ends_with('_')) {
             let is_it = |known: &actix_memberlist::metrics::Described| metric.starts_with(known.name);
@@ -384,7 +384,7 @@ fn every_test_that_the_coverage_names_exists() {
 }
 
 #[test]
-fn tests_and_weak_points_of_memberlist_have_a_row_that_says_something() {
+fn coverage_map_has_a_row_for_each_upstream_test_and_weakness() {
     let (mut theirs, mut points, covering) = (BTreeSet::new(), BTreeSet::new(), covering());
     for (row, here) in coverage() {
         let fresh = match row.parse::<usize>() {
@@ -397,7 +397,7 @@ fn tests_and_weak_points_of_memberlist_have_a_row_that_says_something() {
         let says = may_have_none || covering.iter().any(|(of, _)| *of == row);
         assert!(says, "{row}: {here:?} names no test and no reason");
     }
-    assert_eq!(theirs.len(), THEIRS);
+    assert_eq!(theirs.len(), UPSTREAM_TESTS);
     assert_eq!(points, (1..=WEAK_POINTS).collect());
 }
 
@@ -411,7 +411,7 @@ fn each_weak_point_names_the_tests_that_show_it_fixed() {
 }
 
 #[test]
-fn nothing_is_left_to_be_filled_in() {
+fn test_documents_have_no_placeholders() {
     for text in [TESTS, COVERAGE] {
         for word in ["TODO", "FIXME", "to be filled", "not there yet"] {
             assert!(!text.contains(word), "{word}");

@@ -11,7 +11,7 @@ use actix_memberlist::{
 use memberlist_protocol::keyring::Keys;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{PATIENCE, local, real};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, real};
 use memberlist_tests::{World, addr, paused, secs};
 use tokio::time::sleep;
 
@@ -40,7 +40,7 @@ impl PersistentCluster {
         }
         kept.world.meet().await;
         // Wait until each node has written its rejoin file.
-        sleep(PATIENCE).await;
+        sleep(WAIT_LIMIT).await;
         kept
     }
 
@@ -64,7 +64,7 @@ impl PersistentCluster {
     async fn dies(&self, i: usize, n: usize) {
         self.world.kill(i).await;
         let dead = |w: &World| w.all_hold(0..n, i, MemberState::Dead);
-        self.world.wait_until(PATIENCE, dead).await.expect("the member should be dead");
+        self.world.wait_until(WAIT_LIMIT, dead).await.expect("the member should be dead");
     }
 
     /// Kills all nodes, resets their files to what they were before, and starts the nodes
@@ -110,7 +110,7 @@ fn labels(own: &str, accepted: &[&str]) -> (String, Vec<String>) {
 fn new_key_survives_restart_and_power_failure_and_the_old_key_is_refused() {
     Log::of(async |log| {
         let mut kept = PersistentCluster::cluster(1, 4).await;
-        kept.rotate(2, 2, PATIENCE).await.expect("all members should apply the change");
+        kept.rotate(2, 2, WAIT_LIMIT).await.expect("all members should apply the change");
         kept.start(3, |builder| builder).await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(2)]);
         let warned = log.with("instead of the configured key");
@@ -169,13 +169,13 @@ fn node_that_missed_a_rotation_comes_back_with_the_new_key_configured() {
         for new in [2, 4] {
             kept.dies(3, 3).await;
             kept.world.nodes[0].force_leave("n003").await.expect("the member should be dead");
-            kept.rotate(0, new, PATIENCE).await.expect("the remaining members should apply the change");
+            kept.rotate(0, new, WAIT_LIMIT).await.expect("the remaining members should apply the change");
             kept.start(3, |builder| builder.seeds("10.0.0.1")).await;
-            sleep(PATIENCE).await;
+            sleep(WAIT_LIMIT).await;
             assert_eq!(kept.world.nodes[3].view().alive_count(), 1, "the old key should not allow a rejoin");
             kept.start(3, |builder| builder.key(key(new)).seeds("10.0.0.1")).await;
             kept.agree(4).await;
-            kept.rotate(1, new + 1, PATIENCE).await.expect("all members should be alive");
+            kept.rotate(1, new + 1, WAIT_LIMIT).await.expect("all members should be alive");
             assert_eq!(keys(&kept.world.nodes[3]), [key(new + 1)]);
         }
     });
@@ -185,13 +185,13 @@ fn node_that_missed_a_rotation_comes_back_with_the_new_key_configured() {
 fn retired_key_is_not_reloaded_from_the_configuration() {
     paused(async {
         let mut kept = PersistentCluster::cluster(13, 3).await;
-        kept.rotate(0, 2, PATIENCE).await.expect("all members should apply the change");
+        kept.rotate(0, 2, WAIT_LIMIT).await.expect("all members should apply the change");
         kept.power_cut().await;
         let thief =
             kept.world.builder(9).key(key(1)).label("old").start().await.expect("the node should start");
         kept.world.network.partition(&[addr(2), addr(9)], &[0, 1].map(addr));
         kept.start(2, |builder| builder.seeds("10.0.0.10")).await;
-        sleep(PATIENCE).await;
+        sleep(WAIT_LIMIT).await;
         let node = &kept.world.nodes[2];
         assert_eq!((keys(node), node.view().alive_count()), (vec![key(2)], 1));
         is_refused(node, "10.0.0.10").await;
@@ -213,7 +213,7 @@ fn key_rotation_fails_at_a_member_that_cannot_save_its_keys() {
         assert_eq!(ring.install(key(3)), Err(KeyError::NotKept(io::ErrorKind::StorageFull)));
         assert_eq!(ring.list(), [key(1)]);
         disk.fail(None);
-        kept.rotate(0, 2, PATIENCE).await.expect("the rotation should succeed after the disk recovers");
+        kept.rotate(0, 2, WAIT_LIMIT).await.expect("the rotation should succeed after the disk recovers");
         for disk in &kept.disks {
             let text = disk.keyring.record().expect("the file should have been saved");
             assert_eq!(Keys::decode(&text), Ok(Keys::new(key(2))));
@@ -233,7 +233,7 @@ fn crashed_leader_resumes_key_rotation_from_its_file() {
         kept.world.network.heal();
         kept.agree(4).await;
         assert_eq!(keys(&kept.world.nodes[3]), [key(1)]);
-        kept.rotate(0, 2, PATIENCE).await.expect("the key should still be distributable");
+        kept.rotate(0, 2, WAIT_LIMIT).await.expect("the key should still be distributable");
         assert!(kept.world.nodes.iter().all(|node| keys(node) == [key(2)]));
     });
 }
@@ -247,8 +247,8 @@ fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
         let late =
             kept.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
         late.join(&["10.0.0.2"]).await.expect("the join should succeed");
-        assert_eq!(late.ready(Until::Members(4), PATIENCE).await, Ok(true));
-        sleep(PATIENCE).await;
+        assert_eq!(late.ready(Until::Members(4), WAIT_LIMIT).await, Ok(true));
+        sleep(WAIT_LIMIT).await;
         assert!(late.view().get("n003").is_none(), "the late node should not know the dead member");
         let ring = late.keyring().expect("the node should have a keyring");
         let within = secs(3);
@@ -271,7 +271,7 @@ fn rotation_stops_at_a_dead_member_that_its_leader_never_met() {
         kept.start(3, |builder| builder).await;
         kept.world.nodes[3].join(&["10.0.0.1"]).await.expect("the old key or label should still be accepted");
         kept.agree(4).await;
-        ring.rotate_cluster(&late, key(2), PATIENCE).await.expect("all members should be alive");
+        ring.rotate_cluster(&late, key(2), WAIT_LIMIT).await.expect("all members should be alive");
         assert!(kept.world.nodes.iter().all(|node| keys(node) == [key(2)]));
     });
 }
@@ -284,12 +284,12 @@ fn force_leave_works_for_a_reported_member_that_the_node_never_met() {
         let late =
             kept.world.builder(4).key(key(1)).label("old").start().await.expect("the node should start");
         late.join(&["10.0.0.1"]).await.expect("the join should succeed");
-        assert_eq!(late.ready(Until::Members(4), PATIENCE).await, Ok(true));
+        assert_eq!(late.ready(Until::Members(4), WAIT_LIMIT).await, Ok(true));
         assert_eq!(late.force_leave("n003").await, Err(UpdateError::Unknown));
         let ring = late.keyring().expect("the node should have a keyring");
         ring.rotate_cluster(&late, key(2), secs(2)).await.expect_err("a dead member may return");
         late.force_leave("n003").await.expect("a reported member should be removable");
-        ring.rotate_cluster(&late, key(2), PATIENCE)
+        ring.rotate_cluster(&late, key(2), WAIT_LIMIT)
             .await
             .expect("the rotation should succeed after the forced leave");
         assert!(kept.world.all_hold(0..3, 3, MemberState::Left));
@@ -306,12 +306,12 @@ fn member_that_left_is_expected_back_for_minutes_unless_forced_to_leave() {
             || leader.expected_back().iter().map(|member| member.name().to_owned()).collect::<Vec<_>>();
         for is_gone in [false, true] {
             kept.world.kill(2).await;
-            kept.world.nodes[3].leave(PATIENCE).await.expect("the node should be running");
+            kept.world.nodes[3].leave(WAIT_LIMIT).await.expect("the node should be running");
             kept.world.kill(3).await;
             let away =
                 |w: &World| w.all_hold(0..2, 2, MemberState::Dead) && w.all_hold(0..2, 3, MemberState::Left);
             kept.world
-                .wait_until(PATIENCE, away)
+                .wait_until(WAIT_LIMIT, away)
                 .await
                 .expect("one member should be dead and one should have left");
             let mut names = expected();
@@ -338,9 +338,9 @@ fn member_that_got_the_new_key_before_leaving_can_rejoin() {
         let mut kept = PersistentCluster::cluster(10, 3).await;
         let ring = kept.world.nodes[2].keyring().expect("the node should have a keyring");
         ring.install(key(2)).expect("the keyring should have capacity");
-        kept.world.nodes[2].leave(PATIENCE).await.expect("the node should be running");
+        kept.world.nodes[2].leave(WAIT_LIMIT).await.expect("the node should be running");
         kept.world.kill(2).await;
-        kept.rotate(0, 2, PATIENCE).await.expect("the remaining members should apply the change");
+        kept.rotate(0, 2, WAIT_LIMIT).await.expect("the remaining members should apply the change");
         kept.start(2, |builder| builder.seeds("10.0.0.1")).await;
         kept.agree(3).await;
         assert_eq!(keys(&kept.world.nodes[2])[0], key(2));
@@ -369,7 +369,7 @@ fn changed_label_survives_a_power_cut_until_the_configuration_changes() {
     Log::of(async |log| {
         let mut kept = PersistentCluster::cluster(7, 4).await;
         kept.world.nodes[1]
-            .relabel_cluster("new", PATIENCE)
+            .relabel_cluster("new", WAIT_LIMIT)
             .await
             .expect("all members should apply the change");
         kept.power_cut().await;
@@ -403,7 +403,7 @@ fn label_change_resumes_after_a_power_failure() {
         assert_eq!(kept.labels(), before);
         kept.agree(4).await;
         kept.world.nodes[3]
-            .relabel_cluster("new", PATIENCE)
+            .relabel_cluster("new", WAIT_LIMIT)
             .await
             .expect("all members should apply the change");
         assert_eq!(kept.labels(), vec![labels("new", &[]); 4]);
@@ -422,7 +422,7 @@ fn keyring_file_is_owner_only_and_follows_a_rotation() {
         );
         b.join(&[&a.view().local().addr.to_string()]).await.expect("the join should succeed");
         let ring = b.keyring().expect("the node should have a keyring");
-        ring.rotate_cluster(&b, key(2), PATIENCE).await.expect("both members should apply the change");
+        ring.rotate_cluster(&b, key(2), WAIT_LIMIT).await.expect("both members should apply the change");
         a.shutdown().await;
         let text = fs::read_to_string(&file).expect("a file");
         assert_eq!(text, "[\n  \"AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=\"\n]\n");

@@ -7,7 +7,7 @@ use actix_memberlist::discover::FromDns;
 use actix_memberlist::{ClusterBuilder, DnsResolver, JoinError, Resolver, SystemResolver, Until};
 use hickory_proto::rr::RecordType;
 use memberlist_full_tests::dns::DnsServer;
-use memberlist_tests::loopback::{PATIENCE, dead_port, local, port, real, started, wait_until};
+use memberlist_tests::loopback::{WAIT_LIMIT, dead_port, local, port, real, started, wait_until};
 use memberlist_tests::{ms, secs};
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ fn a_name_that_resolves_only_later_is_joined_once_it_does() {
         wait_until("it asks again", || asked() >= 4).await;
         assert_eq!(b.view().alive_count(), 1);
         dns.host("late.example.", &[V4]);
-        assert_eq!(b.ready(Until::Members(2), PATIENCE).await, Ok(true));
+        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         assert_eq!(b.metrics().discoveries_failed, 0);
     });
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use actix::{Arbiter, Message};
 use actix_memberlist::{Cause, Config, NotSent, PeerMessage, channel};
 use bytes::Bytes;
-use memberlist_tests::loopback::{PATIENCE, local, real, started};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started};
 use memberlist_tests::secs;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -55,7 +55,7 @@ fn channel_outlives_the_arbiter_that_has_answered_first() {
                 arbiter.spawn_fn(move || responder.send(2 * n));
             };
             let request = Double(n);
-            assert_eq!(tokio::join!(peer.ask(&request, PATIENCE), answer).0, Ok(2 * n));
+            assert_eq!(tokio::join!(peer.ask(&request, WAIT_LIMIT), answer).0, Ok(2 * n));
             arbiter.stop();
             arbiter.join().unwrap();
         }

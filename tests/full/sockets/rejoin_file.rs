@@ -13,7 +13,7 @@ use actix_memberlist::{Cluster, Config, FileStore, JoinState, MemberState, Store
 use memberlist_protocol::snapshot::Snapshot;
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{PATIENCE, local, real, started, wait_until};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
 use memberlist_tests::{World, addr, ms, paused, secs, seed};
 use tokio::time::{Instant, sleep};
 
@@ -58,7 +58,7 @@ fn node_rejoins_by_its_file_as_a_new_instance_of_higher_incarnation() {
         let config = Config { rejoin_interval: ms(100), ..Config::local() };
         let node = local("n000").config(config).rejoin_file(dir.file(FILE)).seeds([seed]).rng_seed(7);
         let node = started(node).await;
-        assert_eq!(node.ready(Until::Members(2), PATIENCE).await, Ok(true));
+        assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         node.set_meta("new".into()).await.expect("the node should be running");
         let before = node.view().local().clone();
         // A slow write may outlast the node's shutdown timeout.
@@ -81,7 +81,7 @@ fn node_rejoins_by_its_file_as_a_new_instance_of_higher_incarnation() {
         let after = node.view().local().clone();
         assert!(after.incarnation > before.incarnation);
         assert_ne!(after.id, before.id);
-        assert_eq!(node.ready(Until::Members(2), PATIENCE).await, Ok(true));
+        assert_eq!(node.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         wait_until("the other one sees it", || {
             other.view().get("n000").is_some_and(|m| m.id == after.id && m.state == MemberState::Alive)
         })
@@ -132,7 +132,7 @@ fn rejoin_file_with_a_zero_interval_is_written_only_at_shutdown() {
 /// Waits until node `seen_by` declares node `i` dead.
 async fn dies(world: &World, i: usize, seen_by: usize) {
     world
-        .wait_until(PATIENCE, |w| w.state(seen_by, i) == Some(MemberState::Dead))
+        .wait_until(WAIT_LIMIT, |w| w.state(seen_by, i) == Some(MemberState::Dead))
         .await
         .expect("the member should be dead");
 }
@@ -175,7 +175,7 @@ fn force_leave_stops_reconnects_to_a_member_from_the_rejoin_file() {
         dies(&world, 2, 1).await;
         world.kill(0).await;
         world.nodes[0] = started(world.builder(0).memory_store(&store)).await;
-        assert_eq!(world.nodes[0].ready(Until::Members(2), PATIENCE).await, Ok(true));
+        assert_eq!(world.nodes[0].ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         assert!(world.nodes[0].view().get("n002").is_none(), "the node should not know the member");
 
         // The peer knows the member, and learns that it has left.
@@ -422,11 +422,11 @@ fn blocked_store_does_not_block_startup_responses_or_shutdown() {
             let store = Blocked { load, begun: mpsc::channel().0, let_go, saved: saved.clone() };
             let node = started(local("n000").store(store)).await;
             let other = started(local("n001").seeds([node.view().local().addr.to_string()])).await;
-            assert_eq!(other.ready(Until::Members(2), PATIENCE).await, Ok(true));
+            assert_eq!(other.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
             other.ping("n000", node.view().local().addr).await.expect("the node should respond");
             node.shutdown().await;
             other.shutdown().await;
-            assert!(start.elapsed() < PATIENCE);
+            assert!(start.elapsed() < WAIT_LIMIT);
             assert_eq!(saved.load(SeqCst), 0);
             drop(release);
             // The pending write completes when the disk recovers, and stores the latest state.
@@ -451,7 +451,7 @@ fn late_write_of_the_rejoin_file_is_never_reported_as_lost() {
         node.shutdown().await;
         drop(release);
         let start = std::time::Instant::now();
-        while saved.load(SeqCst) == 0 && start.elapsed() < PATIENCE {
+        while saved.load(SeqCst) == 0 && start.elapsed() < WAIT_LIMIT {
             std::thread::yield_now();
         }
         assert_eq!(saved.load(SeqCst), 1, "the write should complete when the disk recovers");

@@ -10,7 +10,7 @@ use actix_memberlist::discover::{FromFile, Seeds};
 use actix_memberlist::{Cluster, Config, Discover, MemberState, Until};
 use memberlist_tests::directory::Directory;
 use memberlist_tests::log::Log;
-use memberlist_tests::loopback::{PATIENCE, local, real, started, wait_until};
+use memberlist_tests::loopback::{WAIT_LIMIT, local, real, started, wait_until};
 use memberlist_tests::{World, addr, ms, paused, secs, silent};
 use tokio::time::{sleep, timeout};
 use tracing::Level;
@@ -236,7 +236,7 @@ fn sources_that_panic_hang_or_block_disturb_neither_the_node_nor_each_other() {
         drop(ended);
         let b = started(builder.seeds(list_of(&a))).await;
         // The blocked thread does not prevent the node from joining, being joined or running.
-        assert_eq!(b.ready(Until::Members(2), PATIENCE).await, Ok(true));
+        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         let c = started(local("c")).await;
         c.join(&[&b.view().local().addr.to_string()]).await.expect("node b should respond");
         let times = || asked.each_ref().map(|asked| asked.load(SeqCst));
@@ -248,22 +248,22 @@ fn sources_that_panic_hang_or_block_disturb_neither_the_node_nor_each_other() {
         assert_eq!((b.view().alive_count(), why), (3, None));
 
         // Two sources are dropped with the node. The blocked source does not prevent shutdown.
-        timeout(PATIENCE, b.shutdown()).await.expect("shutdown should not wait for a blocked thread");
+        timeout(WAIT_LIMIT, b.shutdown()).await.expect("shutdown should not wait for a blocked thread");
         let mut sources = 0;
         while sources < 2 {
-            if ends.recv_timeout(PATIENCE).expect("an end") == "source" {
+            if ends.recv_timeout(WAIT_LIMIT).expect("an end") == "source" {
                 sources += 1;
             }
         }
         release.send(()).expect("the receiver should be alive");
         while sources < 3 {
-            if ends.recv_timeout(PATIENCE).expect("the last end") == "source" {
+            if ends.recv_timeout(WAIT_LIMIT).expect("the last end") == "source" {
                 sources += 1;
             }
         }
         // No query is still running, because all senders of the channel are dropped.
-        while ends.recv_timeout(PATIENCE).is_ok() {}
-        assert_eq!(ends.recv_timeout(PATIENCE), Err(mpsc::RecvTimeoutError::Disconnected));
+        while ends.recv_timeout(WAIT_LIMIT).is_ok() {}
+        assert_eq!(ends.recv_timeout(WAIT_LIMIT), Err(mpsc::RecvTimeoutError::Disconnected));
     });
 }
 
@@ -283,7 +283,7 @@ fn seed_file_is_reread_and_may_be_missing_at_first() {
         // Rename the file into place, so that readers see no partial write.
         std::fs::write(path.with_extension("new"), text).expect("the write should succeed");
         std::fs::rename(path.with_extension("new"), &path).expect("the same directory");
-        assert_eq!(b.ready(Until::Members(2), PATIENCE).await, Ok(true));
+        assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
 
         let missing = FromFile::new(dir.file("none")).seeds().await.expect_err("the file does not exist");
         assert!(missing.to_string().contains("none: "), "{missing}");
@@ -327,7 +327,7 @@ mod commands {
             let a = started(local("a")).await;
             let script = format!("echo '# ours'; echo {}", list_of(&a)[0]);
             let b = started(local("b").seeds(sh(&script))).await;
-            assert_eq!(b.ready(Until::Members(2), PATIENCE).await, Ok(true));
+            assert_eq!(b.ready(Until::Members(2), WAIT_LIMIT).await, Ok(true));
         });
     }
 

@@ -156,7 +156,7 @@ fields! { SerializeStruct SerializeStructVariant }
 #[cold]
 fn left_out<E: Error>(field: &str) -> E {
     E::custom(format_args!(
-        "bincode, the wire's format, cannot read it back without the field `{field}`, which skip_serializing_if leaves out; wrap the value in `Json`"
+        "bincode requires the field `{field}`, which skip_serializing_if omits; wrap the value in `Json`"
     ))
 }
 
