@@ -65,8 +65,8 @@ impl FromStr for Token {
 pub enum Access {
     /// Accepts requests that carry this token.
     Token(Token),
-    /// Accepts requests without authentication. Use this if the application authenticates clients in front of
-    /// the routes.
+    /// Accepts requests without authentication. Use this if the application authenticates clients before
+    /// their requests reach the admin routes.
     ///
     /// To prevent DNS rebinding, a browser must use an IP address, a local host name, HTTPS, or a host name
     /// added with [`Admin::with_host`](crate::Admin::with_host).

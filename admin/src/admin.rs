@@ -95,8 +95,8 @@ impl Admin {
     pub fn scope(&self, path: &str, access: Access) -> impl HttpServiceFactory + use<> {
         let (state, policy) = (self.0.clone(), access.clone());
         let check = move |request, next| check(state.clone(), policy.clone(), request, next);
-        // The first matching route wins, so every request outside the open routes is checked, even if its
-        // path does not exist.
+        // The first matching route wins. Every request that does not match an unauthenticated route is
+        // therefore checked, even if its path does not exist.
         web::scope(path)
             .app_data(web::Data::from(self.0.clone()))
             .app_data(web::Data::new(access))

@@ -49,10 +49,11 @@ pub(crate) mod recent;
 pub(crate) use self::failed::probation;
 use self::finding::{Finding, Kind, finding, list_names};
 
-/// Maximum clock difference that is not reported.
+/// `doctor` reports a member whose clock differs from this node's clock by more than this amount.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// Maximum number of differing views that are fetched and compared in detail.
+/// Maximum number of peers whose membership view is fetched for a detailed comparison when it differs from
+/// this node's view.
 const MAX_COMPARED_VIEWS: usize = 5;
 
 /// Returns the findings for the whole cluster, most severe first, with one finding per cause.

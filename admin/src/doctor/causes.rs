@@ -1,4 +1,5 @@
-//! Reduces findings to one per cause, by merging duplicates and dropping side effects.
+//! Reduces the findings of `doctor` so that each root cause is reported once. Duplicates are merged, and
+//! findings that are only side effects are dropped.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ pub(super) fn without_amounts(text: &str) -> String {
     text.split_whitespace().filter(|word| !is_amount(word)).collect::<Vec<_>>().join(" ")
 }
 
-/// Merges findings from several nodes that differ only in their amounts.
+/// Merges findings from several nodes into one if their texts differ only in counts and durations.
 pub(super) fn merge<'a>(found: impl Iterator<Item = (&'a str, &'a Finding)>) -> Vec<(String, Finding)> {
     let mut all: Vec<(&Finding, Vec<&str>)> = Vec::new();
     let mut indexes = BTreeMap::new();
@@ -39,7 +40,8 @@ pub(super) fn merge<'a>(found: impl Iterator<Item = (&'a str, &'a Finding)>) -> 
     merged.collect()
 }
 
-/// Drops the side effects of culprits, and sorts the remaining findings with the most severe first.
+/// Drops findings that are only side effects of a faulty member (a culprit) that is already reported. Sorts
+/// the remaining findings with the most severe first.
 pub(super) fn prioritize<'a>(
     mut found: Vec<(String, Finding)>,
     members: impl Iterator<Item = &'a str>,

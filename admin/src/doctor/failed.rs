@@ -1,4 +1,4 @@
-//! Findings about members that are dead, unreachable, or held back by flap damping (probation).
+//! Findings about members that are dead, unreachable, or temporarily excluded by flap damping (probation).
 
 use std::time::{Duration, Instant};
 
@@ -6,11 +6,13 @@ use actix_memberlist::{AccusationOutcome, Cluster, Member, MemberState, View};
 
 use super::finding::{Finding, Kind, finding, list_names};
 
-/// Maximum gap between two deaths attributed to the same partition. A node with a poor health score can take
-/// this much longer to declare a member dead.
+/// Two members that are declared dead within this interval are assumed to be lost in the same network
+/// partition. The interval allows for the extra time that a node with a poor health score takes to declare a
+/// member dead.
 const PARTITION_WINDOW: Duration = Duration::from_secs(30);
 
-/// Minimum number of simultaneous deaths that is reported as a partition.
+/// Minimum number of members that must be declared dead at about the same time for `doctor` to report a
+/// network partition.
 const MIN_PARTITION_DEATHS: usize = 3;
 
 /// Returns the findings about dead members. Members that died together share one finding, because the likely
@@ -55,13 +57,14 @@ pub(super) fn unreachable(node: &Cluster, view: &View) -> Option<Finding> {
     Some(finding(Kind::Unreachable, text))
 }
 
-/// Describes a dead or unreachable member, including the evidence.
+/// Describes a dead or unreachable member, including the reason why it was suspected.
 fn describe(node: &Cluster, member: &Member) -> String {
     let why = node.why(member.name()).and_then(|why| Some(why.accusations.last()?.0.evidence));
     why.map_or_else(|| member.to_string(), |why| format!("{member}: {why}"))
 }
 
-/// Describes a member on probation: when it will count as alive again, and why it is held back.
+/// Describes a member that is temporarily excluded by flap damping (probation). The text says when the member
+/// will be considered alive again and how often it has been declared dead.
 pub(crate) fn probation(node: &Cluster, view: &View, name: &str) -> Option<String> {
     let left = view.probation_end(name)?.saturating_duration_since(Instant::now()).as_secs();
     let accusations = node.why(name).map(|why| why.accusations).unwrap_or_default();

@@ -13,13 +13,14 @@ pub(super) const MAX_NAMES: usize = 5;
 pub(crate) struct Finding {
     pub(crate) about: Kind,
     pub(crate) text: String,
-    /// The details of a [`Kind::JobOverdue`] finding. Version 0.1.2 ignores this field, and drops it when it
-    /// relays a report.
+    /// The details of a [`Kind::JobOverdue`] finding. Nodes that run version 0.1.2 ignore this field, and
+    /// drop it when they relay a report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) job: Option<OverdueJob>,
 }
 
-/// The details that `doctor` needs to choose between the findings of a job's replicas.
+/// Details of an overdue job. When several nodes report the same job, `doctor` uses these details to decide
+/// which findings to show.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OverdueJob {
     pub(crate) name: String,
@@ -43,9 +44,9 @@ pub(crate) enum Kind {
     Join,
     /// Network paths between live members are blocked.
     Reach,
-    /// A member loses pings.
+    /// Some of the pings sent to a member go unanswered.
     Loss,
-    /// A flapping member is held back by flap damping.
+    /// A member that keeps failing and recovering is temporarily excluded by flap damping.
     Probation,
     /// The process of the reporting node was paused.
     Paused,
@@ -63,19 +64,19 @@ pub(crate) enum Kind {
     Files,
     /// Actors of the reporting node panicked.
     Panics,
-    /// The reporting node refuses a peer.
+    /// The reporting node rejects a peer's traffic, for example because the peer uses a different key.
     Refused,
     /// The reporting node's TLS certificate has expired, expires soon, or is not valid yet.
     Certificate,
     JobOverdue,
-    /// A job's record is dated in the future.
+    /// The stored record of a scheduled job has a timestamp in the future.
     JobRecordAhead,
     /// A shared map cannot be saved.
     MapFile,
     MapFull,
     MapDiffers,
     MapUnsynced,
-    /// Some holders of a shared map have no TTL.
+    /// Some of the nodes that replicate a shared map have no TTL configured for it.
     MapTtl,
     /// The reporting node has a poor health score.
     Health,
@@ -83,7 +84,8 @@ pub(crate) enum Kind {
     Clock,
     /// A logged warning that no other kind covers.
     Log,
-    /// A kind that only another version knows. It is passed on unchanged.
+    /// A kind that this version does not recognize, reported by a node that runs another version. It is
+    /// passed on unchanged.
     #[serde(untagged)]
     Unknown(String),
 }
@@ -107,17 +109,20 @@ impl Kind {
         }
     }
 
-    /// Returns whether the finding identifies a member that can cause findings on other nodes.
+    /// Returns whether this kind of finding identifies a faulty member (a culprit) whose fault can trigger
+    /// further findings on other nodes.
     pub(super) fn identifies_culprit(&self) -> bool {
         self.blames_peers() || matches!(self, Self::Alone | Self::Reach | Self::Loss | Self::Paused)
     }
 
-    /// Returns whether the culprits are the members named in the text, but not the reporting node.
+    /// Returns whether this kind of finding blames the peers named in its text, rather than the node that
+    /// reported it.
     pub(super) fn blames_peers(&self) -> bool {
         matches!(self, Self::Cut | Self::Dead | Self::Unreachable | Self::Probation)
     }
 
-    /// Returns whether the finding can be a side effect of a culprit.
+    /// Returns whether this kind of finding can be a mere side effect of a faulty member that is reported
+    /// separately.
     pub(super) fn can_be_side_effect(&self) -> bool {
         matches!(self, Self::Health | Self::Log | Self::Silent | Self::Views)
     }
@@ -127,8 +132,9 @@ pub(super) fn finding(about: Kind, text: impl Into<String>) -> Finding {
     Finding { about, text: text.into(), job: None }
 }
 
-/// Returns a finding for each of the first few maps or jobs in which `check` finds a problem, and one finding
-/// that counts the rest. The number is limited because one cause often affects many maps or jobs.
+/// Runs `check` on each map or job in `all`. Returns a finding for each of the first few problems, plus one
+/// finding that counts the remaining problems. The list is truncated because one cause often affects many
+/// maps or jobs.
 pub(super) fn for_each_name<T>(
     about: Kind,
     all: &BTreeMap<Name, T>,
@@ -149,7 +155,7 @@ pub(super) fn first_few(findings: impl Iterator<Item = Finding>) -> Vec<Finding>
     found
 }
 
-/// Lists the first few names and counts the rest.
+/// Formats the first few names as a list, followed by "and N more" if any are omitted.
 pub(super) fn list_names(names: &[&str]) -> String {
     let more = names.len().saturating_sub(MAX_NAMES);
     let first = names[..names.len() - more].join(", ");
@@ -210,7 +216,7 @@ mod tests {
 
     #[test]
     fn released_versions_can_read_a_finding_with_job_details() {
-        /// The definition in 0.1.1 and 0.1.2.
+        /// The `Finding` type as defined in versions 0.1.1 and 0.1.2.
         #[derive(Deserialize)]
         struct Released {
             about: String,

@@ -28,7 +28,7 @@ use crate::settings::{Options, Settings};
 use crate::sockets;
 use crate::sockets::SocketFile;
 
-/// Timeout for announcing the leave.
+/// Maximum time to spend notifying peers that this node is leaving.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Interval between checks of the certificate files.

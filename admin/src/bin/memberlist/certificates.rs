@@ -34,8 +34,8 @@ impl Certificates {
         *self = Self { tls: self.tls.clone(), ..new };
     }
 
-    /// Reloads the files if they have changed. Two consecutive checks must see the same versions, because the
-    /// files are not replaced atomically.
+    /// Reloads the certificate files if they have changed. Because the files are not replaced atomically, the
+    /// reload waits until two consecutive calls find the same file versions.
     pub(crate) fn renew(&mut self) {
         let now = stamps(&self.files);
         let before = std::mem::replace(&mut self.seen, now);

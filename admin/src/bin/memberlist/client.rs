@@ -20,16 +20,16 @@ use crate::sockets;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a query. Some queries make the node contact all of its peers.
+/// Timeout for a read-only request. It is long because some requests make the node contact all of its peers.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Timeout for a request that changes state. A cluster-wide change can take 30 seconds.
+/// Timeout for a request that changes state. It is long because a cluster-wide change can take 30 seconds.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum size of a response, in bytes. Each member adds a few hundred bytes.
 const MAX_RESPONSE: usize = 64 << 20;
 
-/// The options that select a running node.
+/// The command-line options that select which running node to contact.
 #[derive(Args, Clone, Debug, Default)]
 pub(crate) struct Target {
     /// Name of the local agent to use, if several are running [env: MEMBERLIST_NODE]
@@ -48,7 +48,8 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Selects the node from environment variables, unless a flag has already selected a node.
+    /// Uses environment variables to select the node to contact, unless a command-line flag has already
+    /// selected one.
     pub(crate) fn with_environment(mut self) -> Self {
         let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         if !self.is_named() {
@@ -63,7 +64,8 @@ impl Target {
         self.node.is_some() || self.socket.is_some() || self.url.is_some()
     }
 
-    /// Rejects options that apply only to commands sent to a running node.
+    /// Fails if an option such as `--node` or `--url` was given. Call this for commands that do not contact a
+    /// running node.
     pub(crate) fn check_unused(&self, allows_socket: bool) -> Result<(), Failure> {
         let socket = self.socket.as_ref().filter(|_| !allows_socket).map(|_| "--socket");
         match self.node.as_ref().map(|_| "--node").or(self.url.as_ref().map(|_| "--url")).or(socket) {
@@ -77,7 +79,7 @@ impl Target {
 
 enum Transport {
     Socket(PathBuf),
-    /// The `host:port` and the path prefix of the routes.
+    /// A TCP connection, given as `host:port` and the URL path prefix of the admin routes.
     Http(String, String),
 }
 

@@ -395,7 +395,8 @@ async fn read_stream(
     }
 }
 
-/// Prints the events about members that match `wanted`. Skips the initial snapshot if `skips_snapshot` is set.
+/// Prints the node's membership events, omitting events about members that `wanted` rejects. If
+/// `skips_snapshot` is set, the initial member list is omitted too.
 async fn events(
     node: &Client,
     json: bool,

@@ -41,7 +41,7 @@ pub(crate) struct Http {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TlsFiles {
-    /// The name that the certificates of all nodes contain.
+    /// The host name that must appear in every node's certificate.
     pub(crate) name: String,
     pub(crate) certificates: PathBuf,
     pub(crate) key: PathBuf,

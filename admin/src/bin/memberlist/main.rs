@@ -65,7 +65,8 @@ enum Command {
     Node(commands::NodeCommand),
 }
 
-/// The options that select a running node. Only commands that contact a node list them in their help.
+/// The options that select which running node to contact. They are hidden from the help of commands that do
+/// not contact a node.
 const TARGET_OPTIONS: [&str; 4] = ["node", "socket", "url", "token_file"];
 
 /// Builds the command-line parser. The help of each command lists only the options that apply to it.

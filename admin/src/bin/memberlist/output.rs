@@ -45,7 +45,7 @@ impl Failure {
             Self::StdoutClosed => return ExitCode::SUCCESS,
         };
         let line = if json { json!({ "error": why }).to_string() } else { sanitize(&why) };
-        // There is nowhere left to report a failure to write.
+        // Ignore a write error, because there is nowhere left to report it.
         let _ = writeln!(std::io::stderr(), "{line}");
         ExitCode::from(code)
     }

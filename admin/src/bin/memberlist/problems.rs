@@ -18,7 +18,8 @@ use crate::output::Failure;
 /// Maximum number of problems reported.
 const MAX_PROBLEMS: usize = 50;
 
-/// Reads the valid settings from a file and collects the problems with the rest.
+/// Reads a settings file. Returns the valid settings, the raw TOML table, and the problems found in the
+/// invalid settings.
 pub(crate) fn read(path: &Path, preset: Option<Preset>) -> Result<(File, toml::Table, Problems), Failure> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
@@ -86,7 +87,8 @@ impl Problems {
         self.lines.partition_point(|begin| *begin <= at)
     }
 
-    /// Records a problem with a setting. An empty name denotes a flag or an environment variable.
+    /// Records a problem with a setting. Pass an empty `setting` if the value came from a flag or an
+    /// environment variable.
     pub(crate) fn add(&mut self, setting: &str, why: impl Display) {
         match self.offsets.get(setting) {
             Some(at) => self.found.push((self.line(*at), format!("{}: {why}", display_name(setting)))),
@@ -115,8 +117,8 @@ impl Problems {
         self.found.push((line, why));
     }
 
-    /// Records a deserialization error and removes the setting from the table. Returns whether to keep
-    /// checking.
+    /// Records a deserialization error and removes the offending setting from the table. Returns whether the
+    /// caller should look for more errors.
     fn add_invalid(&mut self, table: &mut DeTable<'_>, error: &Error) -> bool {
         let at = error.span().unwrap_or_default().start;
         let (line, setting) = (self.line(at), remove_at(table, at));
@@ -128,8 +130,8 @@ impl Problems {
         setting.is_some() && self.found.len() < MAX_PROBLEMS
     }
 
-    /// Records that a cluster setting is out of range and removes it from the table. Returns whether to keep
-    /// checking.
+    /// Records that a cluster setting is out of range and removes it from the table. Returns whether the
+    /// caller should look for more errors.
     fn add_out_of_range(&mut self, table: &mut DeTable<'_>, error: &ConfigError) -> bool {
         // If two settings conflict, the file may contain only one of them, so try every name in the message.
         let text = error.to_string();
@@ -214,7 +216,7 @@ fn explain(setting: &str, message: &str) -> String {
     let place = if setting.is_empty() { String::new() } else { format!("{}: ", display_name(setting)) };
     let wanted = message.rsplit_once(", expected ").filter(|_| message.starts_with("invalid "));
     match wanted {
-        // serde's message would reveal the value.
+        // Do not use serde's message, because it would reveal the value, which could be a secret.
         Some((_, "a sequence")) => format!("{place}expected a list, such as [\"a\", \"b\"]"),
         Some((_, "a string" | "path string")) => format!("{place}expected a quoted string"),
         Some((_, "a boolean")) => format!("{place}expected true or false"),

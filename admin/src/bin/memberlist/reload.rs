@@ -15,7 +15,8 @@ use crate::tags::{PersistedTags, Tags};
 /// The settings that can be reloaded. All other settings require a restart.
 const RELOADABLE: [&str; 5] = ["tags", "log", "join", "tls", "leave_on_terminate"];
 
-/// The sources of the settings and their most recent values.
+/// The state needed to reload an agent's settings: where the settings come from, and the values that were
+/// last applied.
 pub(crate) struct Reload {
     options: Options,
     target: Target,
@@ -55,8 +56,8 @@ impl Reload {
         self.leaves
     }
 
-    /// Reloads and applies the settings, and logs the changes that require a restart. Invalid settings change
-    /// nothing.
+    /// Reloads and applies the settings, and logs any changes that require a restart. If the new settings are
+    /// invalid, the old settings stay in effect.
     pub(crate) async fn run(&mut self, node: &Cluster) {
         if let Err(failure) = self.apply(node).await {
             tracing::error!("reload failed, settings unchanged: {}", failure.why().replace('\n', "; "));
@@ -123,12 +124,12 @@ impl Reload {
         self.tags.tags()
     }
 
-    /// Persists tag changes made by commands.
+    /// Saves any changes that CLI commands have made to the node's tags.
     pub(crate) fn save_tags(&mut self, node: &Cluster) {
         self.tags.update(node.view().local().tags());
     }
 
-    /// Applies the tag changes in the settings.
+    /// Updates the node's tags to reflect the changes in the reloaded settings.
     async fn set_tags(&mut self, node: &Cluster, settings: Tags) -> Result<(), Failure> {
         self.save_tags(node);
         let tags = self.tags.with(&settings);
@@ -140,7 +141,7 @@ impl Reload {
     }
 }
 
-/// Returns the names of the settings that differ.
+/// Returns the names of the settings whose values differ between `before` and `after`.
 fn changed(before: &Table, after: &Table, within: &str) -> Vec<String> {
     let names: std::collections::BTreeSet<_> = before.keys().chain(after.keys()).collect();
     let differ = names.into_iter().filter(|name| before.get(*name) != after.get(*name));

@@ -114,7 +114,8 @@ impl Settings {
         Ok(settings)
     }
 
-    /// Reads the valid settings and collects the problems with the rest.
+    /// Reads the settings. Returns the valid settings together with the problems found in the invalid
+    /// settings.
     fn read(options: Options, target: &Target) -> Result<(Self, Problems), Failure> {
         let (file, table, mut problems) = match &options.config {
             Some(path) => problems::read(path, options.preset)?,
@@ -280,8 +281,8 @@ fn levels(text: &str) -> Result<Targets, String> {
     parts?.join(",").parse().map_err(|error| format!("invalid log filter: {error}"))
 }
 
-/// Runs the `check` command, which reads a settings file and the files it refers to as an agent without other
-/// flags would.
+/// Runs the `check` command, which validates a settings file and the files that it refers to. The files are
+/// read as if an agent had been started with only `--config`.
 pub(crate) fn check(path: &Path, json: bool) -> Result<(), Failure> {
     let options = Options { config: Some(path.to_owned()), ..Options::default() };
     let (settings, mut problems) = Settings::read(options, &Target::default())?;

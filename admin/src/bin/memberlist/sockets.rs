@@ -21,7 +21,7 @@ const BACKLOG: i32 = 64;
 /// Interval between checks that the socket file still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The socket directory of root and of system services.
+/// The directory that contains the sockets of agents running as root or as a system service.
 const SYSTEM_DIRECTORY: &str =
     if cfg!(target_os = "linux") { "/run/memberlist" } else { "/var/run/memberlist" };
 
@@ -126,7 +126,8 @@ pub(crate) fn listen(path: &Path) -> Result<UnixListener, Failure> {
     bound().map_err(to_failure)
 }
 
-/// A socket path with its device and inode, which prevent removing the socket of another agent.
+/// The path of a socket file, with the file's device and inode numbers. The numbers are checked before the
+/// file is removed, so that another agent's socket is never deleted.
 pub(crate) struct SocketFile(PathBuf, Option<(u64, u64)>);
 
 impl SocketFile {
@@ -167,10 +168,11 @@ fn create_directory() -> io::Result<()> {
     Err(io::Error::other("the directory is accessible to or owned by another user"))
 }
 
-/// Returns whether the directory is safe from sockets planted by other users.
+/// Returns whether the directory is private, so that no other user can have placed a socket in it.
 ///
-/// Any user can create directories in `/tmp`, so there the owner must be the current user or match the UID in
-/// the directory's name. Elsewhere the directory may belong to a service.
+/// In a world-writable parent such as `/tmp`, the directory must be owned by the current user or by the user
+/// whose UID appears in its name. Elsewhere any owner is accepted, because the directory may belong to a
+/// service account.
 fn is_private(directory: &Path) -> bool {
     let Ok(found) = std::fs::symlink_metadata(directory) else { return false };
     let owner = found.uid();

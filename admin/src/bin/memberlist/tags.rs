@@ -1,5 +1,5 @@
-//! The tags of an agent, which both the settings and commands can change. The latest change to each tag wins,
-//! and survives reloads and restarts.
+//! The tags of an agent. Tags can be changed both in the settings and by CLI commands. The latest change to
+//! each tag wins, and survives reloads and restarts.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,7 +18,8 @@ const MAX_TAG_BYTES: usize = 512;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Record {
-    /// The node's name, which detects a file on a disk cloned from another node.
+    /// The name of the node that wrote the file. Used to detect a file that was copied from another node, for
+    /// example by cloning a disk.
     node: String,
     /// The node's effective tags.
     tags: Tags,
@@ -84,7 +85,7 @@ impl PersistedTags {
         changed(&self.record.settings, settings, self.record.tags.clone())
     }
 
-    /// Saves the tags if commands have changed them.
+    /// Saves `tags` to the tags file if they differ from the last saved tags.
     pub(crate) fn update(&mut self, tags: &Tags) {
         if *tags != self.record.tags {
             self.keep(self.record.settings.clone(), tags.clone());

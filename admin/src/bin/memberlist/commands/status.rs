@@ -11,7 +11,8 @@ use crate::output::{Failure, print, print_object, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Prints a one-line summary. Fails with the most severe finding if `doctor` has any.
+/// Prints a one-line health summary. If `doctor` finds any problems, returns the most severe problem as the
+/// error.
 pub(super) async fn status(node: &Client, json: bool) -> Result<(), Failure> {
     let (info, doctor) = (node.get("/v1/info").await?, node.get("/v1/doctor").await?);
     let worst = worst_finding(&doctor);
@@ -74,7 +75,7 @@ pub(super) async fn wait(
     }
 }
 
-/// Describes the condition that is not met yet, if any.
+/// Describes what the `wait` command is still waiting for. Returns `None` if all conditions are met.
 fn missing(members: &Value, wanted: Option<usize>, agree: bool) -> Option<String> {
     let count = count(members);
     if wanted.is_some_and(|wanted| wanted != count) {

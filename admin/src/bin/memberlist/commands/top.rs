@@ -12,7 +12,7 @@ use crate::output::{Failure, print, short_duration, table, text};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Number of suspicions within an hour at which a member is shown as flapping.
+/// A member is shown as flapping if it was suspected at least this many times in the last hour.
 const FLAPPING_THRESHOLD: u64 = 3;
 
 /// The escape sequence that clears the terminal and moves the cursor to the top.
