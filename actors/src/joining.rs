@@ -34,15 +34,18 @@ pub(crate) struct JoiningNode {
     seed_port: u16,
     /// The results of the most recent join attempts.
     pub(crate) attempts: Attempts,
-    /// The seeds that were joined or will be joined. Partition healing also tries these seeds.
+    /// The seeds that this node has joined or intends to join. The node also contacts these seeds to heal a
+    /// network partition.
     seeds: Mutex<Seeds>,
-    /// The members in the rejoin file of the previous instance. Set only if this instance searches for them.
+    /// The names of the members that the rejoin file listed at startup. Set only if the node tries to rejoin
+    /// through those members.
     pub(crate) last_run: OnceLock<BTreeSet<Name>>,
     /// The names of the members in the rejoin file.
     remembered: Mutex<BTreeSet<Name>>,
-    /// Notified when an operator declares a member of `remembered` gone.
+    /// Notified when an operator declares that a member listed in the rejoin file is permanently gone.
     pub(crate) forgotten: Notify,
-    /// The sender of the latest ping addressed to a previous instance of this node.
+    /// The source address of the most recent ping that was meant for this node's previous instance, from
+    /// before the restart.
     pub(crate) former_peer: watch::Sender<Option<SocketAddr>>,
 }
 

@@ -75,11 +75,12 @@ fn kind(ip: IpAddr) -> AddressKind {
 /// An advertised address, with details for the startup log.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Advertised {
-    /// The address. Port 0 means the bound port.
+    /// The address to advertise. If its port is 0, the node advertises the port that it is bound to.
     pub(crate) addr: SocketAddr,
     /// A warning, if some peers may be unable to reach the address.
     pub(crate) warning: Option<&'static str>,
-    /// Set if the address was chosen automatically. Such an address may change while the node runs.
+    /// Details of the selection, if the address was chosen automatically. An automatically chosen address may
+    /// change while the node runs.
     pub(crate) choice: Option<AddressChoice>,
 }
 

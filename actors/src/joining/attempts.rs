@@ -11,17 +11,20 @@ use crate::public_types::{JoinError, JoinState, NodeEvent, Refusal};
 use crate::runtime::{Core, LogLine, log, now};
 use crate::supervisor::lock;
 
-/// How long a restarted node searches for its former peers before it concludes that none is running. This
-/// exceeds the maximum backoff between searches, so that nodes that restart together find each other first.
+/// How long a restarted node searches for its former peers before it concludes that none of them is running.
+/// The period is longer than the maximum backoff between searches, so that nodes that restart together find
+/// each other before they give up.
 const REJOIN_SEARCH_PERIOD: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum JoinRequester {
-    /// The application. Every address is tried, and a node that has left rejoins.
+    /// The application requested the join. Every address is tried, and a node that has left the cluster
+    /// rejoins it.
     Program,
-    /// A source with fixed seeds. Addresses of current members are skipped.
+    /// A seed source with a fixed list of seeds requested the join. Addresses of current members are skipped.
     Source(usize),
-    /// A source whose seeds may change. The seeds are not remembered, because the source is queried again.
+    /// A seed source whose seeds may change requested the join. The node does not remember these seeds,
+    /// because it can query the source again.
     Changing(usize),
 }
 
@@ -36,11 +39,12 @@ struct AttemptsState {
     /// True if a seed was reached or is already a member, or if there was no seed to look for.
     found: bool,
     was_joined: bool,
-    /// When the search for the previous instance's peers began. `None` if that instance had no peers.
+    /// The time at which the node began to search for the peers that it knew before a restart. `None` if it
+    /// knew no peers.
     looks_for_last_run: Option<Instant>,
     /// The last state that was published to subscribers.
     reported: Option<JoinState>,
-    /// Set if no member can reach this node.
+    /// Evidence that no member can reach this node, or `None` if the node is reachable.
     unreachable: Option<Accusation>,
 }
 
@@ -51,7 +55,7 @@ impl Attempts {
         inner.untried.insert(requester);
     }
 
-    /// Returns true if any seed source is configured. The members in a rejoin file count as a source.
+    /// Returns true if any seed source is configured. A rejoin file that lists members is also a seed source.
     pub(crate) fn has_seeds(&self) -> bool {
         lock(&self.0).searches
     }
@@ -112,15 +116,16 @@ impl Attempts {
         }
         let event = match &state {
             JoinState::Joined => {
-                // These errors would be misleading if the node became isolated later.
+                // Clear the join errors, because they would be misleading if the node became isolated later.
                 inner.failed.clear();
                 inner.was_joined = true;
-                // The time before the join must not count as a loss of contact.
+                // Reset the last-contact time, so that the time spent joining is not reported as a loss of
+                // contact.
                 core.record_contact(view.alive_count());
                 Some(NodeEvent::Joined { members: view.alive_count() })
             }
             JoinState::Alone { failed, .. } => Some(NodeEvent::Alone { failed: failed.clone() }),
-            // NodeState sends that event itself.
+            // The `NodeState` actor publishes the event for this state.
             JoinState::Unreachable { .. } => None,
             JoinState::Joining | JoinState::Left => None,
         };
@@ -158,9 +163,13 @@ impl AttemptsState {
         self.searches && !self.found && !self.was_joined()
     }
 
-    /// Returns true if this instance or the previous instance has seen peers, so that a restart does not
-    /// change the state of a cluster's last node. The previous instance does not count if a peer responds and
-    /// refuses this node, because this node is then not the last.
+    /// Returns true if this node has been in a cluster with other members, either since it started or before
+    /// its last restart.
+    ///
+    /// Membership before the restart is included so that the last surviving node of a cluster reports the
+    /// same state after a restart. It is included only once the search for former peers has lasted
+    /// `REJOIN_SEARCH_PERIOD`, and only if no peer has rejected this node, because a rejection shows that
+    /// another node is still running.
     fn was_joined(&self) -> bool {
         let is_no_response = |error: &JoinError| {
             matches!(

@@ -28,26 +28,27 @@ use crate::supervisor::lock;
 /// Maximum number of addresses that are tried concurrently.
 const MAX_CONCURRENT_ATTEMPTS: usize = 64;
 
-/// An attempt that takes longer than this is slow, and stops counting towards [`MAX_CONCURRENT_ATTEMPTS`].
+/// A connection attempt or name lookup that takes longer than this is considered slow. It keeps running, but
+/// does not count towards [`MAX_CONCURRENT_ATTEMPTS`].
 const SLOW_ATTEMPT_THRESHOLD: Duration = Duration::from_millis(250);
 
-/// Maximum number of slow attempts in flight. Further slow attempts are abandoned, because they would use up
-/// streams that the node needs for other work.
+/// Maximum number of slow connection attempts that may be in flight. Any further attempt is abandoned when it
+/// becomes slow, because it would occupy a stream that the node needs for other work.
 const MAX_SLOW_ATTEMPTS: usize = 256;
 
 /// Maximum number of addresses tried per host name. A name may resolve to the whole cluster, and dialling
 /// every member is unnecessary.
 const MAX_ADDRS: usize = 64;
 
-/// The state shared by all attempts of one join.
+/// The state shared by all connection attempts of one join operation.
 struct Joining {
     node: Arc<JoiningNode>,
-    /// Limits concurrent lookups. `dialling` limits concurrent connections.
+    /// Limits the number of concurrent name lookups.
     resolving: Semaphore,
     dialling: Semaphore,
     /// Limits the number of slow attempts.
     waiting: Semaphore,
-    /// The addresses of current members, which are skipped.
+    /// The addresses of current members. The join does not dial these addresses.
     known: BTreeSet<SocketAddr>,
     /// The addresses that the seeds have resolved to so far.
     resolved: Mutex<BTreeSet<SocketAddr>>,
@@ -153,7 +154,8 @@ impl Joining {
         done.await?
     }
 
-    /// Runs `work` once a permit is available. Slow work continues to run, but releases its permit.
+    /// Acquires a permit from `permits` and runs `work`. If the work is slow, it releases the permit and
+    /// continues to run, unless too many slow operations are already in flight.
     async fn limited<T>(&self, permits: &Semaphore, work: impl Future<Output = T>) -> Result<T, JoinError> {
         let permit = permits.acquire().await.map_err(|_| JoinError::Stopped)?;
         let mut work = pin!(work);
@@ -188,8 +190,9 @@ pub(crate) async fn join_and_list_addrs(
     (join_parsed(&joining, seeds, parsed).await, joining.into_resolved())
 }
 
-/// Tries to join seeds that were members, with `limit` as the timeout. Failures do not affect the join state.
-/// Returns the nodes that were reached and the addresses of the seeds.
+/// Tries to reconnect to seeds that used to be members, with `limit` as the timeout. Failures do not affect
+/// the join state. Returns the IDs of the nodes that were reached, and all addresses that the seeds resolved
+/// to.
 pub(crate) async fn retry_seeds(
     node: Arc<JoiningNode>,
     seeds: &[String],
@@ -206,7 +209,8 @@ pub(crate) async fn retry_seeds(
     (outcomes.into_iter().flatten().flatten().flatten().collect(), joining.into_resolved())
 }
 
-/// Joins the members listed in a rejoin file. Any other node that has taken over such an address is ignored.
+/// Joins the members listed in a rejoin file. If a different node now uses a listed member's address, that
+/// node is not joined.
 pub(crate) async fn join_peers(
     node: Arc<JoiningNode>,
     peers: &[Peer],
@@ -252,7 +256,7 @@ async fn join_parsed(
     }
     joined.reached.sort();
     joined.reached.dedup();
-    // If this node is a seed, its peers will find it.
+    // If this node is itself a seed, it can stop searching, because its peers will contact it.
     let searched = found || oneself.is_some() || joined.failed.is_empty();
     node.attempts.record(node, requester, searched, joined.failed.clone());
     // If all other seeds failed, report this node's own address too, because it may be listed by mistake.
@@ -288,8 +292,8 @@ fn add_port_hint(seed: &str, own: u16, error: JoinError) -> JoinError {
     }
 }
 
-/// Makes this node rejoin if it has left. The request always goes to `NodeState`, because a leave may still
-/// be in that actor's inbox.
+/// Makes this node rejoin the cluster if it has left. The request is sent to the `NodeState` actor even if
+/// the node does not appear to have left, because a leave request may still be waiting in that actor's inbox.
 async fn rejoin(node: &JoiningNode) -> Result<(), JoinError> {
     let (reply, answer) = oneshot::channel();
     node.mailboxes.state.command(ToState::Rejoin { reply }).map_err(|refused| match refused {

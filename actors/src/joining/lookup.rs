@@ -39,12 +39,12 @@ pub(crate) async fn look_up(node: &JoiningNode, host: &str, port: u16) -> Result
     Ok(addrs)
 }
 
-/// Returns the current address of a seed that was unreachable at `addr`, and the member name if only that
-/// member is acceptable.
+/// Returns the address at which to retry a seed that was unreachable at `addr`. If the seed came from the
+/// rejoin file, also returns the name of the member that is expected there.
 ///
 /// A host name is resolved again, because the host may have moved and another cluster may use its old
-/// address. Returns `None` if `addr` is not a seed, or if the name resolves to no allowed address outside the
-/// cluster.
+/// address. Returns `None` if `addr` is not a seed, or if every address of the host is disallowed or already
+/// belongs to a member.
 pub(crate) async fn resolve_seed_again(
     node: &JoiningNode,
     addr: SocketAddr,

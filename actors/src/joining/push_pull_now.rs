@@ -11,8 +11,8 @@ use crate::node_context::NodeShared;
 use crate::runtime::join_all;
 use crate::supervisor::lock;
 
-/// Maximum number of members tried for a push/pull. A leaving node sends its state to the same number of
-/// members.
+/// Maximum number of members that an on-demand push/pull tries before it gives up. This is also the number of
+/// members to which a leaving node sends its state.
 const MAX_PARTNERS: usize = 3;
 
 /// Runs a push/pull with a random member, to fetch the shared state without waiting for the periodic
@@ -26,8 +26,8 @@ pub(crate) async fn push_pull_now(node: &NodeShared) {
     }
 }
 
-/// Runs a push/pull with a few members, to pass on what only this node may know: its changes to the shared
-/// state, and its departure.
+/// Runs a push/pull with a few members before this node leaves, so that they learn of its departure and of
+/// its latest changes to the shared state.
 pub(crate) async fn push_pull_before_leave(node: &NodeShared) {
     join_all(partners(node, MAX_PARTNERS).iter().map(|partner| push_pull_with(node, partner))).await;
 }

@@ -15,11 +15,12 @@ pub(crate) const MAX_QUOTED_CHARS: usize = 300;
 pub(crate) enum Seed {
     Addr(SocketAddr),
     Host(String, u16),
-    /// A member from the rejoin file. Another node may have taken over the address.
+    /// The name and last known address of a member from the rejoin file. A different node may now be using
+    /// the address.
     Member(Name, SocketAddr),
 }
 
-/// Parses one seed with a default port.
+/// Parses one seed. `port` is used if the seed does not specify a port.
 pub(crate) fn parse(seed: &str, port: u16) -> Result<Seed, JoinError> {
     let address::Seed(Address { host, port: own }) =
         seed.parse().map_err(|error: address::AddressError| JoinError::BadSeed {
@@ -33,8 +34,8 @@ pub(crate) fn parse(seed: &str, port: u16) -> Result<Seed, JoinError> {
     })
 }
 
-/// Returns true if the seed uses the joining node's port because it specifies none. A service name gets its
-/// ports from SRV records.
+/// Returns true if the seed specifies no port, so that the joining node's own port is used. Returns false for
+/// a service name, because its ports come from SRV records.
 pub(crate) fn names_no_port(seed: &str) -> bool {
     let Ok(address::Seed(Address { host, port })) = seed.parse() else { return false };
     port.is_none() && !matches!(host, Host::Name(name) if address::is_service(&name))

@@ -38,10 +38,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The state that a node starts with after a restart.
 pub(crate) struct RestoredSnapshot {
     pub(crate) incarnation: u32,
-    /// The id of the previous instance, which this instance must not reuse.
+    /// The instance ID that the node had before the restart. The new instance must choose a different ID.
     pub(crate) run: Option<u64>,
-    /// The labels to start with. These are the configured labels, unless the previous instance was relabelled
-    /// at run time.
+    /// The cluster labels that the node starts with. These are the configured labels, unless the label was
+    /// changed at run time before the restart.
     pub(crate) labels: Labels,
     /// The members to rejoin through.
     peers: Vec<Peer>,
@@ -55,10 +55,10 @@ pub(crate) struct RestoredSnapshot {
 /// The node to which the rejoin file belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FileOwner {
-    /// This node, which may overwrite the file.
+    /// The file belongs to this node, which may overwrite it.
     This,
-    /// A node with the same name but another cluster label. If that was this node before its label was
-    /// corrected, peers will admit it under the new label.
+    /// The file was written by a node with the same name but a different cluster label. That may have been
+    /// this node, before its label was corrected. If so, peers will admit this node under the new label.
     OtherLabel,
     /// A different node.
     Other,
@@ -113,7 +113,7 @@ pub(crate) async fn read(
     restored
 }
 
-/// A snapshot, and the labels that the node resumes with.
+/// A snapshot loaded from the rejoin file, and the cluster labels that the node should use after the restart.
 type FoundSnapshot = (SnapshotRecord, Labels);
 
 /// Loads the snapshot, and checks that it belongs to this node.
@@ -166,8 +166,8 @@ impl SnapshotProblem {
 }
 
 impl RestoredSnapshot {
-    /// Restores the labels from a snapshot, and continues above its incarnation. Also restores the members,
-    /// unless the snapshot is older than `limit`.
+    /// Restores the cluster labels from a snapshot, and chooses an incarnation number higher than the saved
+    /// one. Also restores the member list, unless the snapshot is older than `limit`.
     fn restore(
         &mut self,
         ((record, label_change), resumed): FoundSnapshot,
@@ -248,7 +248,8 @@ fn names(peers: &[Peer]) -> BTreeSet<Name> {
 
 pub(crate) struct SnapshotWriter {
     store: RunningStore,
-    /// False while the file has another label and this node has not met a peer under its own label.
+    /// Whether this node may overwrite the rejoin file. A file with a different cluster label is preserved
+    /// until this node has joined a peer under its own label.
     is_ours: Cell<bool>,
     /// The last snapshot known to have been written.
     last: RefCell<Option<SnapshotRecord>>,
@@ -354,8 +355,8 @@ impl SnapshotWriter {
     }
 }
 
-/// Writes a snapshot immediately, and again whenever the snapshot is outdated, until the node stops. Writes
-/// never overlap.
+/// Writes a snapshot immediately, and then writes a new one whenever the saved snapshot becomes outdated.
+/// Runs until the node stops. Writes never overlap.
 async fn write(node: &JoiningNode, snapshots: &SnapshotWriter) {
     let mut view = node.view.follow();
     let (interval, retention) = (node.config.rejoin_interval, node.config.dead_retention);

@@ -49,7 +49,7 @@ impl Channel {
         }
     }
 
-    /// Enables encryption in both directions. There must be no pending writes.
+    /// Enables encryption in both directions. The caller must flush all pending writes first.
     pub(crate) fn encrypt(&mut self, encryption: StreamEncryption) {
         self.encryption = Some(encryption);
     }

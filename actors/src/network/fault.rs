@@ -1,5 +1,5 @@
-//! TLS failures of a stream. They are wrapped in an [`io::Error`], from which the stream's user extracts
-//! them.
+//! TLS failures of a stream. Each failure is wrapped in an [`io::Error`], and code that uses the stream can
+//! downcast the error to recover it.
 
 use std::io;
 use std::net::SocketAddr;

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use super::{AddressKind, kind};
 use crate::network::{Host, Interface};
 
-/// The suitability of an address. Better ranks sort first.
+/// How suitable an address is for advertising to peers. More suitable addresses sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AddressRank {
     /// The source address of the default route.

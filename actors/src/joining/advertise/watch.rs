@@ -17,11 +17,12 @@ use crate::joining::JoiningNode;
 use crate::network::Network;
 use crate::runtime::{LogLine, log};
 
-/// The interval between checks. Two consecutive checks must agree, because addresses change quickly while a
-/// network is being configured.
+/// The interval between checks of the host's addresses. The node switches to a new address only if two
+/// consecutive checks select it, because addresses change quickly while a network is being configured.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Periodically looks for a better address than `choice`, and advertises any that it finds.
+/// Periodically checks whether the host has a better address than `choice`, and if so, advertises the better
+/// address.
 pub(crate) async fn watch(
     node: &JoiningNode,
     network: &Arc<dyn Network>,
@@ -48,7 +49,7 @@ pub(crate) async fn watch(
         let Some(better) = better.filter(|better| before == Some(better.ip)) else { continue };
         let (reply, answer) = oneshot::channel();
         let update = Box::new(OwnUpdate { ip: Some(better.ip), ..OwnUpdate::default() });
-        // A node that has left refuses the update. The next check tries again.
+        // The update fails if the node has left the cluster. It is retried after the next check.
         if node.mailboxes.state.command(ToState::Update { update, reply }).is_err()
             || !matches!(answer.await, Ok(Ok(())))
         {

@@ -9,10 +9,10 @@ use memberlist_protocol::util::text::list;
 
 use super::MAX_SEEDS;
 
-/// The parser for one source. It logs each invalid line only once.
+/// Parses the seed list of one seed source, and remembers invalid lines so that each is logged only once.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lines {
-    /// The invalid lines of the previous input.
+    /// The lines that were invalid in the previous input and have therefore already been logged.
     logged: BTreeSet<String>,
 }
 
@@ -26,8 +26,8 @@ impl PartialEq for Lines {
 impl Eq for Lines {}
 
 impl Lines {
-    /// Parses one or more seeds per line, ignoring comments after `#`. Invalid seeds are skipped, and logged
-    /// with their origin `from`.
+    /// Parses text that has one or more seeds per line and comments after `#`. Invalid seeds are skipped and
+    /// logged. `from` names the file or command in the log message.
     ///
     /// # Errors
     /// Fails if the text is not UTF-8, or if all of its seeds are invalid.

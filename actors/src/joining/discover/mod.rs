@@ -71,7 +71,8 @@ pub(crate) use search::{RunningSource, SeedSource, spawn_search};
 /// Maximum number of seed sources per node.
 pub(crate) const MAX_SOURCES: usize = 16;
 
-/// Maximum number of seeds used from one query. Excess seeds are counted as `too_many_seeds`.
+/// Maximum number of seeds that the node uses from one query of a seed source. Further seeds are dropped and
+/// counted under the drop reason `too_many_seeds`.
 pub(crate) const MAX_SEEDS: usize = 1024;
 
 /// The future returned by [`Discover::seeds`].
@@ -89,7 +90,8 @@ pub trait Discover: Send + 'static {
     /// The node logs any error and queries the source again later.
     fn seeds(&mut self) -> Seeds<'_>;
 
-    /// Returns the seeds if they never change, in which case the source needs no thread.
+    /// Returns the seeds if they never change, or `None` otherwise. The node does not start a thread for a
+    /// source with fixed seeds.
     ///
     /// The builder calls this method once, when the source is added. Host names among the seeds are still
     /// resolved for each search.

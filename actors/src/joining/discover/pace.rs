@@ -12,22 +12,24 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum backoff of a node without peers.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// The maximum backoff of a node that is refused because its name is taken. Peers need a few seconds to
-/// declare the previous instance dead.
+/// The maximum backoff after a seed has rejected this node because its name is in use. The backoff is short
+/// because peers need only a few seconds to declare the node's previous instance dead.
 const MAX_REFUSED_BACKOFF: Duration = Duration::from_secs(5);
 
-/// The fraction by which delays vary, so that nodes that start together do not search simultaneously.
+/// The fraction by which each delay is randomly lengthened or shortened, so that nodes that start together do
+/// not search simultaneously.
 const JITTER: f64 = 0.25;
 
-/// How far a node has got in finding its cluster.
+/// The node's progress in joining its cluster, which determines how often it searches for seeds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// The node has left and must not rejoin automatically.
     Left,
     Alone,
-    /// The node may see peers, but the intended cluster has not admitted it yet.
+    /// The cluster that the seeds belong to has not admitted the node yet, although the node may see other
+    /// peers.
     Refused,
-    /// The node sees peers.
+    /// The node has at least one live peer.
     Joined,
 }
 

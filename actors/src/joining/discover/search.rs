@@ -25,16 +25,17 @@ use crate::public_types::errors::Refusal;
 use crate::public_types::{JoinError, Joined};
 use crate::runtime::{LogLine, Subject, ThreadError, log, logs};
 
-/// The minimum timeout of a fast retry. The timeout is short, so that dialling a host that is down does not
-/// delay the next retry. A join that needs longer succeeds in a regular search.
+/// The minimum timeout of one attempt to reconnect to a lost seed. The timeout is short, so that dialling a
+/// host that is down does not delay the next attempt. A join that takes longer is left to the regular
+/// periodic search.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct SeedSource {
     /// The name of the source in logs.
     name: Arc<str>,
-    /// The seeds of a fixed source.
+    /// The seeds, if the source has a fixed list. Empty otherwise.
     fixed: Vec<String>,
-    /// The source, if its seeds may change.
+    /// The source to query, if its seeds may change. `None` for a fixed list.
     changing: Option<Box<dyn Discover>>,
 }
 
@@ -56,7 +57,8 @@ impl SeedSource {
         &self.fixed
     }
 
-    /// Starts the source's thread, if it needs a thread. `limit` is the timeout of each query.
+    /// Starts the source, spawning a thread for it if its seeds may change. `limit` is the timeout of each
+    /// query.
     pub(crate) fn start(self, limit: Duration) -> io::Result<RunningSource> {
         let seeds = match self.changing {
             None => SourceSeeds::Fixed(self.fixed),
@@ -74,14 +76,15 @@ pub(crate) struct RunningSource {
     /// Overrides `Config::discover_interval` for this source.
     interval: Option<Duration>,
     seeds: SourceSeeds,
-    /// Suppresses the warning that all seeds point to this node.
+    /// If true, the node does not log the warning that all seeds point to this node.
     warned: Cell<bool>,
     watch: SeedWatch,
 }
 
 enum SourceSeeds {
     Fixed(Vec<String>),
-    /// The lock prevents a regular search and a fast retry from querying concurrently.
+    /// A source that runs on its own thread. The lock prevents the periodic search and the reconnection to a
+    /// lost seed from querying the source concurrently.
     Thread(Mutex<SourceThread>),
     Snapshot(Vec<Peer>),
 }
@@ -108,9 +111,11 @@ impl RunningSource {
     }
 }
 
-/// Returns true if a seed still lists the previous instance of this node as a member. The seed may not have
-/// detected the failure yet. This node may already see other refused nodes, but they are not the intended
-/// cluster.
+/// Returns true if a seed rejected the join because this node's name is in use.
+///
+/// This happens after a restart, while the seed has not yet detected that the previous instance failed. This
+/// node may meanwhile see other rejected nodes, but those nodes are not the cluster that it is trying to
+/// join.
 fn is_name_taken(failed: &[(String, JoinError)]) -> bool {
     failed.iter().any(|(_, error)| *error == JoinError::Refused(Refusal::NameTaken))
 }
@@ -146,7 +151,8 @@ fn retry_timeout(node: &JoiningNode) -> Duration {
     MIN_RETRY_TIMEOUT.max(node.config.probe_timeout * 2)
 }
 
-/// Makes one fast retry, and returns true if a seed was reached. Only regular searches log failures.
+/// Makes one attempt to reconnect to the lost seeds of a source, and returns true if a seed was reached.
+/// Failures are not logged, because the periodic search logs them.
 async fn retry(node: &Arc<JoiningNode>, source: &RunningSource, requester: JoinRequester) -> bool {
     up(&node.counters.discoveries);
     // Query the source again, because an address that it has stopped listing may belong to another cluster.
@@ -188,7 +194,7 @@ async fn search(
                 let _ = changed.await;
                 false
             }
-            // A new member may be one of the seeds.
+            // Also search after a membership change, because a new member may be one of the seeds.
             Some(pause) => timeout(pause, changed).await.is_err() || node.attempts.is_searching(),
         };
     }
@@ -298,8 +304,8 @@ fn report_source_error(
     );
 }
 
-/// Logs the failed seeds of a search that did not fail as a whole. Returns true if a seed refused this node
-/// because its name is taken.
+/// Logs the individual seeds that failed during an otherwise successful search. Returns true if a seed
+/// rejected this node because the node's name is in use.
 fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Joined) -> bool {
     if joined.reached.is_empty() && joined.failed.is_empty() && !source.warned.get() {
         let view = node.view.borrow().clone();
@@ -321,7 +327,8 @@ fn report_partial_join(node: &JoiningNode, source: &RunningSource, joined: &Join
     is_name_taken(&joined.failed)
 }
 
-/// Logs that no seed was joined. Returns true if a seed refused this node because its name is taken.
+/// Logs that the node could not join any seed. Returns true if a seed rejected this node because the node's
+/// name is in use.
 fn report_failed_join(
     node: &JoiningNode,
     source: &RunningSource,
@@ -329,7 +336,7 @@ fn report_failed_join(
     error: &JoinError,
 ) -> bool {
     let line = if *error == JoinError::NoSeeds {
-        // An empty seed list completes the search until the next query.
+        // If the source lists no seeds, there is nothing to search for until the next query.
         node.attempts.record(node, requester, true, Vec::new());
         LogLine::NoSeeds
     } else {

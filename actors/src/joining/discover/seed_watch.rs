@@ -19,24 +19,29 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::joining::JoiningNode;
 
-/// The retry interval of the first three members in name order.
+/// The interval between attempts to reconnect to a lost seed. The first three members in name order use this
+/// interval, and the other members use multiples of it.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long fast retries continue. Afterwards only the regular searches look for the seed.
+/// How long the node makes frequent attempts to reconnect to a lost seed. Afterwards, only the regular
+/// periodic search looks for the seed.
 const RETRY_PERIOD: Duration = Duration::from_secs(600);
 
-/// The maximum number of addresses of a watched source, because each retry dials every address.
+/// Frequent reconnection attempts are disabled for a source with more than this many addresses, because each
+/// attempt dials every address.
 const MAX_ADDRS: usize = 8;
 
-/// The maximum number of retries that reach a seed without making it a member, as when the seed has left but
-/// its process keeps running. Each such retry costs a full state exchange.
+/// The maximum number of reconnection attempts that reach a seed but do not make it a member again. This
+/// happens when the seed has left the cluster but its process is still running. The number is limited because
+/// each such attempt costs a full state exchange.
 const MAX_FUTILE_EXCHANGES: u32 = 10;
 
-/// How long after startup a seed joins the senders of pings addressed to its previous instance.
+/// How long after startup a restarted seed node reacts to a ping meant for its previous instance by joining
+/// the ping's sender.
 const FORMER_PEER_PERIOD: Duration = Duration::from_secs(10);
 
-/// The maximum number of joins that such pings trigger. The limit is low because the source address of a ping
-/// can be forged.
+/// The maximum number of joins that can be triggered by pings meant for this node's previous instance. The
+/// limit is low because the source address of a ping can be forged.
 const MAX_FORMER_PEERS: usize = 3;
 
 /// The members most recently found at the seed addresses of one source. They may include this node.
@@ -44,7 +49,8 @@ const MAX_FORMER_PEERS: usize = 3;
 pub(super) struct SeedWatch(RefCell<Vec<Name>>);
 
 impl SeedWatch {
-    /// Records the result of a search. A search that found no member keeps the previous members.
+    /// Records which members a search found at the seed addresses. If the search found none, the previously
+    /// recorded members are kept.
     pub(super) fn update(&self, view: &View, addrs: &BTreeSet<SocketAddr>, reached: &[NodeId]) {
         if addrs.len() > MAX_ADDRS {
             return self.0.borrow_mut().clear();
@@ -57,7 +63,8 @@ impl SeedWatch {
         }
     }
 
-    /// Returns true if the source had members as seeds, and all of them are suspected or gone.
+    /// Returns true if some of the source's seeds were cluster members, and all of those members are now
+    /// suspected, dead or have left.
     fn are_all_missing(&self, view: &View) -> bool {
         let is_running = |name: &Name| {
             view.is_on_probation(name) || view.get(name).is_some_and(|seed| seed.state == MemberState::Alive)
@@ -77,7 +84,8 @@ impl SeedWatch {
         }
     }
 
-    /// Calls `join` with the senders of pings for a previous instance, while this node is its own seed and knows no peer.
+    /// Calls `join` with the address of each peer that pings this node's previous instance. This applies only
+    /// shortly after startup, and only if this node is one of its own seeds and knows no peers.
     pub(super) async fn join_former_peers(&self, node: &JoiningNode, join: impl AsyncFn(SocketAddr)) {
         let mut former_peer = node.former_peer.subscribe();
         let joins = async {
@@ -121,11 +129,11 @@ impl SeedWatch {
     }
 }
 
-/// Returns this node's retry interval: 1 s for the first three members in name order, then 2 s, 3 s and so
-/// on.
+/// Returns the interval between this node's attempts to reconnect to a lost seed. The interval is 1 s for the
+/// first three members in name order, 2 s for the fourth, 3 s for the fifth, and so on.
 ///
-/// The total rate grows only logarithmically with the cluster size, and stays below 10 per second. Every
-/// member takes part, because the first three may have different seeds.
+/// The cluster's total rate of attempts therefore grows only logarithmically with its size, and stays below
+/// 10 per second. Every member takes part, because the first three may be configured with different seeds.
 fn retry_interval(view: &View) -> Duration {
     let rank = view.rank(&view.local().id).unwrap_or(0);
     RETRY_INTERVAL.saturating_mul(u32::try_from(rank.saturating_sub(1).max(1)).unwrap_or(u32::MAX))

@@ -20,12 +20,13 @@ use self::system::{HostsFile, Setup, options};
 use super::{Resolver, Resolving, is_service, no_address};
 use crate::runtime::join_all;
 
-/// How long to wait for the second address family after the first has resolved. RFC 8305 uses 50 ms for a
-/// single connection, but a join needs all addresses and can afford to wait longer.
+/// How long to wait for a host's IPv6 addresses after its IPv4 addresses have arrived, or vice versa. RFC
+/// 8305 recommends 50 ms for opening a single connection, but a join needs all addresses and can afford to
+/// wait longer.
 const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How long the system's DNS settings are cached. Changes to `/etc/hosts` take effect quickly, but a thousand
-/// seeds do not cause a thousand file reads.
+/// How long the system's DNS settings are cached. The time is short enough that changes to `/etc/hosts` take
+/// effect quickly, and long enough that resolving a thousand seeds does not read the files a thousand times.
 const SETTINGS_TTL: Duration = Duration::from_secs(2);
 
 /// Maximum number of SRV targets that are resolved per service.
@@ -194,8 +195,8 @@ impl Resolution {
             .collect()
     }
 
-    /// Returns the IPv4 and IPv6 addresses of a fully qualified name. If one query gets no response, it
-    /// delays the result only briefly.
+    /// Returns the IPv4 and IPv6 addresses of a fully qualified name. Once one address family has resolved,
+    /// the function waits only briefly for the other family.
     async fn full_name(&self, name: &Name, port: u16) -> io::Result<Vec<SocketAddr>> {
         let listed = self.in_hosts_file(name, port);
         if !listed.is_empty() {
@@ -244,8 +245,8 @@ fn merge_results(found: Vec<io::Result<Vec<SocketAddr>>>) -> io::Result<Vec<Sock
     if addrs.is_empty() { Err(last) } else { Ok(addrs) }
 }
 
-/// Returns the more informative error. Any error is preferred to `NotFound`, because the failure may be
-/// temporary.
+/// Returns the more informative of two errors. Any other error is preferred to `NotFound`, because the other
+/// error may indicate a temporary failure.
 fn more_informative(one: io::Error, other: io::Error) -> io::Error {
     if one.kind() == io::ErrorKind::NotFound { other } else { one }
 }

@@ -36,8 +36,8 @@ impl FaultState {
         id
     }
 
-    /// Applies the faults to a datagram. Returns the copies that pass immediately, and queues the delayed
-    /// copies.
+    /// Applies the configured faults to a datagram. Returns the copies of the datagram that should be
+    /// delivered immediately, and queues any delayed copies.
     pub(super) fn pass(
         &mut self,
         id: u64,
@@ -90,7 +90,8 @@ impl FaultState {
         first
     }
 
-    /// Returns the delayed datagrams that the endpoint must send now, and the next due time.
+    /// Returns the delayed outgoing datagrams that are now due, and the time at which the next delayed
+    /// datagram is due. Incoming datagrams that are due become ready to read.
     pub(super) fn late(&mut self, id: u64, now: Instant) -> (Vec<(Bytes, SocketAddr)>, Option<Instant>) {
         let mut out = Vec::new();
         let Some(bound) = self.endpoints.get_mut(&id) else { return (out, None) };

@@ -16,13 +16,13 @@ use tokio::time::timeout;
 
 use crate::joining::resolve::no_address;
 
-/// How long to wait for a server before also querying the next server. With
-/// [`Config::local`](crate::Config::local), a lookup times out after 1.5 s, which must be enough to reach the
-/// third server.
+/// How long to wait for a DNS server before also querying the next server. The delay must be short enough to
+/// reach the third server within 1.5 s, which is the lookup timeout with
+/// [`Config::local`](crate::Config::local).
 const FALLBACK_DELAY: Duration = Duration::from_millis(300);
 
-/// How much longer to wait for a slow server after a later server has reported that the name does not exist.
-/// The slow server may know the name.
+/// How much longer to wait for a slow DNS server after a fallback server has reported that the name does not
+/// exist. Waiting is worthwhile because the slow server may still resolve the name.
 const NOT_FOUND_GRACE_PERIOD: Duration = Duration::from_millis(700);
 
 const NO_SERVER: &str = "no DNS server is configured or reachable";

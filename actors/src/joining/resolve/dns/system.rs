@@ -20,7 +20,8 @@ pub(super) struct Setup {
     pub(super) config: ResolverConfig,
     pub(super) options: ResolverOpts,
     pub(super) hosts: Arc<Hosts>,
-    /// The error from reading the system's settings, in which case no server is known.
+    /// The error that occurred while reading the system's DNS settings, if any. If it is set, no DNS server
+    /// is available.
     pub(super) config_error: Option<String>,
 }
 
@@ -82,8 +83,8 @@ pub(super) struct HostsFile {
 struct Stamp {
     len: u64,
     modified: Option<SystemTime>,
-    /// The inode number and its change time. These detect a replacement by a copy with the same modification
-    /// time.
+    /// The file's inode number and ctime (seconds and nanoseconds). They reveal when the file is replaced by
+    /// a copy that has the same modification time.
     #[cfg(unix)]
     inode: (u64, i64, i64),
 }
