@@ -23,10 +23,11 @@ use crate::wire::Wire;
 use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping};
 use crate::wire::packet::packing::PART_OVERHEAD;
 
-/// Buffer size in bytes that fits a ping with two names of maximum length.
+/// Size of a buffer, in bytes, that is large enough for a ping in which both node names have the maximum
+/// length.
 const MAX_MESSAGE_LEN: usize = 1024;
 
-/// The byte budget for the responses to one datagram.
+/// Limits the total bytes that this node sends in response to one received datagram.
 #[derive(Clone, Copy, Debug)]
 #[doc(alias = "amplification limit")]
 pub struct Allowance {
@@ -35,9 +36,11 @@ pub struct Allowance {
     left: usize,
     /// Overhead in bytes of a packet that contains a single response.
     around: usize,
-    /// Whether a response has already carried the payload and membership updates.
+    /// Whether an ack with the application payload and membership updates has already been sent for this
+    /// datagram. Only one ack may include them.
     filled: bool,
-    /// Whether the datagram's free indirect ping has been used.
+    /// Whether an indirect ping in this datagram has already been relayed. Only the first one is exempt from
+    /// the byte budget.
     relayed: bool,
 }
 

@@ -13,12 +13,14 @@ pub struct Awareness {
 }
 
 impl Awareness {
-    /// Creates a score of 0. The score stays below `multiplier`, which is treated as at least 1.
+    /// Creates a health score of 0 (healthy). The score can rise to `multiplier - 1`, or stays at 0 if
+    /// `multiplier` is 0.
     pub fn new(multiplier: u32) -> Self {
         Self { score: 0, max: multiplier.saturating_sub(1) }
     }
 
-    /// Returns the score, where 0 means healthy. Each point adds one base interval to the probe interval.
+    /// Returns the health score, where 0 means healthy. A score of `n` makes the probe interval `n + 1` times
+    /// as long as configured.
     pub fn score(self) -> u32 {
         self.score
     }

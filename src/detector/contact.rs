@@ -14,15 +14,15 @@ use crate::membership::suspicion::Bounds;
 pub struct LastContact {
     /// Send time of the most recent acknowledged ping.
     last: Option<Instant>,
-    /// Time until which a dead message about this node may still be in flight.
+    /// Time until which a message that declares this node dead may still be on its way here.
     doubtful_until: Option<Instant>,
 }
 
 impl LastContact {
-    /// Returns the shortest time without contact after which peers can declare a node dead.
+    /// Returns the shortest time that a node must be unresponsive before its peers can declare it dead.
     ///
-    /// This is one failed probe plus the minimum suspicion timeout, or [`Config::frozen_limit`] if that is
-    /// shorter.
+    /// This is the duration of one failed probe plus the minimum suspicion timeout, or
+    /// [`Config::frozen_limit`] if that is shorter.
     pub fn limit(config: &Config, members: usize) -> Duration {
         let usual = config.suspicion_base() + Bounds::new(config, members).shortest();
         config.frozen_limit().map_or(usual, |limit| limit.min(usual))
@@ -38,13 +38,14 @@ impl LastContact {
         self.last = self.last.max(Some(sent));
     }
 
-    /// Records that peers may have declared this node dead. [`is_sure`](Self::is_sure) returns `false` until
-    /// a dead message has had time to arrive.
+    /// Records that peers may have declared this node dead. [`is_sure`](Self::is_sure) then returns `false`
+    /// until enough time has passed for such a declaration to reach this node.
     pub fn doubt(&mut self, now: Instant, config: &Config, members: usize) {
         self.doubtful_until = Some(now + config.settling_time(members));
     }
 
-    /// Returns `true` if no peer can have declared this node dead.
+    /// Returns `true` if this node is in close enough contact with its peers to be certain that none has
+    /// declared it dead.
     pub fn is_sure(&self, now: Instant, config: &Config, members: usize) -> bool {
         let lately = |last| now.saturating_duration_since(last) <= Self::limit(config, members);
         self.last.is_some_and(lately) && self.doubtful_until.is_none_or(|until| now >= until)

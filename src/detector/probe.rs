@@ -65,7 +65,8 @@ use silence::RecentLosses;
 enum ProbeKind {
     /// Probes all members in random order.
     Random,
-    /// Probes the ring neighbour, or a suspect whose dead message this node may have missed.
+    /// Probes this node's neighbour on the gossip ring. Occasionally probes a suspect instead, if peers may
+    /// already have declared that suspect dead.
     Neighbour,
 }
 
@@ -104,9 +105,10 @@ pub struct Detector {
     checks: LivenessChecks,
     application_pings: TimerQueue<u32>,
     degraded: u64,
-    /// The local view digest, if the last received digest differed from it.
+    /// The digest of this node's membership view at the time of the last comparison with a peer's digest.
+    /// `None` if the two digests matched.
     differed: Option<u32>,
-    /// Send time of the ping in the last successful round.
+    /// Send time of the ping in the most recent successful probe round.
     answered: Option<Instant>,
 }
 
@@ -145,7 +147,8 @@ impl Detector {
         self.health.score()
     }
 
-    /// Returns the start time of the probe round in progress, if any. Neighbour probes are ignored.
+    /// Returns the start time of the random probe that is in progress, if any. Probes of the ring neighbour
+    /// are not considered.
     pub fn probing_since(&self) -> Option<Instant> {
         self.rounds[ProbeKind::Random as usize].as_ref().map(|round| round.sent)
     }
@@ -161,8 +164,8 @@ impl Detector {
         self.degraded
     }
 
-    /// Adds `delta` to the local health score, for signals that do not come from probes. A positive `delta`
-    /// means worse health.
+    /// Adds `delta` to the local health score. Used for signs of poor health that are observed outside the
+    /// failure detector. A positive `delta` means worse health.
     pub fn doubt(&mut self, delta: i32) {
         self.health.apply(delta);
     }
@@ -196,19 +199,19 @@ impl Detector {
         }
     }
 
-    /// Adds a new member to the probe order. `mark` is the
-    /// [`MemberMap::mark`](crate::membership::member_map::MemberMap::mark) of the member's name.
+    /// Adds a new member to the probe order. `mark` is the short hash of the member's name that
+    /// [`MemberMap::mark`](crate::membership::member_map::MemberMap::mark) returns.
     pub fn newcomer(&mut self, mark: u32, members: usize, rng: &mut impl Rng) {
         self.order.insert(mark, members, rng);
     }
 
-    /// Resets the loss statistics of a member that was dead and has returned.
+    /// Resets the packet loss statistics of a member that has rejoined after being declared dead.
     pub fn returned(&mut self, id: &NodeId) {
         self.members.forget_losses(id);
     }
 
-    /// Discards the probe order, so that the next probe shuffles a new order. This also happens automatically
-    /// when the view has more members than the order.
+    /// Discards the probe order, so that the next probe shuffles all members into a new order. The order is
+    /// also discarded automatically when the view has more members than the order contains.
     pub fn newcomers(&mut self) {
         self.order = ProbeOrder::default();
     }
@@ -223,7 +226,8 @@ impl Detector {
         [random, neighbour, self.relays.due(), self.checks.due(), ping].into_iter().flatten().min()
     }
 
-    /// Handles expired timers, which start, advance or end probe rounds and send nacks.
+    /// Handles all expired timers. A timer can start, advance or end a probe round, or cause a nack to be
+    /// sent.
     pub fn on_time(&mut self, view: &View, now: Instant, rng: &mut impl Rng) -> Actions {
         let mut actions = Actions::new();
         self.relays_on_time(view, now, &mut actions);
@@ -274,8 +278,8 @@ impl Detector {
         }
     }
 
-    /// Applies the outcome of a round to the health score. Only random probes count, because the neighbour is
-    /// always the same member.
+    /// Adds `delta` to the local health score after a random probe. Neighbour probes are ignored, because
+    /// they always target the same member and would bias the score.
     fn update_health(&mut self, kind: ProbeKind, delta: i32) {
         if kind == ProbeKind::Random {
             self.health.apply(delta);
@@ -289,7 +293,7 @@ impl Detector {
             && self.config.wire.pings_streams(target.versions)
     }
 
-    /// Returns the send time of the most recent ping whose target was reached.
+    /// Returns the send time of the most recent ping that was acknowledged, either directly or indirectly.
     pub fn answered_since(&self) -> Option<Instant> {
         self.answered
     }
@@ -322,15 +326,16 @@ impl Detector {
         };
         let ack = Ack { seq: ping.seq, payload: payload.clone(), digest: view.digest(now) };
         let mut messages: SmallVec<[Message; 1]> = smallvec![Message::Ack(ack)];
-        // A member that is held back by flap damping has already refuted its death.
+        // A member that flap damping still lists as dead has already refuted its death, so it needs no
+        // notice.
         if !view.is_on_probation(requester.name()) {
             messages.extend(accusation(requester, view.local()));
         }
         Ok(Action::Send { to: from, run, messages, piggyback: Piggyback::Yes, report: None })
     }
 
-    /// Handles an ack. `by` is the instance that encrypted the ack, or [`NodeId::ANY_RUN`] if encryption is
-    /// off.
+    /// Handles a received ack. `by` identifies the node instance that encrypted the ack, and is
+    /// [`NodeId::ANY_RUN`] if encryption is off.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no ping is waiting for this ack.
@@ -392,7 +397,8 @@ impl Detector {
         }
     }
 
-    /// Handles a nack, by which a helper reports that the target has not responded yet.
+    /// Handles a nack. A peer that was asked to ping a target for this node sends a nack if the target has
+    /// not responded in time.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no indirect ping is waiting for this nack.
@@ -408,11 +414,11 @@ impl Detector {
         Ok(())
     }
 
-    /// Handles the outcome of a stream ping.
+    /// Handles the outcome of a ping that was sent over a stream.
     ///
-    /// An ack ends the round immediately. If `count_refusals` is enabled, a refused connection shortens the
-    /// round. A helper whose connection is refused reports the refusal to the requester and also suspects the
-    /// target.
+    /// An ack ends the probe round immediately. If `count_refusals` is enabled, a refused connection shortens
+    /// the round. If this node sent the ping on behalf of a peer and the connection was refused, this node
+    /// reports the refusal to that peer and also suspects the target.
     ///
     /// # Errors
     /// Returns [`ProbeDropReason::UnknownSequence`] if no ping with this sequence number is pending.
@@ -483,17 +489,18 @@ impl Detector {
     }
 }
 
-/// Returns the member `id` if its known address is `from`. Without encryption, the address is the only way to
-/// identify a sender.
+/// Looks up the member `id` and returns it only if its known address equals the source address `from`.
+/// Without encryption, the source address is the only way to verify a sender.
 pub fn member_at<'a>(view: &'a View, id: &NodeId, from: SocketAddr) -> Option<&'a Arc<Member>> {
     view.get(id.name()).filter(|m| m.id == *id && m.addr == from)
 }
 
-/// Returns the suspect or dead message to attach to an ack, so that `member` can refute it immediately
-/// (Lifeguard's buddy system).
+/// Returns a message that tells `member` that it is considered suspect or dead, or `None` if it is considered
+/// alive. The message is attached to an ack, so that the member can refute it immediately (Lifeguard's buddy
+/// system).
 ///
-/// Dead and left members need the message too. A member that pings is evidently running, and a member that an
-/// operator has marked as left receives no gossip.
+/// Members in the dead or left state are notified too. Their ping shows that they are still running, and a
+/// member that an operator has marked as left receives no gossip that would inform it.
 fn accusation(member: &Member, local: &Member) -> Option<Message> {
     let (from, evidence) = (local.id.shared_name(), Evidence::Hearsay);
     match member.state {

@@ -20,15 +20,15 @@ pub enum Action {
     Send {
         /// The destination address.
         to: SocketAddr,
-        /// The destination instance, or [`NodeId::ANY_RUN`] if unknown. Each packet is encrypted for a
-        /// specific instance.
+        /// The ID of the node instance that should receive the packet, or [`NodeId::ANY_RUN`] if unknown.
+        /// Needed because each packet is encrypted for a specific instance.
         run: u64,
         /// The messages to send.
         messages: SmallVec<[Message; 1]>,
         /// Whether membership updates may be piggybacked.
         piggyback: Piggyback,
-        /// The sequence number to report if sending fails. Set only if the packet contains a ping whose
-        /// failure matters.
+        /// The sequence number to report back to the detector if the packet cannot be sent. Set only for
+        /// pings whose send failure the detector needs to know about.
         report: Option<u32>,
     },
     /// Send a ping over a stream, and report whether it was acknowledged before the deadline.
@@ -59,30 +59,31 @@ pub enum Action {
         rtt: Duration,
         /// The payload of the ack.
         payload: Bytes,
-        /// Whether two consecutive acks carried a [digest](crate::membership::member_map::MemberMap::digest)
-        /// that differs from the local digest. Two mismatches suggest that this node has missed updates,
-        /// whereas a single mismatch could equally be the peer's fault.
+        /// Whether the membership [digest](crate::membership::member_map::MemberMap::digest) in this ack and
+        /// in the previous ack both differed from the local digest. Two mismatches in a row suggest that this
+        /// node has missed updates. A single mismatch could equally mean that the peer has missed them.
         differs: bool,
     },
-    /// An application ping was acknowledged.
+    /// A ping that the application requested was acknowledged.
     Answered {
         /// The sequence number of the ping.
         seq: u32,
         /// The round-trip time.
         rtt: Duration,
-        /// The instance that encrypted the ack, or [`NodeId::ANY_RUN`] if encryption is off.
+        /// The ID of the node instance that encrypted the ack, or [`NodeId::ANY_RUN`] if encryption is off.
         by: u64,
     },
-    /// An application ping failed.
+    /// A ping that the application requested has failed.
     Unanswered {
         /// The sequence number of the ping.
         seq: u32,
         /// The cause of the failure.
         why: PingFailure,
     },
-    /// An instance that claims another instance's name has passed its liveness check.
+    /// A node that tried to join under an existing member's name has responded to a ping, so it is known to
+    /// be running.
     Found {
-        /// The claimant's most recent alive message.
+        /// The most recent alive message from the node that wants the name.
         alive: Box<Alive>,
     },
     /// A member responded over a stream but not over UDP, which suggests that UDP is blocked or lossy.
@@ -128,7 +129,8 @@ pub enum PingFailure {
     NotSent,
 }
 
-/// Maximum number of application pings in flight. Each ping expires after the probe timeout.
+/// Maximum number of application-requested pings that can be in flight. Each ping expires after the probe
+/// timeout.
 pub const MAX_PENDING_PINGS: usize = 1024;
 
 /// The ping was not sent because [`MAX_PENDING_PINGS`] pings are already in flight.
@@ -148,13 +150,14 @@ reasons! {
         UnknownSequence "unknown_sequence",
         /// The target of the indirect ping is not a member at the given address.
         UnknownTarget "unknown_target",
-        /// The limit on concurrent indirect pings across all requesters was reached.
+        /// This node is already relaying the maximum total number of indirect pings.
         TooManyRelays "too_many_relays",
-        /// The limit on concurrent indirect pings for one requester was reached.
+        /// This node is already relaying the maximum number of indirect pings for this requester.
         TooManyRelaysOfSource "too_many_relays_of_source",
         /// The sender of the indirect ping is not a member at its known address. The sender receives a nack.
         UnknownAsker "unknown_asker",
-        /// The responses would exceed the amplification limit for the datagram.
+        /// Responding would send more bytes than the received datagram allows. This limit prevents
+        /// amplification attacks.
         TooMuchAsked "too_much_asked",
         /// The per-second limit on pings from unknown senders was reached.
         TooManyStrangers "too_many_strangers",

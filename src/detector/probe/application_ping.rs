@@ -18,10 +18,10 @@ pub(super) struct ApplicationPing {
 }
 
 impl Detector {
-    /// Starts an application ping to the address `to`, which need not belong to a member. `target` selects a
-    /// node by name, or any node.
+    /// Starts a ping that the application requested. The address `to` need not belong to a member. `target`
+    /// either names the node that should respond or allows any node to respond.
     ///
-    /// Returns the sequence number and the action that sends the ping. The result follows as
+    /// Returns the sequence number and the action that sends the ping. The result is reported later as
     /// [`Action::Answered`] or [`Action::Unanswered`] with that sequence number. A failure neither causes a
     /// suspicion nor affects local health.
     ///

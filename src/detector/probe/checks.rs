@@ -36,9 +36,9 @@ struct LivenessCheck {
 
 #[derive(Debug)]
 enum CheckTarget {
-    /// The member whose name is claimed.
+    /// The existing member whose name another node is trying to use.
     Holder(NodeId),
-    /// The instance that claims the name.
+    /// The node that is trying to join under an existing member's name.
     Claimant(Arc<Member>),
 }
 
@@ -59,7 +59,8 @@ impl LivenessCheck {
         }
     }
 
-    /// Returns the action for a finished check. `evidence` is `None` if the target responded.
+    /// Returns the action to take after a liveness check has finished. `evidence` describes the failure, and
+    /// is `None` if the target responded.
     fn outcome(self, evidence: Option<Evidence>) -> Option<Action> {
         let (CheckStep::Dial(_, pinged) | CheckStep::End(_, pinged)) = self.step else { return None };
         match (self.target, evidence) {
@@ -74,7 +75,7 @@ impl LivenessCheck {
     }
 }
 
-/// The liveness checks in progress, at most one per instance.
+/// The liveness checks in progress. Each node instance has at most one check.
 #[derive(Debug, Default)]
 pub(super) struct LivenessChecks(Vec<LivenessCheck>);
 
@@ -105,15 +106,16 @@ impl LivenessChecks {
 }
 
 impl Detector {
-    /// Schedules a liveness check of the member `id`, whose name another instance claims. The check starts
-    /// after one probe interval.
+    /// Schedules a liveness check of the member `id`, because another node is trying to join under the same
+    /// name. The check starts after one probe interval.
     pub fn claimed(&mut self, id: NodeId, now: Instant) {
         if !self.config.probe_interval.is_zero() {
             self.checks.begin(CheckTarget::Holder(id), now + self.config.probe_interval);
         }
     }
 
-    /// Schedules an immediate liveness check of an instance that claims a member's name.
+    /// Schedules an immediate liveness check of a node that is trying to join under an existing member's
+    /// name.
     pub fn claimant(&mut self, member: Arc<Member>, now: Instant) {
         self.checks.begin(CheckTarget::Claimant(member), now);
     }
@@ -164,7 +166,7 @@ impl Detector {
         }
     }
 
-    /// Handles the ack or the stream outcome of a liveness check.
+    /// Handles the response to a liveness check, which is either a UDP ack or the outcome of a stream ping.
     pub(super) fn checked(&mut self, seq: u32, outcome: StreamPingOutcome) -> Option<Action> {
         let evidence = match outcome {
             StreamPingOutcome::Answered => None,

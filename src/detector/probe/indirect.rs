@@ -26,11 +26,11 @@ use crate::membership::{Evidence, Member, MemberState, View};
 use crate::util::timer_queue::TimerQueue;
 use crate::wire::message::{Ack, IndirectPing, Message, Nack, Ping, Suspect};
 
-/// Maximum delay of the nack timer. After a longer delay, a pending connection is not evidence of an
-/// unreachable host.
+/// How late the nack timer may fire before this node assumes that it was itself stalled. After such a stall,
+/// a connection attempt that is still pending does not prove that the target's host is unreachable.
 const MAX_NACK_LATENESS: Duration = Duration::from_millis(50);
 
-/// A ping that this node sends on behalf of a requester.
+/// A ping that this node sends on behalf of a peer that requested an indirect ping.
 #[derive(Debug)]
 struct RelayedPing {
     requester: SocketAddr,
@@ -39,7 +39,8 @@ struct RelayedPing {
     target: Arc<Member>,
     /// The time when the nack is due. Set only while the connection to the target is pending.
     dialling: Option<Instant>,
-    /// Whether the requester supports reports of an unreachable host.
+    /// Whether the requester's protocol version can understand a report that the target's host is
+    /// unreachable.
     supports_silence_reports: bool,
     step: RelayStep,
     expires: Instant,
@@ -56,7 +57,8 @@ impl RelayedPing {
         Message::Nack(Nack { seq: self.requester_seq })
     }
 
-    /// Builds the response for an ack timeout: a nack, plus a report if the target's host is unreachable.
+    /// Builds the response that the requester receives when the target has not acknowledged in time. The
+    /// response is a nack, plus a report if the target's host is unreachable.
     ///
     /// The report is omitted if this node was stalled, because the connection may have been established in
     /// the meantime.
@@ -74,7 +76,7 @@ impl RelayedPing {
 /// The next step for a relayed ping that has not been acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RelayStep {
-    /// Connect to the target to detect a refusal, then send a nack at the given time.
+    /// Connect to the target to find out whether it refuses connections, then send a nack at the given time.
     Dial(Instant),
     /// Send a nack.
     Nack,
@@ -132,8 +134,8 @@ impl RelayedPings {
         Some(relay.answer(smallvec![Message::Ack(Ack::bare(relay.requester_seq))]))
     }
 
-    /// Handles a refused connection. The local node sends a nack and a suspect message to the requester, and
-    /// also suspects the target.
+    /// Handles the target's refusal of a connection. The returned actions send a nack and a suspect message
+    /// to the requester, and make this node suspect the target too.
     pub(super) fn refused(&mut self, seq: u32, local: &Member) -> Option<Actions> {
         let relay = self.end(seq)?;
         let suspect = Suspect::of(&relay.target, local.id.shared_name(), Evidence::Refused);

@@ -10,17 +10,17 @@ use crate::membership::NodeId;
 /// Maximum number of late pings to remember.
 const MAX_LATE_PINGS: usize = 16;
 
-/// A ping whose round ended without a direct ack.
+/// A ping that had not been acknowledged directly when its probe round ended. Its ack may still arrive.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LatePing {
     pub(super) seq: u32,
     pub(super) to: SocketAddr,
-    /// The instance that was pinged.
+    /// The ID of the node instance that was pinged.
     pub(super) run: u64,
     pub(super) sent: Instant,
 }
 
-/// The most recent late pings.
+/// The most recent pings that were still unacknowledged when their probe rounds ended.
 #[derive(Debug, Default)]
 pub(super) struct LatePings(VecDeque<LatePing>);
 
@@ -36,12 +36,12 @@ impl LatePings {
         self.0.iter().find(|ping| ping.seq == seq)
     }
 
-    /// Returns the send time of the most recent late ping to the member `id`.
+    /// Returns the send time of the most recent unacknowledged ping to the member `id`.
     pub(super) fn sent_to(&self, id: &NodeId) -> Option<Instant> {
         self.0.iter().rev().find(|ping| ping.run == id.run()).map(|ping| ping.sent)
     }
 
-    /// Removes and returns the ping that an ack with this sequence number belongs to.
+    /// Removes and returns the ping with the sequence number `seq`. Called when its ack arrives.
     pub(super) fn answered(&mut self, seq: u32) -> Option<LatePing> {
         let place = self.0.iter().position(|ping| ping.seq == seq)?;
         self.0.remove(place)

@@ -1,10 +1,10 @@
-//! Recovers from missed dead messages.
+//! Recovers from missing the message that declared a member dead.
 //!
-//! After a process exits, a single wave of gossip spreads its death, and that wave occasionally misses a
-//! node. No peer confirms that node's suspicion afterwards, so the suspicion would run until the maximum
-//! timeout. Instead, the node notices that its view digest differs from its peers' digests and collects
-//! confirmations itself. It probes the suspect in place of its neighbour, because a neighbour probe reports
-//! only hard evidence.
+//! After a process exits, its death is announced in a single wave of gossip, which occasionally misses a
+//! node. If that node suspects the member later, no peer confirms the suspicion, so it would last until the
+//! maximum timeout. To avoid this, a node whose view digest differs from its peers' digests collects
+//! confirmations itself. It points its neighbour probe at the suspect, because that kind of probe reports
+//! only strong evidence (a refused connection or an unreachable host).
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,8 +17,9 @@ use crate::membership::{Member, MemberState, Name, View};
 pub(super) struct MissedVerdicts {
     /// Whether the next neighbour probe should target a suspect instead.
     is_due: bool,
-    /// Start time and member of the last suspicion that was probed. Each suspicion is probed only once,
-    /// oldest first, because digests may differ permanently.
+    /// The start time of the most recently probed suspicion, and the name of its suspect. Suspicions are
+    /// probed oldest first and only once each, because the digest mismatch that triggers these probes may be
+    /// permanent.
     last: Option<(Instant, Name)>,
 }
 

@@ -1,9 +1,10 @@
 //! The neighbour probe. In addition to a random member, a node pings one fixed neighbour in every probe
-//! interval. A failed member thus misses a ping within one interval, whereas random selection may take five.
+//! interval. A failed member therefore misses a ping within one interval. With random selection alone, that
+//! can take five intervals.
 //!
 //! Members are paired in [ring](crate::gossip::ring) order: the first with the second, the third with the
-//! fourth, and so on. One ping proves to both sides that the other is alive, so the receiver sends its own
-//! ping only if the next ping is overdue.
+//! fourth, and so on. One ping and its ack prove to each partner that the other is alive. The receiver of a
+//! ping therefore sends a ping of its own only if its partner's next ping is overdue.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use crate::gossip::ring::{Places, place};
 use crate::membership::{Member, MemberState, Name, View};
 use crate::wire::message::Ping;
 
-/// Caches the local node's neighbour. Suspects are excluded from pairing, because they are already being
-/// watched.
+/// Caches which member is this node's probe partner on the ring. Suspects are never chosen, because they are
+/// already being monitored.
 #[derive(Debug, Default)]
 pub(super) struct Neighbour {
     /// Revision of the view that the neighbour was computed from.
@@ -55,15 +56,16 @@ fn neighbour(own: u64, others: &Places) -> Option<Name> {
 impl Detector {
     /// Records a ping received from the address `from`.
     ///
-    /// A ping from the neighbour proves that the neighbour is alive, so its probe is postponed until its next
-    /// ping is overdue. This may move [`Detector::due`] later.
+    /// A ping from the ring neighbour proves that the neighbour is alive, so this node postpones its own
+    /// probe until the neighbour's next ping is overdue. [`Detector::due`] may therefore return a later time
+    /// afterwards.
     pub fn pinged_by(&mut self, ping: &Ping, from: SocketAddr, view: &View, now: Instant) {
         let Neighbour { rev, name, .. } = &self.neighbour;
         let is_neighbour = *rev == Some(view.rev()) && name.as_ref() == Some(ping.from.shared_name());
         if is_neighbour && member_at(view, &ping.from, from).is_some() {
             let mut expected = now + self.config.probe_interval + self.ack_timeout();
-            // Only an ack proves that peers can receive from this node. The node needs an ack within the
-            // frozen limit to be sure that it has not been declared dead.
+            // Only an ack proves that peers can receive packets from this node. The node needs an ack at
+            // least once per `frozen_limit` to be sure that it has not been declared dead.
             if let Some((answered, limit)) = self.answered.zip(self.config.frozen_limit()) {
                 expected = expected.min(answered + limit.saturating_sub(self.config.probe_timeout));
             }

@@ -7,11 +7,11 @@ use rand::{Rng, RngExt};
 
 use crate::membership::{Member, View};
 
-/// The order of the current pass.
+/// The order in which members are probed during the current pass over the member list.
 #[derive(Debug, Default)]
 pub(super) struct ProbeOrder {
-    /// The members' [marks](crate::membership::member_map::MemberMap::mark), which use less memory than
-    /// names.
+    /// The members to probe, identified by short hashes of their names
+    /// ([marks](crate::membership::member_map::MemberMap::mark)) to save memory.
     pub(super) marks: Vec<u32>,
     next: usize,
 }
@@ -30,8 +30,8 @@ impl ProbeOrder {
         }
     }
 
-    /// Returns the next member that is present or held back by flap damping. Reshuffles from the view at the
-    /// end of a pass.
+    /// Returns the next member to probe. Eligible members are alive, suspect, or waiting for flap damping to
+    /// readmit them. Once every member has been probed, shuffles the members of `view` into a new order.
     pub(super) fn next(&mut self, view: &View, rng: &mut impl Rng) -> Option<Arc<Member>> {
         // A push/pull can add hundreds of members without calling `insert`. Start a new pass so that they are
         // probed soon.
@@ -41,7 +41,8 @@ impl ProbeOrder {
         for _ in 0..2 {
             while let Some(&mark) = self.marks.get(self.next) {
                 let marked = view.members().marked(mark);
-                // A mark that two members share appears twice in the order, once per member.
+                // If two members' names have the same hash, the hash appears twice in the order, once per
+                // member.
                 let nth = match marked.len() {
                     0 | 1 => 0,
                     len => self.marks[..self.next].iter().filter(|other| **other == mark).count() % len,

@@ -49,7 +49,8 @@ impl ProbeRound {
 pub(super) enum ProbePhase {
     /// Waiting for the direct ack until the given time.
     Direct(Instant),
-    /// Waiting for any ack until the round's deadline. Unresponsive helpers are retried at the given time.
+    /// Waiting for a direct or indirect ack until the round's deadline. At the given time, if any, the
+    /// request is resent to helpers that have not responded.
     Indirect(Option<Instant>),
 }
 
@@ -63,7 +64,7 @@ pub(super) struct Helper {
 }
 
 impl Helper {
-    /// Builds the indirect ping request from `requester` to this helper.
+    /// Builds the request that asks this helper to ping `target` on behalf of `requester`.
     fn request(&self, target: &Member, requester: &NodeId) -> Action {
         let (seq, addr) = (self.seq, target.addr);
         let request = IndirectPing { seq, target: target.id.clone(), addr, from: requester.clone() };
@@ -128,10 +129,11 @@ impl Detector {
         });
     }
 
-    /// Returns the extended ack timeout if most acks are slow, or `None` otherwise.
+    /// Returns an extended ack timeout if most acks are slow, or `None` otherwise.
     ///
     /// Without the extension, an overloaded cluster would suspect healthy members and create even more load.
-    /// The timeout is capped at half the round length at the worst health score.
+    /// The timeout never exceeds half of the longest possible probe round, which is the round at the worst
+    /// health score.
     fn slow_ack_timeout(&self) -> Option<Duration> {
         let longest = self.config.probe_interval * self.config.awareness_max_multiplier;
         let slow_ack_timeout = (SLOW_ACK_RTT_FACTOR * self.usual_round_trip()).min(longest / 2);
@@ -197,7 +199,8 @@ impl Detector {
         self.rounds[kind as usize] = Some(round);
     }
 
-    /// Resends the request to helpers that have not even sent a nack, in case a packet was lost.
+    /// Resends the indirect ping request to the helpers that have not responded at all, in case a packet was
+    /// lost.
     pub(super) fn repeat_indirect_pings(&mut self, kind: ProbeKind, view: &View, actions: &mut Actions) {
         let Some(round) = &mut self.rounds[kind as usize] else { return };
         round.phase = ProbePhase::Indirect(None);
@@ -223,7 +226,8 @@ impl Detector {
         }
         self.losses.note_failed(nacks == helpers);
         if kind == ProbeKind::Neighbour {
-            // Without hard evidence, leave the neighbour to the random probes, like any other member.
+            // There was no refusal and no unreachable host, so leave it to the random probes to suspect the
+            // neighbour.
             return;
         }
         // Each missing nack makes it more likely that this node is at fault.

@@ -21,7 +21,8 @@ use super::{Detector, ExpectedAnswer, ProbeDropReason};
 use crate::membership::Evidence;
 use crate::wire::message::Suspect;
 
-/// Minimum time that a connection attempt must be given before it counts as evidence of an unreachable host.
+/// Minimum time that a connection attempt must remain unanswered before the host can be considered
+/// unreachable.
 const MIN_CONNECT_TIME: Duration = Duration::from_millis(100);
 
 /// Loss history of the recent direct pings to live members, one bit per ping. A bit is set if the probe fell
@@ -34,8 +35,8 @@ impl RecentLosses {
         self.0 = self.0 << 1 | u16::from(lost);
     }
 
-    /// Records a failed round. The round does not count as a loss if every helper sent a nack, because the
-    /// target is then at fault.
+    /// Records a failed probe round as packet loss, unless every helper sent a nack. Nacks from all helpers
+    /// show that the network works and that the target has failed.
     pub(super) fn note_failed(&mut self, all_nacked: bool) {
         if !all_nacked {
             self.note(true);
