@@ -81,7 +81,8 @@ impl Config {
         self.early_verdicts.then(|| self.frozen_host_limit.unwrap_or(3 * self.suspicion_base()))
     }
 
-    /// Returns how long the helper of an indirect probe waits for an ack before it sends a nack.
+    /// Returns how long a node that pings a target on another member's behalf (an indirect probe) waits for
+    /// the target's ack before it sends a nack to that member.
     ///
     /// The delay is `0.8 * min(probe_timeout, probe_interval - probe_timeout)`, so that the nack arrives
     /// before the probe's deadline (Lifeguard, section IV.A, uses 80 % of the timeout). That is 400 ms for
@@ -102,8 +103,10 @@ impl Config {
         self.question_timeout.min(self.tcp_timeout / 4)
     }
 
-    /// Returns the target size of packets, in bytes: at most 1,200, which every path carries, unless
-    /// [`udp_buffer_size`](Self::udp_buffer_size) is above 1,400.
+    /// Returns the target size of packets, in bytes.
+    ///
+    /// If [`udp_buffer_size`](Self::udp_buffer_size) is above 1,400, that setting is used as is. Otherwise
+    /// the setting is capped at 1,200 bytes, which fits the MTU of every network path.
     pub fn packet_size(&self) -> usize {
         if self.udp_buffer_size > DEFAULT_PACKET {
             self.udp_buffer_size
@@ -128,8 +131,8 @@ impl Config {
         self.gossip_round() * self.retransmit_limit(members)
     }
 
-    /// Returns the maximum amount by which a suspect or dead message may exceed the known incarnation: half
-    /// of [`max_incarnation_step`](Self::max_incarnation_step).
+    /// Returns how far the incarnation in a suspect or dead message may exceed the member's known
+    /// incarnation. The limit is half of [`max_incarnation_step`](Self::max_incarnation_step).
     pub fn accusation_step(&self) -> u32 {
         self.max_incarnation_step / 2
     }
@@ -162,7 +165,8 @@ impl Config {
         }
         if let Some(limit) = self.frozen_host_limit {
             check_range("frozen_host_limit", limit, ms(100)..=HOUR, "")?;
-            // With a lower limit, a node could be declared dead between two acks without knowing.
+            // With a lower limit, a node could be declared dead in the normal gap between two acks, without
+            // noticing.
             let min = self.probe_interval * 3 / 2;
             if limit < min {
                 let allowed = format!("at least 1.5 times probe_interval, {min:?}");

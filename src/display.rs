@@ -149,8 +149,8 @@ mod tests {
     use super::*;
     use crate::membership::{MemberMap, NodeId};
 
-    /// Returns the instant one hour plus `minutes` ago. Such ages are displayed without seconds, so the
-    /// output does not depend on the speed of the test.
+    /// Returns the instant that lies one hour and `minutes` minutes in the past. Ages above an hour are
+    /// displayed without seconds, so the output does not depend on the speed of the test.
     fn ago(minutes: u64) -> Instant {
         Instant::now() - Duration::from_secs(3600 + 60 * minutes)
     }

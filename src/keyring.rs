@@ -52,7 +52,8 @@ const SALT: &[u8] = b"actix-memberlist wire 1";
 /// ```
 #[derive(Clone)]
 pub struct Key {
-    /// Shared by all clones, because moving the bytes would leave copies in memory.
+    /// The key material. All clones share one allocation, because moving the bytes would leave copies in
+    /// memory.
     bytes: Arc<Zeroizing<[u8; 32]>>,
     len: usize,
     id: KeyId,
@@ -192,8 +193,8 @@ impl FromStr for Key {
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let text = clean(text);
         let key = Self::read(text)?;
-        // Reject passwords, which can also be valid base64. A random key of 22 or more characters lacks an
-        // uppercase letter only once in 100,000 times.
+        // Reject passwords, which can also be valid base64. This rarely rejects a real key, because only
+        // about 1 in 100,000 random keys of 22 or more characters has no uppercase letter.
         let looks_random = text.ends_with('=') || text.contains(|c: char| c.is_ascii_uppercase());
         if looks_random || Self::from_hex(text).is_ok() { Ok(key) } else { Err(KeyError::Text) }
     }
@@ -243,7 +244,8 @@ crate::debug_as_display!(KeyError);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keys {
     ring: Vec<Key>,
-    /// IDs of keys that were sent or received over the network, encrypted with another key of this keyring.
+    /// IDs of the keys that were transmitted over the network. Each was encrypted in transit with another key
+    /// of this keyring.
     travelled: Vec<KeyId>,
 }
 

@@ -36,11 +36,11 @@ pub struct RestartPolicy {
     /// Time without a panic after which an actor's backoff resets to `first_delay`. Default: 10 s.
     #[serde(with = "crate::config::span")]
     pub quiet: Duration,
-    /// Number of delayed restarts allowed across all actors within `escalation_window`. Exceeding it restarts
-    /// all actors. Default: 10.
+    /// Number of delayed restarts allowed across all actors within `escalation_window`. If this limit is
+    /// exceeded, all actors are restarted. Default: 10.
     pub delayed_before_all: u32,
-    /// The period over which delayed restarts are counted. The supervisor gives up instead of restarting all
-    /// actors twice within this period. Default: 60 s.
+    /// The period over which delayed restarts are counted. If all actors would have to be restarted for a
+    /// second time within this period, the supervisor gives up. Default: 60 s.
     #[serde(with = "crate::config::span")]
     pub escalation_window: Duration,
 }

@@ -180,8 +180,8 @@ mod tests {
         Member::new(NodeId::new(name, 0xc5b1), "10.0.0.4:7946".parse().unwrap(), 3, since)
     }
 
-    /// Converts `value` to JSON. The field named by `span` is returned separately, because it grows with
-    /// time.
+    /// Converts `value` to JSON, and removes the elapsed-time field named `span`. That field is returned
+    /// separately, because its value depends on when the test runs.
     fn read(value: &impl Serialize, span: &str) -> (Value, f64) {
         let mut value: Value = serde_json::from_str(&serde_json::to_string(value).unwrap()).unwrap();
         let seconds = value.as_object_mut().unwrap().remove(span).unwrap();

@@ -47,16 +47,16 @@ mod text;
 /// Maximum size of an encoded snapshot, in bytes. This is ample for 64 peers with names of maximum length.
 pub const MAX_RECORD: usize = 256 << 10;
 
-/// Maximum number of peers in a snapshot. With 64, some peers are still reachable even if most are
-/// permanently gone.
+/// Maximum number of peers in a snapshot. The limit is high enough that a restarted node can still reach some
+/// of the recorded peers even if most of them are permanently gone.
 pub const MAX_PEERS: usize = 64;
 
-/// With fewer live peers than this, a node keeps peers from its previous snapshot, because the node may be
-/// partitioned.
+/// If a node has fewer live peers than this, it carries over peers from its previous snapshot, because it may
+/// be partitioned.
 const FEW_PEERS: usize = 8;
 
-/// Number of peers that the snapshot is padded to in that case. A node with no live peers keeps up to
-/// [`MAX_PEERS`].
+/// If a node has fewer than `FEW_PEERS` live peers, its snapshot is padded to this many peers from the
+/// previous snapshot. A node with no live peers keeps up to [`MAX_PEERS`].
 const PADDED_PEERS: usize = 16;
 
 /// Interval at which an unchanged snapshot is rewritten, so that its age shows how long the node was down.
@@ -67,7 +67,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 pub struct Peer {
     /// The peer's address.
     pub addr: SocketAddr,
-    /// The peer's name when the snapshot was written. Another node may have the address since then.
+    /// The peer's name when the snapshot was written. A different node may have taken over the address since
+    /// then.
     pub name: Name,
 }
 
@@ -100,10 +101,11 @@ pub struct LabelChange {
 }
 
 impl LabelChange {
-    /// Returns the labels for the next instance of the node.
+    /// Returns the labels that the node should use after a restart, given the labels that are `configured`
+    /// now.
     ///
-    /// The most recent change wins, whether it was made in the configuration or at runtime. Other labels in
-    /// the configuration are also accepted.
+    /// The most recent change wins, whether it was made in the configuration or at runtime. The node also
+    /// accepts the other labels in the configuration.
     pub fn resume(&self, configured: &Labels) -> Labels {
         let (before, last) = (&self.configured, &self.last);
         if before == configured {
@@ -215,8 +217,8 @@ impl Snapshot {
         REFRESH_INTERVAL.min(dead_retention / 4).max(Duration::from_secs(1))
     }
 
-    /// Returns the age of the snapshot at Unix time `wall`, or zero if the clock was set back before the time
-    /// of writing.
+    /// Returns the age of the snapshot at Unix time `wall`. Returns zero if `wall` is earlier than the time
+    /// of writing, which happens if the clock was set back.
     pub fn age(&self, wall: u64) -> Duration {
         Duration::from_secs(wall.saturating_sub(self.written))
     }

@@ -181,8 +181,8 @@ fn is_ipv6(text: &str) -> bool {
 
 /// Returns whether the last group of an IPv6 address was probably meant as a port, as in `::1:7946`.
 ///
-/// A randomly generated group can also look like a port, but the group before it is then rarely as short as
-/// in a manually assigned address.
+/// The last group of a randomly generated address can also look like a port. To tell the two cases apart,
+/// this also checks that the preceding group is short, which is typical of manually assigned addresses.
 fn ends_in_port(ip: &str) -> bool {
     let Some((host, port)) = ip.rsplit_once(':') else { return false };
     let host = if host == ":" { "::" } else { host };

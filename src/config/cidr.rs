@@ -12,7 +12,7 @@ const MAPPED_PREFIX_LEN: u8 = 96;
 impl Config {
     /// Returns whether `ip` is in an allowed network.
     ///
-    /// IPv4-mapped addresses and networks count as IPv4. `::/0` matches every IPv6 address and no IPv4
+    /// IPv4-mapped addresses and networks are treated as IPv4. `::/0` matches every IPv6 address and no IPv4
     /// address.
     pub fn allows(&self, ip: IpAddr) -> bool {
         self.cidrs_allowed.as_ref().is_none_or(|nets| nets.iter().any(|net| contains(net, ip.to_canonical())))

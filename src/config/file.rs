@@ -60,7 +60,7 @@ impl From<WireName> for Wire {
     }
 }
 
-/// The allow list.
+/// The list of allowed networks (`cidrs_allowed`), as written in a configuration file.
 #[derive(Deserialize)]
 pub(super) struct Networks(Vec<Network>);
 
@@ -70,7 +70,8 @@ impl From<Networks> for Option<Vec<IpNet>> {
     }
 }
 
-/// A struct nested in the settings.
+/// A wrapper that deserializes a struct nested in the settings, suggesting the closest name for an unknown
+/// field.
 pub(super) struct Nested<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Nested<T> {

@@ -30,8 +30,8 @@ pub(super) const HOUR: Duration = secs(3600);
 const YEAR: Duration = secs(366 * 24 * 3600);
 const MAX_COUNT: usize = 1_000_000;
 
-/// The packet size that every path carries, in bytes. IPv6 guarantees an MTU of 1,280, including the IP and
-/// UDP headers (RFC 9000, section 14.1).
+/// A packet size that fits the MTU of every network path, in bytes. IPv6 guarantees an MTU of 1,280,
+/// including the IP and UDP headers (RFC 9000, section 14.1).
 pub(super) const SAFE_PACKET: usize = 1200;
 
 /// The default of `udp_buffer_size`, as in memberlist. Fits an MTU of 1,500 bytes unless the path has a
@@ -42,11 +42,12 @@ pub(super) const DEFAULT_PACKET: usize = 1400;
 /// metadata.
 const MIN_PACKET: usize = 1024;
 
-/// The largest packet size that UDP over IPv6 carries, leaving space for encryption.
+/// The maximum packet size, in bytes. A packet of this size still fits in a UDP datagram over IPv6 after
+/// encryption.
 const MAX_PACKET: usize = 65_000;
 
-/// Checks that a setting is in range. If `or_zero` is not empty, 0 is also allowed and `or_zero` is appended
-/// to the limit in the error.
+/// Checks that a setting is within `range`. A non-empty `or_zero` means that 0 is also allowed, and is
+/// appended to the error's description of the allowed values.
 pub(super) fn check_range<T: PartialOrd + Default + Debug>(
     field: &'static str,
     value: T,
@@ -208,24 +209,25 @@ settings! {
     /// Range: 1 to 64. Default: 6.
     suspicion_max_timeout_mult: u32 = 6 => 1..=64;
 
-    /// Whether the helper of an indirect probe sends its nack early enough to arrive before the probe ends.
+    /// Whether a node that pings a target on another member's behalf (an indirect probe) sends its nack early
+    /// enough to arrive before that member's probe ends.
     ///
-    /// If disabled, the helper waits until its own ping times out, which is too late when `probe_interval` is
-    /// twice `probe_timeout`. Default: `true`.
+    /// If disabled, the node sends the nack only after its own ping times out, which is too late when
+    /// `probe_interval` is twice `probe_timeout`. Default: `true`.
     early_nacks: bool = true;
     /// Whether each node decides independently that a member is dead.
     ///
-    /// If enabled, a dead message from a peer counts only as the suspicions on which it was based, and the
-    /// member can refute them until the suspicion times out. Before the timeout, each node that still
-    /// suspects the member pings it, unless enough healthy peers have found it unresponsive. If disabled,
-    /// dead messages take effect immediately. Default: `true`.
+    /// If enabled, a dead message from a peer does not take effect directly. The node only records the
+    /// suspicions that led to the message, and the member can refute them until the suspicion times out.
+    /// Before the timeout, each node that still suspects the member pings it, unless enough healthy peers
+    /// have found it unresponsive. If disabled, dead messages take effect immediately. Default: `true`.
     own_verdicts: bool = true;
-    /// Whether strong evidence shortens a suspicion.
+    /// Whether strong evidence of a failure shortens the suspicion timeout.
     ///
     /// If enabled, confirmations beyond the expected number reduce the timeout to as little as half of the
-    /// minimum. A confirmation counts only if it comes from a healthy member whose helpers all sent a nack.
-    /// Members also cooperate to detect unresponsive hosts, with `frozen_host_limit` as the timeout. Default:
-    /// `true`.
+    /// minimum. A confirmation counts only if it comes from a healthy member that received a nack for each of
+    /// its indirect probes. Members also cooperate to detect unresponsive hosts, with `frozen_host_limit` as
+    /// the timeout. Default: `true`.
     early_verdicts: bool = true;
     /// Maximum time that a host may be unresponsive without being declared dead, for example during a VM
     /// migration or a switch failover.
@@ -240,19 +242,20 @@ settings! {
     #[serde(serialize_with = "crate::config::span::serialize_option")]
     frozen_host_limit: Option<Duration> as Span = None;
 
-    /// Whether a refused connection to a member counts as evidence that its process has exited.
+    /// Whether a refused connection to a member is treated as evidence that the member's process has exited.
     ///
-    /// If enabled, other members also try to connect. The suspicion ends immediately once the refusals reach
-    /// the number of confirmations needed for the minimum timeout. If disabled, a refused connection is
-    /// treated like a timeout. Default: `true`.
+    /// If enabled, other members also try to connect. The member is declared dead as soon as the number of
+    /// refusals reaches the number of confirmations that would reduce the suspicion timeout to its minimum.
+    /// If disabled, a refused connection is treated like a timeout. Default: `true`.
     count_refusals: bool = true;
 
     /// Whether probes adapt to measured round-trip times.
     ///
-    /// If enabled, indirect probes start as soon as an ack is later than usual: the measured round-trip time
-    /// plus four deviations, and at least a tenth of `probe_timeout`. Helpers that do not respond are asked
-    /// once more. Members are not suspected any sooner. Probes and gossip also slow down when most acks are
-    /// slow, because that indicates an overloaded cluster rather than a failed member.
+    /// If enabled, indirect probes start as soon as an ack is overdue. An ack is overdue after the measured
+    /// round-trip time plus four deviations, but never before a tenth of `probe_timeout`. An indirect probe
+    /// request that gets no response is sent once more. Members are not suspected any sooner. Probes and
+    /// gossip also slow down when most acks are slow, because that indicates an overloaded cluster rather
+    /// than a failed member.
     ///
     /// If disabled, or while this node is unhealthy, indirect probes start after `probe_timeout`. Default:
     /// `true`.
@@ -260,37 +263,39 @@ settings! {
 
     /// Whether suspicions are weighted by their source.
     ///
-    /// If enabled, suspicions raised by dead members are ignored. A node also does not gossip a suspicion if
-    /// it asked two or more helpers and none sent a nack (this requires `early_nacks`). If disabled, a single
-    /// member that cannot receive packets causes suspicions throughout the cluster. Default: `true`.
+    /// If enabled, suspicions raised by dead members are ignored. A node also does not gossip its own
+    /// suspicion if it asked two or more members for an indirect probe and none of them sent a nack (this
+    /// requires `early_nacks`). If disabled, a single member that cannot receive packets causes suspicions
+    /// throughout the cluster. Default: `true`.
     weigh_accusers: bool = true;
 
     /// Whether members compare digests of their membership views (anti-entropy).
     ///
-    /// If enabled, acks carry a 4-byte digest of the live members once there have been no updates for a
-    /// while. If two consecutive digests differ from its own, a node immediately runs a push/pull with the
-    /// second peer. The node retries after a sixth of `push_pull_interval`, and backs off if the views still
-    /// differ.
+    /// If enabled, acks include a 4-byte digest of the live members once there have been no updates for a
+    /// while. If a node receives two consecutive digests that differ from its own, it immediately runs a
+    /// push/pull with the sender of the second digest. The node retries after a sixth of
+    /// `push_pull_interval`, and backs off if the views still differ.
     ///
-    /// If disabled, or while updates never pause, missed updates are repaired only by the next regular
-    /// push/pull, which can take minutes in large clusters. Default: `true`.
+    /// If disabled, or while updates arrive continuously, missed updates are repaired only by the next
+    /// regular push/pull, which can take minutes in large clusters. Default: `true`.
     compare_views: bool = true;
 
-    /// Flap damping period: how long a flapping member must go without a well-founded suspicion from any
-    /// member before it counts as alive again.
+    /// The flap damping period. A flapping member is considered alive again only after this much time has
+    /// passed without a well-founded suspicion against it (as defined at `flap_limit`).
     ///
     /// Damping applies to members that die again within ten times this period, or that exceed `flap_limit`.
     /// It is suspended while many members flap simultaneously. Choose a period longer than the disturbance to
-    /// be damped, such as a network path that goes down every other 20 s.
+    /// be damped, such as a network path that alternates between up and down every 20 s.
     ///
     /// Range: 1 s to 1 h, or 0 to disable. Default: 30 s (WAN: 2 min, local: 10 s).
     #[serde(with = "crate::config::span")]
     flap_probation: Duration as Span = secs(30), wan: secs(120), local: secs(10) => secs(1)..=HOUR, or 0;
-    /// Maximum number of well-founded suspicions that a member may refute within 60 probe intervals. The next
-    /// suspicion declares the member dead.
+    /// Maximum number of well-founded suspicions that a member may refute within 60 probe intervals. If the
+    /// member is suspected once more, it is declared dead.
     ///
-    /// A suspicion is well-founded if it comes from a healthy node whose helpers all failed to reach the
-    /// member too. The limit applies only to members that are suspected much more often than their peers.
+    /// A suspicion is well-founded if it comes from a healthy node and all of that node's indirect probes
+    /// also failed to reach the member. The limit applies only to members that are suspected much more often
+    /// than their peers.
     ///
     /// Range: 2 to 1,000, or 0 for no limit. Default: 8.
     flap_limit: u32 = 8 => 2..=1000, or 0;
@@ -323,10 +328,10 @@ settings! {
     retransmit_mult: u32 = 4, local: 2 => 1..=64;
     /// Maximum packet size, in bytes.
     ///
-    /// With a value up to 1,400, messages are batched into packets of at most 1,200 bytes, which every path
-    /// carries. A packet is larger only if it holds a single larger message that cannot be sent over a
-    /// stream. A value above 1,400 asserts that all paths carry that size (such as 8,900 with jumbo frames),
-    /// and packets are filled up to it.
+    /// With a value up to 1,400, messages are batched into packets of at most 1,200 bytes, which fit the MTU
+    /// of every network path. A packet is larger only if it holds a single larger message that cannot be sent
+    /// over a stream. With a value above 1,400, packets are filled up to that size, so every path must
+    /// support it (for example, 8,900 with jumbo frames).
     ///
     /// Range: 1,024 to 65,000. Default: 1,400.
     udp_buffer_size: usize as Size = DEFAULT_PACKET => MIN_PACKET..=MAX_PACKET;
@@ -379,7 +384,7 @@ settings! {
     /// Range: 10 ms to 10 min. Default: 10 s (WAN: 30 s, local: 2 s).
     #[serde(with = "crate::config::span")]
     join_timeout: Duration as Span = secs(10), wan: secs(30), local: secs(2) => ms(10)..=secs(600);
-    /// Interval between queries of each seed source once the node has peers, with ±25 % jitter.
+    /// Interval at which a node that has peers queries each seed source, with ±25 % jitter.
     ///
     /// A node without peers queries after 1 s and then backs off to every 10 s. When the last seed of a
     /// source disappears, some members query that source every second for ten minutes.
@@ -390,9 +395,9 @@ settings! {
     discover_interval: Duration as Span = secs(30), wan: secs(60), local: secs(15) => ms(100)..=HOUR, or 0;
     /// Interval between reconnection attempts after a partition, with ±50 % jitter.
     ///
-    /// The node tries dead members (but not members that left) and seed addresses that have no live member.
-    /// The two sides of a partition therefore merge however long the partition lasted. Nothing is sent if no
-    /// member or seed is missing.
+    /// The node tries to contact dead members (but not members that left), and seed addresses at which no
+    /// live member is known. The two sides of a partition therefore merge no matter how long the partition
+    /// lasted. Nothing is sent if no member or seed is missing.
     ///
     /// Range: 100 ms to 1 h, or 0 to disable. Default: 5 s.
     #[serde(with = "crate::config::span")]
@@ -504,7 +509,7 @@ settings! {
     ///
     /// Range: 1 KiB to 1 MiB. Default: 64 KiB.
     max_ordered_size: usize as Size = 64 << 10 => 1 << 10..=1 << 20;
-    /// How long a disconnected link keeps its pending messages.
+    /// How long a link (a reliable channel to a peer) keeps its pending messages after losing its connection.
     ///
     /// Range: 1 s to 10 min. Default: 30 s.
     #[serde(with = "crate::config::span")]
@@ -528,10 +533,11 @@ settings! {
     ///
     /// Range: 1 to 1,000,000. Default: 1,024.
     admit_queue_depth: usize = 1024 => 1..=MAX_COUNT;
-    /// Maximum total size of the application's shared states, in bytes, capped at half of `max_state_size`.
+    /// Maximum total size of the application's shared states, in bytes. The effective limit is at most half
+    /// of `max_state_size`.
     ///
-    /// A state that does not fit is counted and not sent. Shared maps opened without options share a second
-    /// budget of the same size.
+    /// A state that does not fit is not sent, and the omission is counted. Shared maps that are opened
+    /// without options share a separate budget of the same size.
     ///
     /// Range: 0 to 1 GiB. Default: 8 MiB.
     max_shared_state: usize as Size = 8 << 20 => 0..=1 << 30;
@@ -547,9 +553,9 @@ settings! {
     max_streams: usize = 512 => 4..=65_536;
     /// Maximum number of concurrent inbound streams from one IP address.
     ///
-    /// The same number of streams may wait, and further streams are closed. Loopback addresses are exempt,
-    /// because all processes on the host share them. If many nodes share one address, set this to the number
-    /// that may join simultaneously.
+    /// Beyond the limit, up to the same number of streams are queued, and any further streams are closed.
+    /// Loopback addresses are exempt, because all processes on the host share them. If many nodes share one
+    /// address, set this to the number of nodes that may join simultaneously.
     ///
     /// Range: 1 to 65,536. Default: 32.
     max_streams_per_source: usize = 32 => 1..=65_536;
@@ -562,19 +568,20 @@ settings! {
     ///
     /// Range: 1 to 65,536. Default: 16.
     max_relays_per_source: usize = 16 => 1..=65_536;
-    /// Maximum total number of acks per second to pings from unknown senders.
+    /// Maximum number of pings from unknown senders that this node answers per second, across all such
+    /// senders.
     ///
     /// A sender is unknown if it is not a member, or if it sends from an address other than its advertised
     /// address. Some of these pings must be answered, because a joining node is briefly unknown.
     ///
     /// Range: 1 to 1,000,000. Default: 1,000.
     max_stranger_answers: usize = 1000 => 1..=MAX_COUNT;
-    /// Maximum amount by which a member's own message may raise its incarnation.
+    /// Maximum amount by which a member may raise its own incarnation in one message.
     ///
     /// Larger steps are rejected, because a series of them could exhaust a member's incarnation numbers. A
-    /// suspect or dead message may raise the incarnation by half as much, so that members that missed the
-    /// message still accept the refutation. Keep this value large: a member that raises its incarnation by
-    /// more while unreachable cannot rejoin.
+    /// suspect or dead message may raise the incarnation by only half as much, so that members that missed
+    /// that message still accept the refutation. Keep this value large, because a member cannot rejoin if its
+    /// incarnation grows by more than this while it is unreachable.
     ///
     /// Range: 65,536 to 2,147,483,648. Default: 16,777,216.
     max_incarnation_step: u32 = 1 << 24 => 1 << 16..=1 << 31;

@@ -65,7 +65,8 @@ impl Keys {
     pub fn encode(&self) -> Zeroizing<String> {
         // Allocate the full capacity, because a reallocation would leave a copy of the keys in memory.
         let mut text = Zeroizing::new(String::with_capacity(64 + MAX_KEYS * 80));
-        // With a single key, the key that protected it in transit has been removed.
+        // If only one key is left, the old key that encrypted it in transit has been removed, so the rotation
+        // is over.
         let changing = self.ring.len() > 1 && !self.travelled.is_empty();
         text.push_str(if changing { "{\n\"keys\": [\n" } else { "[\n" });
         for (i, key) in self.ring.iter().enumerate() {
@@ -123,8 +124,8 @@ impl Keys {
     }
 }
 
-/// Decodes a file as UTF-8 or UTF-16, which some editors write. A file of only zeros counts as empty, because
-/// some file systems leave zeros after an interrupted write.
+/// Decodes a file as UTF-8, or as UTF-16 because some editors save in that encoding. A file that contains
+/// only zero bytes is treated as empty, because some file systems leave zeros after an interrupted write.
 fn text(bytes: &[u8]) -> Result<Zeroizing<String>, KeysError> {
     if bytes.iter().all(|byte| *byte == 0) {
         return Err(KeysError::Empty);
@@ -166,7 +167,8 @@ mod tests {
         assert_eq!(Keys::decode(ring(3).encode().as_bytes()), Ok(ring(3)));
     }
 
-    /// `Key::from_str` rejects such a string as a likely password, but the file parser must accept it.
+    /// `Key::from_str` rejects all-lowercase base64 as a likely password, but the keyring file parser must
+    /// accept it.
     #[test]
     fn key_with_lowercase_base64_round_trips() {
         let text = "abcdefghijklmnopqrstuvwxyzabcdef";

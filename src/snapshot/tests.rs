@@ -310,8 +310,8 @@ fn latest_label_change_wins() {
     let (first, second) = (labels("old", &["new"]), labels("new", &["old"]));
     assert_eq!(resume(&old, &first, old.clone()), first);
     assert_eq!(resume(&old, &second, old.clone()), second);
-    // The configuration is then updated, in one step or in three. In the first of the three steps it still
-    // has the old label.
+    // The configuration is then updated, either in one step or in three. After the first of the three steps,
+    // the configuration still has the old label.
     assert_eq!(resume(&old, &new, new.clone()), new);
     assert_eq!(resume(&old, &new, first.clone()), second);
     assert_eq!(resume(&old, &first, first.clone()), first);

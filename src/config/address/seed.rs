@@ -110,7 +110,7 @@ fn check_unicast(ip: IpAddr) -> Result<IpAddr, InvalidAddress> {
     }
 }
 
-/// Returns whether `name` is a DNS SRV name, `_service._proto.domain` (RFC 2782).
+/// Returns whether `name` is a DNS SRV name of the form `_service._proto.domain` (RFC 2782).
 #[doc(hidden)]
 pub fn is_service(name: &str) -> bool {
     let mut labels = name.split('.');
