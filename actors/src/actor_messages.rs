@@ -33,14 +33,15 @@ pub(crate) use self::replicator::ToReplicator;
 pub(crate) use self::transport::{Answer, MemberCommand, OutboundUpload, PushPull, ToTransport};
 pub(crate) use crate::send_queues::link::ToLink;
 
-/// Limits the size of the message enums. Hundreds of messages are queued in each inbox while many nodes join,
-/// so large payloads are boxed. The check runs only in tests, so that a compiler with a different layout
-/// cannot break an application's build.
+/// Asserts that the message enums stay small. Each inbox holds hundreds of messages while many nodes join, so
+/// large payloads are boxed. The assertion is compiled only for tests, so that a compiler that lays out the
+/// enums differently cannot break an application's build.
 #[cfg(test)]
 const _: () =
     assert!(size_of::<ToState>() <= 32 && size_of::<ToDetector>() <= 32 && size_of::<ToQueue>() <= 16);
 
-/// The inboxes of a node's actors. Each PeerLink's inbox is stored in its link instead.
+/// The inboxes of a node's actors. The inbox of a `PeerLink` actor is not here, because it is stored with
+/// that actor's link.
 pub(crate) struct Mailboxes {
     pub(crate) state: Arc<Inbox<ToState>>,
     pub(crate) detector: Arc<Inbox<ToDetector>>,
@@ -73,7 +74,7 @@ impl Mailboxes {
         self.replicator.close();
     }
 
-    /// Returns the counters of each inbox, by actor name.
+    /// Returns the metrics of each inbox, keyed by the name of its actor.
     pub(crate) fn metrics(&self) -> BTreeMap<&'static str, InboxMetrics> {
         [
             (STATE, self.state.metrics()),
@@ -89,10 +90,11 @@ impl Mailboxes {
 
 #[cfg(feature = "testing")]
 impl crate::test_hooks::fail_points::testing::Strikes {
-    /// Returns every pair of an actor and a message kind that the actor handles.
+    /// Returns every combination of an internal actor and a kind of message that the actor handles, as
+    /// `(actor, kind)` pairs.
     ///
-    /// The pairs cover the inbox messages, Transport's input from sockets and from the application, and the
-    /// actors' timer ticks.
+    /// The kinds include the inbox messages, the timer ticks, and the input that the `Transport` actor
+    /// receives from sockets and from the application.
     pub fn pairs() -> Vec<crate::test_hooks::fail_points::testing::Pair> {
         use crate::runtime::inbox::Named;
 

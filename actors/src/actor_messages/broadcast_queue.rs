@@ -21,33 +21,36 @@ messages! {
     /// A message to BroadcastQueue.
     ToQueue => queue;
 
-    /// From NodeState: a member's latest alive message, to be gossiped. It replaces older updates about the
-    /// same instance.
+    /// Queues a member's latest alive message for gossip, replacing any queued update about the same instance
+    /// of that member. Sent by `NodeState`.
     "record" Record(Arc<Member>),
-    /// From NodeState: any other update about a member, already encoded. It replaces older updates about the
-    /// same instance.
+    /// Queues an encoded membership update other than an alive message, replacing any queued update about the
+    /// same instance of the member. Sent by `NodeState`.
     "written" Written(Box<(NodeId, Box<[u8]>)>),
-    /// From the handle: a user broadcast.
+    /// Queues a broadcast from the application. Sent by the `Cluster` handle.
     "broadcast" Broadcast(Box<BroadcastRequest>),
-    /// From Delegates: another node's broadcast, to be forwarded.
+    /// Asks the queue to forward a broadcast that originated on another node. Sent by `Delegates`.
     "forward" Forward(Box<UserBroadcast>),
-    /// From Delegates: a broadcast that this node must relay to a segment of the ring. `is_new` is false for
-    /// a duplicate.
+    /// Asks the queue to relay a broadcast to the members in one segment of the broadcast ring. `is_new` is
+    /// false if this node has already received the broadcast. Sent by `Delegates`.
     "relay" Relay { relayed: Box<(UserBroadcast, RelayHeader)>, is_new: bool },
-    /// From Delegates: another node's broadcast that arrived over a stream.
+    /// Passes the queue a broadcast that originated on another node and arrived over a stream. Sent by
+    /// `Delegates`.
     "adopt" Adopt(Box<UserBroadcast>),
-    /// From Transport: all relays of one of this node's broadcasts have been acknowledged.
+    /// Reports that peers have acknowledged every relay message for a broadcast that originated on this node.
+    /// Sent by `Transport`.
     "relayed" Relayed(Box<QueuedBroadcast>),
-    /// From FailureDetector: datagrams to or from this member are not getting through.
+    /// Reports that datagrams to or from the given member are not getting through. Sent by `FailureDetector`.
     "stream_only" StreamOnly(Box<NodeId>),
-    /// From Transport: a member has broadcasts that this node lacks.
+    /// Reports that a member has broadcasts that this node has not received. Sent by `Transport`.
     "missing" Missing(Box<(NodeId, Vec<BroadcastId>)>),
-    /// From Transport: a member requests broadcasts that it lacks.
+    /// Reports that a member has requested broadcasts that it has not received. Sent by `Transport`.
     "graft" Graft(Box<(Arc<Member>, Vec<BroadcastId>)>),
-    /// From a leave: gossip at a faster rate, and reply when all of this node's broadcasts have been sent.
+    /// Asks the queue to gossip at a faster rate, and to reply once all of this node's broadcasts have been
+    /// sent. Sent while the node is leaving the cluster.
     "flush" Flush(Reply<()>),
-    /// From the handle: send this leave message directly to random members. The reply is the number of
-    /// recipients.
+    /// Asks the queue to send the given leave message directly to randomly chosen members, and to reply with
+    /// the number of recipients. Sent by the `Cluster` handle.
     "farewell" SendLeave(Box<(Bytes, Reply<usize>)>),
 }
 
@@ -57,7 +60,8 @@ pub(crate) struct RelayHeader {
     /// The sequence number to acknowledge, or 0 if no acknowledgement is expected.
     pub(crate) seq: u32,
     pub(crate) segment: Segment,
-    /// The source address of the relay, and the instance that encrypted it.
+    /// The address from which the relayed broadcast arrived, and the ID of the node instance that encrypted
+    /// the packet.
     pub(crate) sender: (SocketAddr, u64),
 }
 
@@ -69,7 +73,8 @@ pub(crate) struct BroadcastRequest {
     /// Whether the broadcast is small enough for gossip. Larger broadcasts are sent over streams.
     pub(crate) gossiped: bool,
     pub(crate) spread: Reply<Result<(), NotSent>>,
-    /// A reference count that lets a leave wait until all of this node's broadcasts are sent.
+    /// A reference-counted token that is held until the broadcast has been sent. A leaving node checks the
+    /// count to find out whether it must wait for its own broadcasts.
     pub(crate) own: Arc<()>,
 }
 

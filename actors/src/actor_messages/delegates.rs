@@ -16,19 +16,21 @@ use crate::runtime::{Inbox, NewSubscription, Pump, Reply, SubscriberQueue};
 
 use super::{Addressed, Mailboxes, RelayHeader};
 
-/// The origin of an admission request, which receives the application's decision.
+/// Identifies who asked the application to admit a node, and therefore where to send the application's
+/// decision.
 pub(crate) enum AdmissionOrigin {
-    /// NodeState, asking about the new member with this name.
+    /// The `NodeState` actor asked whether to admit the new member with this name.
     State { name: Name, number: u64 },
-    /// The task that handles a push/pull stream.
+    /// The request came from a task that handles a push/pull stream. The decision is sent through the reply
+    /// channel.
     Stream(Reply<Result<(), String>>),
 }
 
-/// The registration of a state that the application shares.
+/// The registration of an application actor whose state is exchanged with peers during push/pull.
 pub(crate) struct SharedStateRegistration {
     pub(crate) number: u64,
     pub(crate) key: &'static str,
-    /// The type of the state, unless the application encodes the state itself.
+    /// The message type of the state, or `None` if the application encodes the state itself.
     pub(crate) of: Option<MessageType>,
     pub(crate) export: Recipient<Export>,
     pub(crate) merges: Arc<SubscriberQueue<Merge>>,
@@ -48,29 +50,36 @@ messages! {
     /// A message to Delegates.
     ToDelegates => delegates;
 
-    /// From NodeState: the changes of one turn, and the view after them.
+    /// Delivers a batch of membership changes, together with the view that results from them. Sent by
+    /// `NodeState`.
     "events" Events { changes: Vec<(u64, Change)>, view: View },
-    /// From Transport: a user broadcast, with its relay header if it was relayed.
+    /// Delivers an application broadcast received from a peer, with the relay header if the broadcast was
+    /// relayed. Sent by `Transport`.
     "user" User { message: UserBroadcast, relay_header: Option<RelayHeader> },
-    /// From a link: a broadcast that is too large for gossip, or that cannot reach this node by datagram.
+    /// Delivers a broadcast that arrived over a peer link, either because it is too large for gossip or
+    /// because datagrams do not reach this node.
     "deliver" Deliver { broadcast: UserBroadcast, reply: Reply<Receipt> },
-    /// From NodeState and streams: ask the application to admit a node.
+    /// Asks the application whether to admit a node to the cluster. Sent by `NodeState` and by the tasks that
+    /// handle push/pull streams.
     "admit" Admit { question: Admit, asker: AdmissionOrigin },
-    /// From a stream: collect the states that the application shares.
+    /// Requests the application's shared states, encoded for a peer. Sent by a task that handles a push/pull
+    /// stream.
     "export" Export { joining: bool, reply: Reply<Bytes> },
-    /// From a stream: merge the states that a peer's application shares.
+    /// Delivers the shared states received from a peer, so that the application can merge them. Sent by a
+    /// task that handles a push/pull stream.
     "merge_shared" MergeShared { from: NodeId, joining: bool, shared: Bytes },
-    /// From the handle: register an actor that shares a state.
+    /// Registers an application actor whose state is shared with peers. Sent by the `Cluster` handle.
     "share" Share(SharedStateRegistration),
-    /// From the handle: a new subscriber to membership events.
+    /// Registers a subscriber to membership events. Sent by the `Cluster` handle.
     "subscribe" Subscribe(NewSubscription<MemberEvent>),
-    /// From the handle: register a handler for user messages.
+    /// Registers a handler for application messages. Sent by the `Cluster` handle.
     "serve" Serve(HandlerRegistration),
-    /// From the handle: run a task that forwards node or link events to a subscriber.
+    /// Starts a task that forwards node events or link events to a subscriber. Sent by the `Cluster` handle.
     "run" Run(Pump),
-    /// From the handle: run a task on the node's thread until it completes or the node stops.
+    /// Starts a task on the node's thread. The task runs until it completes or the node stops. Sent by the
+    /// `Cluster` handle.
     "work" Work(Pump),
-    /// From a dropped subscription: remove the subscription.
+    /// Removes the subscription with the given registration number. Sent when a `Subscription` is dropped.
     "unsubscribe" Unsubscribe { number: u64 },
 }
 

@@ -19,11 +19,11 @@ use crate::send_queues::datagrams::UntypedDatagram;
 
 use super::{Addressed, Mailboxes};
 
-/// The follow-up action for a ping that is not part of a probe round.
+/// What to do with the outcome of an on-demand ping, that is, a ping outside the periodic probe rounds.
 pub(crate) enum AfterPing {
-    /// Report the round-trip time.
+    /// Sends the round-trip time to the caller that requested the ping.
     Report(Reply<Result<Duration, AskError>>),
-    /// Send this datagram to the instance that answered.
+    /// Sends this datagram to the node instance that answered the ping.
     Send(UntypedDatagram),
     /// If the ping is not answered, start sending broadcasts to this member over its link.
     FallBackToStreams(NodeId),
@@ -33,33 +33,42 @@ messages! {
     /// A message to FailureDetector.
     ToDetector => detector;
 
-    /// From Transport: a peer asks this node to ping a third node on its behalf.
+    /// Reports that a peer has asked this node to ping a third node on the peer's behalf. Sent by
+    /// `Transport`.
     "indirect_ping" IndirectPing(Box<(IndirectPing, SocketAddr)>),
-    /// From Transport: an ack. `by` is the instance that encrypted the ack, if known.
+    /// Delivers the ack of a ping. `by` identifies the node instance that encrypted the ack, if known. Sent
+    /// by `Transport`.
     "ack" Ack { seq: u32, payload: Rare<Bytes>, digest: Option<u32>, by: u64 },
-    /// From Transport: a peer that performed an indirect ping received no ack.
+    /// Reports that a peer pinged a member on this node's behalf and received no ack. Sent by `Transport`.
     "nack" Nack(Nack),
-    /// From Transport: a peer that performed an indirect ping found the target's host unresponsive.
+    /// Reports that a peer pinged a member on this node's behalf and found the member's host unresponsive.
+    /// Sent by `Transport`.
     "silent_host" SilentHost(Box<(Suspect, SocketAddr)>),
-    /// From a stream: the connection for a stream ping is established.
+    /// Reports that the connection for a ping over a stream has been established. Sent by the task that
+    /// performs the ping.
     "stream_connected" StreamConnected { seq: u32 },
-    /// From a stream: the outcome of a stream ping.
+    /// Reports the outcome of a ping over a stream. Sent by the task that performs the ping.
     "stream_pinged" StreamPinged { seq: u32, outcome: StreamPingOutcome },
-    /// From the handle or any other component: ping `target` to check whether it answers.
+    /// Requests a ping to check whether `target` answers. Sent by the `Cluster` handle or by any other part
+    /// of the node.
     "ask" Ping { target: Box<(NodeId, SocketAddr)>, then: Box<AfterPing> },
-    /// From Transport: a member has pinged this node over a stream because its datagrams were not answered.
+    /// Reports that a member has pinged this node over a stream because the member's datagram pings went
+    /// unanswered. Sent by `Transport`.
     "stream_only" StreamOnly(Box<NodeId>),
-    /// From Transport: a ping could not be sent.
+    /// Reports that the ping with this sequence number could not be sent. Sent by `Transport`.
     "send_failed" SendFailed { seq: u32 },
-    /// From NodeState: probe this new member in one of the next rounds.
+    /// Asks the detector to probe a newly joined member in one of the next probe rounds. Sent by `NodeState`.
     "newcomer" Newcomer { name: Name, members: usize },
-    /// From NodeState: probe this member, because another node claims its name.
+    /// Asks the detector to probe an existing member, because another node is trying to use the same name.
+    /// Sent by `NodeState`.
     "claimed" ProbeHolder(Box<NodeId>),
-    /// From NodeState: probe this node, which claims a member's name.
+    /// Asks the detector to probe a node that is trying to use the name of an existing member. Sent by
+    /// `NodeState`.
     "claimant" ProbeClaimant(Arc<Member>),
-    /// From the handle: return the probe statistics for all members.
+    /// Requests the probe statistics for all members. Sent by the `Cluster` handle.
     "stats" Stats { reply: Reply<BTreeMap<NodeId, ProbeStats>> },
-    /// From NodeState: this node had to refute a suspicion, which degrades its local health (Lifeguard).
+    /// Worsens this node's Lifeguard health score, because the node had to refute a suspicion about itself.
+    /// Sent by `NodeState`.
     "doubt" LowerHealth,
 }
 

@@ -17,24 +17,25 @@ messages! {
     /// A message to NodeState.
     ToState => state;
 
-    /// From Transport: an alive message. FailureDetector also sends this message, with `answered` set, when a
-    /// node that claims a member's name has answered a probe.
+    /// Delivers an alive message that `Transport` received. `FailureDetector` also sends this message, with
+    /// `answered` set, after successfully probing a node that is trying to use an existing member's name.
     "alive" Alive { alive: Box<Alive>, answered: bool },
-    /// From Transport: a suspect message.
+    /// Delivers a message that reports a member as suspect. Sent by `Transport`.
     "suspect" Suspect(Box<Suspect>),
-    /// From Transport: a dead message or a leave message.
+    /// Delivers a message that reports a member as dead or as having left. Sent by `Transport`.
     "dead" Dead(Box<Dead>),
-    /// From FailureDetector: a member did not answer a probe.
+    /// Reports that a member did not answer a probe. Sent by `FailureDetector`.
     "accuse" Accuse(Box<FailedProbe>),
-    /// From FailureDetector: start anti-entropy with this member. Its membership digest differs from this
-    /// node's, as did the digest of the previously probed member, although none of the three nodes has
-    /// received a recent update.
+    /// Requests an anti-entropy exchange with the named member. `FailureDetector` sends this message when two
+    /// consecutively probed members report a membership digest that differs from this node's digest, and none
+    /// of the three nodes has received a recent update that would explain the difference.
     "differs" DigestDiffers(Name),
-    /// From a stream: return the node's own full state.
+    /// Requests this node's full membership state in encoded form. Sent by a task that handles a push/pull
+    /// stream.
     "give" OwnState { join: bool, reply: Reply<OwnBytes> },
-    /// From a stream that this node dialled: merge the peer's state, then reply with the peer's identity.
-    /// `admitted` is set if the application has admitted the peer. `millis` is how long the peer took to
-    /// answer.
+    /// Merges the membership state that a peer sent on a stream opened by this node, and replies with the
+    /// peer's ID. `admitted` is true if the application has admitted the peer. `millis` is the peer's
+    /// response time in milliseconds.
     "merge" Merge {
         peer: Box<State>,
         admitted: bool,
@@ -42,20 +43,23 @@ messages! {
         millis: u32,
         reply: Reply<Result<NodeId, Refusal>>
     },
-    /// From a stream that a peer dialled: return this node's state and merge the peer's state. For a
-    /// tentative join, the merge is deferred until `MergeJoiner`.
+    /// Merges the membership state that a peer sent on an incoming stream, and replies with this node's
+    /// state. If the peer has yet to confirm its join, the merge is deferred until `MergeJoiner` arrives.
     "exchange" PushPull { peer: Box<State>, admitted: bool, reply: Reply<Result<OwnBytes, Refusal>> },
-    /// From a stream that a joining node dialled: merge that node's state, because it has confirmed the join.
+    /// Merges the membership state of a joining node after that node has confirmed the join. Sent by the task
+    /// that serves the incoming stream.
     "welcome" MergeJoiner { peer: Box<State>, admitted: bool },
-    /// From Delegates: the application's decision about a new member.
+    /// Delivers the application's decision on whether to admit a new member. Sent by `Delegates`.
     "admitted" Admitted { newcomer: Box<(Name, u64)>, verdict: Result<(), String> },
-    /// From the handle or the address watcher: change this node's tags, metadata or address.
+    /// Changes this node's tags, metadata or address. Sent by the `Cluster` handle, or by the task that
+    /// watches for address changes.
     "update" Update { update: Box<OwnUpdate>, reply: Reply<Result<(), UpdateError>> },
-    /// From the handle: mark a dead member as having left.
+    /// Marks a dead member as having left the cluster. Sent by the `Cluster` handle.
     "force_leave" ForceLeave { name: Box<str>, reply: Reply<Result<(), UpdateError>> },
-    /// From a join: if this node has left, rejoin as a new instance.
+    /// Makes this node active again as a new instance if it has left the cluster. Sent as part of a join.
     "rejoin" Rejoin { reply: Reply<()> },
-    /// From the handle: leave the cluster. The reply is the encoded leave message.
+    /// Makes this node leave the cluster, and replies with the encoded leave message. Sent by the `Cluster`
+    /// handle.
     "leave" Leave { reply: Reply<Bytes> },
 }
 

@@ -13,15 +13,20 @@ messages! {
     /// A message to Replicator.
     ToReplicator => replicator;
 
-    /// From a handle or a finished task: the map was opened or has changed, so work may be due.
+    /// Reports that a shared map was opened or has changed, so replication work may be due. Sent by a handle
+    /// to the map, or by a task that has finished.
     "advance" Advance { map: u64 },
-    /// From a handle: wait until this node's writes have reached the holders and the file.
+    /// Requests a reply once this node's writes have reached the map's other replicas and the map's file.
+    /// Sent by a handle to the map.
     "flush" Flush { map: u64, within: Duration, reply: Reply<FlushReport> },
-    /// From a handle: read from every reachable holder.
+    /// Fetches the latest entries from every reachable node that holds a replica of the map. Sent by a handle
+    /// to the map.
     "refresh" Refresh { map: u64, within: Duration, reply: Reply<FlushReport> },
-    /// From a handle: hand off the map and release it.
+    /// Hands off the map's entries to other nodes, and then releases the local replica. Sent by a handle to
+    /// the map.
     "close" Close { map: u64, within: Duration, reply: Reply<FlushReport> },
-    /// From a leave: hand off all maps. The reply names the maps that are lost.
+    /// Hands off all shared maps to other nodes, and replies with the names of the maps whose entries will be
+    /// lost. Sent while the node is leaving the cluster.
     "hand_over" HandOver { within: Duration, reply: Reply<Vec<String>> },
 }
 

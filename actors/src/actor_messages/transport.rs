@@ -25,20 +25,22 @@ use super::{Addressed, Mailboxes};
 pub(crate) enum PushPull {
     /// The periodic push/pull, which finds updates that gossip has missed.
     Periodic,
-    /// A join.
+    /// A push/pull with which this node joins a cluster.
     Join,
     /// A join that succeeds only if the peer belongs to the cluster of this node's previous instance.
     Rejoin,
-    /// A push/pull shortly after a join, which finds the nodes that joined at the same time.
+    /// A push/pull shortly after a join, performed to discover other nodes that joined at the same time.
     FollowUp {
-        /// Whether the peer supports a list of the records that this node already knows.
+        /// Whether the peer accepts a request that lists the member records already known to this node.
         lists: bool,
     },
-    /// A reconnection to a missing member that answers again.
+    /// A push/pull that reconnects to a previously lost member after that member has started to respond
+    /// again.
     Heal,
-    /// Anti-entropy with a member whose membership digest differs from this node's.
+    /// An anti-entropy push/pull with a member whose membership digest differs from this node's digest.
     AntiEntropy,
-    /// A periodic or anti-entropy push/pull in a large cluster, which exchanges only the differences.
+    /// A periodic or anti-entropy push/pull in which the two nodes exchange only the records that differ.
+    /// Used in large clusters.
     Differences,
 }
 
@@ -54,9 +56,11 @@ pub(crate) type Answer<T> = Result<T, String>;
 
 /// A command for one member, sent as part of a cluster-wide operation such as a key rotation.
 pub(crate) enum MemberCommand {
-    /// Change keys, labels or encryption, and return the member's status.
+    /// Changes the member's keys, cluster labels or encryption mode. The reply is the member's resulting
+    /// status.
     Rotation(RotationCommand, Reply<Answer<RotationStatus>>),
-    /// Return the dead members that the peer lists but that are missing from this node's table.
+    /// Requests the peer's list of dead members. The reply contains only those that are missing from this
+    /// node's member table.
     Dead(Reply<Answer<Vec<Arc<Member>>>>),
 }
 
@@ -84,21 +88,22 @@ messages! {
     /// A message to Transport.
     ToTransport => transport;
 
-    /// From FailureDetector: ping over a stream, because datagram pings were not answered.
+    /// Requests a ping over a stream, because the target did not answer datagram pings. Sent by
+    /// `FailureDetector`.
     "stream_ping" StreamPing { seq: u32, target: NodeId, addr: SocketAddr, deadline: Instant },
-    /// From the handle: start the PeerLink of a new link.
+    /// Starts the `PeerLink` actor for a newly created link to `peer`. Sent by the `Cluster` handle.
     "link" Link { peer: NodeId },
-    /// From the handle: send an upload to a peer.
+    /// Starts an upload to a peer. Sent by a `Peer` handle.
     "upload" Upload(OutboundUpload),
-    /// From NodeState: start a push/pull with a member.
+    /// Starts a push/pull with the member at `addr`. Sent by `NodeState`.
     "push_pull" PushPull { addr: SocketAddr, why: PushPull },
-    /// From NodeState: this node is rejoining as a new instance. Peers will briefly keep sending packets to
-    /// this previous instance.
+    /// Reports the ID of this node's previous instance when the node rejoins as a new instance, because peers
+    /// briefly keep addressing packets to the previous instance. Sent by `NodeState`.
     "former_run" FormerRun(u64),
-    /// From a cluster-wide operation: send a command to a member.
+    /// Sends a command to one member as part of a cluster-wide operation, such as a key rotation.
     "order" Command { member: Arc<Member>, command: MemberCommand },
-    /// From a join or a reconnect: start a push/pull with the node at `addr`. If `whom` is given, the node
-    /// must have that name.
+    /// Starts a push/pull with the node at `addr`, in order to join or reconnect. If `whom` is given, the
+    /// node at that address must have that name.
     "join" Join { addr: SocketAddr, whom: Option<Name>, why: PushPull, reply: Reply<Result<NodeId, JoinError>> },
 }
 

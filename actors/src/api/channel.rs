@@ -1,4 +1,5 @@
-//! Adapters that turn async functions and channels into a [`Recipient`], so that they can replace actors.
+//! Adapters that turn async functions and channels into a [`Recipient`], so that an application can use them
+//! in place of actors.
 
 use std::any::Any;
 use std::fmt;
@@ -103,7 +104,8 @@ where
     recipient
 }
 
-/// Calls a handler by value, because only the future of `FnOnce` is known to be `Send`.
+/// Calls `handler` through `FnOnce`, which consumes it. The future returned by an `AsyncFn` call is not known
+/// to be `Send`, whereas the future returned by `FnOnce` is.
 fn call<M, Fut>(handler: impl FnOnce(M) -> Fut, msg: M) -> Fut {
     handler(msg)
 }
@@ -194,10 +196,10 @@ impl<M: Message<Result: Send> + Send + 'static> fmt::Debug for Receiver<M> {
     }
 }
 
-/// Sends the response to one message from a [`channel`]. It can be used from any thread.
+/// Sends the response to one message from a [`channel`]. A responder can be used from any thread.
 ///
-/// The message counts as in flight until the responder is used or dropped. The node pauses delivery while 64
-/// messages, or one event, are in flight.
+/// The message remains in flight until the responder is used or dropped. The node pauses the delivery of
+/// messages while 64 messages are in flight. Events are delivered one at a time.
 ///
 /// If the responder is dropped, the requesting peer receives
 /// [`AskError::HandlerGone`](crate::AskError::HandlerGone). If the result type is `()`, dropping the
@@ -244,16 +246,16 @@ struct PendingMessage<M: Message> {
 }
 
 impl<M: Message> PendingMessage<M> {
-    /// Returns whether the sender has stopped waiting or the deadline has passed. actix checks only the first
-    /// condition.
+    /// Returns whether the sender has stopped waiting or the deadline has passed. actix itself does not check
+    /// the deadline.
     fn is_abandoned(&self) -> bool {
         self.answer.as_ref().is_some_and(oneshot::Sender::is_closed)
             || self.deadline.is_some_and(Deadline::has_passed)
     }
 }
 
-/// Receives the contents of an envelope. This type implements `Actor` because a `Recipient` can only be
-/// created from an actor's address. It is never started.
+/// A placeholder actor into which an actix envelope is unpacked to extract its message. This type implements
+/// `Actor` only because a `Recipient` must be created from an actor's address. The actor is never started.
 struct MessageSlot<M: Message>(Option<PendingMessage<M>>);
 
 impl<M: Message> Unpin for MessageSlot<M> {}
@@ -276,7 +278,8 @@ impl<M: Message + 'static> Handler<M> for MessageSlot<M> {
     }
 }
 
-/// A placeholder for the context and response types of a [`MessageSlot`], which actix requires but nothing uses.
+/// A placeholder for the context type and the response type of a [`MessageSlot`]. actix requires both types,
+/// but they are never used.
 pub(super) struct NoContext;
 
 impl<M: Message<Result: Send> + Send + 'static> ToEnvelope<MessageSlot<M>, M> for NoContext {

@@ -1,4 +1,4 @@
-//! The handle of a node.
+//! `Cluster`, the application's handle to a running node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -302,12 +302,12 @@ impl Cluster {
             && self.is_in_touch()
     }
 
-    /// Returns whether peers have responded to this node so recently that they cannot have declared it dead.
-    /// Always `true` if there are no other members.
+    /// Returns whether this node has received a response from its peers recently enough to be sure that they
+    /// have not declared it dead. Always returns `true` if there are no other members.
     ///
     /// After a process pause, this returns `false` until peers respond again, because another node may have
-    /// taken over this node's names or leases. A pause is not detected if `probe_interval` is 0, or if the
-    /// host's clocks were also stopped.
+    /// taken over this node's registered names or leases. A pause is not detected if `probe_interval` is 0,
+    /// or if the host's clocks were also stopped.
     pub fn is_in_touch(&self) -> bool {
         let (node, members) = (self.node(), self.view().alive_count());
         members == 1 || node.config.probe_interval.is_zero() || node.contact.is_recent(&node.config, members)
@@ -343,7 +343,8 @@ impl Cluster {
         self.node().inject_trace()
     }
 
-    /// Returns whether the node has a trace hook, so that the services crate can skip tracing.
+    /// Returns whether the node has a trace hook. The services crate skips its tracing work if there is no
+    /// hook.
     #[doc(hidden)]
     pub fn has_trace_hook(&self) -> bool {
         self.node().trace_hook.is_some()
@@ -432,10 +433,10 @@ impl Cluster {
         self.node().probe_stats().await
     }
 
-    /// Returns the peers that this node refused in the last hour, with the reason: a different key, label,
-    /// version or network.
+    /// Returns the peers whose traffic this node rejected in the last hour, each with the reason: a
+    /// mismatched encryption key, cluster label, protocol version or network.
     ///
-    /// The list has at most 64 entries, sorted by the number of refusals in descending order.
+    /// The list has at most 64 entries, with the most frequently rejected peer first.
     pub fn refused_peers(&self) -> Vec<RefusedPeer> {
         self.node().refused.list()
     }
@@ -486,9 +487,9 @@ impl Cluster {
     /// label on all nodes, use [`relabel_cluster`](Self::relabel_cluster).
     ///
     /// # Errors
-    /// Returns a [`ConfigError`](crate::ConfigError) for more than 16 labels, or for a label that is too
-    /// long. Packets reserve space for 32 bytes, or for the longest label at startup if that is longer. No
-    /// label may exceed 255 bytes.
+    /// Returns a [`ConfigError`](crate::ConfigError) if there are more than 16 labels, or if a label is too
+    /// long for the space reserved in packets. That space is 32 bytes, or the length of the longest label
+    /// configured at startup if that is greater. No label may exceed 255 bytes.
     pub fn set_labels(&self, own: &str, accept: &[&str]) -> Result<(), ConfigError> {
         let accepted = accept.iter().map(|label| (*label).to_owned()).collect();
         self.node().credentials.set_labels(Labels { own: own.to_owned(), accepted })
@@ -561,18 +562,18 @@ impl Cluster {
         }
     }
 
-    /// Returns a handle to the member with this name and instance. Returns `None` if that instance is not
-    /// alive or suspect, or if it is this node.
+    /// Returns a handle to the member instance identified by `id`. Returns `None` if that instance is neither
+    /// alive nor suspect, or if `id` identifies this node.
     pub fn peer(&self, id: &NodeId) -> Option<Peer> {
         let member = self.node().present(id).filter(|member| member.id != self.view().local().id)?;
         Some(Peer::new(member.id.clone(), self.node().clone()))
     }
 
-    /// Returns a [`Peer`] that refers to this node, so that code which sends to any member needs no special
-    /// case for the local node.
+    /// Returns a [`Peer`] that refers to this node, so that code which sends messages to arbitrary members
+    /// needs no special case for the local node.
     ///
-    /// Messages go to the local handlers without a connection. Ordering, delivery results and backpressure
-    /// are the same as on a link.
+    /// Messages go to the local handlers without a network connection. Ordering, delivery results and
+    /// backpressure are the same as for a remote peer.
     pub fn loopback(&self) -> Peer {
         Peer::new(self.view().local().id.clone(), self.node().clone()).at(0)
     }
@@ -623,7 +624,7 @@ impl Cluster {
             // Use the link, because not every network path can carry a datagram of this size.
             return peer.send_bytes(bytes).map(drop);
         }
-        // On HashiCorp's wire a packet is encrypted for the whole cluster, not for one node.
+        // In HashiCorp's wire protocol, a packet is encrypted for the whole cluster rather than for one node.
         if node.credentials.encrypts() && node.config.wire.encrypts_for_one_receiver() {
             let ask = ToDetector::Ping {
                 target: Box::new((NodeId::anybody(), addr)),

@@ -1,4 +1,4 @@
-//! Messages and requests to several peers, each over its own link.
+//! Sends a message or a request to several peers, using each peer's own link.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};

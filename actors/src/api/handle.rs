@@ -1,4 +1,4 @@
-//! The state that all handles of a node share.
+//! The state shared by all handles to a node.
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
@@ -19,22 +19,23 @@ use crate::replicator::{Replicas, Replicator};
 use crate::runtime::Latest;
 use crate::supervisor::lock;
 
-/// A node, extended with the state that only its handles need.
+/// The state of a running node, plus the additional state that only the application's handles need.
 pub(crate) struct HandleNode {
     pub(crate) joining: Arc<JoiningNode>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::Tls>,
-    /// The number of states that the application shares.
+    /// The number of application states registered for exchange during push/pull.
     pub(crate) shares: Arc<AtomicUsize>,
-    /// The per-member states that the previous metrics snapshot reported.
+    /// The per-member states (such as dead or flapping) that were reported in the previous metrics snapshot.
     pub(super) member_states: Mutex<MemberStates>,
     /// The keys of the `Shared` values attached to this node.
     pub(super) shared_values: Mutex<BTreeSet<&'static str>>,
     /// The node's copies of shared maps, sets, cells and counters.
     pub(crate) replicas: Arc<Replicas>,
-    /// The address of Replicator. It is taken when the first map is opened.
+    /// The address of the `Replicator` actor. The address is taken out of this field when the first shared
+    /// map is opened.
     pub(crate) replicator: Mutex<Option<Addr<Replicator>>>,
-    /// The source of wall-clock time.
+    /// The node's network, which the handles use to read the wall-clock time.
     pub(super) network: Arc<dyn Network>,
     /// The actors to notify before the node leaves.
     pub(super) before_leave: Mutex<Vec<Recipient<BeforeLeave>>>,
@@ -80,7 +81,8 @@ impl HandleNode {
         Self { tls, ..self }
     }
 
-    /// Calls `connect` on the first call only. Concurrent callers block until it returns.
+    /// Passes the address of the `Replicator` actor to `connect` the first time this method is called. Later
+    /// calls return `None`, and concurrent callers block until `connect` has returned.
     pub(super) fn take_replicator<R>(&self, connect: impl FnOnce(Addr<Replicator>) -> R) -> Option<R> {
         lock(&self.replicator).take().map(connect)
     }

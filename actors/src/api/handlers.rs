@@ -76,8 +76,8 @@ impl Cluster {
         self.node().register(Registration::requests(0, to))
     }
 
-    /// Registers a numbered handler, so that several actors can handle the same message type. Prefer
-    /// `Services::register`, which addresses actors by name.
+    /// Registers a handler under a handler number, so that several actors can handle the same message type.
+    /// Prefer `Services::register`, which addresses actors by name.
     ///
     /// The handler receives the messages sent through [`Peer::at`](crate::Peer::at) with the same number, and
     /// has its own queue. The message's `KIND` must be at most 46 bytes long.
@@ -139,8 +139,9 @@ impl Cluster {
         self.node().register(Registration::in_place(number, SpanLabel::child(M::KIND, None), Box::new(call)))
     }
 
-    /// Registers an [in-place handler](Self::serve_in_place) for a topic's envelopes, which carry messages of
-    /// type `kind`. The handler's spans link to the publisher's span.
+    /// Registers an [in-place handler](Self::serve_in_place) for the envelopes published on a topic. `kind`
+    /// names the type of the messages inside the envelopes. The handler's tracing spans are linked to the
+    /// publisher's span.
     #[doc(hidden)]
     pub fn serve_topic_in_place<M: PeerMessage<Result = ()>>(
         &self,
@@ -153,12 +154,13 @@ impl Cluster {
         self.node().register(Registration::in_place(number, label, Box::new(call)))
     }
 
-    /// Registers an actor as the handler for [uploads](crate::Peer::upload) whose head has type `M`. Prefer
-    /// this to [`serve`](Self::serve) for data that should be streamed rather than held in memory.
+    /// Registers an actor as the handler for [uploads](crate::Peer::upload) whose head (the message sent
+    /// before the body) has type `M`. Prefer this to [`serve`](Self::serve) for data that should be streamed
+    /// rather than held in memory.
     ///
     /// The actor receives an [`Upload`] as soon as the transfer begins. At most 64 uploads may be pending,
-    /// and further uploads are refused. If the handler responds before the body ends, the rest of the body is
-    /// not sent. Messages of type `M` without a body go to the [`serve`](Self::serve) handler.
+    /// and further uploads are rejected. If the handler responds before the body ends, the rest of the body
+    /// is not sent. Messages of type `M` without a body go to the [`serve`](Self::serve) handler.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.
@@ -166,9 +168,9 @@ impl Cluster {
         self.node().register(Registration::uploads(0, to))
     }
 
-    /// Registers a numbered upload handler, which receives the uploads sent by
+    /// Registers an upload handler under a handler number. The handler receives the uploads sent by
     /// [`Peer::upload_at`](crate::Peer::upload_at) with the same number. Prefer
-    /// [`serve_upload`](Cluster::serve_upload), and name the destination in the head.
+    /// [`serve_upload`](Cluster::serve_upload), and identify the destination in the upload's head message.
     ///
     /// # Errors
     /// Returns [`Stopped`] if the node has stopped.

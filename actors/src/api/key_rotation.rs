@@ -13,8 +13,8 @@ use crate::api::rotation::Rollout;
 use crate::runtime::now;
 use crate::security::Keyring;
 
-/// How long a member that has left is expected to return. Most members leave to be restarted, and even a host
-/// reboot takes less time than this.
+/// How long after leaving a member is still expected to rejoin. Most members leave in order to restart, and
+/// five minutes is enough even for a host reboot.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
 impl Keyring {

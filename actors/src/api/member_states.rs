@@ -1,4 +1,5 @@
-//! Per-member metrics for alerts. They cover dead, flapping and refused members, and the local node.
+//! Per-member metrics intended for alerting. They report the state of the local node, and which members are
+//! dead, flapping, or having their traffic rejected by this node.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,29 +11,33 @@ use crate::api::handle::HandleNode;
 use crate::public_types::JoinState;
 use crate::supervisor::lock;
 
-/// Maximum number of members reported per state. The most recent members are reported.
+/// Maximum number of members that the metrics list for each state. The members that entered the state most
+/// recently are listed.
 const MAX_REPORTED_NAMES: usize = 32;
 
 /// Maximum number of names retained per state, including members that are no longer in that state.
 const MAX_RETAINED_NAMES: usize = 256;
 
-/// Deaths probably have a common cause if at least `MIN_CORRELATED_DEATHS` of them occur, each within this
-/// interval of the previous death.
+/// The maximum interval between two member deaths that are considered related. A series of at least
+/// `MIN_CORRELATED_DEATHS` such deaths probably has a common cause.
 const CORRELATION_INTERVAL: Duration = Duration::from_secs(10);
 const MIN_CORRELATED_DEATHS: usize = 3;
 
-/// How long a peer counts as refused. A peer that is trying to join retries within 10 s.
+/// How long the metrics report a peer as `refused` after this node last rejected its traffic. A peer that is
+/// trying to join retries within 10 s, so it is reported continuously.
 const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 
-/// The label value for all refused non-members, which could otherwise create any number of time series.
+/// The metric label value shared by all rejected senders that are not members. A separate value for each
+/// sender could create an unlimited number of time series.
 const NON_MEMBER_LABEL: &str = "a stranger";
 
-/// Member names by state. The value is 1 while a member is in the state. It is then reset to 0 rather than
-/// removed, because an exporter keeps the last value.
+/// For each state, a gauge value per member name. The value is 1 while the member is in that state.
+/// Afterwards the entry is set to 0 rather than removed, because a metrics exporter would keep reporting the
+/// last value.
 pub(crate) type MemberStates = BTreeMap<&'static str, BTreeMap<Name, u64>>;
 
 impl HandleNode {
-    /// Returns the current per-member states.
+    /// Updates and returns the gauges that report which members are in each state, such as dead or flapping.
     pub(super) fn member_states(&self, view: &View) -> MemberStates {
         let mut states = lock(&self.member_states);
         for names in states.values_mut() {

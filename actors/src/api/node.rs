@@ -1,4 +1,4 @@
-//! **Node**, an actor that exposes the basic operations of the handle as messages.
+//! The `Node` actor, which exposes the basic operations of `Cluster` as actix messages.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ pub struct Join {
 #[derive(Message, Clone, Copy, Debug)]
 #[rtype(result = "Result<LeaveReport, Stopped>")]
 pub struct Leave {
-    /// The timeout for the whole leave.
+    /// The timeout for the whole leave operation.
     pub within: Duration,
 }
 
@@ -112,7 +112,7 @@ pub struct ForceLeave {
 pub struct Subscribe {
     /// The actor that receives the events.
     pub to: Recipient<MemberEvent>,
-    /// Selects the initial events.
+    /// Selects which events the subscriber receives first, to learn about the existing members.
     pub replay: Replay,
 }
 
@@ -128,7 +128,7 @@ impl std::fmt::Debug for Subscribe {
 #[rtype(result = "()")]
 pub struct Shutdown;
 
-/// Implements a handler that responds with the result of an async method of the node.
+/// Implements an actix `Handler` for `Node` that awaits an async method and responds with its result.
 macro_rules! answer_later {
     ($message:ident, |$node:ident, $m:ident| $answer:expr) => {
         impl Handler<$message> for Node {
@@ -148,7 +148,7 @@ answer_later!(SetTags, |node, m| node.update(Some(m.tags), None));
 answer_later!(Ping, |node, m| node.ping(&m.name, m.addr));
 answer_later!(ForceLeave, |node, m| node.force_leave(m.name));
 
-/// Implements a handler that responds with the result of a synchronous method of the node.
+/// Implements an actix `Handler` for `Node` that calls a synchronous method and responds with its result.
 macro_rules! answer_now {
     ($message:ident, |$node:ident, $m:pat_param| $answer:expr) => {
         impl Handler<$message> for Node {

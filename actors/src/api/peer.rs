@@ -39,14 +39,15 @@ use crate::user_messages::requests::{Outcome, Response, lost};
 #[derive(Clone)]
 pub struct Peer {
     id: NodeId,
-    /// The number of the destination handler.
+    /// Selects which of the peer's handlers for a message type receives the messages. 0 is the default
+    /// handler.
     number: u64,
     datagrams: bool,
     trace: TraceSource,
     pub(super) node: Arc<HandleNode>,
 }
 
-/// Where the messages to a peer get their trace context.
+/// The source of the trace context that is attached to messages sent to a peer.
 #[derive(Clone, Copy)]
 enum TraceSource {
     Hook,
@@ -206,7 +207,8 @@ impl Peer {
     /// Returns the same errors as [`send`](Self::send).
     #[doc(hidden)]
     pub fn send_encoded<M: PeerMessage>(&self, bytes: Bytes) -> Result<Sent, SendError> {
-        // The bytes may come from another type with the same encoding, so `M` may not be registered yet.
+        // The bytes may have been encoded from another type with the same encoding, in which case `M` may not
+        // be registered yet.
         if readable::is_new::<M>() {
             MessageType::of::<M>();
         }
@@ -222,7 +224,8 @@ impl Peer {
         self.retry_when_full(|| self.queue::<M>(bytes.clone())).await
     }
 
-    /// Retries `queue` whenever capacity is freed, until it no longer returns `Full`.
+    /// Calls `queue` until it returns something other than `SendError::Full`, waiting for free capacity
+    /// before each retry.
     async fn retry_when_full<T>(
         &self,
         mut queue: impl FnMut() -> Result<T, SendError>,
@@ -325,7 +328,7 @@ impl Peer {
     }
 
     /// Streams a body to the member's [numbered upload handler](crate::Cluster::serve_upload_at). Prefer
-    /// [`upload`](Self::upload), and name the destination in the head.
+    /// [`upload`](Self::upload), and identify the destination in the `head` message.
     ///
     /// # Errors
     /// Returns the same errors as [`upload`](Self::upload).
@@ -407,11 +410,12 @@ impl Peer {
         self.queue_reported("", Lane::Ordered, None, bytes)
     }
 
-    /// Returns the size of the largest message that stays ordered within its [`Lane`], in bytes. A larger
-    /// message uses a separate connection, and later messages may overtake it.
+    /// Returns the maximum size, in bytes, of a message that is delivered in order within its [`Lane`]. A
+    /// larger message uses a separate connection, and later messages may overtake it.
     ///
-    /// This is the smaller [`Config::max_ordered_size`](crate::Config::max_ordered_size) of the two nodes, or
-    /// the local setting until the peer's limit is known. Applications should rely on that setting instead.
+    /// The result is the smaller of the two nodes'
+    /// [`Config::max_ordered_size`](crate::Config::max_ordered_size) settings, or the local setting until the
+    /// peer's limit is known. Applications should rely on that setting rather than call this method.
     #[doc(hidden)]
     pub fn max_ordered(&self) -> usize {
         let own = Limits::of(&self.node.config).over(Carrier::Main);
@@ -451,7 +455,8 @@ impl Peer {
         Ok(Sent(Outcome::new(report, &self.node)))
     }
 
-    /// Queues a message without a delivery result. A loss is logged.
+    /// Queues a message without reporting the delivery result to the caller. If the message is lost, the loss
+    /// is logged.
     pub(super) fn forward<M: PeerMessage>(&self, msg: &M) -> Result<(), SendError> {
         let what = MessageKind::Tell(self.handler(M::KIND));
         let message = OutboundMessage::new(what, peer_message::encode(msg)?, DeliveryReport::Log);

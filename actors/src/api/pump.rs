@@ -17,7 +17,7 @@ use crate::runtime::{Core, Follower, SubscriberQueue};
 pub(crate) struct Events {
     queue: Arc<SubscriberQueue<MemberEvent>>,
     view: Follower<View>,
-    /// The number of the last event covered by the latest snapshot.
+    /// The revision number of the last event that is already reflected in the latest snapshot.
     known: u64,
 }
 
@@ -73,7 +73,8 @@ pub(crate) async fn pump_events(mut events: Events, to: Recipient<MemberEvent>) 
     }
 }
 
-/// Forwards the items of a queue to a mailbox. Used for queues that have no snapshots.
+/// Forwards the items of a subscriber's queue to its mailbox, one at a time. Unlike `pump_events`, this
+/// function does not replace missed items with a snapshot.
 pub(crate) async fn pump<T>(queue: Arc<SubscriberQueue<T>>, to: Recipient<T>, core: Arc<Core>)
 where
     T: actix::Message<Result = ()> + Send,

@@ -1,4 +1,4 @@
-//! The state behind a readiness probe.
+//! The state from which `Cluster::readiness` determines whether the node is ready.
 
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,11 +11,12 @@ use crate::supervisor::lock;
 pub(crate) struct ReadinessState {
     pending: Mutex<Vec<ReadinessCheck>>,
     is_shutting_down: AtomicBool,
-    /// A node may join again after a leave, so a leave counts only while it is in progress.
+    /// The number of leave operations in progress. Completed leaves are not counted, because the node may
+    /// join again.
     leaves: AtomicUsize,
 }
 
-/// A guard that keeps the node from reporting "ready".
+/// A guard that keeps the node from reporting itself as ready while a leave is in progress.
 pub(super) struct LeaveInProgress<'a>(&'a AtomicUsize);
 
 impl Drop for LeaveInProgress<'_> {
@@ -29,9 +30,10 @@ impl ReadinessState {
         lock(&self.pending).push(check);
     }
 
-    /// Runs the pending checks, forgets those that pass, and returns the descriptions of the rest.
+    /// Runs the pending readiness checks, removes the checks that pass, and returns the descriptions of the
+    /// checks that fail.
     pub(super) fn run_checks(&self) -> Vec<String> {
-        // The checks are the application's code, so they run without the lock.
+        // The checks call application code, so run them without holding the lock.
         let checks = lock(&self.pending).clone();
         let (passed, failed): (Vec<_>, Vec<_>) = checks.into_iter().partition(ReadinessCheck::passes);
         if !passed.is_empty() {

@@ -1,4 +1,4 @@
-//! A remote member as an actix `Recipient`: a small local actor that forwards the messages.
+//! Exposes a remote member as an actix `Recipient`, using a small local actor that forwards the messages.
 
 use actix::{Actor, Context, Handler, Recipient, Supervised};
 
@@ -18,7 +18,8 @@ const MAILBOX_CAPACITY: usize = 1024;
 /// The actor that forwards messages to a peer.
 struct Forwarder {
     peer: Peer,
-    /// Replaces the plain mailbox if the node has a trace hook.
+    /// A mailbox that preserves each sender's trace context. It is used instead of the ordinary mailbox if
+    /// the node has a trace hook.
     traced: Option<TracedMailbox<Self>>,
 }
 

@@ -27,13 +27,15 @@ const MAX_PENDING_MERGES: usize = 1024;
 /// Maximum size of a queue of received states or of ping events, in bytes.
 const MAX_BYTES: usize = 4 << 20;
 
-/// Builds the message that registers an actor with Delegates, given the registration number.
+/// A function that takes a registration number and builds the message that registers an application actor
+/// with the `Delegates` actor.
 type MessageConstructor = Box<dyn FnOnce(&Arc<NodeShared>, u64) -> ToDelegates + Send>;
 
 /// A pending registration of an actor for events or messages.
 pub(crate) struct Registration {
     purpose: String,
-    /// The message type that the actor serves, and whether that type is the head of an upload.
+    /// The message type that the actor handles, and a flag that is true if the actor handles uploads rather
+    /// than ordinary messages.
     serves: Option<(MessageType, bool)>,
     connected: Box<dyn Fn() -> bool + Send>,
     message: MessageConstructor,
@@ -56,7 +58,8 @@ impl Registration {
         }
     }
 
-    /// Creates the registration of a handler for messages, or upload heads, of type `M`.
+    /// Creates the registration of a handler for messages of type `M`. If `uploads` is true, the handler
+    /// instead receives uploads whose head message has type `M`.
     fn handler<M: PeerMessage, T: Message<Result: Send> + Send + 'static>(
         to: Recipient<T>,
         uploads: bool,
@@ -80,7 +83,8 @@ impl Registration {
         })
     }
 
-    /// Returns the purpose of the registration if its actor has stopped.
+    /// Returns a description of what the actor was registered for if the actor has stopped, or `None` if it
+    /// is still running.
     pub(crate) fn gone(&self) -> Option<&str> {
         (!(self.connected)()).then_some(&self.purpose)
     }
@@ -123,8 +127,8 @@ impl Registration {
         })
     }
 
-    /// Creates the registration of handler number `at`, where 0 is the default handler. `name` appears in
-    /// logs.
+    /// Creates a registration for a handler of messages of type `M`. `at` is the handler number that senders
+    /// address, where 0 is the default handler. `name` identifies the handler in logs.
     pub(crate) fn messages<M: PeerMessage>(at: u64, name: Option<Arc<str>>, to: Recipient<M>) -> Self {
         Self::handler::<M, _>(to, false, move |number, to| HandlerRegistration::typed(number, at, name, to))
     }
@@ -168,8 +172,8 @@ impl Registration {
         Self::share_as(to, None)
     }
 
-    /// Creates the registration of a shared state. If a type is given, it is checked against the sender's
-    /// type before each merge.
+    /// Creates a registration for an actor whose state is shared with peers. If `of` is given, that type is
+    /// compared with the sender's type before each merge.
     pub(crate) fn share_as<S: SharedState>(to: Addr<S>, of: Option<MessageType>) -> Self {
         const { assert!(!S::KEY.is_empty() && S::KEY.len() <= MAX_KEY, "KEY must be 1 to 255 bytes long") };
         let (export, merge) = (to.clone().recipient(), to.recipient());

@@ -34,17 +34,20 @@ use crate::supervisor::lock;
 pub struct LeaveReport {
     /// Whether the leave message was sent to at least one peer. Also true if there were no peers.
     pub announced: bool,
-    /// The number of queued messages that were delivered during the leave.
+    /// The number of queued messages that were delivered while the node was leaving.
     pub drained: u64,
     /// The number of queued messages that were abandoned.
     pub discarded: u64,
-    /// The number of keyed actor states lost during the leave, because no successor was found, time ran out,
-    /// or the successor could not decode them. Each reason is logged.
+    /// The number of keyed actors whose state was lost while the node was leaving. A state is lost if no node
+    /// can take over the actor, the timeout expires, or the new owner cannot decode the state. The reason is
+    /// logged.
     pub lost_states: u64,
     /// The names of the shared maps, sets, cells and counters whose entries will be lost when this node
-    /// stops, because no remaining member has confirmed a copy and no file stores them.
+    /// stops, because no remaining member has confirmed that it has a copy and the entries are not stored in
+    /// a file.
     ///
-    /// A successor accepts only the values that it has opened, so open shared values at startup.
+    /// A member accepts a handoff only for the shared values that it has opened, so open shared values at
+    /// startup.
     pub lost_maps: Vec<String>,
     /// True if a graceful shutdown stopped waiting for the server's open requests. Always false for a plain leave.
     pub requests_abandoned: bool,
@@ -168,7 +171,7 @@ impl HandleNode {
         answer.await.map_err(|_| self.lost_answer())
     }
 
-    /// Returns the error for an actor that stopped or panicked before responding.
+    /// Returns the error to report when an internal actor stopped or panicked before responding.
     fn lost_answer(&self) -> AskError {
         let cause = if self.is_stopped() { Cause::Stopped } else { Cause::Lost };
         AskError::NotSent(NotSent::Unknown(cause))
@@ -185,8 +188,8 @@ impl HandleNode {
                 node.replicas.hand_over(end.saturating_duration_since(now()) / 2).await;
             let view = node.view.borrow().clone();
             let others = view.alive().any(|m| m.id != view.local().id);
-            // Spend half of the remaining time on queued messages, and on shared state changes that only this
-            // node has.
+            // Allow half of the remaining time for delivering queued messages and any shared state changes
+            // that peers have not received yet.
             let deadline = after(end.saturating_duration_since(now()) / 2);
             let handed_over = async {
                 let flushed = async {

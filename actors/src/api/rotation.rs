@@ -86,7 +86,8 @@ pub(crate) fn to_label(label: &str) -> Vec<RotationCommand> {
         .into()
 }
 
-/// Returns the steps that enable encryption. Every node must already have this node's primary key.
+/// Returns the commands that enable encryption across the cluster, in order. The commands succeed only if
+/// every node already has this node's primary key.
 pub(crate) fn to_encryption(keyring: &Keyring) -> Vec<RotationCommand> {
     let steps = [EncryptionMode::Outgoing, EncryptionMode::Required].map(RotationCommand::Seal);
     // This first step detects a node without the key before anything changes.
@@ -123,13 +124,13 @@ struct Step<'a> {
     report: Rollout,
     /// The members that have applied the command.
     applied: BTreeSet<NodeId>,
-    /// Whether the status of each member is being checked again, because a member may have restarted since it
-    /// applied the command.
+    /// Whether the step is in its verification pass, which queries every member's status again. This pass is
+    /// needed because a member may have restarted since it applied the command.
     verifying: bool,
-    /// Whether the step has waited for updates about recently joined nodes.
+    /// Whether the step has already paused once, so that gossip about recently joined nodes could arrive.
     settled: bool,
     pending: Vec<PendingAnswer<'a, Answer<RotationStatus>>>,
-    /// The earliest time for the next request to a member that has not applied the command.
+    /// For each member that has not applied the command, the earliest time at which to retry.
     retry_at: BTreeMap<NodeId, Instant>,
 }
 
@@ -140,7 +141,8 @@ impl<'a> Step<'a> {
         Self { node, command, deadline, report, applied, verifying: false, settled: false, pending, retry_at }
     }
 
-    /// Returns whether the command removes a key or a label. This node applies such a command last.
+    /// Returns whether the command removes a key or a label. This node applies such a command only after all
+    /// other members have applied it.
     fn removes(&self) -> bool {
         matches!(self.command, RotationCommand::Keep(_) | RotationCommand::HearOnly(_))
     }
@@ -170,8 +172,8 @@ impl<'a> Step<'a> {
                 continue;
             }
             if missing.is_empty() && self.removes() && !std::mem::replace(&mut self.settled, true) {
-                // A node may have just joined through a peer with the removed key or label. Wait for the
-                // update about it.
+                // A node may have just joined through a peer, using the key or label that is being removed.
+                // Wait for gossip about that node to arrive.
                 sleep_until(self.deadline.min(Instant::now() + RETRY_INTERVAL)).await;
                 continue;
             }

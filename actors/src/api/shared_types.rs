@@ -1,5 +1,5 @@
-//! Opens shared maps, sets, cells and counters. The handles are typed views of the local copies that
-//! Replicator keeps in sync.
+//! Methods that open shared maps, sets, cells and counters. The returned handles are typed views of local
+//! replicas, which the `Replicator` actor keeps in sync with other nodes.
 
 use actix::Addr;
 use memberlist_protocol::wire::schema::Schema;
@@ -171,8 +171,8 @@ impl Cluster {
     }
 }
 
-/// Returns the registrations of Replicator. They are made when the first map is opened, so that a node
-/// without maps has no replication overhead.
+/// Returns the handler and subscriber registrations that the `Replicator` actor needs. They are registered
+/// only when the first map is opened, so that a node without maps has no replication overhead.
 fn registrations(replicator: Addr<Replicator>) -> [Registration; 10] {
     [
         Registration::messages::<wire::Greet>(0, None, replicator.clone().recipient()),

@@ -1,5 +1,5 @@
-//! Finds members that died before this node joined, and that only its peers know of. Without this search, a
-//! key rotation would silently lock those members out.
+//! Finds members that died before this node joined, and that are therefore known only to its peers. Without
+//! this search, a key rotation would silently lock those members out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
@@ -18,7 +18,8 @@ use crate::supervisor::lock;
 /// Maximum number of members to query. The oldest members are chosen, because they have seen the most deaths.
 const MAX_QUERIED_PEERS: usize = 64;
 
-/// Repeats the search until it finds no unknown dead member, or the deadline passes.
+/// Repeatedly queries peers for dead members that this node has never seen. Returns `first` once all queried
+/// peers have responded and none reports such a member. If time runs out, returns a failure report instead.
 pub(super) async fn check(node: &Arc<NodeShared>, first: Rollout, deadline: Instant) -> Rollout {
     let mut done = BTreeSet::new();
     loop {
@@ -74,13 +75,14 @@ async fn ask(
     (unresponsive, unknown)
 }
 
-/// Queries peers once, so that an operator can force-leave a member that only those peers know of.
+/// Queries peers once for dead members that this node has never seen, so that an operator can call
+/// `force_leave` on such a member.
 pub(crate) async fn ask_once(node: Arc<NodeShared>) {
     ask(&node, &mut BTreeSet::new(), Instant::now() + node.config.tcp_timeout).await;
 }
 
-/// Returns the oldest peers. A peer without a start time runs an older release, or has no space for the time
-/// in its record.
+/// Returns the longest-running peers, oldest first. Peers without a start time sort first. A peer has no
+/// start time if it runs an older release, or if the time does not fit into its member record.
 fn oldest_peers(node: &NodeShared) -> Vec<Arc<Member>> {
     let mut oldest_peers = others(node);
     oldest_peers.retain(|member| member.state.is_present());

@@ -8,7 +8,7 @@ use super::replication::replication_methods;
 use crate::public_types::ShareError;
 use crate::replicator::Replica;
 
-/// A single replicated value, in which the last write wins. Open it with
+/// A single value that is replicated across nodes. If writes conflict, the last write wins. Open a cell with
 /// [`Cluster::shared_cell_with`](crate::Cluster::shared_cell_with).
 ///
 /// A cell behaves like a [`SharedMap`] with one key.

@@ -73,12 +73,14 @@ impl SharedCounter {
         })
     }
 
-    /// Resets the counter to zero on all holders. Several nodes may reset it concurrently.
+    /// Resets the counter to zero on every node that has it open. Several nodes may reset the counter
+    /// concurrently.
     ///
-    /// If a node adds to the counter before it receives the reset, that node's whole subtotal survives.
+    /// If a node adds to the counter before it receives the reset, all of that node's earlier additions
+    /// survive the reset.
     ///
     /// # Errors
-    /// The same errors as [`SharedMap::remove`].
+    /// Returns the same errors as [`SharedMap::remove`].
     pub fn clear(&self) -> Result<(), ShareError> {
         self.shares.clear()
     }
