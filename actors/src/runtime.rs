@@ -53,7 +53,7 @@ use crate::test_hooks::fail_points::Hooks;
 /// The state and services that all parts of one node share.
 pub(crate) struct Core {
     pub(crate) config: Arc<Config>,
-    /// The membership view that NodeState published most recently.
+    /// The membership view that the `NodeState` actor published most recently.
     pub(crate) view: Latest<View>,
     pub(crate) counters: Counters,
     pub(crate) logs: Arc<Logs>,
@@ -64,7 +64,7 @@ pub(crate) struct Core {
     pub(crate) hooks: Hooks,
     pub(crate) trace_hook: Option<AssertUnwindSafe<Box<dyn TraceHook>>>,
     pub(crate) clock: NodeClock,
-    /// Timers for callers' timeouts.
+    /// The timers that enforce the timeouts of API calls.
     pub(crate) timers: Timers,
     pub(crate) contact: ContactClock,
     pub(crate) node_events: Publisher<NodeEvent>,
@@ -114,7 +114,7 @@ impl Core {
         self.view.borrow().clone()
     }
 
-    /// Returns a number that is unique within this node.
+    /// Returns the next value of a node-wide counter, for use as a unique ID.
     pub(crate) fn number(&self) -> u64 {
         self.numbers.fetch_add(1, Relaxed)
     }
@@ -125,8 +125,8 @@ impl Core {
         view.get(id.name()).filter(|member| member.id == *id && member.state.is_present()).cloned()
     }
 
-    /// Returns whether this node and `member` exchange clock readings. Both ends of a link must reach the
-    /// same result.
+    /// Returns whether this node and `member` send each other clock readings, which requires both to support
+    /// protocol version 3. The check is symmetric, because both ends of a link must agree.
     pub(crate) fn exchanges_clocks(&self, member: &Member) -> bool {
         let wire = self.config.wire;
         wire.has_version_3(member.versions) && wire.has_version_3(self.view.borrow().local().versions)
@@ -159,8 +159,8 @@ impl Core {
         }
     }
 
-    /// Records an answer to a message sent at `sent`. Returns the time without contact if peers may have
-    /// declared this node dead in that time.
+    /// Records that a peer answered a message that this node sent at `sent`. If the node had been out of
+    /// contact for so long that peers may have declared it dead, returns the length of that gap.
     pub(crate) fn answered(&self, sent: std::time::Instant, members: usize) -> Option<std::time::Duration> {
         self.contact.answered(sent, &self.config, members)
     }

@@ -12,7 +12,8 @@ use smallvec::{SmallVec, smallvec};
 
 use super::random::SeededRng;
 
-/// The number of recent datagrams kept per direction for replay.
+/// The number of recent datagrams that are kept per direction, so that the replay fault can deliver one of
+/// them again.
 const REPLAY_HISTORY: usize = 8;
 
 /// The simulated conditions of the traffic in one direction between two addresses.
@@ -101,7 +102,7 @@ pub struct Bursts {
     pub loss: f64,
 }
 
-/// The state of one direction that affects later datagrams.
+/// The state that one direction of a link keeps between datagrams, to simulate burst loss and replay.
 #[derive(Default)]
 pub(super) struct LinkHistory {
     /// True in the bad state of the [`Bursts`] model.

@@ -68,8 +68,9 @@ pub trait Network: Send + Sync + 'static {
     /// Records that a node is starting with this [`rng_seed`](crate::ClusterBuilder::rng_seed). Returns the
     /// number of earlier starts with the same name and seed.
     ///
-    /// The count makes each start a distinct instance. A simulated network should count starts, and a wrapper
-    /// should forward the call to the inner network. The default always returns 0.
+    /// The node uses the count to get a different instance ID on each restart, even though the seed is the
+    /// same. A simulated network should count starts, and a wrapper should forward the call to the inner
+    /// network. The default always returns 0.
     fn note_start(&self, _name: &str, _rng_seed: u64) -> u64 {
         0
     }
@@ -152,8 +153,8 @@ pub(crate) fn is_peer_specific_error(error: &io::Error) -> bool {
     ) || (cfg!(windows) && error.raw_os_error() == Some(WSAENETRESET))
 }
 
-/// Sends the consecutive datagrams in a buffer individually, stopping at the first failure. Returns the
-/// number sent.
+/// Splits a buffer into datagrams of `len` bytes and sends them one at a time, stopping at the first failure.
+/// Returns the number of datagrams sent.
 fn one_by_one(
     datagrams: &[u8],
     len: usize,

@@ -136,7 +136,8 @@ fn raw(stream: Box<dyn Connection>) -> Raw {
 }
 
 enum Stage {
-    /// Waiting for the first byte. `None` only during the transition to the next stage.
+    /// The connection is waiting for its first byte, which shows whether the peer uses TLS. The value is
+    /// `None` only during the transition to the next stage.
     Detecting(Option<(Raw, TlsAcceptor)>),
     Plain(Raw),
     Handshaking(Box<FallibleAccept<Raw>>),

@@ -23,7 +23,7 @@ mod offload;
 const BACKLOG: i32 = 4096;
 
 /// The requested size of the UDP receive buffer, in bytes. The kernel may grant less. Linux doubles the value
-/// for its own overhead, to 64 MiB, which only a flood can fill.
+/// to 64 MiB to allow for its own overhead. Only a flood of packets can fill a buffer of that size.
 const RECEIVE_BUFFER: usize = 32 << 20;
 
 /// The number of attempts to find a port that is free for both UDP and TCP.
@@ -99,8 +99,9 @@ fn enlarge_receive_buffer(udp: &Socket) {
     set_largest_accepted(RECEIVE_BUFFER, least, |size| udp.set_recv_buffer_size(size));
 }
 
-/// Halves `size` until the system accepts it. Linux and Windows clamp an oversized value, but macOS and the
-/// BSDs reject it.
+/// Calls `set` with `size`, halving the size until the call succeeds or the size is no larger than `least`.
+/// This is needed on macOS and the BSDs, which reject an oversized buffer. Linux and Windows clamp the size
+/// instead.
 fn set_largest_accepted(mut size: usize, least: usize, set: impl Fn(usize) -> io::Result<()>) {
     while size > least && set(size).is_err() {
         size /= 2;

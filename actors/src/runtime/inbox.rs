@@ -31,20 +31,22 @@ pub(crate) const BATCH: usize = 64;
 /// Memory limit for the queued updates of one inbox, in bytes.
 const MAX_UPDATE_BYTES: usize = 8 << 20;
 
-/// Capacity that an empty queue may keep, in items. A stable cluster queues only one or two items. Memory
-/// from a burst is released because a node has ten such queues.
+/// The maximum capacity, in items, that an empty queue keeps allocated. The value is small because a node in
+/// a stable cluster queues only one or two items at a time. Larger allocations left over from a burst are
+/// freed, because each node has ten such queues.
 const IDLE_CAPACITY: usize = 4;
 
-/// The sender for the reply to a message. Dropping it gives the caller an error.
+/// The channel on which an actor replies to a message. If it is dropped without a reply, the caller gets an
+/// error.
 pub(crate) type Reply<T> = oneshot::Sender<T>;
 
-/// A message whose kind has a name for use in traces and fail points.
+/// A message type whose variants have names, so that traces and fail points can refer to them.
 pub(crate) trait Named {
-    /// The names of all kinds.
+    /// The names of all variants of the message type.
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "only tests iterate over all kinds"))]
     const KINDS: &'static [&'static str];
 
-    /// Returns the name of this item's kind.
+    /// Returns the name of this message's variant.
     fn kind(&self) -> &'static str;
 }
 
@@ -78,8 +80,8 @@ struct Queues<T> {
     control: VecDeque<T>,
     updates: VecDeque<T>,
     update_bytes: usize,
-    /// The pending suspect or dead message about this node. Only the message with the highest incarnation is
-    /// kept.
+    /// A queued message that reports this node as suspect or dead, with its incarnation number. If several
+    /// arrive, only the message with the highest incarnation is kept.
     accusation: Option<(u32, T)>,
     /// Whether the actor should run even if the inbox is empty.
     nudged: bool,
@@ -90,15 +92,16 @@ struct Queues<T> {
 /// The counters of an inbox.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
-    /// Items queued.
+    /// The total number of items added to the inbox.
     pub(crate) offered: AtomicU64,
-    /// Items passed to the actor.
+    /// The total number of items that the actor has taken from the inbox.
     pub(crate) taken: AtomicU64,
-    /// Updates dropped in favour of newer updates.
+    /// The number of updates that were dropped to make room for newer updates.
     pub(crate) dropped: AtomicU64,
     /// Items refused because the inbox was full.
     pub(crate) refused: AtomicU64,
-    /// Suspect or dead messages about this node that were superseded.
+    /// The number of messages reporting this node as suspect or dead that were discarded because the inbox
+    /// keeps only the one with the highest incarnation.
     pub(crate) coalesced: AtomicU64,
 }
 
@@ -124,13 +127,14 @@ impl<T: Item> Inbox<T> {
         Arc::new(Self { queues: Mutex::new(queues), max_control, max_updates, traffic: Traffic::default() })
     }
 
-    /// Queues a control message. A refused item is dropped together with its [`Reply`].
+    /// Queues a control message. If the inbox is full or closed, the message is dropped together with its
+    /// [`Reply`].
     pub(crate) fn command(&self, item: T) -> Result<(), InboxRefusal> {
         self.control(item, self.max_control)
     }
 
-    /// Queues a control message, ignoring the limit. Use this only for items that originate in this process,
-    /// so that peers cannot flood the inbox.
+    /// Queues a control message even if the inbox is full. Use this only for messages that originate in this
+    /// process, so that peers cannot flood the inbox.
     pub(crate) fn push_unbounded(&self, item: T) -> Result<(), InboxRefusal> {
         self.control(item, usize::MAX)
     }
@@ -171,8 +175,8 @@ impl<T: Item> Inbox<T> {
         !old.is_empty()
     }
 
-    /// Queues a suspect or dead message about this node. Only the message with the highest incarnation is
-    /// kept.
+    /// Queues a message that reports this node as suspect or dead. The inbox keeps only one such message, the
+    /// one with the highest incarnation.
     pub(crate) fn accusation(&self, incarnation: u32, item: T) {
         let mut queues = lock(&self.queues);
         if queues.closed {
@@ -205,8 +209,8 @@ impl<T: Item> Inbox<T> {
         }
     }
 
-    /// Takes the next item. A suspect or dead message about this node comes first, then control messages,
-    /// then updates.
+    /// Removes and returns the next item. A message that reports this node as suspect or dead has the highest
+    /// priority, followed by control messages and then updates.
     pub(crate) fn take(&self) -> Option<T> {
         let mut queues = lock(&self.queues);
         queues.nudged = false;
@@ -311,7 +315,8 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Starts an actor's turn. Sent when items are queued, the inbox is nudged, or the timer fires.
+/// The message that tells an actor to process its inbox. It is sent when items are queued, when
+/// `Inbox::nudge` is called, or when the actor's timer fires.
 pub(crate) struct Wakeup;
 
 /// A timer that wakes an actor without a new item.
@@ -325,7 +330,8 @@ impl Timer {
     }
 }
 
-/// An additional source of wakeups, such as a socket. Returns true when the source is ready.
+/// A callback that polls an additional source of wakeups for an actor, such as a socket. It returns true when
+/// the source is ready.
 pub(crate) type ReadyCheck = Box<dyn FnMut(&mut Context<'_>) -> bool>;
 
 /// The endless stream of wakeups for one actor. It is the only future in the actor's context, because actix

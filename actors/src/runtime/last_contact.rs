@@ -12,11 +12,11 @@ use memberlist_protocol::detector::contact::LastContact;
 use crate::runtime::clock::now;
 use crate::supervisor::lock;
 
-/// The node's wall clock. It may be stepped in either direction at any time.
+/// A function that reads the node's wall clock. The clock may jump forwards or backwards at any time.
 pub(crate) type TimeOfDay = Box<dyn Fn() -> SystemTime + Send + Sync>;
 
-/// The time of the last contact, by both the monotonic clock and the wall clock. The wall clock keeps running
-/// while the host is suspended.
+/// Tracks when this node last had contact with a peer, using both the monotonic clock and the wall clock. The
+/// wall clock is needed because it keeps running while the host is suspended.
 pub(crate) struct ContactClock {
     time_of_day: TimeOfDay,
     last: Mutex<(LastContact, Option<SystemTime>)>,
@@ -29,8 +29,8 @@ impl ContactClock {
         Self { time_of_day, last: Mutex::default(), probed: AtomicBool::new(false) }
     }
 
-    /// Records an answer to a message sent at `sent`. Returns the time without contact if it was long enough
-    /// for peers to declare this node dead.
+    /// Records that a peer answered a message that this node sent at `sent`. If the node had been out of
+    /// contact for so long that peers may have declared it dead, returns the length of that gap.
     pub(crate) fn answered(&self, sent: Instant, config: &Config, members: usize) -> Option<Duration> {
         let wall = (self.time_of_day)();
         let mut contact = lock(&self.last);
@@ -39,8 +39,8 @@ impl ContactClock {
         if silent.is_some() {
             contact.0.doubt(now(), config, members);
         }
-        // Do not keep the later of the two times. After a backward step, that would hide every suspension
-        // until the clock catches up.
+        // Always store the current time, even if it is earlier than the stored time. Keeping the later time
+        // after the clock jumps backwards would hide every suspension until the clock catches up.
         contact.1 = Some(wall);
         silent
     }
@@ -55,7 +55,8 @@ impl ContactClock {
         self.probed.swap(false, Relaxed)
     }
 
-    /// Returns true if the other members cannot have declared this node dead.
+    /// Returns true if this node's last contact with a peer is so recent that the other members cannot have
+    /// declared the node dead yet.
     pub(crate) fn is_recent(&self, config: &Config, members: usize) -> bool {
         let (contact, since) = *lock(&self.last);
         long_silence(since, (self.time_of_day)(), config, members).is_none()

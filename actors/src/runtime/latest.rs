@@ -26,7 +26,8 @@ impl<T> LatestState<T> {
     }
 }
 
-/// The sending side, which holds and updates the value.
+/// The sending side of a watch channel. It holds the latest value and notifies receivers when the value
+/// changes.
 pub(crate) struct Latest<T>(Arc<LatestState<T>>);
 
 impl<T> Latest<T> {
@@ -66,7 +67,7 @@ impl<T> Drop for Latest<T> {
     }
 }
 
-/// The receiving side, which waits for changes.
+/// The receiving side of a watch channel. It reads the latest value and can wait for changes.
 pub(crate) struct Follower<T> {
     shared: Arc<LatestState<T>>,
     seen: u64,
@@ -85,7 +86,7 @@ impl<T> Follower<T> {
         self.shared.borrow()
     }
 
-    /// Waits for an unseen value, and marks it as seen.
+    /// Waits until the value has changed since this receiver last saw it, and marks the new value as seen.
     pub(crate) async fn changed(&mut self) -> Result<(), Gone> {
         loop {
             let waits = self.shared.changed.notified();

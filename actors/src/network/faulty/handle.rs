@@ -12,7 +12,8 @@ use memberlist_protocol::membership::{Member, NodeId, canonical};
 use super::state::{ByteBudget, CloseScope, Direction, FaultTable, Rules};
 use crate::network::link::Link;
 
-/// Looks up a member by name. The bounds keep [`Faults`] unwind-safe, which is part of its public API.
+/// A function that looks up a member by name. The trait bounds keep [`Faults`] unwind-safe, which is part of
+/// its public API.
 pub(crate) type Find = dyn Fn(&str) -> Option<Arc<Member>> + Send + Sync + UnwindSafe + RefUnwindSafe;
 
 /// A handle for injecting faults between a node and its peers. Clones share the same faults. See the
@@ -91,7 +92,8 @@ pub struct NoSuchPeer(pub String);
 
 memberlist_protocol::debug_as_display!(NoSuchPeer);
 
-/// Selects all peers that have no specific faults, and accepted streams whose peer is not yet identified.
+/// A fault target that selects every peer for which no individual faults are set. It also selects accepted
+/// streams whose peer has not been identified yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Everyone;
 
@@ -101,9 +103,9 @@ pub struct Everyone;
 pub enum Place {
     /// The peer at this address.
     At(SocketAddr),
-    /// The address of this instance in the node's view.
+    /// The peer with this ID. Its address is looked up in the node's membership view.
     Of(NodeId),
-    /// The address of the member with this name in the node's view.
+    /// The member with this name. Its address is looked up in the node's membership view.
     Named(String),
     /// All peers, as selected by [`Everyone`].
     Anywhere,
@@ -235,8 +237,8 @@ impl Faults {
         self.shared.with(|state| state.stats)
     }
 
-    /// Records that the stream accepted from `seen` belongs to `peer`, and waits until the faults let that
-    /// peer's bytes through.
+    /// Records that the stream accepted from the source address `seen` belongs to `peer`. Then waits until no
+    /// fault blocks incoming streams from that peer.
     pub(crate) async fn met(&self, seen: SocketAddr, peer: SocketAddr) {
         self.shared.register_peer(seen, peer).await;
     }
@@ -257,8 +259,9 @@ impl Faults {
         self.find.as_ref()?(name)
     }
 
-    /// Returns the address of an instance. Falls back to the address that the instance had when a fault was
-    /// last set, because the view forgets members after a long partition.
+    /// Returns the address of the peer with this ID. If the peer is not in the membership view, returns the
+    /// address that it had when a fault was last set for it. The fallback is needed because members are
+    /// removed from the view during a long partition.
     fn addr_of_instance(&self, id: &NodeId) -> Option<SocketAddr> {
         let member = self.member(id.name()).filter(|member| member.id == *id);
         self.shared.with(|state| match member {
@@ -350,8 +353,8 @@ impl Way {
         self.shared.change(|state| state.streams_with(self.peer).map(|open| open.reset = true).count())
     }
 
-    /// Closes each open stream after it has carried `bytes` more bytes in the selected direction. Both sides
-    /// then see end-of-stream. Returns the number of affected streams.
+    /// Closes each open stream after `bytes` more bytes have been transferred in the selected direction. Both
+    /// sides then see end-of-stream. Returns the number of affected streams.
     pub fn truncate(&self, bytes: u64) -> usize {
         self.limit(bytes, CloseScope::Stream)
     }
@@ -386,10 +389,10 @@ pub struct FaultStats {
     pub duplicated: u64,
     /// Datagrams that were delayed.
     pub delayed: u64,
-    /// Delayed datagrams that were dropped, because the delay queue was full or sending failed when they were
-    /// due.
+    /// The number of delayed datagrams that were dropped, either because the delay queue was full or because
+    /// sending them failed after the delay.
     pub overflowed: u64,
-    /// Streams that were closed during a partition, but whose close reached the peer anyway. This happens
-    /// when more than 256 closed streams are held back.
+    /// The number of streams whose close reached the peer even though a partition should have blocked it.
+    /// This happens when more than 256 closed streams are waiting for a partition to heal.
     pub forgotten: u64,
 }

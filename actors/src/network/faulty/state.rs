@@ -19,7 +19,8 @@ use super::wire::SendBuffer;
 use crate::network::link::{Link, LinkHistory};
 use crate::network::random::SeededRng;
 
-/// Maximum number of dropped streams that are kept while their last bytes are in flight.
+/// Maximum number of streams that are kept open after being dropped, so that their buffered bytes can still
+/// be sent.
 const MAX_LINGERING: usize = 256;
 
 /// The direction of traffic, from the node's point of view.
@@ -67,7 +68,8 @@ impl Rules {
     }
 }
 
-/// The number of bytes that a stream may still carry in one direction, and what is closed afterwards.
+/// How many more bytes a stream may transfer in one direction, and whether only that direction or the whole
+/// stream is closed when the limit is reached.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ByteBudget {
     pub(super) left: u64,
@@ -83,7 +85,7 @@ pub(super) enum CloseScope {
 /// The wakers of the tasks that are waiting on an endpoint or a stream, one per direction.
 #[derive(Debug, Default)]
 pub(super) struct Wakers {
-    /// True if the stream must consult the rules, and false if it can take the fast path.
+    /// True if I/O on the stream must check the fault rules. If false, I/O goes directly to the inner stream.
     pub(super) has_faults: AtomicBool,
     waiting: Mutex<[Option<Waker>; 2]>,
 }
@@ -134,15 +136,16 @@ pub(super) struct StreamFaults {
 #[derive(Default)]
 pub(super) struct FaultState {
     pub(super) random: SeededRng,
-    /// The rules for peers without specific rules.
+    /// The default fault rules for each direction. They apply to peers that have no rules of their own.
     all: [Rules; 2],
     peers: BTreeMap<SocketAddr, [Rules; 2]>,
-    /// The addresses of instances for which faults were set by `NodeId`.
+    /// The last known address of each peer for which a fault was set by `NodeId`.
     pub(super) named: BTreeMap<NodeId, SocketAddr>,
     pub(super) streams: BTreeMap<u64, OpenStream>,
     seen: BTreeMap<SocketAddr, u64>,
     pub(super) endpoints: BTreeMap<u64, EndpointQueue>,
-    /// The state of links whose faults depend on earlier datagrams.
+    /// The state kept per peer and direction for faults that depend on earlier datagrams, namely burst loss
+    /// and replay.
     pub(super) histories: BTreeMap<(SocketAddr, Direction), LinkHistory>,
     lingering: VecDeque<SendBuffer>,
     pub(super) stats: FaultStats,
@@ -151,7 +154,7 @@ pub(super) struct FaultState {
 
 /// The faults of one node, shared by its endpoints, its streams and the `Faults` handles.
 pub(super) struct FaultTable {
-    /// True if any fault is set. Otherwise traffic passes without taking the lock.
+    /// True if any fault is set. While this is false, traffic passes through without locking the fault state.
     pub(super) active: AtomicBool,
     state: Mutex<FaultState>,
     changed: Notify,
@@ -211,8 +214,9 @@ impl FaultTable {
         }
     }
 
-    /// Waits until the faults allow a dial, then applies the delay of `direction`. Both directions must be
-    /// open, because a dial needs a request and a response.
+    /// Waits until no fault blocks dials to `peer`, and then sleeps for the latency configured for
+    /// `direction`. A fault in either direction blocks a dial, because a dial needs both a request and a
+    /// response.
     pub(super) async fn wait_for_dial(&self, peer: SocketAddr, direction: Direction) {
         if !self.active.load(Relaxed) {
             return;
@@ -228,7 +232,8 @@ impl FaultTable {
         }
     }
 
-    /// Records the peer of an accepted stream, and waits until the faults let that peer's bytes through.
+    /// Records which peer an accepted stream belongs to. Then waits until no fault blocks incoming streams
+    /// from that peer.
     pub(super) async fn register_peer(&self, seen: SocketAddr, peer: SocketAddr) {
         let peer = canonical(peer);
         self.with(|state| state.identify_peer(canonical(seen), peer));
@@ -358,7 +363,8 @@ impl FaultState {
         }
     }
 
-    /// Deducts `len` bytes from the stream's budget.
+    /// Deducts `len` from the number of bytes that the stream may still transfer in this direction, if it has
+    /// such a limit.
     pub(super) fn carried(&mut self, id: u64, direction: Direction, len: usize) {
         if let Some(open) = self.streams.get_mut(&id)
             && let Some(budget) = &mut open.budgets[direction as usize]
@@ -367,7 +373,7 @@ impl FaultState {
         }
     }
 
-    /// Returns a stream to the fast path if no faults apply to it.
+    /// Lets a stream bypass the fault checks again if no faults apply to it.
     pub(super) fn enable_fast_path(&self, id: u64) {
         let clear = Rules::default();
         if let Some(open) = self.streams.get(&id)

@@ -1,7 +1,8 @@
-//! The node's end of a stream with faults.
+//! A stream wrapper that injects faults into the node's end of a connection.
 //!
-//! Held-back bytes are sent whenever the stream is polled, and a node continuously polls the streams that it
-//! reads from. After the stream is dropped, the bytes are sent when its endpoint is polled.
+//! Bytes that a fault has held back are sent when the stream is next polled. This is sufficient because a
+//! node continuously polls the streams that it reads from. After the stream is dropped, its remaining bytes
+//! are sent when its endpoint is polled.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,7 +29,7 @@ pub(super) struct FaultyStream {
     shared: Arc<FaultTable>,
     slot: Arc<Wakers>,
     id: u64,
-    /// `None` only during `drop`.
+    /// The send buffer and the inner stream. This is `None` only while the stream is being dropped.
     wire: Option<SendBuffer>,
     /// Delayed input with its due time. Each item is data, an empty buffer for end-of-stream, or an error.
     incoming: VecDeque<(Instant, io::Result<Bytes>)>,
@@ -66,8 +67,8 @@ impl FaultyStream {
         self.wire.as_mut()?.inner.as_mut()
     }
 
-    /// Forwards a call to the inner stream if no faults apply, and returns `None` otherwise. A pending call
-    /// is woken when faults are set.
+    /// Forwards an I/O call to the inner stream if no faults apply, and returns `None` otherwise. If the call
+    /// returns `Pending`, the task is also woken when a fault is set.
     fn pass<T>(
         &mut self,
         direction: Direction,
@@ -85,7 +86,8 @@ impl FaultyStream {
         self.is_fault_free().then_some(done)
     }
 
-    /// Sends held-back bytes as far as the rules allow, and returns to the fast path if no faults remain.
+    /// Sends as many buffered bytes as the fault rules allow. If no faults remain afterwards, later I/O goes
+    /// directly to the inner stream.
     fn run(&mut self, direction: Direction, cx: &mut Context<'_>) {
         self.slot.wait(direction, cx);
         let Some(wire) = &mut self.wire else { return };

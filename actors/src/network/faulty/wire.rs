@@ -17,7 +17,8 @@ use crate::network::Connection;
 /// Maximum number of delayed or held-back bytes per stream direction.
 pub(super) const WINDOW: usize = 64 << 10;
 
-/// The number of bursts per second in which a rate-limited stream carries its bytes.
+/// How many bursts a rate-limited stream sends per second. Each burst is an equal share of the per-second
+/// byte limit.
 const BURSTS_PER_SECOND: u64 = 20;
 
 enum Chunk {
@@ -33,8 +34,8 @@ pub(super) struct Pacer {
 }
 
 impl Pacer {
-    /// Returns how many of `len` bytes, which are due at `due`, may pass now. If it is too early, registers
-    /// `cx` and returns `Pending`.
+    /// Returns how many of `len` bytes may be transferred now. If the bytes' delivery time `due` has not been
+    /// reached, or the rate limit requires a pause, returns `Pending` and wakes the task later.
     pub(super) fn poll(
         &mut self,
         due: Option<Instant>,
@@ -88,7 +89,7 @@ impl SendBuffer {
         Self { id, inner: Some(inner), outgoing, bytes: 0, pacer, failed: None, shut: false }
     }
 
-    /// Returns true if data or the close has not been sent yet.
+    /// Returns true if buffered data or an end-of-stream marker is still waiting to be sent.
     pub(super) fn has_unsent(&self) -> bool {
         !self.outgoing.is_empty() && self.failed.is_none() && self.inner.is_some()
     }
@@ -198,7 +199,8 @@ impl SendBuffer {
         self.failed = Some(error);
     }
 
-    /// Closes the write half or the whole stream when its budget is exhausted.
+    /// Closes the write half or the whole stream, depending on `ends`. Called when the stream has reached its
+    /// byte limit.
     fn close_exhausted(&mut self, ends: CloseScope, cx: &mut Context<'_>) {
         if ends == CloseScope::Stream {
             return self.end();

@@ -34,7 +34,7 @@ use state::{LateReader, MemoryState, Processor};
 use stream::MemoryStream;
 pub use tap::{Tap, TappedDatagram, TappedStream};
 
-/// The processing cost of a datagram or stream chunk on a simulated slow CPU.
+/// The time that a simulated slow CPU needs to process one datagram or stream chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Work {
     /// The fixed cost per datagram or chunk.
@@ -106,7 +106,8 @@ struct MemoryShared {
     /// How far the wall clock has been advanced beyond tokio's clock.
     advanced: Mutex<Duration>,
     state: Mutex<MemoryState>,
-    /// Wakes the driver when a delivery is due earlier than its timer, or when the network is dropped.
+    /// Wakes the delivery task when a new packet is due before the task's current wake-up time, or when the
+    /// network is dropped.
     earlier: Arc<Notify>,
 }
 
@@ -271,11 +272,11 @@ impl MemoryNetwork {
         });
     }
 
-    /// Simulates a starved process at `addr`, which reads datagrams and stream data after a random delay from
-    /// `late`.
+    /// Simulates a CPU-starved process at `addr`. The process reads incoming datagrams and stream data only
+    /// after a random delay in the range `late`.
     ///
-    /// Timers, outgoing traffic and the kernel's acceptance of connections are not delayed. `None` removes
-    /// the delay for traffic that arrives later.
+    /// Timers, outgoing traffic and the kernel's acceptance of connections are not delayed. Passing `None`
+    /// removes the delay for traffic that arrives afterwards.
     pub fn starve(&self, addr: SocketAddr, late: Option<Range<Duration>>) {
         self.with(|state| {
             let reader = late.map(|late| LateReader { late, reads: Instant::now() });
@@ -320,12 +321,12 @@ impl MemoryNetwork {
         self.go_on(addr);
     }
 
-    /// Blocks all network I/O of the process at `addr` while its timers keep running. This is harsher than
-    /// [`Self::stop`].
+    /// Blocks all network I/O of the process at `addr`. Unlike with [`Self::stop`], the process's timers keep
+    /// running.
     ///
-    /// Incoming traffic waits in bounded queues and wakes no task. The process cannot read, accept or send:
-    /// datagram sends fail with [`io::ErrorKind::WouldBlock`], and writes and dials wait. The simulated
-    /// kernel still accepts connections.
+    /// Incoming traffic waits in bounded queues and does not wake any task. The process cannot read, accept
+    /// or send: datagram sends fail with [`io::ErrorKind::WouldBlock`], and writes and dials wait. The
+    /// simulated kernel still accepts connections.
     pub fn pause(&self, addr: SocketAddr) {
         self.with(|state| state.paused.insert(addr));
     }
@@ -341,9 +342,9 @@ impl MemoryNetwork {
         self.with(|state| state.stats)
     }
 
-    /// Enables a deliberate bug, to verify that determinism tests detect it. Deliveries that are due at the
-    /// same clock tick then happen in the iteration order of a standard `HashMap`, which differs between
-    /// processes.
+    /// Enables a deliberate source of nondeterminism, to verify that the determinism tests detect it. When
+    /// enabled, packets that are due at the same clock tick are delivered in the iteration order of a
+    /// standard `HashMap`, which differs between processes.
     pub fn plant_hash_order(&self, on: bool) {
         self.with(|state| state.hash_order = on);
     }

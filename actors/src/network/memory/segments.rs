@@ -23,7 +23,8 @@ const SEGMENT: usize = 1448;
 /// The initial window, in segments (RFC 6928).
 const WINDOW: u32 = 10;
 
-/// The initial retransmission timeout. This is the minimum on Linux, which applies on fast networks.
+/// The initial TCP retransmission timeout. The value is Linux's minimum timeout, which is what connections on
+/// a fast network use.
 const INITIAL_RTO: Duration = Duration::from_millis(200);
 
 /// The initial retransmission timeout of a dial, when the round-trip time is still unknown (RFC 6298).
@@ -40,17 +41,18 @@ const DIAL_RETRIES: u32 = 6;
 
 /// The transmission state of one direction of a stream.
 pub(super) struct Flow {
-    /// The number of chunks that are due but have not arrived.
+    /// The number of chunks whose latency has elapsed but which have not been delivered yet.
     due: u32,
-    /// The number of outstanding segments of the first chunk, once its transmission has started.
+    /// The number of segments of the oldest undelivered chunk that have not arrived yet. Zero before the
+    /// transmission of that chunk starts.
     left: u32,
-    /// The number of segments that may be sent in one flight.
+    /// The send window: the number of segments that may be sent per round trip.
     window: u32,
     /// The number of segments that have arrived but are not acknowledged.
     unacknowledged: u32,
     /// The number of consecutive timeouts.
     tries: u32,
-    /// True while the flow waits for a timeout or for the next flight.
+    /// True while the sender is waiting for a retransmission timeout or for the next round trip.
     waits: bool,
 }
 
@@ -116,7 +118,8 @@ impl MemoryState {
         }
     }
 
-    /// Sends as many of a chunk's `left` remaining segments as the window allows.
+    /// Sends the remaining segments of a chunk, up to the size of the send window. `left` is the number of
+    /// remaining segments.
     fn send_flight(&mut self, stream: u64, side: usize, (from, to): Pair, left: u32) -> Option<Flight> {
         let (there, back) = (self.link((from, to)).segment_loss, self.link((to, from)).segment_loss);
         let (_, flow) = self.flow(stream, side)?;
@@ -151,7 +154,7 @@ impl MemoryState {
         self.schedule_flight(stream, side, pair, time);
     }
 
-    /// Schedules the next flight after one round trip plus `time`.
+    /// Schedules the next window of segments to be sent after one round trip plus `time`.
     fn schedule_flight(&mut self, stream: u64, side: usize, (from, to): Pair, time: Duration) {
         let Some((_, flow)) = self.flow(stream, side) else { return };
         flow.waits = true;
@@ -159,8 +162,8 @@ impl MemoryState {
         self.schedule((from, to), back + time, Delivery::Item { stream, side, again: true, bytes: 0 });
     }
 
-    /// Applies segment loss to a SYN or SYN-ACK. Returns the delivery if it arrives. Otherwise schedules a
-    /// retry, or fails the dial after the last retry.
+    /// Randomly decides whether a SYN or SYN-ACK packet is lost, and returns the packet if it is not. For a
+    /// lost packet, schedules a retransmission, or fails the dial if no retries remain.
     pub(super) fn transmit_handshake(&mut self, pair: Pair, mut delivery: Delivery) -> Option<Delivery> {
         let loss = self.link(pair).segment_loss;
         let lost = self.random.happens(loss);

@@ -44,8 +44,8 @@ pub(super) struct MemoryState {
     pub(super) stats: Stats,
     pub(super) default: Link,
     pub(super) links: HashMap<Pair, Link, BuildHasherDefault<DefaultHasher>>,
-    /// Links by source address (`inward` has links by destination). They apply to pairs without an entry in
-    /// `links`.
+    /// The link settings for all traffic from a given source address. They apply only to address pairs that
+    /// have no entry in `links`.
     pub(super) outward: BTreeMap<SocketAddr, Link>,
     pub(super) inward: BTreeMap<SocketAddr, Link>,
     /// Overrides `Link::cut` for individual pairs.
@@ -60,10 +60,11 @@ pub(super) struct MemoryState {
     pub(super) starved: BTreeMap<SocketAddr, LateReader>,
     /// Hosts that cannot send.
     pub(super) failing: BTreeMap<SocketAddr, io::ErrorKind>,
-    /// The state of links whose faults depend on earlier datagrams.
+    /// The state kept per address pair for faults that depend on earlier datagrams, namely burst loss and
+    /// replay.
     histories: BTreeMap<Pair, LinkHistory>,
     pub(super) hash_order: bool,
-    /// The number of node starts so far, by name and random seed.
+    /// How many times a node has been started on this network, keyed by the node's name and random seed.
     pub(super) starts: BTreeMap<(String, u64), u64>,
 
     pub(super) endpoints: BTreeMap<SocketAddr, BoundEndpoint>,
@@ -72,12 +73,15 @@ pub(super) struct MemoryState {
     next_port: BTreeMap<IpAddr, u16>,
     pub(super) next_ephemeral: u16,
 
-    /// Deliveries in flight. The flag is true if the delay of a slow host has already been applied.
+    /// The packets in flight, ordered by delivery time. The flag is true if that time already includes a slow
+    /// receiver's processing delay.
     schedule: BTreeMap<(Instant, u64), (Delivery, bool)>,
     sequence: u64,
-    /// Deliveries that became due on a cut link or for a paused dialler, in order of their due times.
+    /// Packets that could not be delivered when they were due, because their link was blocked or the dialling
+    /// host was paused. They are kept in the order in which they became due.
     pub(super) held: BTreeMap<Pair, VecDeque<Delivery>>,
-    /// When the driver will wake next. `None` while it is running or has nothing scheduled.
+    /// The time at which the delivery task will next wake up. `None` while the task is running or has nothing
+    /// scheduled.
     armed: Option<Instant>,
     pub(super) driven: bool,
 
@@ -106,7 +110,7 @@ pub(super) struct Processor {
     pub(super) free: Instant,
 }
 
-/// A starved process, which reads its pending input in delayed batches.
+/// A simulated CPU-starved process, which reads its pending input in batches after a random delay.
 pub(super) struct LateReader {
     /// The range of the read delay.
     pub(super) late: Range<Duration>,
@@ -121,14 +125,15 @@ pub(super) enum Delivery {
         from: SocketAddr,
         to: SocketAddr,
     },
-    /// The next item for one side of a stream. `again` marks a retransmission.
+    /// The arrival of the next in-flight item, such as data or a close, at one side of a stream. `again` is
+    /// true for a retransmission.
     Item {
         stream: u64,
         side: usize,
         again: bool,
         bytes: usize,
     },
-    /// The request of a dial. `SynAck` is the response.
+    /// A connection request, like a TCP SYN packet.
     Syn(Dial),
     SynAck(Dial, Result<(), io::ErrorKind>),
 }
@@ -154,7 +159,8 @@ impl MemoryState {
         self.is_cut_given(pair, self.link(pair).cut)
     }
 
-    /// Returns true if the pair is cut. `link` is the value of `Link::cut` for the pair.
+    /// Returns true if traffic between the two addresses is blocked by a partition. The caller passes the
+    /// pair's `Link::cut` setting as `link`.
     fn is_cut_given(&self, pair: Pair, link: bool) -> bool {
         self.unplugged.contains(&pair.0)
             || self.unplugged.contains(&pair.1)
@@ -198,7 +204,8 @@ impl MemoryState {
         self.armed
     }
 
-    /// Performs a delivery, or reschedules it for the time at which a slow host processes it.
+    /// Delivers a packet. If the receiving host is slow, reschedules the packet for the time at which that
+    /// host will process it.
     fn arrive(&mut self, (delivery, done): (Delivery, bool)) {
         let to = match &delivery {
             _ if done || self.slow.is_empty() && self.starved.is_empty() => None,
@@ -274,14 +281,14 @@ impl MemoryState {
         held.push_back(delivery);
     }
 
-    /// Schedules the held deliveries of all links that have been healed.
+    /// Reschedules the packets that were held back by a partition, on every link that has since been healed.
     pub(super) fn release(&mut self) {
         for pair in self.held.keys().copied().collect::<Vec<_>>() {
             self.release_one(pair);
         }
     }
 
-    /// Schedules the held deliveries of one link, if it has been healed.
+    /// Reschedules the packets that were held back on one link, if that link has since been healed.
     pub(super) fn release_one(&mut self, pair: Pair) {
         if self.held.contains_key(&pair) && !self.is_cut(pair) && !self.link(pair).mute {
             let held = self.held.remove(&pair).unwrap_or_default();

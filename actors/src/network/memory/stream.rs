@@ -21,7 +21,7 @@ const WINDOW: usize = 64 << 10;
 /// Maximum number of streams waiting to be accepted at one endpoint. Matches the backlog of `SystemNetwork`.
 const BACKLOG: usize = 4096;
 
-/// The first source port of accepted streams.
+/// The first ephemeral port that the network assigns as the source port of a stream.
 pub(super) const FIRST_EPHEMERAL_PORT: u16 = 40_000;
 
 /// The channel on which a dial receives its stream or error.
@@ -87,8 +87,8 @@ impl AsyncWrite for MemoryStream {
 /// The state of one end of a stream, including its incoming direction.
 pub(super) struct Side {
     pub(super) bound: SocketAddr,
-    /// The endpoint that owns this end. Unbinding the endpoint resets the stream. `None` until the stream can
-    /// be accepted.
+    /// The ID of the endpoint that owns this end of the stream. Unbinding that endpoint resets the stream. On
+    /// the accepting side, this is `None` until the stream has entered the accept queue.
     owner: Option<u64>,
     /// Items in flight to this end. They arrive in this order, regardless of their latencies.
     in_flight: VecDeque<StreamItem>,
@@ -109,7 +109,8 @@ pub(super) struct Side {
 
 /// An item sent over a stream.
 enum StreamItem {
-    /// Makes the stream ready to be accepted. Carries the source address.
+    /// The first item of a stream, which adds the stream to the receiver's accept queue. Contains the
+    /// stream's source address.
     Open(SocketAddr),
     Data(Bytes),
     Fin,

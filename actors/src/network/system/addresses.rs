@@ -31,7 +31,8 @@ pub(super) fn host() -> Host {
     prefer_permanent(Host { routed, interfaces: interfaces.collect() }, &Flags::read(&flags))
 }
 
-/// Documentation addresses (RFC 5737, RFC 3849), which match only the default routes.
+/// Addresses reserved for documentation (RFC 5737, RFC 3849). No specific route should match them, so looking
+/// them up finds the host's default routes.
 const DOCUMENTATION: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1))];
 
@@ -48,10 +49,11 @@ fn source(to: IpAddr) -> Option<IpAddr> {
 struct Flags(BTreeMap<IpAddr, u8>);
 
 impl Flags {
-    /// A random privacy address, which is used for about a day (RFC 8981).
+    /// The flag of a temporary IPv6 privacy address, which is random and is used for about a day (RFC 8981).
     const TEMPORARY: u8 = 0x01;
 
-    /// An address that is a duplicate, is deprecated, or is still undergoing duplicate address detection.
+    /// The flags that make an address unusable: it is a duplicate, is deprecated, or is still undergoing
+    /// duplicate address detection.
     const UNUSABLE: u8 = 0x08 | 0x20 | 0x40;
 
     /// Parses `/proc/net/if_inet6`. Its columns are address, interface index, prefix length, scope, flags and

@@ -28,8 +28,8 @@ pub(super) struct Datagrams {
     received: Mutex<Received>,
 }
 
-/// A duplicate descriptor of the socket, used to wait for writability. It is created up front, because no
-/// descriptor may be available when it is needed.
+/// A duplicate of the socket's file descriptor, used to wait until the socket is writable. The duplicate is
+/// created in advance, because the process might be out of file descriptors by the time it is needed.
 struct WriteReadiness {
     unregistered: Option<UdpSocket>,
     watched: Option<AsyncFd<UdpSocket>>,
@@ -150,7 +150,7 @@ mod tests {
         assert!(b.try_recv(&mut large).is_err() && !b.received().has_remaining());
     }
 
-    /// Loopback drains the send buffer immediately, so the socket is always writable.
+    /// This test does not cover a full send buffer, because a loopback socket is always writable.
     #[actix_rt::test]
     async fn udp_socket_registers_for_writability_only_while_a_task_waits() {
         let ((a, from), (b, to)) = (bound(), bound());
