@@ -64,7 +64,7 @@ pub(crate) fn up(counter: &AtomicU64) {
 }
 
 impl Counters {
-    /// Counts a drop.
+    /// Increments the drop counter for `reason`.
     pub(crate) fn drop(&self, reason: impl Into<Reason>) {
         up(&self.dropped[reason.into().0]);
     }
@@ -74,7 +74,7 @@ impl Counters {
         self.lanes[..2].iter().map(lanes::LaneCounters::both_ways).sum()
     }
 
-    /// Counts `n` drops with the same reason.
+    /// Adds `n` to the drop counter for `reason`.
     pub(crate) fn drop_many(&self, reason: impl Into<Reason>, n: usize) {
         self.dropped[reason.into().0].fetch_add(n as u64, Relaxed);
     }
@@ -135,7 +135,8 @@ fn values(counters: &[AtomicU64]) -> Vec<u64> {
     counters.iter().map(|counter| counter.load(Relaxed)).collect()
 }
 
-/// The counters of one actor's inbox. Every offered message is taken, dropped, coalesced or still waiting.
+/// The counters of one actor's inbox. Each message that was added to the inbox is counted in exactly one of
+/// `taken`, `dropped`, `coalesced` and `waiting`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InboxMetrics {

@@ -1,6 +1,6 @@
 //! The **Replicator** actor synchronizes the node's shared maps, sets, cells and counters with their
-//! *holders*, which are the other members that have them open. Each value is a last-write-wins map of bytes,
-//! so no application code runs here.
+//! *holders*, which are the other members that have them open. All four types are stored as last-write-wins
+//! maps of bytes, so replication runs no application code.
 //!
 //! ```text
 //!   insert ─► replica ─► write log ══ push, or broadcast ══► holders
@@ -8,9 +8,9 @@
 //!      file ◄─┘  └── pull of differences ◄── when opening, after a push/pull, or on a holder's request
 //! ```
 //!
-//! The actor only schedules work, in *turns*. Network and disk requests run as tasks, which schedule another
-//! turn when they finish. A turn starts all outstanding work, so a panic in the actor or in a task loses no
-//! work.
+//! The actor only schedules work. One scheduling pass over a map is called a *turn*. Network and disk
+//! requests run as tasks, which schedule another turn when they finish. Each turn starts all outstanding
+//! work, so no work is lost if the actor or a task panics.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ pub(crate) use self::replication::ReplicatorNode;
 /// The state of Replicator, which survives a restart of the actor.
 #[derive(Default)]
 pub(crate) struct ReplicatorState {
-    /// The maps by number, each with the time of its next turn.
+    /// The open maps, keyed by `Replica::number`, each with the time at which it must next be processed.
     maps: BTreeMap<u64, (Rc<Replication>, Option<Instant>)>,
     numbers: BTreeMap<Name, u64>,
     broadcasts: Broadcasts,
@@ -75,7 +75,7 @@ pub(crate) struct Replicator {
     node: Rc<ReplicatorNode>,
     state: Rc<RefCell<ReplicatorState>>,
     timer: Timer,
-    /// Held while a page is being built.
+    /// A lock that ensures that only one page of map entries is built for peers at a time.
     pages: Rc<tokio::sync::Mutex<()>>,
 }
 
@@ -147,7 +147,8 @@ impl Replicator {
         self.report("refresh", number, reply, async move |map| map.refresh(after(within)).await);
     }
 
-    /// Runs a task on behalf of a map handle, until the caller stops waiting or the map is closed.
+    /// Spawns a task for a request from a map handle, and replies with the task's report. The task is
+    /// cancelled if the caller stops waiting or the map is closed.
     fn report(
         &self,
         task_name: &'static str,
@@ -200,7 +201,8 @@ impl Replicator {
         while broadcasts.send_round(&self.node.shared) > 0 {}
     }
 
-    /// Advances the maps that are due, and sets the timer for the next turn.
+    /// Processes each map whose timer has expired, and then sets the actor's timer to the earliest remaining
+    /// deadline.
     fn tick(&self) {
         let mut turn = Turn::begin();
         let is_due =

@@ -1,5 +1,5 @@
-//! Counts suspicions by originator and by evidence. The number of names is limited, because the names come
-//! from the network.
+//! Counts suspicions by the node that raised them and by the kind of evidence. Only a limited number of node
+//! names is tracked, because the names come from the network.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
@@ -10,7 +10,8 @@ use memberlist_protocol::membership::{Accusation, Evidence, Name};
 
 use super::{LabelledCounters, up};
 
-/// Maximum number of originators that are counted by name. Any further originators share one counter.
+/// Maximum number of nodes whose suspicions are counted under their own name. Suspicions raised by any
+/// further nodes share one counter.
 const NAMES: usize = 32;
 
 /// The label value of the shared counter.
@@ -33,8 +34,8 @@ pub(crate) struct Accusers {
 }
 
 impl Accusers {
-    /// Counts a suspicion. `own` is true if this node raised it. The originator is counted by name only if
-    /// `member` is true.
+    /// Counts a suspicion. `own` is true if this node raised it, and `member` is true if the node that raised
+    /// it is a cluster member. Only members get a counter under their own name.
     pub(crate) fn count(&self, why: &Accusation, own: bool, member: bool) {
         let by_kind = if own { &self.own } else { &self.heard };
         up(&by_kind[kind(why.evidence)]);

@@ -55,7 +55,8 @@ impl LaneCounters {
 /// Message counters for one lane (priority class), summed over all links.
 ///
 /// Every queued message is delivered, undelivered or still pending. A message that is too large for its lane
-/// is sent in the bulk lane. It counts as queued in its original lane, and as delivered in the bulk lane.
+/// is sent in the bulk lane. Such a message increments `queued` of its original lane and `delivered` of the
+/// bulk lane.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LaneMetrics {
@@ -71,6 +72,6 @@ pub struct LaneMetrics {
     pub received: u64,
     /// Total size of the received messages, in bytes.
     pub received_bytes: u64,
-    /// Received messages that no handler's queue accepted.
+    /// Received messages that could not be added to a handler's queue.
     pub refused: u64,
 }

@@ -15,18 +15,19 @@ pub struct MapMetrics {
     /// The limit for `budget_used`, in bytes. It is the map's own `max_bytes`, or
     /// [`Config::max_shared_state`](crate::Config::max_shared_state) for maps that were opened without options.
     pub budget: u64,
-    /// The bytes that count against `budget`. It equals `bytes` if the map has its own budget. Otherwise it is the
-    /// sum over all maps that share `max_shared_state`.
+    /// The number of bytes of `budget` that are in use. This equals `bytes` if the map has its own budget.
+    /// Otherwise it is the total size of all maps that share `max_shared_state`.
     pub budget_used: u64,
     /// The number of other members that are known to have the map open.
     pub holders: u64,
-    /// False while this node's copy may lack entries that other holders have.
+    /// Whether this node's copy is synced. False while the copy may lack entries that other members have.
     pub is_synced: bool,
-    /// The members whose copy has differed from this node's for more than a minute. Possible causes are refused or
-    /// deferred writes, failing pulls and incompatible types.
+    /// The members whose copy of the map has differed from this node's copy for more than a minute. Possible
+    /// causes are rejected or deferred writes, failures to fetch entries, and incompatible types.
     pub differing_holders: Vec<Name>,
-    /// The members that hold the map without a TTL while another holder has one. Their copies expire nothing.
-    /// The list may include this node. Nodes of version 0.1.2 never have a TTL.
+    /// The members that opened the map without a TTL although another member opened it with a TTL. Entries
+    /// never expire on the listed members. The list may include this node. Nodes that run version 0.1.2 never
+    /// have a TTL.
     pub holders_without_ttl: Vec<Name>,
     /// The number of failed attempts to save the map to its file.
     pub save_failures: u64,

@@ -66,13 +66,13 @@ drop_reasons! {
     HandlerBusy "users" "handler_busy"
     /// An application message did not decode as the type that its handler expects.
     Undecodable "users" "undecodable"
-    /// There was no capacity to queue the response to a peer's request.
+    /// The response to a peer's request was dropped because the send queue was full.
     AnswerUnfit "users" "answer_lost"
     /// A peer's response was a duplicate, or arrived after the request had ended.
     AnswerUnheard "users" "answer_unheard"
-    /// A subscriber's queue had no capacity for a probe result.
+    /// A probe result was dropped because a subscriber's queue was full.
     PingUnheard "users" "ping_unheard"
-    /// A subscriber's queue had no capacity for a link event.
+    /// A link event was dropped because a subscriber's queue was full.
     LinkUnheard "users" "link_unheard"
     /// A subscriber lagged, and received a snapshot instead of the missed events.
     SubscriberLagged "users" "subscriber_lagged"
@@ -98,9 +98,10 @@ drop_reasons! {
     DeferredWrite "users" "deferred_write"
     /// A pushed write to a shared map had already expired on this node.
     ExpiredWrite "users" "expired_write"
-    /// A non-empty, unpersisted shared map had no other holder when it was closed or the node left.
+    /// A shared map that had entries and no file was lost, because no other member had a copy when the map
+    /// was closed or this node left.
     LostMap "users" "lost_map"
-    /// A joining node refused this node at the end of the exchange.
+    /// A joining node rejected this node at the end of the join handshake.
     JoinRefused "exchanges" "join_refused"
     /// Reading from a socket failed.
     ReadFailed "sockets" "read_failed"
@@ -118,14 +119,14 @@ drop_reasons! {
     RefusedName "exchanges" "refused_name"
     /// A peer was refused for another reason.
     RefusedOther "exchanges" "refused_other"
-    /// A source returned more seeds than the limit.
+    /// A seed source returned more seed addresses than the limit allows.
     TooManySeeds "seeds" "too_many_seeds"
     /// A host name resolved to more addresses than the limit.
     TooManyAddrs "seeds" "too_many_addresses"
 }
 
 impl DropReason {
-    /// Returns the reason under which a refusal by this node is counted.
+    /// Returns the drop reason to count when this node rejects a peer with `refusal`.
     pub(crate) fn refused(refusal: &Refusal) -> Self {
         match refusal {
             Refusal::Version => Self::RefusedVersion,

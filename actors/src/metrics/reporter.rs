@@ -10,8 +10,9 @@ use metrics::{Label, gauge, histogram};
 use super::samples::LabelValue;
 use super::{Histogram, Kind, Metrics, TABLE, facade};
 
-/// Maximum number of values recorded per bucket and call. Later calls record the rest. A recorder stores each
-/// value until the exporter reads it, and a week without a call can accumulate millions of values.
+/// Maximum number of values that one call passes to the recorder for each bucket. Later calls pass the rest.
+/// The limit bounds memory use: a recorder stores each value until the exporter reads it, and millions of
+/// values can accumulate in a week without a call.
 const MAX_VALUES_PER_CALL: u64 = 100_000;
 
 /// Exports the metrics of one node to the `metrics` facade, with real histograms.
@@ -28,9 +29,9 @@ const MAX_VALUES_PER_CALL: u64 = 100_000;
 pub struct Reporter {
     labels: Vec<Label>,
     reported: Mutex<BTreeMap<(&'static str, Vec<Label>), Reported>>,
-    /// The shared maps that were open at the previous call.
+    /// The shared maps that were open at the previous call to `record`.
     open_maps: Mutex<Vec<Name>>,
-    /// The scheduled jobs that had a next occurrence at the previous call.
+    /// The scheduled jobs that had an upcoming occurrence at the previous call to `record`.
     pending_jobs: Mutex<Vec<Name>>,
 }
 
@@ -90,11 +91,12 @@ struct Reported {
 }
 
 impl Reported {
-    /// Returns a substitute value and a repeat count for each bucket that has grown.
+    /// Returns the values to pass to the recorder, as one substitute value and a repeat count for each bucket
+    /// that has grown since the last call.
     ///
-    /// Together, the substitutes have the same count and sum as the real values since the last call. All
-    /// substitutes lie at the same relative position in their buckets. If that cannot produce the sum, the
-    /// substitute above the last bound makes up the difference.
+    /// Together, the substitutes have the same count and sum as the real values. All substitutes lie at the
+    /// same relative position in their buckets. If no position produces the right sum, the substitute in the
+    /// overflow bucket is adjusted to make up the difference.
     fn new_values(&mut self, now: &Histogram) -> Vec<(f64, usize)> {
         self.counts.resize(now.counts.len(), 0);
         let counts = now.counts.iter().zip(&self.counts);

@@ -8,14 +8,14 @@ use memberlist_protocol::membership::Name;
 
 use super::accusers::OTHER;
 
-/// Maximum number of names with separate metrics. Further names share one entry.
+/// Maximum number of job or keyed-actor names that get their own metrics. Any further names share one entry.
 const MAX_NAMES: usize = 256;
 
 /// The metrics of the keyed actors that one node hosts under one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct KeyedMetrics {
-    /// The slots that this node owns, by state: `open` or `waiting`.
+    /// The number of slots (shards of the key space) that this node owns, by state: `open` or `waiting`.
     pub slots: BTreeMap<&'static str, u64>,
     /// The number of keys that have an actor or pending requests.
     pub keys: u64,
@@ -27,8 +27,8 @@ pub struct KeyedMetrics {
     pub events: BTreeMap<&'static str, u64>,
     /// The number of lost actor states, by reason.
     pub lost_states: BTreeMap<&'static str, u64>,
-    /// The number of states that this node handed off but the new owner could not read. The new owner counts
-    /// these states as lost.
+    /// The number of actor states that this node handed off but that the new owner could not deserialize. The
+    /// new owner reports these states as lost.
     pub refused_states: u64,
 }
 
@@ -38,12 +38,12 @@ pub struct KeyedMetrics {
 pub struct JobMetrics {
     /// 1 while the job runs on this node, otherwise 0.
     pub running: u64,
-    /// The number of runs, by event: `started`, `finished`, `interrupted` or `panicked`.
+    /// The number of times that the job `started`, `finished`, was `interrupted` or `panicked`.
     pub events: BTreeMap<&'static str, u64>,
 }
 
-/// The metrics of one scheduled job on one node. Times come from the job's record, so every replica reports them. The
-/// counters only include the events on this node.
+/// The metrics of one scheduled job on one node. The times are read from the job's replicated record, so
+/// every replica reports them. The counters include only events that happened on this node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScheduleMetrics {
@@ -51,7 +51,7 @@ pub struct ScheduleMetrics {
     pub last_success: Option<SystemTime>,
     /// The duration of the last successful run.
     pub last_duration: Duration,
-    /// The next occurrence that has not been started or skipped.
+    /// The next scheduled time for which the job has been neither started nor skipped.
     pub next_occurrence: Option<SystemTime>,
     /// The time at which the job becomes overdue, unless a run succeeds first.
     pub overdue_at: Option<SystemTime>,
@@ -60,10 +60,11 @@ pub struct ScheduleMetrics {
     /// The number of failed runs, by reason: `error`, `panic` or `lost`. A run is `lost` if it ended without
     /// a result, as in a crash.
     pub failures: BTreeMap<&'static str, u64>,
-    /// The number of occurrences that will never have a complete run, by reason: `downtime`, `overrun` or
-    /// `failures`.
+    /// The number of scheduled occurrences that were skipped or abandoned, by reason: `downtime`, `overrun`
+    /// or `failures`.
     pub skipped: BTreeMap<&'static str, u64>,
-    /// True while the job's record is more than an hour ahead of this node's clock.
+    /// True while the job's replicated record has a timestamp that is more than an hour ahead of this node's
+    /// clock.
     pub is_record_ahead: bool,
 }
 
@@ -87,7 +88,8 @@ impl<T: Clone + Default> ByName<T> {
 }
 
 impl ByName<ScheduleMetrics> {
-    /// Updates how long each job has been overdue. The node does this, because the job's own thread may be blocked.
+    /// Recomputes how long each job has been overdue. This runs on the node's thread, because the job's own
+    /// thread may be blocked.
     pub(crate) fn update_overdue(&self, now: SystemTime) {
         for metrics in lock(&self.0).values() {
             let mut metrics = lock(metrics);

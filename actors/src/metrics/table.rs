@@ -87,7 +87,7 @@ macro_rules! metrics_table {
             /// (`numbered`) job appears under `job/NAME`. After the first 256 names, further names share one
             /// entry.
             pub keyed: BTreeMap<Name, KeyedMetrics>,
-            /// The jobs for which this node is or was a candidate, by name.
+            /// The jobs that this node is or was eligible to run, by name.
             pub jobs: BTreeMap<Name, JobMetrics>,
             /// The jobs that this node schedules or has scheduled, by name.
             pub schedules: BTreeMap<Name, ScheduleMetrics>,
@@ -189,8 +189,8 @@ metrics_table! {
     members: BTreeMap<&'static str, u64> {
         Gauge "memberlist_node_instances" "" ["node_state"] "members by state"
     }
-    /// Members in noteworthy states, by state and name. The value is 1 while the member is in the state, and
-    /// 0 afterwards.
+    /// Per-member gauges, by state and member name. A gauge is 1 while the member is in that state, and 0
+    /// afterwards.
     member_states: BTreeMap<&'static str, BTreeMap<Name, u64>> {
         Gauge "memberlist_member_state" "" ["state", "member"] "1 while the member is in the given state"
     }
@@ -200,7 +200,8 @@ metrics_table! {
     news_queued: u64 = news_queued {}
     /// The local health score. 0 is healthy, and higher is worse.
     health_score: u64 = health { Gauge "memberlist_health_score" "" [] "local health score (0 is healthy)" }
-    /// Members that are [unreachable](crate::View::is_unreachable). They also count as suspect.
+    /// The number of [unreachable](crate::View::is_unreachable) members. These members are also included in
+    /// the number of suspect members.
     unreachable: u64 { Gauge "memberlist_unreachable" "" [] "members whose hosts are unreachable" }
     /// Bytes received on streams.
     stream_bytes_received: u64 = stream_bytes_received {
@@ -244,7 +245,7 @@ metrics_table! {
     packets_received: u64 = packets_received {
         Counter "memberlist_packets_received" "" [] "datagrams received"
     }
-    /// Key, label and encryption commands received from peers.
+    /// Commands received from peers to change the key, the label or the encryption mode.
     orders: u64 = orders {
         Counter "memberlist_orders" "" [] "key, label and encryption commands received from peers"
     }
@@ -287,7 +288,7 @@ metrics_table! {
     /// Suspicions by the name of the node that first raised them, which may be this node. Holds at most 32
     /// names.
     accusers: BTreeMap<Name, u64> {}
-    /// Suspicions raised by non-members, or by nodes that do not fit into `accusers`.
+    /// Suspicions raised by non-members, or by members that are not listed in `accusers` because it is full.
     other_accusers: u64 {}
     { Counter "memberlist_accusations" "" ["accuser"] "suspicions by the node that first raised them" }
         = (&metrics.accusers, vec![(OTHER, metrics.other_accusers)]);
@@ -352,7 +353,7 @@ metrics_table! {
     heal_attempts: u64 = heal_attempts {
         Counter "memberlist_heal_attempts" "" [] "attempts to reach a dead member or a missing seed"
     }
-    /// Attempts to reach a dead member or a missing seed that resulted in a push/pull.
+    /// Attempts to reach a dead member or a missing seed that succeeded and led to a push/pull.
     heals: u64 = heals { Counter "memberlist_heals" "" [] "heal attempts that resulted in a push/pull" }
     /// Push/pulls started because a member's view still differed from this node's long after the last change.
     settlings: u64 = settlings {

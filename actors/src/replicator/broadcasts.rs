@@ -1,5 +1,6 @@
-//! Broadcasts this node's writes if a map has many holders, or if the cluster has nodes of version 0.1.2, which do not
-//! introduce themselves as holders.
+//! Broadcasts this node's writes to a shared map, instead of sending them to each replica. Broadcasts are
+//! used if many members have the map open, or if any member runs version 0.1.2, which does not announce the
+//! maps that it has open.
 
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
@@ -26,9 +27,9 @@ const OVERHEAD: usize = 12;
 
 #[derive(Default)]
 pub(super) struct Broadcasts {
-    /// The maps with writes to broadcast, by number.
+    /// The maps that have writes to broadcast, keyed by `Replica::number`.
     due: BTreeMap<u64, Weak<Replication>>,
-    /// The broadcasts of the last round, each with the maps that it covers.
+    /// The broadcasts sent in the last round, each with the maps whose writes it contains.
     sent: Vec<(Spread, Vec<Weak<Replication>>)>,
     next_round: Option<Instant>,
 }
@@ -63,7 +64,8 @@ impl Broadcasts {
             0 => return,
             // Large broadcasts travel over links, whose queues are limited.
             bytes if bytes > node.config.gossiped_broadcast_size => node.config.gossip_interval,
-            // This limits the cluster to a thousand broadcasts per second if all members write.
+            // Waiting one millisecond per member limits the cluster to about 1,000 broadcasts per second,
+            // even if all members write.
             _ => Duration::from_millis(node.view.borrow().alive_count() as u64),
         };
         let next_round = turn.now + interval.max(MIN_ROUND_INTERVAL);
@@ -94,7 +96,8 @@ impl Broadcasts {
         total
     }
 
-    /// Takes the writes for one broadcast.
+    /// Removes as many pending writes as fit into one broadcast. Returns the message and the maps that the
+    /// writes belong to.
     fn take_changes(&mut self) -> (Changes, Vec<Weak<Replication>>) {
         let (mut changes, mut maps, mut size) = (Vec::new(), Vec::new(), 0);
         while let Some(entry) = self.due.first_entry() {
@@ -127,8 +130,9 @@ impl Broadcasts {
     }
 }
 
-/// Falls back to direct pushes. Large broadcasts share one limit, which a single slow member can exhaust,
-/// whereas links have a limit per member.
+/// Schedules the writes of a failed broadcast to be sent directly to each replica. This can succeed where the
+/// broadcast failed, because each link has its own queue limit. Large broadcasts share a single limit, which
+/// one slow member can exhaust.
 fn send_directly(maps: &[Weak<Replication>]) {
     for map in maps.iter().filter_map(Weak::upgrade) {
         map.send_directly_before.set(map.broadcast.get());

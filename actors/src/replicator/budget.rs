@@ -1,4 +1,5 @@
-//! The memory budget of a copy. A map either has its own budget or shares `max_shared_state`.
+//! The memory budget of this node's copy of a shared map. A map either has its own budget or shares
+//! `max_shared_state` with other maps.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -27,8 +28,9 @@ impl Replica {
         self.account(contents, |contents| contents.apply(write, room))
     }
 
-    /// Returns the size limit for a writer. Peers get a higher limit, because concurrent writers can exceed
-    /// the budget together and must still converge.
+    /// Returns the map size, in bytes, up to which writes from `writer` are accepted. The limit is higher for
+    /// writes from peers, because concurrent writers can exceed the budget together and their copies must
+    /// still converge.
     pub(super) fn limit(&self, writer: Writer) -> usize {
         match (writer, self.options.budget) {
             (Writer::ThisNode, _) => self.budget(),
@@ -51,7 +53,8 @@ impl Replica {
         }
     }
 
-    /// Runs `change`, and updates the pool's totals with the change in the map's size.
+    /// Runs `change`. If the map uses the shared `max_shared_state` budget, also updates the node-wide byte
+    /// and tombstone totals.
     pub(super) fn account<R>(&self, contents: &mut Contents, change: impl FnOnce(&mut Contents) -> R) -> R {
         let (bytes, tombstones) = (contents.map.size(), contents.map.tombstones());
         let result = change(contents);

@@ -14,19 +14,19 @@ pub(super) struct Contents {
     pub(super) map: LwwMap,
     pub(super) log: WriteLog,
     pub(super) history: History,
-    /// Increases with every change that must be saved to the file.
+    /// A counter that is incremented by every change that must be saved to the map's file.
     pub(super) revision: u64,
-    /// Increases with every change that readers can see.
+    /// A counter that is incremented by every change that is visible to readers.
     pub(super) visible_changes: u64,
     pub(super) phase: Phase,
-    /// Created when the application first subscribes.
+    /// The channel for change events. It is created when the application first subscribes.
     events: Option<broadcast::Sender<MapEvent<Key>>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Running,
-    /// Local writes are refused while the copy is being handed off.
+    /// The map is being handed off to another member, and local writes are rejected.
     Closing,
     Closed,
 }
@@ -63,7 +63,7 @@ impl Contents {
         Ok(applied)
     }
 
-    /// Drops all writes older than `before`, and refuses such writes in future.
+    /// Removes all writes with a timestamp earlier than `before`, and rejects such writes from then on.
     pub(super) fn expire(&mut self, before: u64) {
         let (events, visible_changes) = (&self.events, &mut self.visible_changes);
         self.map.expire_writes(before, |key| {
@@ -74,7 +74,7 @@ impl Contents {
         });
     }
 
-    /// Drops a provisional write.
+    /// Removes a write that was restored from an outdated file, without leaving a tombstone.
     pub(super) fn forget(&mut self, write: &Write) {
         self.map.forget(write.key());
         self.revision += 1;
@@ -88,8 +88,9 @@ impl Contents {
         self.history = history;
     }
 
-    /// Returns the current writes to the keys logged from position `from` onwards, and the position after the
-    /// batch. The batch is limited to `max_bytes`, but a single write may exceed that limit.
+    /// Returns the latest write for each key that was logged at or after position `from`, and the log
+    /// position at which the next batch starts. The batch holds at most `max_bytes`, unless it consists of a
+    /// single larger write.
     pub(super) fn batch(&self, from: u64, max_bytes: usize) -> (Vec<Write>, u64) {
         let (mut writes, mut bytes, mut end) = (Vec::new(), 0, from);
         for (after, key) in self.log.since(from) {

@@ -12,7 +12,8 @@ pub(super) struct FileState {
     /// The saved revision, and whether the copy was synced when it was saved.
     pub(super) saved: Cell<(u64, bool)>,
     pub(super) saved_at: Cell<Instant>,
-    /// When the saved copy was last synced, in microseconds since 1970.
+    /// The last time at which the copy in the file was known to be in sync with peers, in microseconds since
+    /// 1970.
     pub(super) last_sync: Cell<u64>,
     pub(super) last_error: RefCell<Option<String>>,
 }

@@ -1,5 +1,5 @@
-//! Waits until other copies have this node's writes, either for a flush or for the handoff before a close or
-//! a leave.
+//! Waits until other members have received this node's writes to a shared map. Used for explicit flushes, and
+//! for the handoff before the map is closed or the node leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,30 +16,35 @@ use crate::metrics::DropReason;
 use crate::public_types::{FlushReport, MissingReason};
 use crate::runtime::{LogLine, after, log, now};
 
-/// The number of holders that are asked concurrently to take over a map, because a holder may be
-/// unresponsive.
+/// Maximum number of members that are asked concurrently to take over a map. Several are asked because some
+/// may be unresponsive.
 const MAX_HANDOFF_CANDIDATES: usize = 3;
 
-/// The delay before a holder is asked again.
+/// The delay before a handoff request is retried after it has timed out.
 const HANDOFF_RETRY_BACKOFF: Duration = Duration::from_millis(200);
 
-/// The interval between searches for a successor that runs version 0.1.2.
+/// How often a leaving node queries all members for one that can take over the map. Polling is needed because
+/// members that run version 0.1.2 do not announce their maps.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the remaining holders have to confirm the last writes, once one holder has taken over the map.
+/// How long to wait for the other replicas to acknowledge the last writes, after one replica has taken over
+/// the map.
 const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The reason for a handoff, which determines how long to wait for a holder to take over the map.
+/// The reason why a map is being handed off. The reason determines how long this node waits for another
+/// member to take over the map.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// The node is leaving. During a deploy, a successor may be about to open the map.
+    /// The node is leaving the cluster. It waits for another member to open the map, because a replacement
+    /// node may be starting during a deploy.
     Leave,
     /// The application is closing the map.
     Close,
 }
 
 impl Replication {
-    /// Waits until every reachable holder and the file have the writes that this node has made so far.
+    /// Waits until all of this node's writes so far have been acknowledged by every reachable replica and
+    /// saved to the map's file, or until `deadline`.
     pub(super) async fn flush(&self, deadline: Instant) -> FlushReport {
         let (_flushing, start) = (self.flushes.clone(), now());
         let (position, revision) = {
@@ -52,7 +57,8 @@ impl Replication {
         };
         let is_confirmed = self.holders.borrow().all.values().all(|holder| holder.confirmed >= position);
         if !is_confirmed || self.file.get().is_some() {
-            // A turn starts the attempts that are due, so earlier failures count only after the next turn.
+            // Wait for at least one turn, so that failed requests can be retried before their failure is
+            // reported.
             self.replica.schedule();
             while timeout_at(deadline.into(), self.progress.notified()).await.is_ok() && !is_settled() {}
         }
@@ -72,8 +78,9 @@ impl Replication {
         report
     }
 
-    /// Flushes the map, and waits until a remaining holder has the whole copy. Returns the report, and true
-    /// if dropping this node's copy would lose entries. Local writes must already be refused.
+    /// Flushes the map, and waits until a member that is staying in the cluster has all of this node's
+    /// entries. Returns the flush report, and a flag that is true if dropping this node's copy would lose
+    /// entries. The caller must already have disabled local writes.
     pub(super) async fn hand_over(&self, within: Duration, ending: Ending) -> (FlushReport, bool) {
         let (deadline, flushing) = (after(within), self.flushes.clone());
         self.retry_now();
@@ -119,7 +126,8 @@ impl Replication {
         self.replica.schedule();
     }
 
-    /// Returns true once a remaining holder has confirmed the whole copy, or false if no holder can.
+    /// Asks the members that have the map open to take it over. Returns true once a member that is not
+    /// leaving has all of this node's entries, or false if no member can take them.
     async fn find_successor(&self, ending: Ending) -> bool {
         let (mut requests, mut asking) = (FuturesUnordered::new(), BTreeSet::new());
         // Asking a holder that is leaving or has refused would give the same answer again.
@@ -146,7 +154,7 @@ impl Replication {
                     self.ask_all_members();
                     next_search = (!self.node.all_have_version_4()).then(|| after(SEARCH_INTERVAL));
                 }
-                // A map with only tombstones is not worth waiting for a successor.
+                // If the map contains only tombstones, do not wait for another member to open it.
                 if !self.has_unasked_members() && self.replica.read(|map| map.is_empty()) {
                     return false;
                 }
@@ -176,7 +184,7 @@ impl Replication {
 }
 
 impl Holder {
-    /// Returns true if a flush of the writes before `position` does not need to wait for this holder.
+    /// Returns true if a flush of the writes before log position `position` can stop waiting for this peer.
     fn is_settled(&self, position: u64) -> bool {
         let has_refused = self.failure.is_some() && self.pushed >= position && !self.confirm.is_running();
         // Otherwise one stalled holder would make every flush last until its deadline.

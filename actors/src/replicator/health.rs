@@ -12,11 +12,12 @@ use crate::metrics::DropReason;
 use crate::runtime::{LogLine, Subject, log, logs};
 use crate::supervisor::lock;
 
-/// A copy is reported after it has differed for this long.
+/// How long a peer's copy of the map must differ from this node's copy before a warning is logged.
 const MAX_DIFFERENCE: Duration = Duration::from_secs(60);
 
 impl Replication {
-    /// Updates the metrics, and warns about a nearly full map and about copies that stay different.
+    /// Updates the map's metrics. Logs a warning if the map is nearly full, or if a peer's copy has differed
+    /// for too long.
     pub(super) fn report(&self, turn: &mut Turn) {
         let (name, holders) = (&*self.replica.name, self.holders.borrow());
         let (used, budget) = (self.replica.budget_used(&self.replica.contents()), self.replica.budget());

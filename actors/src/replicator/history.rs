@@ -1,24 +1,28 @@
-//! Decides which of two copies has the more complete record of removals, after a restore from an old file.
+//! Prevents removed entries from reappearing when a map is restored from an old file.
 //!
-//! A file that is older than the tombstone retention may contain entries that have since been removed, and
-//! whose tombstones have expired. Such entries are *provisional*. They stay provisional in every copy that
-//! receives them, until a fresher copy confirms or drops them.
+//! A file that is older than the tombstone retention period may contain entries that peers have since
+//! removed, and whose tombstones have expired. Entries from such a file are therefore marked as
+//! *provisional*. They stay provisional in every copy that receives them, until they are compared with a more
+//! recent copy and either kept or dropped.
 
 use serde::{Deserialize, Serialize};
 
-/// The lineage of a copy. Times are microseconds since 1970.
+/// Describes the periods for which a copy of a map has seen all removals. Times are microseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History {
-    /// When the oldest ancestor of this copy was created. The copy has no record of earlier removals.
+    /// The creation time of the oldest copy from which this copy has received its entries. This copy has no
+    /// record of removals before that time.
     pub(super) origin: u64,
     pub(super) gap: Option<Gap>,
 }
 
-/// A period, longer than the tombstone retention, in which a copy has missed all writes.
+/// A period during which a copy of a map was offline and missed all writes. Only periods longer than the
+/// tombstone retention are recorded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Gap {
     pub(super) last_sync: u64,
-    /// Writes before this time are provisional.
+    /// Writes older than this time are provisional, because peers may have removed their keys while this copy
+    /// was offline.
     pub(super) provisional_before: u64,
 }
 
@@ -33,7 +37,8 @@ impl History {
         }
     }
 
-    /// If the other copy is fresher, returns the time before which this copy's writes need its confirmation.
+    /// Checks whether `other` has seen removals that this copy has missed. If so, returns a cutoff time:
+    /// writes older than the cutoff may be kept only if the other copy also has their keys.
     pub(super) fn yields_to(&self, other: &Self, retention: u64) -> Option<u64> {
         let gap = self.gap?;
         // A copy that started empty during the gap never had the entries, so their absence proves nothing.
@@ -43,8 +48,8 @@ impl History {
         (has_seen_entries && has_seen_removals).then_some(gap.provisional_before)
     }
 
-    /// Clears the gap one retention period after the restore. A copy that has been absent for that long is
-    /// not fresher.
+    /// Clears the record of the offline period once a full tombstone retention period has passed since the
+    /// restore. A peer that has been unreachable for that long would not have more recent data either.
     pub(super) fn end_gap(&mut self, now: u64, retention: u64) {
         self.gap.take_if(|gap| now > gap.provisional_before.saturating_add(retention.saturating_mul(2)));
     }

@@ -1,4 +1,5 @@
-//! Tracks the other members that have a map open, and which of this node's writes each holder has received.
+//! Tracks the *holders* of a map, which are the other members that have it open, and which of this node's
+//! writes each of them has received.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -13,14 +14,16 @@ use crate::public_types::MissingReason;
 use crate::runtime::now;
 use crate::supervisor::lock;
 
-/// Maximum number of holders to which writes are pushed over links. Above this number, writes are broadcast,
-/// because a link from every writer to every holder would need too many connections.
+/// Maximum number of peers to which a map's writes are sent directly. If more peers have the map open, writes
+/// are broadcast instead, because linking every writer to every replica would need too many connections.
 pub(super) const MAX_DIRECT: usize = 32;
 
-/// How long a holder is remembered while it is not yet a member in this node's view.
+/// How long to keep tracking a peer that has the map open but has not yet appeared in this node's member
+/// list.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The number of holders may exceed the number of members by at most this amount.
+/// Maximum number of peers that are tracked for a map in addition to the number of live members. This bounds
+/// the memory used for peers that are not in the member list.
 const MAX_UNKNOWN: usize = 1024;
 
 /// Maximum number of cached type comparisons.
@@ -31,42 +34,43 @@ pub(super) struct Holders {
     pub(super) all: BTreeMap<NodeId, Holder>,
     /// Fingerprints of other nodes' types, and whether they are compatible.
     compared: VecDeque<(u32, bool)>,
-    /// The revision of the view that `presence` reflects.
+    /// The revision of the membership view from which each peer's `presence` was last computed.
     view_rev: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Presence {
-    /// Not yet a member in this node's view. The holder is forgotten at this time.
+    /// The peer is not yet in this node's member list. It is forgotten unless it appears by the given time.
     Expected(Instant),
     Reachable,
     Unreachable,
 }
 
-/// The replication state of one holder. Positions refer to this node's write log.
+/// The replication state of one peer that has the map open. Positions refer to this node's write log.
 pub(super) struct Holder {
     pub(super) presence: Presence,
-    /// Whether the holder runs version 0.1.2.
+    /// Whether the peer runs version 0.1.2.
     pub(super) is_legacy: bool,
     pub(super) has_other_types: bool,
-    /// `None` until the holder has described its copy.
+    /// Whether the peer's copy has a TTL, or `None` if the peer has not sent its `Profile` yet.
     pub(super) has_ttl: Option<bool>,
     pub(super) max_message: usize,
     opening: Option<u64>,
-    /// The next push starts here.
+    /// The log position of the first write that has not yet been sent to the peer.
     pub(super) pushed: u64,
-    /// The holder has every write before this position.
+    /// The peer has acknowledged every write before this log position.
     pub(super) confirmed: u64,
-    /// Some writes before this position were skipped or refused. The holder can obtain them only by pulling.
+    /// Some writes before this log position were never sent to the peer, or were rejected by it. The peer can
+    /// obtain them only by pulling from this node.
     pub(super) gap_end: u64,
-    /// Why the last push or confirmation failed.
+    /// Why the last attempt to replicate writes to the peer failed.
     pub(super) failure: Option<MissingReason>,
-    /// When the holder began failing to accept this node's writes. `pulls_fail_since` is the equivalent for
-    /// pulls.
+    /// The time since which the peer has failed to accept this node's writes. Similarly, `pulls_fail_since`
+    /// is the time since which fetching the peer's writes has failed.
     pub(super) lacks_writes_since: Option<Instant>,
     pub(super) pulls_fail_since: Option<Instant>,
-    /// When the holder last dropped pushed writes as expired. A pull omits expired writes, so it would not
-    /// reveal the drop.
+    /// The last time that the peer discarded writes from this node because they had already expired there.
+    /// This is recorded separately because pulls ignore expired writes, and so cannot detect the loss.
     pub(super) dropped_expired_at: Option<Instant>,
     pub(super) is_pull_due: bool,
     pub(super) push: Job,
@@ -105,7 +109,8 @@ impl Holder {
         self.opening
     }
 
-    /// Resets the state if the holder has closed and reopened the map.
+    /// Records `opening`, the id of the peer's copy of the map. A changed id means that the peer has closed
+    /// and reopened the map, so its replication state is reset.
     pub(super) fn set_opening(&mut self, opening: u64, log_end: u64) {
         if self.opening.is_some_and(|known| known != opening) {
             *self = Self { presence: self.presence, ..Self::new(log_end) };
@@ -113,7 +118,8 @@ impl Holder {
         self.opening = Some(opening);
     }
 
-    /// Stops trying to push the writes before `position`.
+    /// Stops sending the peer the writes before log position `position`. The peer must pull those writes
+    /// instead.
     pub(super) fn skip_to(&mut self, position: u64) {
         if self.pushed < position {
             (self.pushed, self.gap_end) = (position, position);
@@ -124,7 +130,7 @@ impl Holder {
         self.confirmed < self.gap_end
     }
 
-    /// Records that the holder has every write before `position`.
+    /// Records that the peer has every write before log position `position`.
     pub(super) fn confirm_up_to(&mut self, position: u64) {
         self.confirmed = self.confirmed.max(position);
         self.pushed = self.pushed.max(position);
@@ -141,7 +147,8 @@ impl Holder {
 }
 
 impl Holders {
-    /// Returns the holder, and adds it if it is new. Returns `None` for this node, and for members that are gone.
+    /// Returns the replication state of peer `id`, creating it if necessary. Returns `None` if `id` is this
+    /// node, has left or is dead, or cannot be tracked.
     pub(super) fn learn(&mut self, node: &NodeShared, id: &NodeId, log_end: u64) -> Option<&mut Holder> {
         if !self.all.contains_key(id) {
             let view = node.view();
@@ -160,7 +167,8 @@ impl Holders {
         self.all.get_mut(id)
     }
 
-    /// Updates each holder's presence, and removes holders that are gone.
+    /// Updates the reachability of each tracked peer from the membership view, and removes peers that have
+    /// left or are dead.
     pub(super) fn follow_view(&mut self, node: &NodeShared, turn: &mut Turn) {
         if self.view_rev != Some(node.view.borrow().rev()) {
             let view = node.view();
@@ -177,12 +185,13 @@ impl Holders {
         self.all.len() > MAX_DIRECT
     }
 
-    /// Returns true on about `count` of the holders, so that they do not all react to the same event.
+    /// Decides at random whether this node should react to an event. About `count` of the nodes that have the
+    /// map open get `true`, so that they do not all react at once.
     pub(super) fn is_one_of(&self, count: usize, node: &NodeShared) -> bool {
         self.all.len() <= count || lock(&node.shared_rng).random_range(0..self.all.len()) < count
     }
 
-    /// Returns a random reachable holder that satisfies `is_wanted`.
+    /// Returns a random reachable peer that has the map open and satisfies `is_wanted`.
     pub(super) fn pick(&self, node: &NodeShared, is_wanted: impl Fn(&NodeId) -> bool) -> Option<NodeId> {
         let reachable = self.all.iter().filter(|(_, holder)| holder.presence == Presence::Reachable);
         reachable.map(|(id, _)| id).filter(|id| is_wanted(id)).choose(&mut *lock(&node.shared_rng)).cloned()
@@ -202,7 +211,8 @@ impl Holders {
     }
 }
 
-/// Returns false if the holder has left, is dead, or was replaced by another instance.
+/// Updates `holder.presence` from the membership view. Returns false if the peer has left, is dead, or was
+/// replaced by a restarted instance.
 fn update_presence(node: &NodeShared, view: &View, id: &NodeId, holder: &mut Holder) -> bool {
     match view.get(id.name()).filter(|member| member.id == *id) {
         Some(member) if member.state.is_present() => {

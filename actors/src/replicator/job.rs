@@ -7,7 +7,8 @@ use crate::runtime::now;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The time of one turn, and the earliest time at which another turn is needed.
+/// The context of one scheduling pass: the current time, and the earliest time at which another pass is
+/// needed.
 pub(super) struct Turn {
     pub(super) now: Instant,
     pub(super) next: Option<Instant>,
@@ -18,7 +19,8 @@ impl Turn {
         Self { now: now(), next: None }
     }
 
-    /// Returns true if `time` has been reached. Otherwise requests a turn at that time.
+    /// Returns true if `time` is not in the future. Otherwise requests another scheduling pass at `time`, and
+    /// returns false.
     pub(super) fn has_reached(&mut self, time: Instant) -> bool {
         if time > self.now {
             self.next = Some(self.next.map_or(time, |next| next.min(time)));
@@ -27,8 +29,8 @@ impl Turn {
     }
 }
 
-/// The retry state of one kind of work. An attempt counts as failed until it reports success, so a task that
-/// panics is retried too.
+/// The retry state of one background operation. Every attempt is assumed to have failed unless it reports
+/// success, so a task that panics is also retried.
 #[derive(Default)]
 pub(super) struct Job {
     attempt: Weak<()>,
@@ -36,7 +38,7 @@ pub(super) struct Job {
     not_before: Option<Instant>,
 }
 
-/// Marks a job as running until it is dropped.
+/// A guard that keeps a `Job` in the running state for as long as the guard exists.
 pub(super) struct Attempt(#[expect(dead_code, reason = "the job watches the reference count")] Rc<()>);
 
 impl Job {

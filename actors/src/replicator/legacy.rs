@@ -1,4 +1,5 @@
-//! The messages of version 0.1.2, which has neither holders nor TTLs. Their layout must not change.
+//! The replication messages of version 0.1.2, which does not track the members that have a map open and does
+//! not support TTLs. The layout of these messages must not change.
 
 use actix::Message;
 use memberlist_protocol::sync::lww_map::{Digest, Page, Write};
@@ -6,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::public_types::peer_message::{Lane, PeerMessage};
 
-/// A broadcast of one node's writes. It is also used for maps with many holders.
+/// A broadcast of one node's writes to shared maps. Besides reaching nodes that run version 0.1.2, it is used
+/// for maps that many members have open.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 pub(crate) struct Changes(pub(super) Vec<MapChanges>);
@@ -23,7 +25,7 @@ pub(super) struct MapChanges {
     pub(super) writes: Vec<Write>,
 }
 
-/// Requests one page of the writes that differ.
+/// Requests one page of the writes in which the responder's copy of a map differs from the requester's copy.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Pulled")]
 pub(crate) struct Pull {
@@ -49,8 +51,8 @@ pub(crate) enum Pulled {
     OtherTypes(u32, String),
 }
 
-/// Asks a member to pull each named map whose checksum differs. The response lists the maps for which the
-/// member then has all writes.
+/// Asks a member to take over the sender's maps, given as names with checksums. The member pulls each map
+/// whose checksum differs from its own, and responds with the names of the maps that it then has in full.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Vec<String>")]
 pub(crate) struct HandOver(pub(super) Vec<(String, u64)>);

@@ -10,7 +10,9 @@ use crate::runtime::store::StorePlace;
 
 const MIN_TTL: Duration = Duration::from_millis(1);
 
-/// Enough for the smallest entries that fill the default `max_shared_state`, so that adding options never lowers a limit.
+/// The default memory budget of a map, in bytes. It is large enough for any map that fits into the default
+/// `max_shared_state`, even with the smallest possible entries, so opening a map with options never reduces
+/// its capacity.
 const DEFAULT_MAX_BYTES: usize = 80 << 20;
 
 /// Options for [`Cluster::shared_map_with`](crate::Cluster::shared_map_with), and for sets, cells and counters. They
@@ -36,7 +38,8 @@ pub struct MapOptions {
 pub(super) enum Budget {
     /// The map has its own memory limit, in bytes.
     Own(usize),
-    /// The map shares `max_shared_state` with other maps, and counts the bytes of its keys and values.
+    /// The map shares the `max_shared_state` limit with other maps. Its size is measured as the bytes of its
+    /// keys and values.
     Pooled,
 }
 
@@ -95,14 +98,15 @@ impl MapOptions {
         Self { file: Some(File::Memory(store)), ..self }
     }
 
-    /// Opens the map even if its holders have incompatible types. This node then does not receive their
-    /// entries, which are lost when the last of those holders stops.
+    /// Opens the map even if other members have it open with incompatible key or value types. This node then
+    /// does not receive their entries, which are lost when the last of those members stops.
     pub fn allow_other_types(self) -> Self {
         Self { allows_other_types: true, ..self }
     }
 
-    /// Accepts writes from clocks that are far ahead, instead of deferring them. The services crate uses this
-    /// for values that it merges by content, and that must be visible to a node whose clock is behind.
+    /// Accepts writes whose timestamps are far in the future, instead of deferring them. The services crate
+    /// uses this option for values that it merges by content, because those values must be visible even on a
+    /// node whose clock is behind.
     #[doc(hidden)]
     pub fn accept_future_writes(self) -> Self {
         Self { accepts_future_writes: true, ..self }

@@ -25,8 +25,9 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(100);
 
 const MAX_SAVE_BACKOFF: Duration = Duration::from_secs(2);
 
-/// An unchanged map is saved too, because the file records its last sync. The interval is an eighth of the tombstone
-/// retention, within these limits.
+/// The lower bound of the interval at which an unchanged map is saved. Such saves keep the sync time in the
+/// file current. The interval is one eighth of the tombstone retention, clamped between this value and
+/// `MAX_REFRESH_INTERVAL`.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -78,7 +79,8 @@ impl Replication {
                     .into(),
             );
         }
-        // An empty file may have been left by a release that failed to open the map and was rolled back.
+        // Ignore the types of a file without entries. It may have been left by an application release that
+        // failed to open the map and was rolled back.
         if let Some(why) = replica.mismatch(&file.types).filter(|_| !file.writes.is_empty()) {
             return Err(format!("it has incompatible types: {why}"));
         }

@@ -1,5 +1,5 @@
-//! Fetches the writes that another holder has and this copy lacks. Initial sync, repair and handoff all use
-//! pulls.
+//! Fetches the writes that a peer has and that this node's copy of a map lacks. This operation, called a
+//! pull, is used for the initial sync, for repair and for handoff.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use crate::runtime::{LogLine, after, log, logs, now};
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 const PAGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long failed requests are logged only at debug level, because the holder may simply have crashed.
+/// How long pulls from a peer must keep failing before a warning is logged. Earlier failures are logged at
+/// debug level, because the peer may simply have crashed.
 const FAILURE_WARNING_DELAY: Duration = Duration::from_secs(20);
 
 const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
@@ -28,7 +29,8 @@ const MAX_PULL_BACKOFF: Duration = Duration::from_secs(30);
 impl Replication {
     pub(super) fn plan_pulls(self: &Rc<Self>, turn: &mut Turn) {
         let (mut holders, interval) = (self.holders.borrow_mut(), self.node.config.push_pull_interval);
-        // If few members are holders, the partner of a push/pull is rarely a holder.
+        // Pull from a random holder periodically. The regular push/pull is not enough, because it rarely
+        // picks a holder if few members have the map open.
         if !interval.is_zero() && !holders.all.is_empty() && turn.has_reached(self.next_repair.get()) {
             self.next_repair.set(after(interval));
             turn.has_reached(self.next_repair.get());
@@ -180,8 +182,8 @@ impl Replication {
         Ok(true)
     }
 
-    /// Acquires a transfer permit. The first transfer runs alone, so that the same entries are not fetched
-    /// several times.
+    /// Acquires permission to fetch entries from a peer. During the initial sync, only one transfer runs at a
+    /// time, so that the same entries are not fetched from several peers.
     async fn acquire_permits(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         let is_first = || !self.replica.is_open() && !self.replica.sync_state().is_synced();
         let mut permits = self.pulls.acquire_many(if is_first() { MAX_PULLS } else { 1 }).await.ok()?;
@@ -191,7 +193,8 @@ impl Replication {
         Some(permits)
     }
 
-    /// Returns true if the peer's clock agrees with this node's clock. `sent` is the time of the request.
+    /// Returns whether the peer's clock is within tolerance of this node's clock. If it is not and either
+    /// copy has a TTL, returns an error instead. `sent` is the local time at which the request was sent.
     fn check_clock(&self, from: &NodeId, peer: &Profile, sent: u64) -> Result<bool, PullError> {
         let (ahead, behind) =
             (peer.clock.saturating_sub(self.replica.now()), sent.saturating_sub(peer.clock));
@@ -207,7 +210,8 @@ impl Replication {
         if ttl.is_some() { Err(PullError::Refused(MissingReason::Expired)) } else { Ok(false) }
     }
 
-    /// Records that this copy has every write of a peer with the history `peer`.
+    /// Updates this copy's history and sync state after all of a peer's writes have been fetched. `peer` is
+    /// the history of that peer's copy.
     fn finish_pull(&self, peer: History, has_yielded: bool, is_filled: bool) {
         self.replica.update(|contents, _| {
             let own = contents.history;

@@ -1,5 +1,5 @@
-//! Sends this node's writes to each holder over its link. Each holder has its own position in the write log,
-//! so a slow holder does not delay other holders.
+//! Sends this node's writes directly to each peer that has the map open. Each peer has its own position in
+//! the write log, so a slow peer does not delay the others.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -18,16 +18,19 @@ use crate::runtime::{LogLine, log, logs, now};
 const PUSH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PUSH_BACKOFF: Duration = Duration::from_secs(2);
 
-/// The timeout is long because the holder may have to pull a large map first.
+/// The timeout of a `Confirm` request. It is long because the peer may have to pull a large map before it
+/// responds.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The backoff is long because each attempt makes the holder compare the whole map.
+/// The maximum delay between retries of a `Confirm` request. It is long because each request makes the peer
+/// compare the whole map.
 const MAX_CONFIRM_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The number of broadcast writes that stay in the log, so that a flush can push them instead of causing a pull.
+/// The number of writes that are kept in the log after they have been broadcast. A flush can then resend
+/// these writes directly, instead of making each peer compare the whole map.
 const KEPT_FOR_FLUSH: u64 = 256;
 
-/// An encoded [`Push`], which holders at the same position share.
+/// An encoded [`Push`] request. It is reused for all peers that are at the same position in the write log.
 struct Batch {
     from: u64,
     max_bytes: usize,
@@ -158,7 +161,7 @@ impl Replication {
         holder.push.reset_backoff();
     }
 
-    /// Asks a holder to pull this node's whole copy, and records the result.
+    /// Asks a peer to fetch every write that it lacks from this node's copy, and records the result.
     pub(super) async fn confirm(&self, id: &NodeId) -> Receipt {
         let log_end = self.log_end();
         let Some((is_legacy, opening)) = self.holder(id).map(|holder| (holder.is_legacy, holder.opening()))

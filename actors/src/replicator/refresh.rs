@@ -1,4 +1,5 @@
-//! Pulls from every reachable holder on request. A node does this before it takes over a scheduled job.
+//! Refreshes a map on demand, by fetching missing writes from every reachable member that has the map open. A
+//! node does this before it takes over a scheduled job.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -13,8 +14,8 @@ use super::transfer::PullError;
 use crate::public_types::{FlushReport, MissingReason};
 
 impl Replication {
-    /// Pulls from all reachable holders, and from members that may be holders. The report lists a holder as
-    /// confirmed if this copy has all of its writes.
+    /// Fetches missing writes from all reachable members that have, or may have, the map open. The report
+    /// lists a member as confirmed if this node then has all of that member's writes.
     pub(super) async fn refresh(&self, deadline: Instant) -> FlushReport {
         let mut sources: BTreeMap<NodeId, Result<(), MissingReason>> = BTreeMap::new();
         let mut report = FlushReport::empty(self.replica.sync_state());

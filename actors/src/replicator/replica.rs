@@ -23,38 +23,42 @@ use crate::public_types::{MapEvent, ShareError, Stopped, SyncState};
 use crate::runtime::{Follower, Latest, LogLine, log};
 use crate::supervisor::lock;
 
-/// A timestamp that is further ahead than this, in microseconds, indicates a wrong clock.
+/// Maximum tolerated difference between two nodes' clocks, in microseconds. A timestamp further in the future
+/// indicates a wrong clock.
 pub(super) const MAX_CLOCK_SKEW: u64 = 3600 * 1_000_000;
 
-/// Clocks may differ by this many microseconds even if the TTL is shorter.
+/// The clock difference between nodes that is always tolerated, even if the map's TTL is shorter, in
+/// microseconds.
 pub(super) const MIN_CLOCK_TOLERANCE: u64 = 1_000_000;
 
-/// The first `KEY_SAMPLE` inserted keys are all checked. After that, one key in `KEY_SAMPLE` is checked.
+/// The sampling rate for checking the encoding of inserted keys. The first `KEY_SAMPLE` keys are all checked,
+/// and after that one in every `KEY_SAMPLE`.
 const KEY_SAMPLE: usize = 64;
 
-/// The state that all copies on one node share.
+/// The state that is shared by all maps that are open on one node.
 pub(super) struct Common {
     pub(super) node: Arc<NodeShared>,
     pub(super) clock: Arc<dyn Network>,
     /// The bytes and tombstones of the maps that share `max_shared_state`.
     pub(super) pooled_bytes: AtomicUsize,
     pub(super) pooled_tombstones: AtomicUsize,
-    /// The number of leaves in progress.
+    /// The number of in-progress calls to leave the cluster. Local writes are rejected while this is not
+    /// zero.
     pub(super) leaves: AtomicUsize,
     /// Whether a graceful shutdown has begun.
     pub(super) is_shutting_down: AtomicBool,
 }
 
-/// The status of a copy, which map handles wait on.
+/// The lifecycle and sync status of this node's copy of a map. Map handles wait for changes to this status.
 pub(crate) struct Status {
-    /// The result of opening, once it is known.
+    /// The result of opening the map, or `None` while the map is still being opened.
     pub(crate) opened: Option<Result<(), ShareError>>,
     pub(crate) sync_state: SyncState,
     pub(crate) is_closed: bool,
 }
 
 pub(crate) struct Replica {
-    /// An id that is unique within the node, even if the same name is closed and reopened.
+    /// The id of this copy within the node. A map that is closed and reopened gets a new id.
     pub(super) number: u64,
     pub(crate) name: Name,
     pub(crate) options: MapOptions,
@@ -178,7 +182,8 @@ impl Replica {
         self.contents.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Expires old writes, runs a change with the current time, and then wakes watchers and Replicator if necessary.
+    /// Removes expired writes and then calls `change` with the contents and the current time. If anything
+    /// changed, notifies watchers and Replicator.
     pub(super) fn update<R>(&self, change: impl FnOnce(&mut Contents, u64) -> R) -> R {
         let now = self.now();
         let mut contents = self.contents.write().unwrap_or_else(PoisonError::into_inner);
@@ -199,8 +204,9 @@ impl Replica {
 
     fn expire(&self, contents: &mut Contents, now: u64) {
         let expired_before = self.ttl().map_or(0, |ttl| now.saturating_sub(ttl));
-        // Otherwise, after a wrong clock is corrected, this copy would refuse valid writes until the clock
-        // catches up. The clock is read again, because this thread may have waited for the lock.
+        // Lower the expiry cutoff if the clock was set back. Otherwise this copy would reject valid writes
+        // until the clock caught up. The clock is read again, because this thread may have waited for the
+        // lock.
         let is_ahead_of = |now: u64| contents.map.expired_before().saturating_sub(now) > MIN_CLOCK_TOLERANCE;
         if is_ahead_of(now) && is_ahead_of(self.now()) {
             contents.map.reset_expired_before(expired_before);
@@ -230,7 +236,7 @@ impl Replica {
         self.status.modify(|status| (status.is_closed, status.sync_state) = (true, SyncState::Unsynced));
     }
 
-    /// Schedules a Replicator turn for this map.
+    /// Asks Replicator to process this map, unless such a request is already pending.
     pub(super) fn schedule(&self) {
         if !self.is_scheduled.swap(true, SeqCst) {
             // This fails only if the node has stopped.
@@ -239,7 +245,8 @@ impl Replica {
         }
     }
 
-    /// Marks the start of a turn. Any later change schedules another turn.
+    /// Records that Replicator has started to process this map, so that any later change schedules the map
+    /// again.
     pub(super) fn begin_turn(&self) {
         self.is_scheduled.store(false, SeqCst);
     }

@@ -56,8 +56,8 @@ impl Replicas {
         Self { common: Arc::new(common), by_name: Mutex::default() }
     }
 
-    /// Opens the named copy, or returns it if it is already open. If `options` is `None`, an open copy's
-    /// options are not checked.
+    /// Opens the named map, or returns the existing copy if the map is already open. If `options` is `Some`,
+    /// an existing copy must have the same options.
     pub(crate) async fn open(
         &self,
         name: &str,
@@ -127,7 +127,7 @@ impl Replicas {
         self.all().iter().for_each(|replica| replica.schedule());
     }
 
-    /// Frees a copy and its name.
+    /// Closes this node's copy of a map and frees its memory, so that the name can be opened again.
     pub(super) fn remove(&self, replica: &Replica) {
         lock(&self.by_name).retain(|_, known| known.number != replica.number);
         replica.free();
@@ -138,7 +138,8 @@ impl Replicas {
         self.all().iter().map(|replica| (replica.name.clone(), replica.metrics())).collect()
     }
 
-    /// Refuses further writes, and hands off all maps. Returns the names of the maps that are lost.
+    /// Disables local writes, and hands off all maps to other members. Returns a guard that keeps writes
+    /// disabled, and the names of the maps whose entries will be lost.
     pub(crate) async fn hand_over(&self, within: Duration) -> (WritesRefused<'_>, Vec<String>) {
         self.common.leaves.fetch_add(1, SeqCst);
         let (refused, all) = (WritesRefused(&self.common), self.all());

@@ -1,5 +1,5 @@
-//! The replication of one map. Each turn compares the current state with the desired state, and starts any
-//! missing tasks.
+//! Drives the replication of one map. Each scheduling pass compares the current state with the desired state,
+//! and starts any tasks that are needed.
 
 use std::cell::{Cell, OnceCell, RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -29,15 +29,16 @@ pub(super) const MAX_PULLS: u32 = 3;
 /// two.
 const MAX_PAGE_BYTES: usize = 256 << 10;
 
-/// The minimum interval between turns that only expire entries. Reads never return expired entries,
+/// The minimum interval between background sweeps for expired entries. Reads never return expired entries,
 /// regardless of this interval.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The maximum delay of the expiry timer, so that the timer adapts when the clock is stepped.
+/// The maximum time between checks for expired entries. The limit ensures that a jump of the system clock is
+/// noticed.
 const MAX_EXPIRY_WAIT: Duration = Duration::from_secs(60);
 
-/// With many holders, the minimum interval between turns grows by this much per holder, because each turn
-/// visits every holder.
+/// Throttles the scheduling passes of a map that many peers have open, because each pass visits every peer.
+/// The minimum interval between passes is this duration multiplied by the number of peers.
 const TURN_INTERVAL_PER_HOLDER: Duration = Duration::from_micros(20);
 
 /// The parts of the node that Replicator uses.
@@ -55,39 +56,39 @@ pub(super) struct Replication {
     pub(super) replica: Arc<Replica>,
     pub(super) holders: RefCell<Holders>,
     pub(super) search: RefCell<Search>,
-    /// Set once the file has been read.
+    /// The state of the map's file. It is set once the file has been read.
     pub(super) file: OnceCell<FileState>,
     /// Limits concurrent pulls.
     pub(super) pulls: Semaphore,
-    /// When the copy is next compared with a random holder. A push/pull with a holder postpones the
-    /// comparison.
+    /// The time of the next anti-entropy comparison with a random peer that has the map open. A push/pull
+    /// with such a peer postpones the comparison.
     pub(super) next_repair: Cell<Instant>,
-    /// The position in the log up to which writes have been broadcast, or need no broadcast.
+    /// The write log position before which every write either has been broadcast or needs no broadcast.
     pub(super) broadcast: Cell<u64>,
-    /// Writes before this position are pushed to every holder over its link, because their broadcast failed.
+    /// Writes before this log position must be sent directly to each peer, because broadcasting them failed.
     pub(super) send_directly_before: Cell<u64>,
     /// Counts the flushes in progress. Each flush holds a clone.
     pub(super) flushes: Rc<()>,
-    /// Notified after each turn.
+    /// Notified each time that Replicator has processed this map.
     pub(super) progress: Notify,
     last_turn: Cell<Option<Instant>>,
     pub(super) is_nearly_full: Cell<bool>,
 }
 
-/// The state of the search for holders.
+/// The state of the search for other members that have the map open.
 #[derive(Default)]
 pub(super) struct Search {
     pub(super) job: Job,
     pub(super) searches: u32,
-    /// When `open` began to wait for the entries.
+    /// The time at which opening the map began to wait for entries from peers.
     pub(super) began: Option<Instant>,
-    /// Members that may hold the map and have not responded yet. A member that runs version 0.1.2 is queried
-    /// repeatedly until the given time.
+    /// Members that may have the map open and have not responded yet. A member that runs version 0.1.2 is
+    /// queried repeatedly until the time stored with it.
     pub(super) unasked: BTreeMap<NodeId, Instant>,
     pub(super) greetings: Job,
 }
 
-/// A guard that schedules a turn when a task finishes or panics.
+/// A guard that makes Replicator process the map again when a task finishes or panics.
 struct RunningTask {
     replica: Arc<Replica>,
     _attempt: Attempt,
@@ -142,7 +143,7 @@ impl Replication {
         self.progress.notify_waiters();
     }
 
-    /// Returns false while the file is being read. Until then the copy takes no part in replication.
+    /// Returns true if the map has no file, or if its file has been read. A map is not replicated until then.
     pub(super) fn is_loaded(&self) -> bool {
         self.replica.options.file.is_none() || self.file.get().is_some()
     }
@@ -151,7 +152,7 @@ impl Replication {
         Rc::strong_count(&self.flushes) > 1
     }
 
-    /// Runs one attempt of a job, until the attempt finishes or the map is closed.
+    /// Spawns `task` as one attempt of a retried operation. The task is cancelled if the map is closed.
     pub(super) fn spawn(self: &Rc<Self>, attempt: Attempt, task: impl AsyncFnOnce(&Self) + 'static) {
         let (this, running) =
             (self.clone(), RunningTask { replica: self.replica.clone(), _attempt: attempt });
@@ -174,7 +175,7 @@ impl Replication {
         RefMut::filter_map(self.holders.borrow_mut(), |holders| holders.all.get_mut(id)).ok()
     }
 
-    /// Returns the holder, and adds it if it is new.
+    /// Returns the replication state of peer `id`, and starts tracking the peer if it is new.
     pub(super) fn learn(&self, id: &NodeId) -> Option<RefMut<'_, Holder>> {
         if let Some(known) = self.holder(id) {
             return Some(known);
@@ -190,8 +191,8 @@ impl Replication {
         }
     }
 
-    /// Records a holder's description of its copy. Returns a description of the mismatch if the holder's
-    /// types are incompatible.
+    /// Records the `Profile` that a peer has sent for its copy of the map. Returns a description of the
+    /// mismatch if the peer's key or value types are incompatible.
     pub(super) fn learn_profile(&self, id: &NodeId, profile: &Profile) -> Option<String> {
         let is_same = profile.fingerprint == self.replica.fingerprint;
         let mismatch = if is_same { None } else { self.replica.mismatch(&profile.types) };
@@ -251,7 +252,7 @@ impl Replication {
         merged
     }
 
-    /// Expires old writes, and requests a turn for the next expiry.
+    /// Removes expired writes, and schedules a wakeup for the next expiry.
     fn expire(&self, turn: &mut Turn) {
         let lifetime = self.replica.ttl().unwrap_or_else(|| self.replica.retention());
         let remaining = self.replica.update(|contents, now| {

@@ -1,5 +1,5 @@
-//! Opens a map by reading its file, finding its holders and filling the copy from them. Afterwards, looks for
-//! holders among the members that join.
+//! Opens a map: reads its file, finds the members that have the map open, and fetches their entries.
+//! Afterwards, asks each member that joins whether it has the map open.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,17 +26,18 @@ use crate::runtime::{after, join_all, logs, now};
 use crate::supervisor::lock;
 use crate::user_messages::own_broadcasts::Broadcast;
 
-/// How long opening a map waits for the entries.
+/// The maximum time that opening a map waits for entries from peers.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Replaces `OPEN_TIMEOUT` during a graceful shutdown. It is not zero, because a request may open a map
-/// during the drain delay.
+/// The timeout that replaces `OPEN_TIMEOUT` during a graceful shutdown. It is not zero, because the
+/// application may still open a map to serve a request while the node is draining.
 const SHUTDOWN_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long opening a map waits for the node to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long after startup peers need to find a restarted node that is its own only seed.
+/// The time allowed after startup for peers to reconnect to a restarted node whose only seed is its own
+/// address. After this time, the node assumes that it is alone.
 const REDISCOVERY_TIME: Duration = Duration::from_secs(3);
 
 const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -44,18 +45,20 @@ const JOIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The number of members that are queried concurrently.
 const MAX_CONCURRENT: usize = MAX_DIRECT;
 
-/// The number of members after which a search stops, provided that many of them hold the map but none knows a
-/// synced holder. This happens when a cluster starts and all members open a map together.
+/// Maximum number of members to query when many of them have the map open but none has a synced copy. This
+/// situation occurs when a cluster starts and all members open the map at the same time.
 const MAX_ASKED: usize = 128;
 
-/// How long a filled copy waits for the remaining members before opening completes.
+/// How long opening a map waits for responses from the remaining members, after the entries have been fetched
+/// from a synced peer.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Opening returns an unsynced copy after this many searches.
+/// Maximum number of searches for a synced peer while a map is being opened. After that, the map is opened
+/// unsynced.
 const MAX_OPENING_SEARCHES: u32 = 2;
 
-/// How long a member that runs version 0.1.2 is queried after it joins. That version does not introduce
-/// itself when it opens a map.
+/// How long this node keeps asking a newly joined member that runs version 0.1.2 whether it has the map open.
+/// Polling is needed because that version does not notify peers when it opens a map.
 const LEGACY_STARTUP_TIME: Duration = Duration::from_secs(30);
 
 const MAX_SEARCH_BACKOFF: Duration = Duration::from_secs(10);
@@ -166,7 +169,8 @@ impl Replication {
         Duration::from_millis(self.node.clock.read())
     }
 
-    /// Returns true if the node's view is, as far as the node can tell, its intended cluster.
+    /// Returns true if this node appears to have joined its intended cluster, so that its member list can be
+    /// relied on.
     fn has_joined(&self) -> bool {
         let attempts = &self.node.joining.attempts;
         let view = self.node.view();
@@ -195,7 +199,8 @@ impl Replication {
         view.alive().filter(|member| member.id != view.local().id).map(|member| member.id.clone()).collect()
     }
 
-    /// Pulls from the known holders, and asks random members until a synced holder is found.
+    /// Fetches entries from the peers that are known to have the map open, and queries random members until
+    /// one with a synced copy is found.
     async fn search_members(&self) -> Findings {
         let mut members = self.other_members();
         members.shuffle(&mut *lock(&self.node.shared_rng));
@@ -243,8 +248,8 @@ impl Replication {
         findings
     }
 
-    /// Greets the holders that are not yet members in this node's view. Until they are greeted, their flushes
-    /// omit this copy.
+    /// Introduces this node to the peers that have the map open but are not yet in this node's member list.
+    /// Until then, a flush on such a peer would not wait for this node.
     async fn greet_expected_holders(&self) {
         let is_expected = |(id, holder): (&NodeId, &Holder)| (!holder.is_member()).then(|| id.clone());
         let expected: Vec<_> = self.holders.borrow().all.iter().filter_map(is_expected).collect();
@@ -256,10 +261,11 @@ impl Replication {
         }
     }
 
-    /// Starts a push/pull with a holder that is slow to respond, and then never returns.
+    /// Starts a push/pull with peer `id` if the peer is slow to answer a `Greet` request. The returned future
+    /// never completes.
     ///
-    /// A holder that missed the gossip about this node's join defers the greeting, so its flushes would omit
-    /// this copy.
+    /// A peer that missed the gossip about this node's join postpones its answer. Without the push/pull, a
+    /// flush on that peer would not wait for this node.
     async fn introduce_if_unanswered(&self, id: &NodeId) -> Infallible {
         sleep(self.node.config.probe_timeout / 2).await;
         let is_unanswered =
@@ -285,7 +291,8 @@ impl Replication {
         }
     }
 
-    /// Pulls from a member that may not be a holder. The member stays in `unasked` unless it responds.
+    /// Asks a member whether it has the map open, and fetches its entries if so. The member stays in
+    /// `unasked` unless it responds.
     pub(super) async fn greet(&self, id: &NodeId) -> Result<bool, PullError> {
         let result = tokio::select! {
             biased;

@@ -16,13 +16,14 @@ use crate::public_types::peer_message::{FromPeer, MaybeFromPeer};
 use crate::public_types::{Export, Merge, MissingReason, SharedState};
 use crate::runtime::after;
 
-/// The approximate number of holders that greet a node after its announcement.
+/// The approximate number of peers that contact a node after it has announced that it opened a map.
 const GREETER_COUNT: usize = 3;
 
-/// The bytes reserved for everything in a message except a single entry.
+/// The number of bytes reserved for message overhead when checking whether a single entry fits into a
+/// message.
 const MESSAGE_OVERHEAD: usize = 1024;
 
-/// The size of a holder's entry in a greeting, excluding its name, in bytes.
+/// The size of one item in `Greeting::holders`, excluding the node name, in bytes.
 const INSTANCE_OVERHEAD: usize = 12;
 
 impl Handler<Greet> for Replicator {
@@ -221,8 +222,9 @@ impl Handler<Merge> for Replicator {
 }
 
 impl Replicator {
-    /// Builds pages one at a time, and yields to the node's other actors in between. A page takes
-    /// milliseconds, and many requests may be pending.
+    /// Builds the response to a peer's request for a page of entries. Pages are built one at a time, yielding
+    /// to the node's other actors in between, because each page takes milliseconds and many requests may be
+    /// pending.
     fn answer_with_page<T>(
         &self,
         map: Option<Rc<Replication>>,
@@ -242,7 +244,7 @@ impl Replication {
         self.replica.update(|contents, _| contents.map.checksum())
     }
 
-    /// Checks the types of a peer that has sent writes.
+    /// Checks that a peer that has sent writes uses compatible key and value types.
     fn accepts_types(&self, from: &NodeId, fingerprint: u32) -> Result<(), MissingReason> {
         let is_same = fingerprint == self.replica.fingerprint;
         let is_compatible =
@@ -264,7 +266,7 @@ impl Replication {
         }
     }
 
-    /// Pulls a peer's whole copy at that peer's request.
+    /// Fetches all missing writes from a peer that has requested this with `Confirm` or `HandOver`.
     async fn take_over(&self, from: &NodeId) -> Receipt {
         match self.unless_closed(self.pull(from)).await {
             None => Receipt::NotOpen,

@@ -1,4 +1,4 @@
-//! The bounded exchange of pages within one pull.
+//! Fetches a peer's entries page by page, with limits on the total size and on the time without progress.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,11 +17,13 @@ use crate::runtime::{LogLine, log, logs, now};
 /// A transfer is abandoned if it yields no new write for this long.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A transfer is abandoned when it exceeds this multiple of the map's limit, plus a fixed allowance.
+/// Limits the amount of data in one transfer. A transfer is abandoned once it exceeds the map's size limit
+/// multiplied by this factor, plus `TRANSFER_ALLOWANCE`.
 const MAX_TRANSFER_FACTOR: usize = 4;
 const TRANSFER_ALLOWANCE: usize = 4 << 20;
 
-/// The minimum number of bytes charged per page, so that empty pages also exhaust the allowance.
+/// The minimum number of bytes that each page adds to a transfer's total, so that an endless series of empty
+/// pages also reaches the size limit.
 const MIN_PAGE_COST: usize = 4 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -56,7 +58,8 @@ pub(super) struct Transfer {
     pub(super) since: u64,
     /// Whether writes with future timestamps are accepted.
     pub(super) trusts_timestamps: bool,
-    /// Whether the peer's complete list of keys is needed, because this copy has provisional entries.
+    /// Whether to fetch all of the peer's keys. The full list is needed to verify entries that were restored
+    /// from an outdated file.
     pub(super) lists_keys: bool,
 }
 
@@ -118,7 +121,8 @@ impl Replication {
         refusal.map_or(Ok(keys), |reason| Err(PullError::Refused(reason)))
     }
 
-    /// Drops the writes older than `before` whose keys the fresher holder does not have.
+    /// Removes restored entries that a more up-to-date peer no longer has: those older than `before` whose
+    /// keys are not in `confirmed`.
     pub(super) fn drop_provisional(&self, from: &NodeId, before: u64, confirmed: &BTreeMap<Key, u64>) {
         let dropped = self.replica.update(|contents, _| {
             let (entries, mut writes) = (contents.map.len(), contents.map.writes().collect::<Vec<_>>());

@@ -31,11 +31,11 @@ impl Instance {
     }
 }
 
-/// A holder's description of its copy. Durations are in microseconds, and timestamps are microseconds since
-/// 1970.
+/// A node's description of its copy of a map. Durations are in microseconds, and timestamps are microseconds
+/// since 1970.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Profile {
-    /// Changes when the node closes and reopens the map.
+    /// The id of the copy. It changes when the node closes and reopens the map.
     pub(super) opening: u64,
     /// An encoded `Schema`.
     pub(super) types: Vec<u8>,
@@ -45,12 +45,13 @@ pub(super) struct Profile {
     pub(super) clock: u64,
     pub(super) expired_before: u64,
     pub(super) history: History,
-    /// Whether the holder has finished opening the map.
+    /// Whether the node has finished opening the map.
     pub(super) is_open: bool,
     pub(super) is_synced: bool,
 }
 
-/// Introduces the sender as a holder. The response is `None` if the member does not have the map open.
+/// Notifies a member that the sender has the map open. The response is `None` if the member does not have the
+/// map open.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Greeting>")]
 pub(crate) struct Greet {
@@ -73,7 +74,8 @@ pub(crate) struct Greeting {
     pub(super) holders: Vec<Instance>,
 }
 
-/// A broadcast that introduces a new holder to a cluster that is too large to greet every member.
+/// A broadcast that announces that the sender has opened a map. It is used when the cluster is too large to
+/// send `Greet` to every member.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "()")]
 pub(crate) struct Announce {
@@ -85,7 +87,8 @@ impl PeerMessage for Announce {
     const KIND: &'static str = "memberlist.map.announce/1";
 }
 
-/// Requests one page of the writes that differ. The response is `None` if the greeting is out of date.
+/// Requests one page of the writes in which the two copies of a map differ. The response is `None` if the
+/// responder's copy no longer matches the `Profile` in its `Greeting`.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Option<Fetched>")]
 pub(crate) struct Fetch {
@@ -94,7 +97,7 @@ pub(crate) struct Fetch {
     pub(super) opening: u64,
     /// Writes older than this time are omitted.
     pub(super) since: u64,
-    /// The responder's gap, as known to the requester.
+    /// The responder's `History::gap`, as it was reported to the requester.
     pub(super) gap: Option<Gap>,
     pub(super) digest: Digest,
     pub(super) after: Option<Vec<u8>>,
@@ -127,7 +130,7 @@ impl PeerMessage for Push {
     const KIND: &'static str = "memberlist.map.push/1";
 }
 
-/// Asks a holder to pull the sender's whole copy.
+/// Asks a peer to fetch every write that it lacks from the sender's copy of the map.
 #[derive(Message, Serialize, Deserialize)]
 #[rtype(result = "Receipt")]
 pub(crate) struct Confirm {
@@ -142,9 +145,10 @@ impl PeerMessage for Confirm {
 /// The response to [`Push`] and [`Confirm`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Receipt {
-    /// The holder has every write.
+    /// The responder has all of the sender's writes.
     Merged,
-    /// The holder has every write, but may already have handed off its own copy.
+    /// The responder has all of the sender's writes, but is leaving or closing the map, so it may not
+    /// preserve them.
     MergedButLeaving,
     Refused(MissingReason),
     NotOpen,

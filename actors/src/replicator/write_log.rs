@@ -1,10 +1,12 @@
-//! The keys that this node has written, in order, until they have been sent to all holders.
+//! An ordered log of the keys that this node has written. A key stays in the log until its write has been
+//! sent to every peer that has the map open.
 
 use std::collections::VecDeque;
 
 use memberlist_protocol::sync::lww_map::{Key, LwwMap};
 
-/// The log can always hold this many keys and `MIN_BYTES` bytes, even if the map is smaller.
+/// The number of keys that the log can always hold, however small the map is. `MIN_BYTES` is the
+/// corresponding minimum in bytes.
 const MIN_KEYS: usize = 512;
 const MIN_BYTES: usize = 16 << 10;
 
@@ -14,7 +16,7 @@ const SPARE_CAPACITY: usize = 256;
 /// A log of written keys. A position in the log is the number of writes before that position.
 #[derive(Default)]
 pub(super) struct WriteLog {
-    /// Each key with the position after its write.
+    /// The written keys, each with the log position that follows its write.
     keys: VecDeque<(u64, Key)>,
     start: u64,
     end: u64,
@@ -31,8 +33,8 @@ impl WriteLog {
         self.end
     }
 
-    /// Appends a write. The oldest entries are dropped when the log outgrows its map, because a holder that is so far
-    /// behind catches up faster with a pull.
+    /// Appends a written key. If the log grows larger than the map, the oldest keys are dropped, because a
+    /// peer that is so far behind catches up faster by comparing the whole map.
     pub(super) fn push(&mut self, key: Key, map: &LwwMap) {
         self.end += 1;
         match self.keys.back_mut().filter(|(_, last)| *last == key) {
@@ -48,7 +50,8 @@ impl WriteLog {
         }
     }
 
-    /// Appends writes whose keys are not listed, so that holders must pull them.
+    /// Advances the log without recording any keys, which forces peers to compare the whole map to obtain the
+    /// new writes.
     pub(super) fn push_unlisted(&mut self) {
         self.trim(self.end);
         self.end += 1;

@@ -14,7 +14,8 @@ use crate::public_types::{MissingReason, SendError, ShareError};
 /// Maximum size of an entry, in bytes.
 const MAX_ENTRY: usize = 1 << 20;
 
-/// A write that is further ahead than this (1,000 years) is never accepted, so that a later write can always outrank it.
+/// How far in the future a write's timestamp may ever be: 1,000 years, in microseconds. The limit ensures
+/// that every accepted write can still be overwritten by one with a higher timestamp.
 const MAX_FUTURE: u64 = MAX_CLOCK_SKEW * 24 * 365 * 1000;
 
 /// The outcome of merging a peer's writes. Each field counts writes.
@@ -98,8 +99,9 @@ impl Replica {
         }
     }
 
-    /// Merges a peer's writes. Writes from the future are deferred, unless the peer `trusts_timestamps` for them or the key is
-    /// known. A removal therefore reaches even a node whose own clock is behind.
+    /// Merges a peer's writes into this copy. A write whose timestamp is too far in the future is deferred,
+    /// unless `trusts_timestamps` is set or this copy already has the key. The exception for existing keys
+    /// lets removals take effect on a node whose clock is behind.
     pub(super) fn merge(&self, writes: Vec<Write>, trusts_timestamps: bool) -> Merged {
         let trusts_timestamps = trusts_timestamps || self.options.accepts_future_writes;
         let mut merged = Merged::default();

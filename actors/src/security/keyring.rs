@@ -23,8 +23,8 @@ mod file;
 
 pub(crate) use file::{KeyringFile, open};
 
-/// How long a rotation command waits for the disk. This is shorter than the sender's timeout for the
-/// response.
+/// How long a key rotation command waits for the keyring file to be written. This is shorter than the
+/// sender's timeout, so that the sender receives the error.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of replaced keys whose ids are remembered.
@@ -65,7 +65,8 @@ struct KeyringState {
     file: Mutex<Option<KeyringFile>>,
     /// True if a change may block on disk I/O.
     blocks: AtomicBool,
-    /// Allows one command at a time, so that a hung disk blocks only one thread.
+    /// Allows only one rotation command to write the keyring file at a time, so that a hung disk blocks only
+    /// one thread.
     write_permit: Arc<Semaphore>,
     /// The configured key, which may differ from the keys in the keyring file.
     configured: Mutex<Option<Key>>,
@@ -120,10 +121,10 @@ impl Keyring {
         *lock(&self.0.replaced) = replaced;
     }
 
-    /// Returns the fallback keys to try if peers refuse the primary key.
+    /// Returns the fallback keys to try if peers reject the primary key.
     ///
-    /// These are the other keys in the ring, in case the node missed the end of a rotation, and the
-    /// configured key. Replaced keys are excluded.
+    /// The fallback keys are the configured key and the keyring's non-primary keys, which help if this node
+    /// missed the end of a rotation. Keys that a rotation has replaced are excluded.
     pub(crate) fn others(&self) -> Vec<Key> {
         let configured = lock(&self.0.configured).clone();
         let keys = self.list();
@@ -167,8 +168,8 @@ impl Keyring {
         }
     }
 
-    /// Attaches the keyring to `file`. Adopts the keys `found` in the file, or saves the current keys if the
-    /// file is new.
+    /// Makes `file` the backing file of this keyring. If the file already contains keys, passed as `found`,
+    /// they replace the current keys. Otherwise the current keys are saved to the file.
     fn store_in(&self, mut file: KeyringFile, found: Option<Keys>) -> Result<(), String> {
         let mut current = lock(&self.0.file);
         if let Some(current) = current.as_ref().filter(|current| current.place() != file.place()) {
@@ -226,8 +227,8 @@ impl Keyring {
     }
 }
 
-/// Returns the list of replaced keys after a change from `before` to `keys`. Extends `last` with removed keys
-/// and with the former primary key.
+/// Returns the ids of all replaced keys after the keyring has changed from `before` to `keys`. The result is
+/// the previous list, `last`, plus any keys that the change removed or demoted from primary.
 fn replaced(last: &[KeyId], before: &Keys, keys: &Keys) -> Vec<KeyId> {
     let in_use = keys.primary().id();
     let is_replaced = |id: &KeyId| keys.find(*id).is_none() || *id == before.primary().id();
@@ -303,8 +304,9 @@ impl Credentials {
         RotationStatus { id, keys, sealing, label: labels.own, hears: labels.accepted, refused: None }
     }
 
-    /// Returns true if the operator has configured the command's key or label on this node, but selected a
-    /// different one. The node is then ahead of its peers in a manual rotation, and must not be rolled back.
+    /// Returns true if the command would switch to a key or label that the operator has configured on this
+    /// node as accepted only. In that case, this node is ahead of its peers in a manual rotation, and the
+    /// command would roll it back.
     pub(crate) fn is_ahead_of(&self, command: &RotationCommand) -> bool {
         match command {
             RotationCommand::Use(id) => self.keyring.as_ref().is_some_and(|ring| {

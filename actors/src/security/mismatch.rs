@@ -15,7 +15,8 @@ use crate::metrics::DropReason;
 use crate::runtime::{Core, LogLine, Subject, log, logs};
 use crate::security::keyring::Credentials;
 
-/// The unauthenticated label and key id that precede the encrypted part of a packet or stream.
+/// The label and key id that a packet or stream declares in its unencrypted header. These values are not
+/// authenticated.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PacketClaims<'a> {
     pub(crate) label: Option<&'a [u8]>,
@@ -23,7 +24,8 @@ pub(crate) struct PacketClaims<'a> {
 }
 
 impl<'a> PacketClaims<'a> {
-    /// Extracts whichever claims can be parsed from a packet.
+    /// Reads the label and key id from a packet's header. A value that is absent or cannot be parsed is
+    /// `None`.
     pub(crate) fn of(packet: &'a [u8]) -> Self {
         if let Ok(head) = PacketHeader::of(packet) {
             let id = packet.get(head.len..).and_then(|rest| rest.first_chunk());

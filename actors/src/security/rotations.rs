@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 use memberlist_protocol::keyring::KeyId;
 use memberlist_protocol::wire::key_rotation::RotationCommand;
 
-/// How long an unfinished rotation blocks other rotations after its last command.
+/// How long an unfinished key or label rotation continues to block other rotations, measured from its most
+/// recent command.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The target key and label of the rotations in progress.
@@ -44,7 +45,8 @@ impl ActiveRotations {
         }
     }
 
-    /// Clears all rotations. Used when the commands only brought a joining node up to date.
+    /// Clears the record of rotations in progress. Called when the preceding commands were not part of a
+    /// rotation, but only updated a joining node's key or label.
     pub(crate) fn forget(&mut self) {
         *self = Self::default();
     }
