@@ -119,10 +119,10 @@ impl Wire {
         }
     }
 
-    /// Returns a node's new tags and metadata as peers will see them.
+    /// Converts a node's new tags and metadata to the values that peers will see in this wire format.
     ///
-    /// If the format has no separate [tags](Self::has_tags), tags are stored in the metadata, so setting
-    /// either replaces both.
+    /// If the format has no separate field for [tags](Self::has_tags), tags are stored in the metadata, so
+    /// setting either one replaces both.
     pub fn own_words(self, tags: Option<Tags>, meta: Option<Bytes>) -> (Option<Tags>, Option<Bytes>) {
         match (self, tags, meta) {
             (Self::HashiCorp, tags, Some(meta)) if !meta.is_empty() || tags.is_none() => {
@@ -144,14 +144,14 @@ impl Wire {
         }
     }
 
-    /// Returns whether a member with these versions answers pings over streams. Memberlist does from protocol
-    /// version 3.
+    /// Returns whether a member with these versions answers pings over streams. HashiCorp's memberlist
+    /// supports this in protocol version 3 and later.
     pub fn pings_streams(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 3
     }
 
-    /// Returns whether a member with these versions sends a nack when an indirect probe fails. Memberlist
-    /// does from protocol version 4.
+    /// Returns whether a member with these versions sends a nack when an indirect probe fails. HashiCorp's
+    /// memberlist supports this in protocol version 4 and later.
     pub fn sends_nacks(self, versions: Versions) -> bool {
         self == Self::Native || versions.protocol.max >= 4
     }

@@ -13,13 +13,14 @@ use crate::membership::{NodeId, canonical, check_name};
 use crate::wire::packet::header::MAX_LABEL;
 use crate::wire::packet::{Labels, MAX_LABELS};
 
-/// The prefix of every version of the file.
+/// The prefix with which every rejoin file starts, regardless of its version.
 const MAGIC: &str = "actix-memberlist rejoin ";
 
 /// The default file version.
 pub(super) const VERSION: &str = "1";
 
-/// The file version that records a label change. Releases that do not support it start without a snapshot.
+/// The file version that is written when the cluster label was changed at runtime. An older release that
+/// cannot read this version starts without a snapshot.
 pub(super) const RELABELLED: &str = "2";
 
 impl Snapshot {

@@ -44,7 +44,7 @@ impl<T> BoundedQueue<T> {
         self.items.push_back((item, bytes));
     }
 
-    /// Returns a [popped](Self::pop) item to the front of the queue.
+    /// Puts a [popped](Self::pop) item back at the front of the queue.
     pub fn put_back(&mut self, item: T, bytes: usize) {
         self.bytes += bytes;
         self.items.push_front((item, bytes));

@@ -1,7 +1,7 @@
 //! The `Debug` output of public errors.
 //!
-//! Rust prints `Debug` when `main` returns an error, and when `unwrap` panics. A derived `Debug` would show only the name
-//! of a variant there.
+//! Rust prints an error with `Debug` when `main` returns it and when `unwrap` panics. In those places, a
+//! derived `Debug` would show only the variant name instead of the error message.
 
 use std::error::Error;
 use std::{fmt, iter};
@@ -19,7 +19,8 @@ macro_rules! debug_as_display {
     )+};
 }
 
-/// Writes the message of an error, followed by each of its causes that the text does not contain yet.
+/// Writes an error's message followed by the messages of its causes, skipping any cause whose message has
+/// already been written.
 pub fn write_with_causes(error: &dyn Error, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     let mut text = error.to_string();
     for cause in iter::successors(error.source(), |&cause| cause.source()) {

@@ -25,13 +25,14 @@ impl<const WORDS: usize> NumberWindow<WORDS> {
         ((number % Self::SIZE / 64) as usize, 1 << (number % 64))
     }
 
-    /// Returns whether `number` has not been seen. Numbers older than the window count as seen.
+    /// Returns whether the sequence number `number` has not been seen yet. Numbers older than the window are
+    /// treated as already seen.
     pub(crate) fn is_new(&self, number: u64) -> bool {
         let (word, bit) = Self::place(number);
         number > self.top || self.top - number < Self::SIZE && self.seen[word] & bit == 0
     }
 
-    /// Marks a number that [is new](Self::is_new) as seen.
+    /// Marks a sequence number as seen. The caller must first check that the number [is new](Self::is_new).
     pub(crate) fn note(&mut self, number: u64) {
         if number.saturating_sub(self.top) >= Self::SIZE {
             self.seen = [0; WORDS];

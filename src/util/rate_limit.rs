@@ -20,7 +20,7 @@ pub struct TokenBucket {
     full_at: Option<Instant>,
 }
 
-/// The capacity of the bucket, as refill time.
+/// The capacity of a token bucket, expressed as the time needed to refill an empty bucket.
 const SECOND: Duration = Duration::from_secs(1);
 
 impl TokenBucket {
@@ -40,10 +40,11 @@ impl TokenBucket {
     }
 }
 
-/// Maximum number of tracked keys. At the limit, new keys are denied until the oldest key expires.
+/// Maximum number of keys that a keyed rate limit tracks. At the limit, events for new keys are denied until
+/// the oldest key expires.
 const MAX_KEYS: usize = 1024;
 
-/// A rate limit that allows one event per key and interval.
+/// A rate limit that allows each key at most one event per interval.
 #[derive(Debug)]
 pub struct KeyedRateLimit<K> {
     interval: Duration,
@@ -52,7 +53,7 @@ pub struct KeyedRateLimit<K> {
 }
 
 impl<K: Ord + Clone> KeyedRateLimit<K> {
-    /// Creates a limit of one event per key and `interval`.
+    /// Creates a rate limit that allows each key at most one event per `interval`.
     pub fn new(interval: Duration) -> Self {
         Self { interval, last: TimerQueue::default() }
     }
@@ -75,10 +76,10 @@ impl<K: Ord + Clone> KeyedRateLimit<K> {
     }
 }
 
-/// The current interval for one kind of log line.
+/// The state of the current rate-limiting interval for one kind of log line.
 #[derive(Clone, Copy, Debug, Default)]
 struct LogWindow {
-    /// The end of the interval, which starts with the first line.
+    /// The end of the interval. An interval starts when its first line is logged.
     until: Option<Instant>,
     logged: u32,
     left_out: u64,
@@ -91,12 +92,14 @@ struct LogWindow {
 #[derive(Clone, Debug)]
 pub struct LogRateLimit<const N: usize> {
     interval: Duration,
-    /// A map rather than an array, because most kinds are never logged.
+    /// The current interval of each kind. This is a map rather than an array, because most kinds are never
+    /// logged.
     windows: BTreeMap<usize, LogWindow>,
 }
 
 impl<const N: usize> LogRateLimit<N> {
-    /// Creates a limit with the given interval. For each kind, the first line starts an interval.
+    /// Creates a rate limit with the given interval length. Each kind has its own interval, which starts when
+    /// the first line of that kind is logged.
     pub fn new(interval: Duration) -> Self {
         Self { interval, windows: BTreeMap::new() }
     }
@@ -137,22 +140,25 @@ impl<const N: usize> LogRateLimit<N> {
         self.windows.get(&kind).map_or(0, |window| window.left_out)
     }
 
-    /// Returns when [`LogRateLimit::left_out`] next has suppressed lines to report.
+    /// Returns the earliest time at which [`LogRateLimit::left_out`] will have suppressed lines to report, or
+    /// `None` if there are no such lines.
     pub fn due(&self) -> Option<Instant> {
         self.windows.values().filter(|window| window.left_out > 0).filter_map(|window| window.until).min()
     }
 
-    /// Returns the next kind whose interval has ended with suppressed lines, and the number of those lines.
+    /// Finds a kind of log line whose interval has ended and had suppressed lines. Returns that kind and the
+    /// number of suppressed lines, for the caller to report.
     ///
-    /// The report counts as a logged line, so a continuing flood is reported once per interval.
+    /// The report starts a new interval and is counted as its first line, so a continuing flood is reported
+    /// once per interval.
     pub fn left_out(&mut self, now: Instant) -> Option<(usize, u64)> {
         let over = |window: &LogWindow| window.left_out > 0 && window.until.is_none_or(|until| until <= now);
         let (&kind, _) = self.windows.iter().find(|(_, window)| over(window))?;
         Some((kind, self.say(kind, 0, now)?))
     }
 
-    /// Returns the next kind with unreported suppressed lines, and their number, regardless of the interval.
-    /// Used for the final report at shutdown.
+    /// Returns a kind of log line that has unreported suppressed lines, together with the number of those
+    /// lines, even if the interval has not ended. Used for the final report at shutdown.
     #[doc(alias = "flush")]
     pub fn last_words(&mut self) -> Option<(usize, u64)> {
         let (kind, window) = self.windows.iter_mut().find(|(_, window)| window.left_out > 0)?;

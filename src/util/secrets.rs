@@ -13,8 +13,8 @@ pub fn without_secrets(text: &str) -> String {
     shown.collect()
 }
 
-/// Returns whether `word` is a key or resembles a key. Near matches count, because a key with one character
-/// missing is still secret.
+/// Returns whether `word` is an encryption key or resembles one. Near matches are included, because a key
+/// with one character missing is still secret.
 fn may_be_secret(word: &str) -> bool {
     let is_random = |part: &str| {
         let has = |kind: fn(&char) -> bool| part.chars().any(|c| kind(&c));

@@ -1,4 +1,5 @@
-//! Bundles: application messages for one node that share a packet, each tagged with its kind.
+//! Bundles pack several application messages for the same node into one packet. Each message (a "part") is
+//! tagged with its kind.
 //!
 //! ```text
 //! part:  kind length   payload length (2)   kind   payload
@@ -16,16 +17,17 @@ old_names!(wire::bundle);
 /// Maximum length of a message kind, in bytes.
 pub const MAX_KIND: usize = 64;
 
-/// The kind length that means "same kind as the previous part".
+/// A special value of the kind-length field, which means that a part has the same kind as the previous part.
 pub const SAME: u8 = 255;
 
 /// Size of a part's header, in bytes.
 const HEADER_LEN: usize = 3;
 
-/// In a bundle of up to this many bytes, parts always share the bundle's buffer instead of being copied.
+/// Maximum size, in bytes, of a bundle whose payloads are always returned as slices of its buffer. Small
+/// payloads of a larger bundle are copied, so that they do not keep the whole buffer alive.
 const MAX_SHARED_LEN: usize = 4096;
 
-/// Returns the encoded size of a part, given the lengths of its kind and payload.
+/// Returns the encoded size of one message in a bundle, given the lengths of its kind and payload.
 pub const fn part_len(kind: usize, bytes: usize) -> usize {
     HEADER_LEN + kind + bytes
 }
@@ -46,7 +48,8 @@ impl Bundler {
         Self { bytes, ..Self::default() }
     }
 
-    /// Appends a part if the bundle stays within `room` bytes, and returns whether the part was added.
+    /// Appends a message unless the bundle would then exceed `room` bytes. Returns whether the message was
+    /// added.
     pub fn push(&mut self, kind: &str, bytes: &[u8], room: usize) -> bool {
         let (at, len) = self.kind;
         let same = self.parts > 0 && self.bytes.get(at..at + len) == Some(kind.as_bytes());
@@ -69,12 +72,12 @@ impl Bundler {
         true
     }
 
-    /// Returns the number of parts added.
+    /// Returns the number of messages added so far.
     pub fn parts(&self) -> usize {
         self.parts
     }
 
-    /// Returns the encoded parts.
+    /// Returns the encoded bundle.
     pub fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -90,7 +93,7 @@ impl Bundler {
 pub struct Bundle(Bytes);
 
 impl Bundle {
-    /// Creates a bundle with a single part.
+    /// Creates a bundle that contains a single message.
     pub fn of(kind: &str, bytes: &[u8]) -> Self {
         let mut bundler = Bundler::default();
         bundler.push(kind, bytes, usize::MAX);
@@ -118,17 +121,18 @@ impl Bundle {
         Ok(Self(Bytes::copy_from_slice(bytes)))
     }
 
-    /// Returns the encoded parts.
+    /// Returns the encoded bundle.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Returns the number of parts.
+    /// Returns the number of messages in the bundle.
     pub fn count(&self) -> usize {
         self.split().count()
     }
 
-    /// Returns the kinds in order, once for each run of parts with the same kind.
+    /// Returns the kinds of the messages in order. Consecutive messages of the same kind yield that kind only
+    /// once.
     pub fn kinds(&self) -> impl Iterator<Item = &str> {
         self.split().filter(|part| !part.same).filter_map(|part| std::str::from_utf8(part.kind).ok())
     }
@@ -142,7 +146,7 @@ impl Bundle {
         })
     }
 
-    /// Returns the kind and payload of each part, in order.
+    /// Returns the kind and payload of each message in the bundle, in order.
     pub fn parts(&self) -> BundleParts<'_> {
         BundleParts { all: &self.0, at: 0, kind: "" }
     }

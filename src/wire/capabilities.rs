@@ -47,13 +47,13 @@ macro_rules! capabilities {
 
 // Columns: native, HashiCorp.
 capabilities! {
-    /// Returns whether each start of a node is a distinct instance, with a random ID and a start time.
-    /// Otherwise a node is identified only by its name, and a message about the node may refer to an earlier
-    /// start.
+    /// Returns whether this format identifies each start of a node as a distinct instance, with a random ID
+    /// and a start time. If not, a node is identified only by its name, so a message about the node may date
+    /// from before a restart.
     has_instances: true false
-    /// Returns whether suspect and dead messages carry evidence.
+    /// Returns whether suspect and dead messages include the evidence for the suspicion.
     has_evidence: true false
-    /// Returns whether application messages carry their kind.
+    /// Returns whether application messages include a kind, which identifies their type.
     has_typed_messages: true false
     /// Returns whether tags have their own field. Otherwise they are stored in the metadata, in Serf's
     /// encoding.
@@ -73,29 +73,30 @@ capabilities! {
     /// Returns whether only the intended receiver accepts an encrypted packet. Otherwise every node that has
     /// the key accepts the packet.
     encrypts_for_one_receiver: true false
-    /// Returns whether nonces start at a random value, which is necessary when all nodes encrypt with the
-    /// same key.
+    /// Returns whether encryption nonces start at a random value. This is necessary if all nodes encrypt with
+    /// the same key, because their nonces would otherwise collide.
     has_random_nonces: false true
     /// Returns whether an undecodable message is skipped. Otherwise the rest of its packet is dropped too.
     skips_bad_messages: false true
     /// Returns whether a node that is still starting may respond with a state that does not include the node
     /// itself.
     answers_while_starting: false true
-    /// Returns whether addresses must keep their original encoding, because nodes compare them byte by byte.
+    /// Returns whether addresses must keep their original encoding (4 or 16 bytes), because nodes compare
+    /// them byte by byte.
     keeps_address_form: false true
     /// Returns whether an address may omit its port, in which case the receiver uses its own port.
     has_default_port: false true
     /// Returns whether nodes forget a dead member after `gossip_to_the_dead_time`, and treat later messages
     /// about the member as new.
     forgets_the_dead_early: false true
-    /// Returns whether a single member with incompatible versions, even a dead member, causes a whole
-    /// push/pull state to be rejected.
+    /// Returns whether a whole push/pull state is rejected if any member in it has incompatible versions,
+    /// even if that member is dead.
     checks_versions_of_the_dead: false true
 }
 
 impl Wire {
-    /// Returns the supported and current protocol versions. With the HashiCorp format, the current version is
-    /// `chosen`.
+    /// Returns the range of protocol versions that this format supports, and the version in use. `chosen`
+    /// selects the version in use for the HashiCorp format, and is ignored for the native format.
     pub fn protocol_versions(self, chosen: u8) -> VersionRange {
         match self {
             Self::Native => Versions::CURRENT.protocol,

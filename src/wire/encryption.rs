@@ -50,7 +50,7 @@ pub const TAG: usize = 16;
 /// Maximum plaintext size of a stream record, in bytes.
 pub const MAX_RECORD: usize = 16 * 1024;
 
-/// Maximum number of replay windows for instances that are not members.
+/// Maximum number of replay windows that are kept for senders that are not cluster members.
 const MAX_UNKNOWN_SENDERS: usize = 1024;
 
 /// An initialized AES-GCM cipher.
@@ -126,11 +126,13 @@ struct Sender {
     key: KeyId,
     derived: Zeroizing<[u8; 32]>,
     window: ReplayWindow,
-    /// The value of `Encryption::opened` at the sender's last packet, used for LRU eviction.
+    /// The value of the `Encryption::opened` counter when this sender's latest packet was decrypted. Used for
+    /// LRU eviction.
     last_used: u64,
 }
 
-/// The authenticated sender and addressing of a decrypted packet.
+/// The authenticated sender of a decrypted packet, and whether the packet was addressed to this node
+/// specifically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacketOrigin {
     /// The instance ID of the sender.
@@ -147,7 +149,7 @@ pub struct Encryption {
     own: Option<(u64, Cipher)>,
     counter: u64,
     senders: BTreeMap<u64, Sender>,
-    /// Number of senders that were members at the last eviction.
+    /// The number of entries in `senders` that belonged to cluster members when entries were last evicted.
     member_senders: usize,
     opened: u64,
 }
@@ -159,8 +161,8 @@ impl std::fmt::Debug for Encryption {
 }
 
 impl Encryption {
-    /// Creates the state from `keys`, which start with the primary key. Without keys, nothing can be
-    /// decrypted.
+    /// Creates the encryption state from `keys`. The first key is the primary key. Without keys, nothing can
+    /// be decrypted.
     pub fn new(keys: &[Key]) -> Self {
         let roots = keys.iter().map(DerivationKey::of).collect();
         Self { roots, own: None, counter: 0, senders: BTreeMap::new(), member_senders: 0, opened: 0 }
@@ -187,7 +189,7 @@ impl Encryption {
         self.roots.first().map(|root| root.id)
     }
 
-    /// Returns the next counter value. No value is returned twice.
+    /// Increments this node's nonce counter and returns the new value. No value is returned twice.
     pub fn count(&mut self) -> u64 {
         self.counter += 1;
         self.counter
@@ -309,7 +311,8 @@ impl Encryption {
         unknown.iter().skip(MAX_UNKNOWN_SENDERS / 2).for_each(|(_, run)| drop(self.senders.remove(run)));
     }
 
-    /// Returns this node's key share for a new stream.
+    /// Returns this node's contribution to the encryption key of a new stream. `own` is this node's instance
+    /// ID.
     pub fn half(&mut self, own: u64) -> KeyShare {
         KeyShare { run: own, number: self.count() }
     }
@@ -335,7 +338,8 @@ impl Encryption {
     }
 }
 
-/// One end's contribution to a stream key. Every share is unique.
+/// The value that one end of a stream contributes to the derivation of the stream's key. No share is used
+/// twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyShare {
     /// The instance ID of this end.

@@ -5,16 +5,17 @@ use crate::util::reasons::reasons;
 reasons! {
     /// The reason why data from a peer was dropped. Drops are counted by reason.
     ///
-    /// With the HashiCorp format, the message is also sent to the peer as the error response to a stream.
+    /// With the HashiCorp format, if the data arrived on a stream, the error message is also sent back to the
+    /// peer.
     #[derive(thiserror::Error)]
     WireError {
-        /// The first byte does not belong to a known protocol.
+        /// The first byte does not match any known protocol.
         Foreign "foreign": "unknown protocol",
-        /// The first byte belongs to HashiCorp's memberlist protocol.
+        /// The first byte indicates HashiCorp's memberlist protocol.
         ForeignMemberlist "foreign_memberlist": "unexpected HashiCorp memberlist traffic",
-        /// The first byte belongs to TLS, which this node does not use.
+        /// The first byte indicates TLS, which this node does not use.
         Tls "tls": "unexpected TLS traffic",
-        /// The first byte belongs to another version of this wire format.
+        /// The first byte indicates another version of this wire format.
         WireVersion "wire_version": "unsupported wire format version",
         /// The label is missing, malformed, or belongs to another cluster.
         Label "label": "cluster label mismatch",
@@ -30,7 +31,8 @@ reasons! {
         Replayed "replayed": "replayed, or older than the replay window",
         /// The packet was sent by this node.
         Reflected "reflected": "sent by this node",
-        /// A message that requires a specific receiver arrived in a packet encrypted for any receiver.
+        /// A message that must be addressed to a specific node arrived in a packet that any node with the key
+        /// can decrypt.
         Unaddressed "unaddressed": "member-only message in a packet not addressed to this node",
         /// The checksum does not match, so the packet is corrupt.
         Checksum "checksum": "checksum mismatch",

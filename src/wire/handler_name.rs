@@ -1,12 +1,13 @@
-//! The name that routes a message to its handler: the `KIND` of the message type, plus a number if several
-//! handlers accept that `KIND`.
+//! The name that routes a message to its handler. It consists of the `KIND` of the message type, plus a
+//! handler number if several handlers accept that `KIND`.
 //!
 //! ```text
 //! quote/1                    the default handler for the KIND
 //! \x1f 2a \x1f quote/1       handler number 42
 //! ```
 //!
-//! Version 0.1.0 does not support handler numbers, and rejects a numbered message as having no handler.
+//! Version 0.1.0 does not support handler numbers. It rejects a message that has a handler number, and
+//! reports that no handler exists.
 
 use std::io::Write;
 
@@ -15,8 +16,8 @@ use super::message::MAX_KIND;
 /// The delimiter around a handler number. No application `KIND` starts with this character.
 const DELIMITER: char = '\x1f';
 
-/// Maximum length of the `KIND` of a numbered handler, in bytes. This leaves space for 16 digits and two
-/// delimiters.
+/// Maximum length of the `KIND` in a name that includes a handler number, in bytes. This leaves space for the
+/// number's 16 digits and two delimiters.
 pub const MAX_NUMBERED_KIND: usize = MAX_KIND - 18;
 
 /// A buffer for an encoded handler name.
@@ -27,7 +28,7 @@ pub type NameRoom = [u8; MAX_KIND];
 pub struct HandlerName<'a> {
     /// The `KIND` of the handler's messages. Empty for untyped bytes.
     pub kind: &'a str,
-    /// The handler number, or 0 for the default handler of the `KIND`.
+    /// The number that distinguishes several handlers of the same `KIND`, or 0 for the default handler.
     pub number: u64,
 }
 
@@ -48,8 +49,8 @@ impl<'a> HandlerName<'a> {
         text.strip_prefix(DELIMITER).and_then(numbered).unwrap_or(Self::of(text))
     }
 
-    /// Encodes the name, using `room` as the buffer. A numbered name is truncated to [`MAX_KIND`] bytes (see
-    /// [`MAX_NUMBERED_KIND`]).
+    /// Encodes the name, using `room` as the buffer. A name that includes a handler number is truncated to
+    /// [`MAX_KIND`] bytes (see [`MAX_NUMBERED_KIND`]).
     pub fn write<'r>(self, room: &'r mut NameRoom) -> &'r str
     where
         'a: 'r,

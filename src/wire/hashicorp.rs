@@ -164,7 +164,7 @@ pub fn encoded(message: &Message) -> Result<Vec<u8>, DoesNotFit> {
         }
         Message::Alive(m) => record(m, |record| RawMessage::Alive(record).write(out)),
         Message::Dead(m) => {
-            // In this format, a dead message means "left" only if the node itself is the sender.
+            // This format expresses "left" as a dead message whose sender is the departing node itself.
             let from = if m.is_left() { m.id.name() } else { &m.from };
             RawMessage::Dead { node: m.id.name(), incarnation: m.incarnation, from }.write(out);
         }
@@ -260,8 +260,8 @@ pub fn error(error: &str) -> Vec<u8> {
     out
 }
 
-/// Decodes the header of a push/pull state and returns it with the number of bytes consumed. The inner `Err`
-/// is an error message from the peer.
+/// Decodes the header of a push/pull state, and returns the header and the number of bytes consumed. If the
+/// peer sent an error message instead of a state, the inner `Err` holds that message.
 ///
 /// # Errors
 /// Returns a [`WireError`] if the input is malformed.

@@ -13,10 +13,10 @@ old_names!(wire::key_rotation);
 /// Maximum size of an encoded command, in bytes.
 pub const MAX_ORDER: usize = 2048;
 
-/// Maximum size of an encoded status, in bytes. Fits 16 keys and 17 labels.
+/// Maximum size of an encoded status, in bytes. This is enough for a status with 16 keys and 17 labels.
 pub const MAX_STANDING: usize = 8192;
 
-/// One step of a rotation, to be applied by one node.
+/// One step of a key, label or encryption mode change, to be applied by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RotationCommand {
     /// Report the status without changing anything.
@@ -27,11 +27,12 @@ pub enum RotationCommand {
     Use(KeyId),
     /// Remove all keys except this key, which must be the primary key.
     Keep(KeyId),
-    /// Also accept this label.
+    /// Accept incoming traffic with this cluster label, in addition to the labels already accepted.
     Hear(String),
     /// Use this label for outgoing traffic.
     Say(String),
-    /// Accept only this label, which must be the label of outgoing traffic.
+    /// Stop accepting all cluster labels except this one. The node must already use this label for outgoing
+    /// traffic.
     HearOnly(String),
     /// Change the encryption mode. The mode can only become stricter.
     Seal(EncryptionMode),

@@ -41,7 +41,7 @@ old_names!(wire::link);
 /// Size of a frame's length prefix, in bytes.
 pub const LENGTH: usize = 4;
 
-/// Maximum size of a frame without its payload, in bytes, including the length prefix.
+/// Maximum size of a frame, in bytes, including the length prefix but excluding the payload.
 pub const MAX_AROUND: usize = LENGTH + 1 + 1 + 8 + 1 + MAX_KIND + 8;
 
 /// A frame on a link connection.
@@ -58,14 +58,14 @@ pub enum Frame<'a> {
         /// The payload.
         payload: &'a [u8],
     },
-    /// Acknowledges all responses below this sequence number.
+    /// Acknowledges all responses whose sequence numbers are lower than this value.
     Answered(u64),
     /// A keepalive ping with a token.
     Ping(u64),
     /// The response to a ping, which echoes the token.
     Pong(u64),
-    /// Acknowledges all messages in the lane below `next`. All were accepted, except those that [`refused`]
-    /// decodes.
+    /// Acknowledges all messages in the lane whose sequence numbers are lower than `next`. The frame also
+    /// lists the messages that the receiver rejected. Use [`refused`] to decode that list.
     Ack {
         /// The acknowledged lane.
         lane: Lane,
@@ -87,16 +87,17 @@ pub enum Frame<'a> {
         /// The payload.
         payload: &'a [u8],
     },
-    /// Closes the connection with the code of a [`Refusal`](super::state::Refusal).
+    /// Closes the connection. The value is the code of a [`Refusal`](super::state::Refusal), which gives the
+    /// reason.
     Bye(u8),
 }
 
 /// The kind of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessageKind<'a> {
-    /// A one-way message of this type. An empty name means untyped bytes.
+    /// A one-way message, with the name of its message type. The name is empty for untyped bytes.
     Tell(&'a str),
-    /// A request of this type, with its timeout in milliseconds.
+    /// A request, with the name of its message type and its timeout in milliseconds.
     Ask(&'a str, u32),
     /// A broadcast. Its payload begins with an encoded
     /// [`PayloadAddress`](super::message::PayloadAddress).
@@ -121,7 +122,8 @@ impl AnswerKind {
     }
 }
 
-/// Appends a frame without its payload. The caller must append `payload` bytes next.
+/// Appends a frame without its payload. `payload` is the payload's length in bytes, and the caller must
+/// append the payload next.
 pub fn begin(frame: &Frame<'_>, payload: usize, out: &mut Vec<u8>) {
     let at = out.len();
     out.extend_from_slice(&[0; LENGTH]);
@@ -160,8 +162,8 @@ pub fn begin(frame: &Frame<'_>, payload: usize, out: &mut Vec<u8>) {
     end(at, payload, out);
 }
 
-/// Fills in the length prefix of the frame at offset `at`, counting `payload` bytes that are still to be
-/// appended.
+/// Fills in the length prefix of the frame that starts at offset `at`. The length includes `payload` bytes
+/// that the caller has yet to append.
 fn end(at: usize, payload: usize, out: &mut [u8]) {
     let len = (out.len() - at - LENGTH + payload) as u32;
     out[at..at + LENGTH].copy_from_slice(&len.to_le_bytes());
@@ -208,9 +210,10 @@ impl<'a> FlowControl<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TypeFrame<'a> {
-    /// The schema of the following messages for this handler.
+    /// Announces the schema of the messages that the sender will send to the named handler from now on.
     Sent(&'a str, &'a [u8]),
-    /// The schema that this handler accepts, which differs from the sender's schema.
+    /// Reports the schema that the named handler accepts. The receiver sends this frame if that schema
+    /// differs from the sender's.
     Served(&'a str, &'a [u8]),
 }
 

@@ -22,7 +22,8 @@ pub enum Message {
     IndirectPing(IndirectPing),
     /// The response to a ping.
     Ack(Ack),
-    /// A helper's report that the target of an indirect ping has not answered yet.
+    /// A report that the target of an indirect ping has not answered yet, sent by the member that was asked
+    /// to ping it.
     Nack(Nack),
     /// A report that a member is suspected to have failed.
     Suspect(Suspect),
@@ -49,7 +50,7 @@ impl Message {
     /// The kind of [`Message::User`].
     pub const USER: usize = 7;
 
-    /// Returns the number of this message's kind in the native format.
+    /// Returns the numeric code of this message's kind in the native format.
     pub fn kind(&self) -> usize {
         match self {
             Self::Ping(_) => 0,
@@ -78,10 +79,12 @@ pub struct Ping {
     pub from: NodeId,
 }
 
-/// A request to ping another member. The helper forwards the target's [`Ack`], or sends a [`Nack`].
+/// A request to ping another member. The receiver of the request forwards the target's [`Ack`], or replies
+/// with a [`Nack`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct IndirectPing {
-    /// The sequence number, which the ack or nack echoes. Each helper gets a different number.
+    /// The sequence number, which the ack or nack echoes. Each member that is asked to ping the target gets a
+    /// different sequence number.
     pub seq: u32,
     /// The member to ping.
     pub target: NodeId,
@@ -115,7 +118,8 @@ impl Ack {
     }
 }
 
-/// A helper's report that the target of an indirect ping has not answered yet. An [`Ack`] may still follow.
+/// A report that the target of an indirect ping has not answered yet, sent by the member that was asked to
+/// ping it. An [`Ack`] may still follow.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Nack {
     /// The sequence number of the indirect ping.
@@ -213,7 +217,7 @@ impl Suspect {
 }
 
 impl Dead {
-    /// Maximum number of confirming members listed, which keeps the message small.
+    /// Maximum number of confirming members that a dead message lists. The limit keeps the message small.
     pub const MAX_CONFIRMATIONS: usize = 2;
 
     /// Creates the leave message of the local node.
@@ -233,7 +237,7 @@ impl Dead {
         *self.from == *self.id.name()
     }
 
-    /// Returns whether the member has left, voluntarily or forced by an operator, rather than failed.
+    /// Returns whether the member has left rather than failed. This includes a leave that an operator forced.
     pub fn is_left(&self) -> bool {
         self.is_farewell() || self.evidence == Evidence::ForceLeave
     }
@@ -263,7 +267,8 @@ pub struct Direct {
     pub parts: Bundle,
 }
 
-/// A request to pause application datagrams, sent when they arrive faster than the handlers process them.
+/// A request that a peer stop sending application datagrams for a short time. A node sends it when datagrams
+/// arrive faster than its handlers can process them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Wait {
     /// The sender.
@@ -274,7 +279,7 @@ pub struct Wait {
     pub millis: u8,
 }
 
-/// The addressing of an application payload sent over a stream.
+/// The origin and destination of an application payload that is sent over a stream.
 #[derive(Clone, Debug, PartialEq)]
 pub enum PayloadAddress {
     /// A payload for the peer at the other end of the stream.
@@ -329,7 +334,7 @@ pub struct StateHeader {
     pub versions: Versions,
     /// Whether the exchange is a join.
     pub join: bool,
-    /// Whether the join is tentative, so that the joining node's application can still reject it.
+    /// Whether the join is tentative, meaning that the joining node's application can still reject it.
     pub tentative: bool,
     /// The number of members that follow.
     pub members: u32,

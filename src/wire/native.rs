@@ -44,7 +44,8 @@ use super::message::{
 use crate::membership::member::MAX_META;
 use crate::membership::{Evidence, MemberState, Name, NodeId, PackedTags, Versions, check_name};
 
-/// Maximum memory that decoding one message may claim, in bytes. Far above what any valid message needs.
+/// Maximum amount of memory that decoding one message may require, in bytes. This is far more than any valid
+/// message needs.
 const DECODE_LIMIT: usize = 256 * 1024;
 
 type Config = Configuration<LittleEndian, Varint, Limit<DECODE_LIMIT>>;
@@ -259,7 +260,7 @@ enum WireMessage<'a> {
         incarnation: u32,
         from: &'a str,
         by: &'a str,
-        /// Unused entries are empty.
+        /// The names of the confirming members. Unused entries are empty strings.
         confirmed_by: [&'a str; Dead::MAX_CONFIRMATIONS],
         evidence: WireEvidence,
     },
@@ -271,7 +272,7 @@ enum WireMessage<'a> {
     },
     Direct {
         from: WireId<'a>,
-        /// An empty name means any node.
+        /// The receiver. An empty name means that any node may accept the message.
         to: WireId<'a>,
         parts: &'a [u8],
     },
@@ -409,7 +410,8 @@ pub fn encode_direct(
 /// Returns the maximum overhead of a [`Direct`] message in bytes, given the lengths of the sender's and
 /// receiver's names. Pass 0 for an absent name.
 pub const fn around_direct(from: usize, to: usize) -> usize {
-    /// The message kind, two instance IDs, and the length prefixes of both names and the parts.
+    /// Bytes needed for the message kind, two instance IDs, and three length prefixes (one for each name and
+    /// one for the bundle).
     const REST: usize = 1 + 2 * 8 + 3 * 3;
     REST + from + to
 }

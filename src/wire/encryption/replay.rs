@@ -2,7 +2,8 @@
 
 use crate::util::number_window::NumberWindow;
 
-/// Size of the replay window: how far packets from one instance may be reordered.
+/// Size of the replay window, in packets. A packet is rejected if its counter is this far, or further, behind
+/// the highest counter received from the same sender.
 pub const WINDOW: u64 = 1024;
 
 type Counters = NumberWindow<{ (WINDOW / 64) as usize }>;
@@ -12,8 +13,8 @@ type Counters = NumberWindow<{ (WINDOW / 64) as usize }>;
 #[derive(Clone, Debug, Default)]
 pub struct ReplayWindow(Received);
 
-/// The received counter values. A sender uses one counter for all receivers, so in a large cluster most
-/// windows hold a single value.
+/// The packet counter values received from one sender. A sender shares one counter among all receivers, so in
+/// a large cluster its packets to this node are usually so far apart that only one falls within the window.
 #[derive(Clone, Debug, Default)]
 enum Received {
     #[default]
@@ -33,7 +34,7 @@ impl ReplayWindow {
         is_new && counter < u64::MAX
     }
 
-    /// Records a counter that [is new](Self::is_new).
+    /// Records `counter` as received. The caller must first check that the counter [is new](Self::is_new).
     pub fn note(&mut self, counter: u64) {
         match &mut self.0 {
             Received::Several(counters) if counter.saturating_sub(counters.top()) < WINDOW => {

@@ -86,8 +86,8 @@ impl HashiCorpEncryption {
     /// Size of the header before the ciphertext, in bytes.
     pub const HEAD: usize = HEAD;
 
-    /// Creates the state from `keys`, which start with the primary key. `salt` must be chosen randomly at
-    /// each start.
+    /// Creates the encryption state from `keys`. The first key is the primary key. `salt` is the nonce
+    /// prefix, and must be chosen randomly each time the node starts.
     pub fn new(keys: &[Key], salt: u64) -> Self {
         let mut seals =
             Self { ciphers: Vec::new(), salt, sealed: 0, recent: BTreeSet::new(), in_order: VecDeque::new() };
@@ -95,7 +95,7 @@ impl HashiCorpEncryption {
         seals
     }
 
-    /// Replaces the salt.
+    /// Replaces the salt, which is the random prefix of this node's nonces.
     pub fn set_salt(&mut self, salt: u64) {
         self.salt = salt;
     }

@@ -111,7 +111,8 @@ pub enum RawMessage<'a> {
         #[serde(serialize_with = "shown")]
         payload: Option<&'a [u8]>,
     },
-    /// A helper's report that the target of an indirect ping has not answered yet.
+    /// A report that the target of an indirect ping has not answered yet, sent by the member that was asked
+    /// to ping it.
     Nack {
         /// The sequence number of the indirect ping.
         seq: u32,

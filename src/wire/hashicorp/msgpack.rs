@@ -1,8 +1,8 @@
 //! MessagePack as written by Go's memberlist.
 //!
 //! Map keys are in alphabetical order. Strings and byte arrays both use the old raw type, which has no 8-bit
-//! length form. The decoder also accepts the newer types. It does not copy, recurse, or trust a length before
-//! the bytes have arrived.
+//! length form. The decoder also accepts the newer types. It does not copy or recurse, and it does not trust
+//! a declared length until that many bytes have arrived.
 
 use rmp::decode::{NumValueReadError, RmpRead, read_int};
 use rmp::{Marker, encode};
@@ -37,8 +37,8 @@ pub(super) fn put_unsigned(number: u32, out: &mut Vec<u8>) {
     let _ = encode::write_uint(out, number.into());
 }
 
-/// Appends an integer whose Go type is signed. Values from 128 up use different markers than unsigned
-/// integers.
+/// Appends an integer whose Go type is signed. For values of 128 and above, signed and unsigned integers use
+/// different MessagePack markers.
 pub(super) fn put_signed(number: u32, out: &mut Vec<u8>) {
     match number {
         0..0x80 => out.push(number as u8),

@@ -49,19 +49,20 @@ pub struct HashiCorpCodec {
 }
 
 impl HashiCorpCodec {
-    /// Creates a codec from a node's settings. `salt` must be chosen randomly at each start.
+    /// Creates a codec from a node's settings. `salt` is the nonce prefix, and must be chosen randomly each
+    /// time the node starts.
     pub fn new(config: &Config, keys: &[Key], salt: u64) -> Self {
         Self {
             encryption: HashiCorpEncryption::new(keys, salt),
             version: EncryptionVersion::of(config.hashicorp_protocol),
-            // Only with protocol version 5 are all nodes guaranteed to support checksums.
+            // Checksums require protocol version 5, because older nodes may not support them.
             checksum: config.packet_checksum && config.hashicorp_protocol >= 5,
             compress: config.compress_packets,
             messages: Vec::new(),
         }
     }
 
-    /// Replaces the salt.
+    /// Replaces the salt, which is the random prefix of this node's nonces.
     pub fn set_salt(&mut self, salt: u64) {
         self.encryption.set_salt(salt);
     }
@@ -163,7 +164,8 @@ impl HashiCorpCodec {
         Ok(sealed)
     }
 
-    /// Compresses and encrypts a message as requested, for a stream that was opened with `label`.
+    /// Prepares a message for a stream that was opened with `label`. The message is compressed if `compress`
+    /// is set, and encrypted if `seal` is set.
     ///
     /// # Errors
     /// Returns [`WireError::TooLong`] or [`WireError::Seal`].
@@ -196,8 +198,8 @@ impl HashiCorpCodec {
         Ok(out)
     }
 
-    /// Decrypts and decompresses a stream message to at most `max` bytes. Returns the message and whether it
-    /// was encrypted.
+    /// Decrypts and decompresses a stream message. `max` limits the decompressed size, in bytes. Returns the
+    /// message and whether it was encrypted.
     ///
     /// # Errors
     /// Returns the reason if the message must be dropped.

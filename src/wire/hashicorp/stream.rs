@@ -15,14 +15,15 @@ pub struct Extent {
 
 #[derive(Clone, Copy, Debug, Default)]
 enum Stage {
-    /// Before the kind byte.
+    /// The parser has not read the kind byte yet.
     #[default]
     Start,
-    /// Inside the first value of a message of this kind.
+    /// The parser is scanning the first MessagePack value of a message. The field is the message's kind byte.
     Body(u8),
-    /// Inside the members of a push/pull state, which are followed by this many bytes.
+    /// The parser is scanning the members of a push/pull state. The field is the size of the application
+    /// state that follows them, in bytes.
     Members(usize),
-    /// The total length is known.
+    /// The total length of the message is known.
     End(usize),
 }
 

@@ -1,4 +1,5 @@
-//! Frames for requests whose deadline is in the receiver's clock, and for reporting that clock to the sender.
+//! Frames for request deadlines. The receiver reports its clock to the sender, and the sender expresses
+//! deadlines in terms of that clock.
 
 use super::{LENGTH, Lane, end, lane, name, named, number};
 use crate::wire::WireError;
@@ -16,7 +17,7 @@ pub enum ClockFrame<'a> {
         number: u64,
         /// The request's message kind.
         kind: &'a str,
-        /// The deadline in the receiver's clock.
+        /// The deadline, in milliseconds on the receiver's clock.
         until: u64,
         /// The payload.
         payload: &'a [u8],
@@ -29,7 +30,8 @@ impl<'a> ClockFrame<'a> {
     const REQUEST: u8 = 7;
     const NOW: u8 = 21;
 
-    /// Appends the frame without its payload. The caller must append `payload` bytes next.
+    /// Appends the frame without its payload. `payload` is the payload's length in bytes, and the caller must
+    /// append the payload next.
     pub fn begin(&self, payload: usize, out: &mut Vec<u8>) {
         let at = out.len();
         out.extend_from_slice(&[0; LENGTH]);

@@ -41,7 +41,7 @@ impl Lane {
     }
 }
 
-/// The kind of a link's connection.
+/// The kind of a connection within a link. A link uses separate connections for small and large messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Carrier {
     /// Carries urgent and ordered messages, and all responses.
@@ -63,7 +63,7 @@ impl Carrier {
     }
 }
 
-/// The sent but unacknowledged messages of a lane: `first..next`.
+/// The range of sequence numbers, `first..next`, that have been sent in a lane but not yet acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentRange {
     /// The lowest unacknowledged sequence number.
@@ -81,14 +81,16 @@ pub struct Hello {
     pub to: NodeId,
     /// The kind of the connection.
     pub carrier: Carrier,
-    /// The link number. A sender that abandons a link to a peer may start a new link with another number.
+    /// The number that identifies the link. If the sender abandons its link to a peer, it may start a new
+    /// link with a different number.
     pub link: u64,
-    /// The connection number, starting at 1. A later connection replaces an earlier connection.
+    /// The sequence number of this connection within the link, starting at 1. A connection with a higher
+    /// number replaces an earlier one.
     pub connection: u64,
-    /// The number of the last accepted connection of this kind, or 0 if there was none. A receiver that does
-    /// not recognize the number has lost its state.
+    /// The sequence number of the last connection of this kind that the receiver accepted, or 0 if there was
+    /// none. If the receiver does not recognize this number, it has lost the link's state.
     pub welcomed: u64,
-    /// The sent range for each lane, in the order of [`Carrier::lanes`].
+    /// The range of unacknowledged messages in each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<SentRange>,
     /// The sequence number of the next expected response.
     pub answers: u64,
@@ -106,11 +108,11 @@ impl Hello {
 /// The ID of a connection. Connections are numbered per link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionId {
-    /// The link number.
+    /// The number that identifies the link.
     pub link: u64,
     /// The kind of the connection.
     pub carrier: Carrier,
-    /// The connection number.
+    /// The sequence number of the connection within the link.
     pub connection: u64,
 }
 
@@ -127,7 +129,7 @@ pub struct ReceivedRange {
 /// The response that accepts a [`Hello`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Welcome {
-    /// The received range for each lane, in the order of [`Carrier::lanes`].
+    /// The receiver's progress in each lane, in the order of [`Carrier::lanes`].
     pub lanes: Vec<ReceivedRange>,
     /// The receiver's message size limits.
     pub limits: Limits,
@@ -142,8 +144,8 @@ pub struct Limits {
     pub message: u32,
 }
 
-/// Allowance for encoding overhead, in bytes. For example, a message with a 64 KiB field encodes to slightly
-/// more than 64 KiB.
+/// Extra bytes added to the size limit of ordered messages to allow for encoding overhead. For example, a
+/// message with a 64 KiB field encodes to slightly more than 64 KiB.
 const ENCODING_OVERHEAD: usize = 1024;
 
 impl Limits {

@@ -4,7 +4,8 @@ use super::{LENGTH, end};
 use crate::trace_context::TraceContext;
 use crate::wire::WireError;
 
-/// The trace context of the next message. Only peers with [version 4](crate::wire::Wire::has_version_4) receive it.
+/// A frame that holds the trace context of the next message. Sent only to peers that support [version
+/// 4](crate::wire::Wire::has_version_4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceFrame(pub TraceContext);
 
@@ -22,8 +23,8 @@ impl TraceFrame {
         end(at, 0, out);
     }
 
-    /// Reads a frame without its length. Returns `None` for another type of frame. Bytes after the flags are reserved
-    /// for later versions, and are ignored.
+    /// Decodes a frame from `bytes`, which exclude the length prefix. Returns `None` for any other type of
+    /// frame. Bytes after the flags are reserved for later versions, and are ignored.
     pub fn read(bytes: &[u8]) -> Option<Result<Self, WireError>> {
         bytes.strip_prefix(&[Self::TYPE]).map(Self::read_fields)
     }

@@ -36,9 +36,9 @@ pub fn encode_payload(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), S
 
 /// Decodes a value that occupies all of `bytes`.
 ///
-/// The memory and element count that decoding may claim are limited to 16 times the input size, rounded up to
-/// 64 KiB, 1 MiB, 16 MiB or 1 GiB. Lists do not preallocate for elements that have not been read. Nesting is
-/// limited to 128 levels.
+/// Both the memory and the number of elements that the input may declare are limited. The limit is 16 times
+/// the input size, rounded up to 64 KiB, 1 MiB, 16 MiB or 1 GiB. Lists do not preallocate for elements that
+/// have not been read. Nesting is limited to 128 levels.
 ///
 /// # Errors
 /// Returns [`WireError::Malformed`] if the input is invalid or exceeds these limits.
@@ -79,8 +79,9 @@ pub enum Unreadable {
 
 crate::debug_as_display!(Unreadable);
 
-/// Returns why `T` cannot be decoded from its own encoding `bytes`. Returns `None` if decoding succeeds, or
-/// if it fails for a reason unrelated to the format.
+/// Tries to decode `bytes`, which were produced by encoding a `T`, and returns the reason if this format
+/// cannot decode `T`. Returns `None` if decoding succeeds, or if it fails for a reason unrelated to the
+/// format.
 pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
     diagnose::<T>(bytes).ok().flatten()
 }
@@ -91,7 +92,7 @@ pub fn unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<Unreadable> {
 /// Returns the error message from `Deserialize`, which may quote the value.
 pub fn diagnose<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<Unreadable>, String> {
     match read_payload::<T>(bytes) {
-        // A type that reads no bytes is send-only.
+        // A type whose `Deserialize` reads no bytes is only meant to be sent, so it is not reported.
         Ok((_, used)) => Ok((used != 0 && used != bytes.len()).then_some(Unreadable::Uneven)),
         Err(DecodeError::Serde(_)) => Ok(Some(Unreadable::Undescribed)),
         Err(DecodeError::UnexpectedEnd { .. }) => Ok(Some(Unreadable::Uneven)),
